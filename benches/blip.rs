@@ -62,7 +62,8 @@ fn latency(writes: &[Write], during: &Range<Instant>) -> Option<Duration> {
 /// How long the cluster takes to recover from one pause; [`Duration::MAX`] if it does not while it is observed.
 async fn run_round(lab: &mut Lab, client: &Client) -> Result<Duration, Failure> {
     lab.cluster.wait(&[Condition::Ready], TIMEOUT).await?;
-    let (primary, is_over) = (lab.cluster.resolve(&[Target::Leader]).await?, Cell::new(false));
+    let primary = lab.cluster.resolve(&[Target::Leader]).await?;
+    let is_over = Cell::new(false);
     let writing = try_join_all((0..CALLERS).map(|_| write(client, &is_over)));
     let pausing = async {
         let began = Instant::now();
@@ -88,7 +89,8 @@ async fn run_round(lab: &mut Lab, client: &Client) -> Result<Duration, Failure> 
 
 async fn run(rounds: usize) -> Result<bool, Failure> {
     let mut lab = Lab::start(ClusterConfig::defaults(pbft()), NODES).await?;
-    let (client, mut times) = (lab.client().await?, Vec::new());
+    let client = lab.client().await?;
+    let mut times = Vec::new();
     for _ in 0..rounds {
         times.push(run_round(&mut lab, &client).await?);
     }

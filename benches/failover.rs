@@ -87,10 +87,12 @@ async fn run(count: usize) -> Result<bool, Failure> {
     let (mut handovers, before) = run_rounds(&mut lab, count, KillSignal::Term).await?;
     let (mut gaps, after) = run_rounds(&mut lab, count, KillSignal::Kill).await?;
     handovers.sort();
-    let (handover, written) = (handovers[handovers.len() / 2], before + after);
+    let handover = handovers[handovers.len() / 2];
+    let written = before + after;
     let limit = (raft().leader_timeout)(&(raft().default_options)()) / 4;
     gaps.sort();
-    let (median, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
+    let median = gaps[gaps.len() / 2];
+    let worst = gaps[gaps.len() - 1];
     let lost = count_lost(&mut lab, written).await?;
     lab.cluster.down().await?;
     println!("{NODES} nodes, leader killed {count} times during {written} acknowledged writes");

@@ -130,7 +130,8 @@ impl Bench {
         what: &str,
         work: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
-        let (writer, is_over) = (self.lab.client().await?, Cell::new(false));
+        let writer = self.lab.client().await?;
+        let is_over = Cell::new(false);
         let writing = async {
             let mut longest = Duration::ZERO;
             while !is_over.get() {

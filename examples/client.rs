@@ -24,7 +24,8 @@ fn put(value: &'static str) -> PutRequest {
 
 /// Writes `value` if the key was last changed at `revision`. Returns whether the value was written.
 async fn swap(client: &Client, revision: i64, value: &'static str) -> Result<bool, Box<dyn Error>> {
-    let (result, target) = (CompareResult::Equal, CompareTarget::Mod(revision));
+    let result = CompareResult::Equal;
+    let target = CompareTarget::Mod(revision);
     let unchanged = Compare { key: KEY.into(), range_end: "".into(), result, target };
     let txn =
         TxnRequest { compare: vec![unchanged], success: vec![TxnOp::Put(put(value))], failure: Vec::new() };
@@ -64,12 +65,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 #[tokio::test]
 async fn the_example_works() -> Result<(), Box<dyn Error>> {
-    let (data, port) = (tempfile::tempdir()?, tokio::net::TcpListener::bind("127.0.0.1:0").await?);
+    let data = tempfile::tempdir()?;
+    let port = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let addresses = [port.local_addr()?.to_string()];
     let config =
         consensusctl_node::NodeConfig::bootstrap::<consensusctl_raft::Raft>(&addresses, data.path())?
             .remove(0);
-    let (clients, limits) = (config.clients, consensusctl_server::StoreLimits::default());
+    let clients = config.clients;
+    let limits = consensusctl_server::StoreLimits::default();
     let node = (consensusctl_protocols::RAFT.start)(config, limits)?;
     tokio::spawn(consensusctl_server::serve(&node, clients, port, std::future::pending()));
     demonstrate(&addresses).await

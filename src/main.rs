@@ -41,7 +41,8 @@ fn main() -> ExitCode {
     mi_option_set_default(RECLAIM_ON_FREE, -1);
     // Without this thread, the program only takes more memory.
     let _ = thread::Builder::new().name("allocator".to_owned()).spawn(return_free_memory);
-    let (protocols, commit) = (&consensusctl_protocols::BUILT_IN, option_env!("CONSENSUSCTL_COMMIT"));
+    let protocols = &consensusctl_protocols::BUILT_IN;
+    let commit = option_env!("CONSENSUSCTL_COMMIT");
     consensusctl_cli::run(consensusctl_cli::Program { protocols, commit })
 }
 

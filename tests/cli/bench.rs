@@ -64,7 +64,8 @@ fn two_protocols_are_measured_side_by_side() {
     assert_eq!(measurements.len(), 8);
     for one in measurements {
         assert_sound(one);
-        let (cost, signs) = (|what: &str| number(&one["per_command"][what]), one["protocol"] == "pbft");
+        let cost = |what: &str| number(&one["per_command"][what]);
+        let signs = one["protocol"] == "pbft";
         for what in ["fsyncs", "messages", "message_bytes", "wal_bytes"] {
             assert!(cost(what) > 0.0, "{what}: {one:#}");
         }
@@ -186,7 +187,8 @@ fn a_running_cluster_can_be_measured() {
     });
     assert!(number(&one["changes"]["latency_ms"]["p50"]) > 0.0, "{one:#}");
 
-    let (endpoint, operator) = (lab.address(2), lab.operator());
+    let endpoint = lab.address(2);
+    let operator = lab.operator();
     let read = ["get", "--serializable", "--endpoints", &endpoint, "--keys", "10"];
     let found = of(&read);
     assert!(
@@ -203,7 +205,8 @@ fn a_running_cluster_can_be_measured() {
 
 #[test]
 fn a_recorded_history_passes_although_the_store_has_other_writers() {
-    let (lab, temp) = (Lab::up(3, Mode::InProcess), tempfile::tempdir().unwrap());
+    let lab = Lab::up(3, Mode::InProcess);
+    let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("history.jsonl");
     let file = file.to_str().unwrap();
     lab.put("bench/00000000", "earlier");
@@ -215,8 +218,8 @@ fn a_recorded_history_passes_although_the_store_has_other_writers() {
         }
         let results = CommandOutput::from(bench.wait_with_output().unwrap()).ok().json();
         let checked = run(temp.path(), &["check", file, "--output", "json"]).ok().json();
-        let (recorded, measured) =
-            (&checked["summary"]["operations"], &results["measurements"][0]["commands"]);
+        let recorded = &checked["summary"]["operations"];
+        let measured = &results["measurements"][0]["commands"];
         assert!(number(recorded) >= number(measured), "{checked:#}");
     }
 }
@@ -335,14 +338,15 @@ fn ctrl_c_prints_the_results_so_far_and_leaves_nothing_behind() {
     });
     signal(child.0.id(), "INT");
     let ended = child.0.wait().unwrap();
-    let (mut stdout, mut stderr) = (String::new(), String::new());
+    let mut stdout = String::new();
+    let mut stderr = String::new();
     std::io::Read::read_to_string(child.0.stdout.as_mut().unwrap(), &mut stdout).unwrap();
     std::io::Read::read_to_string(child.0.stderr.as_mut().unwrap(), &mut stderr).unwrap();
     assert_eq!(ended.code(), Some(1), "{stderr}");
     // A warning about the debug build comes first.
     let error = stderr.lines().last().unwrap_or_default();
-    let (results, error): (Value, Value) =
-        (serde_json::from_str(&stdout).unwrap(), serde_json::from_str(error).unwrap());
+    let results: Value = serde_json::from_str(&stdout).unwrap();
+    let error: Value = serde_json::from_str(error).unwrap();
     let done = results["measurements"].as_array().unwrap().len();
     let expected =
         format!("interrupted: {done} of 1000 measurements, the last one cut short; nothing is left running");

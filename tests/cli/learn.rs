@@ -122,7 +122,8 @@ impl Api {
 
     /// Returns the first line of the response, and the open connection.
     fn begin(&self, lesson: &str) -> (Value, TcpStream) {
-        let (Self { address, path }, json) = (self, Self::JSON);
+        let Self { address, path } = self;
+        let json = Self::JSON;
         let mut stream = TcpStream::connect(address).unwrap();
         let headers = format!("Host: {address}\r\n{json}\r\nContent-Length: 2\r\n");
         write!(stream, "POST {path}/lessons/{lesson} HTTP/1.1\r\n{headers}\r\n{{}}").unwrap();
@@ -139,7 +140,8 @@ impl Api {
 #[test]
 fn a_lesson_in_the_web_ui_lasts_as_long_as_its_connection() {
     let lab = Lab::up(1, Mode::InProcess);
-    let (api, own) = (Api::of(&lab), lab.processes());
+    let api = Api::of(&lab);
+    let own = lab.processes();
     assert_eq!(api.begin("nonsense").0["error"], "there is no lesson nonsense");
 
     let (begun, connection) = api.begin("three-phases");

@@ -200,11 +200,13 @@ fn only_one_of_two_processes_runs_as_a_node() {
         lab.run(&["cluster", "restart", "2"]).ok();
         lab.wait_until("healthy");
         let port = consensusctl_cluster::free_ports(1).unwrap();
-        let (dir, elsewhere) = (lab.state_dir().join("lab"), lab.dir.path().join("elsewhere.toml"));
+        let dir = lab.state_dir().join("lab");
+        let elsewhere = lab.dir.path().join("elsewhere.toml");
         let config = std::fs::read_to_string(dir.join("cluster.toml")).unwrap();
         let moved = config.replace(&format!(":{}\"", lab.ports[1]), &format!(":{}\"", port.first()));
         std::fs::write(&elsewhere, moved).unwrap();
-        let (certificate, key) = (dir.join("keys/node-2.pem"), dir.join("keys/node-2.key"));
+        let certificate = dir.join("keys/node-2.pem");
+        let key = dir.join("keys/node-2.key");
         let secrets = ["--certificate", certificate.to_str().unwrap(), "--key", key.to_str().unwrap()];
         let secrets = if protocol == "pbft" { &secrets[..] } else { &secrets[..2] };
         let double = Node::start(&lab, 2, &elsewhere, &copy, secrets);
@@ -256,8 +258,10 @@ fn errors_say_that_a_directory_belongs_to_another_user() {
         command.args(args).uid(NOBODY).gid(NOBODY).current_dir("/");
         command.env("CONSENSUSCTL_STATE_DIR", lab.state_dir()).output().unwrap().into()
     };
-    let (status, list) = (&["status"][..], &["cluster", "list"][..]);
-    let (named, up) = (&["status", "--cluster", "lab"][..], &["cluster", "up", "--cluster", "lab"][..]);
+    let status = &["status"][..];
+    let list = &["cluster", "list"][..];
+    let named = &["status", "--cluster", "lab"][..];
+    let up = &["cluster", "up", "--cluster", "lab"][..];
     let all = lab.state_dir().display().to_string();
     let own = format!("{all}/lab");
     let connect = format!("connect to the supervisor of the cluster lab at {own}/supervisor.sock");

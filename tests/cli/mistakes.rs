@@ -30,8 +30,10 @@ fn a_port_in_use_is_reported_with_its_process_before_anything_starts() {
 fn a_cluster_that_is_refused_leaves_nothing_behind() {
     let lab = Lab::new(3, Mode::Processes);
     let taken = TcpListener::bind(("127.0.0.1", lab.ports[0])).unwrap();
-    let (nowhere, keys) = (lab.dir.path().join("nowhere.toml"), lab.dir.path().join("keys"));
-    let (nowhere, config) = (nowhere.to_str().unwrap(), lab.config());
+    let nowhere = lab.dir.path().join("nowhere.toml");
+    let keys = lab.dir.path().join("keys");
+    let nowhere = nowhere.to_str().unwrap();
+    let config = lab.config();
     let missing = format!("error: {nowhere}: cannot be read: No such file or directory (os error 2)");
     let too_many = "error: a cluster can have 1 to 31 nodes, not 1000";
     let up = |more: &[&str]| lab.run(&[&["cluster", "up", "--name", "lab"][..], more].concat());
@@ -353,7 +355,9 @@ fn a_data_directory_of_another_node_is_refused() {
     let lab = Lab::up(3, Mode::Processes);
     lab.put("a", "1");
     lab.run(&["cluster", "down"]).ok();
-    let (one, two, aside) = (lab.node_dir(1), lab.node_dir(2), lab.dir.path().join("aside"));
+    let one = lab.node_dir(1);
+    let two = lab.node_dir(2);
+    let aside = lab.dir.path().join("aside");
     std::fs::rename(&one, &aside).unwrap();
     std::fs::rename(&two, &one).unwrap();
     std::fs::rename(&aside, &two).unwrap();
@@ -378,7 +382,8 @@ fn a_node_creates_its_data_directory_only_on_request() {
     let lab = Lab::up(3, Mode::Processes);
     let config = lab.state_dir().join(&lab.name).join("cluster.toml");
     lab.run(&["cluster", "down"]).ok();
-    let (config, nowhere) = (config.to_str().unwrap(), lab.dir.path().join("nowhere"));
+    let config = config.to_str().unwrap();
+    let nowhere = lab.dir.path().join("nowhere");
     let node = ["node", "--id", "1", "--config", config, "--data-dir", nowhere.to_str().unwrap()];
     let refused = format!("error: {}", no_data(&nowhere));
     lab.run(&node).fails(2, &refused);

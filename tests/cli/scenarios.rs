@@ -249,8 +249,8 @@ fn on_a_running_cluster_only_own_keys_are_touched_and_all_faults_end() {
     let hooks = format!(
         "kill = '{ours} kv put other 1 && {ours} kill {{node}}'\nstart = '{ours} cluster restart {{node}}'"
     );
-    let (hooks, endpoints) =
-        (file(temp.path(), "hooks.toml", &hooks), [1, 2, 3].map(|id| lab.address(id)).join(","));
+    let hooks = file(temp.path(), "hooks.toml", &hooks);
+    let endpoints = [1, 2, 3].map(|id| lab.address(id)).join(",");
     for (last, code) in [("wait 50 writes", 0), ("wait healthy --timeout 1s", 1)] {
         let steps =
             format!("steps = \"\"\"\nwait 50 writes\nkill leader\n{last}\n\"\"\"\n[workload]\nwatches = 2");

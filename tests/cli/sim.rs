@@ -9,7 +9,8 @@ fn trace(more: &[&str]) -> (String, String) {
     let args = ["sim", "--seed", "1", "--faults", "none", "--time", "1s", "--trace"];
     let output = Command::new(env!("CARGO_BIN_EXE_consensusctl")).args(args).args(more).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    let (stdout, stderr) = (text(output.stdout), text(output.stderr));
+    let stdout = text(output.stdout);
+    let stderr = text(output.stderr);
     assert!(output.status.success(), "{stderr}");
     (stdout, stderr)
 }

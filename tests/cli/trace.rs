@@ -24,7 +24,8 @@ fn every_arrow_of_a_recorded_run_is_true() {
     let events = read_jsonl(&std::fs::read_to_string(&file).unwrap()).unwrap();
     assert!(events.is_sorted_by_key(|event| event.at_us));
     let key = |event: &Event| {
-        let (place, peer) = (event.place.clone(), event.peer.clone().unwrap());
+        let place = event.place.clone();
+        let peer = event.peer.clone().unwrap();
         let ends = if event.kind == EventKind::Send { (place, peer) } else { (peer, place) };
         (ends, event.id.unwrap())
     };
@@ -32,7 +33,8 @@ fn every_arrow_of_a_recorded_run_is_true() {
     let sent: BTreeMap<_, _> = of(EventKind::Send).map(|event| (key(event), event)).collect();
     assert_eq!(sent.len(), of(EventKind::Send).count(), "no two messages of a link have the same id");
     // The first and the last messages may have their other end outside of the recorded time.
-    let (begin, end) = (events[0].at_us + 300_000, events.last().unwrap().at_us - 300_000);
+    let begin = events[0].at_us + 300_000;
+    let end = events.last().unwrap().at_us - 300_000;
     let mut arrived = 0;
     for event in of(EventKind::Receive).filter(|event| (begin..end).contains(&event.at_us)) {
         let origin = sent.get(&key(event)).unwrap_or_else(|| panic!("{event} was never sent"));
@@ -61,7 +63,8 @@ fn every_arrow_of_a_recorded_run_is_true() {
 #[test]
 fn mistakes_are_explained() {
     let lab = Lab::new(1, Mode::InProcess);
-    let (run, other) = (path(&lab, "run.jsonl"), path(&lab, "run.txt"));
+    let run = path(&lab, "run.jsonl");
+    let other = path(&lab, "run.txt");
     std::fs::write(&run, "{}\n{}\n").unwrap();
     lab.run(&["trace", "export", &run, &other]).fails(
         2,

@@ -30,8 +30,8 @@ fn versions_are_mixed_under_load_and_no_write_is_lost() {
     let old = std::env::var("OLD_CONSENSUSCTL").unwrap_or_else(|_| NEW.to_owned());
     let printed =
         CommandOutput::from(Command::new(&old).args(["version", "--output", "json"]).output().unwrap());
-    let (was, is): (Version, _) =
-        (serde_json::from_value(printed.ok().json()).unwrap(), consensusctl_server::version());
+    let was: Version = serde_json::from_value(printed.ok().json()).unwrap();
+    let is = consensusctl_server::version();
     for protocol in ["raft", "pbft"] {
         let lab = Lab::of(protocol, 4, Mode::Processes);
         let up = Command::new(&old).args(lab.up_args(&["--state-dir"])).arg(lab.state_dir()).output();
@@ -63,9 +63,11 @@ fn versions_are_mixed_under_load_and_no_write_is_lost() {
 #[test]
 fn a_program_that_does_not_fit_changes_nothing() {
     let lab = Lab::up(3, Mode::Processes);
-    let (ours, pids) = (consensusctl_server::version(), lab.pids());
+    let ours = consensusctl_server::version();
+    let pids = lab.pids();
     let upgrade = |name: &str, version: Option<Version>| {
-        let (program, version) = (lab.dir.path().join(name), serde_json::to_string(&version).unwrap());
+        let program = lab.dir.path().join(name);
+        let version = serde_json::to_string(&version).unwrap();
         fs::write(
             &program,
             format!(

@@ -14,7 +14,8 @@ fn every_command_is_understood_by_the_command_line() {
     let dir = StateDir::new(Some("/x".into())).unwrap().cluster("lab").unwrap();
     let ids = BTreeSet::from([1, 3]);
     let link = |effect| {
-        let (from, to) = (BTreeSet::from([1]), BTreeSet::from([2]));
+        let from = BTreeSet::from([1]);
+        let to = BTreeSet::from([2]);
         Fault::Link(LinkFault { from, to, kinds: BTreeSet::from(["AppendEntries".to_owned()]), effect })
     };
     let disk = |fault| Fault::Disk { ids: ids.clone(), fault };

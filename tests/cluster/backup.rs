@@ -169,7 +169,9 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
     let lab = Lab::of("pbft", 4, Mode::InProcess);
     lab.start().ok();
     let path = |name: &str| lab.dir.path().join(name).display().to_string();
-    let (bootstrap, first, second) = (path("founding.toml"), path("first"), path("second"));
+    let bootstrap = path("founding.toml");
+    let first = path("first");
+    let second = path("second");
     fs::copy(lab.node_dir(1).with_file_name("cluster.toml"), &bootstrap).unwrap();
     lab.run(&["backup", "save", &first]).ok();
     lab.run(&["member", "recover", "2"]).ok();
@@ -196,7 +198,8 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
         .extend((5..=7).map(|id| consensusctl_cluster::config::MemberConfig::new(id, "learner:1")));
     consensusctl_cluster::check_attestation(&learning, &read(&first)).unwrap();
 
-    let (mut state, mut forged) = (read(&first), fs::File::create(path("forged")).unwrap());
+    let mut state = read(&first);
+    let mut forged = fs::File::create(path("forged")).unwrap();
     write_backup(&state.origin, &*state.state.snapshot(), &mut forged).unwrap();
     verify(&path("forged")).fails(1, "error: the backup is not signed\nhint: …");
     write_attestation(&read(&second).attestation.unwrap(), &mut forged).unwrap();
@@ -209,7 +212,8 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
 fn backups_of_the_previous_format_are_restored() {
     for protocol in ["raft", "pbft"] {
         let lab = Lab::new(1, Mode::InProcess);
-        let (file, port) = (format!("tests/backups/format-7-{protocol}.backup"), lab.ports[0].to_string());
+        let file = format!("tests/backups/format-7-{protocol}.backup");
+        let port = lab.ports[0].to_string();
         let file = fs::canonicalize(file).unwrap_or_default().display().to_string();
         lab.run(&["backup", "restore", &file, "--name", &lab.name, "--port", &port, "--nodes", "1"]).ok();
         assert_eq!(lab.run(&["kv", "get", "colour", "--user", "root:secret"]).ok().stdout, "green\n");

@@ -51,7 +51,9 @@ struct Seen {
 
 /// Follows a watch up to the last key. `check` is called for each change.
 async fn follow(client: Client, mut check: impl FnMut(i64, &Bytes, &Bytes)) -> Seen {
-    let (mut watch, mut through, mut hasher) = (client.watch(&KeyRange::ALL, 2), 1, DefaultHasher::new());
+    let mut watch = client.watch(&KeyRange::ALL, 2);
+    let mut through = 1;
+    let mut hasher = DefaultHasher::new();
     loop {
         for change in watch.next().await.unwrap().changes {
             assert_eq!(change.revision(), through + 1, "no revision is left out, repeated or out of order");
@@ -70,7 +72,8 @@ async fn write(client: Client, writer: usize, over: Arc<AtomicBool>, acknowledge
         if over.load(Ordering::Relaxed) {
             return;
         }
-        let (key, value) = (Bytes::from(format!("writer/{writer}")), Bytes::from(number.to_string()));
+        let key = Bytes::from(format!("writer/{writer}"));
+        let value = Bytes::from(number.to_string());
         // A write whose outcome is unknown may be among the changes or not.
         if let Ok(put) =
             client.put(PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() }).await
@@ -88,13 +91,15 @@ fn crowd(endpoints: &[String], faults: impl FnOnce()) {
         let connect = |_| runtime.block_on(Client::connect(endpoints, OPTIONS)).unwrap();
         (0..count.div_ceil(SHARED_BY)).map(connect).collect()
     };
-    let (watching, writing) = (clients(WATCHES), clients(WRITERS));
+    let watching = clients(WATCHES);
+    let writing = clients(WRITERS);
     let _guard = runtime.enter();
     let mut watches = JoinSet::new();
     for client in watching.iter().cycle().take(WATCHES) {
         watches.spawn(follow(client.clone(), |_, _, _| {}));
     }
-    let (over, acknowledged) = (Arc::new(AtomicBool::new(false)), Acknowledged::default());
+    let over = Arc::new(AtomicBool::new(false));
+    let acknowledged = Acknowledged::default();
     let mut writers = JoinSet::new();
     for (number, client) in writing.iter().cycle().take(WRITERS).enumerate() {
         writers.spawn(write(client.clone(), number, Arc::clone(&over), Arc::clone(&acknowledged)));
@@ -187,7 +192,8 @@ fn ten_thousand_leases_last_while_they_are_kept_alive() {
         granted.join_all().await;
         let before = epoch();
         let ids: Vec<i64> = (1..=LEASES).collect();
-        let (mut sent, mut slowest) = (Instant::now(), Duration::ZERO);
+        let mut sent = Instant::now();
+        let mut slowest = Duration::ZERO;
         for _ in 0..SECONDS {
             tokio::time::sleep_until(sent + Duration::from_secs(1)).await;
             sent = Instant::now();
@@ -199,13 +205,15 @@ fn ten_thousand_leases_last_while_they_are_kept_alive() {
         let answered = Instant::now();
         assert_eq!(epoch(), before, "the keep-alives caused an election");
         let mut watch = client.watch(&KeyRange::ALL, client.revision().await.unwrap() + 1);
-        let (mut first, mut ended) = (None, 0);
+        let mut first = None;
+        let mut ended = 0;
         while ended < LEASES {
             let changes = watch.next().await.unwrap().changes;
             ended += changes.iter().filter(|change| change.is_deletion).count() as i64;
             first.get_or_insert_with(|| sent.elapsed());
         }
-        let (first, last) = (first.unwrap(), answered.elapsed());
+        let first = first.unwrap();
+        let last = answered.elapsed();
         println!(
             "{LEASES} leases: a round of keep-alives took up to {slowest:?}; they ended after {first:?} to {last:?}"
         );

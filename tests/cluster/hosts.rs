@@ -30,7 +30,8 @@ impl Hosts {
         hosts.lab.run(&["cluster", "new", &hosts.config()]).ok();
         std::fs::create_dir(hosts.lab.dir.path().join("data")).unwrap();
         let start = |id| {
-            let (config, dir) = (hosts.lab.config(), hosts.data(id));
+            let config = hosts.lab.config();
+            let dir = hosts.data(id);
             Node::start(&hosts.lab, id, &config, &dir, &[&["--create"], more].concat())
         };
         let nodes = (1..=count as u64).map(start).collect();
@@ -64,7 +65,8 @@ fn a_cluster_without_a_supervisor_is_found_by_its_configuration_or_any_of_its_no
         waited.stdout.starts_with("lab (raft): leader ") && waited.stdout.contains(", healthy\n"),
         "{waited:#?}"
     );
-    let (second, operator) = (hosts.address(2), hosts.key("operator.pem"));
+    let second = hosts.address(2);
+    let operator = hosts.key("operator.pem");
     for choice in [&["--config", &config][..], &["--endpoints", &second, "--cert", &operator]] {
         let status = eventually("it is healthy", || {
             Some(hosts.lab.run(&[&["status", "--output", "json"][..], choice].concat()).json())
@@ -106,7 +108,9 @@ fn invalid_ways_to_choose_a_cluster_are_refused() {
         let others = Hosts::of_authority(Some(&hosts), 1, &[]);
         (hosts, others)
     };
-    let (config, here, there) = (hosts.config(), hosts.address(1), others.address(1));
+    let config = hosts.config();
+    let here = hosts.address(1);
+    let there = others.address(1);
     let run = |args: &[&str]| hosts.lab.run(args);
     run(&["status", "--config", &config, "--endpoints", &here])
         .fails(2, "error: --config and --endpoints both choose a cluster\nhint: remove one of them");
@@ -136,7 +140,8 @@ fn invalid_ways_to_choose_a_cluster_are_refused() {
     run(&["wait", "--until", "leader", "--endpoints", "nonsense"])
         .fails(2, "error: endpoint \"nonsense\" has no port: write it as host:port");
     let id = |hosts: &Hosts| ClusterConfig::load(&hosts.lab.config()).unwrap().cluster_id;
-    let (our_id, their_id) = (id(&hosts), id(&others));
+    let our_id = id(&hosts);
+    let their_id = id(&others);
     let two_clusters = format!(
         "error: {here} belongs to the cluster lab, but {there} belongs to another cluster, lab (ids {our_id:016x} and \
          {their_id:016x})\n\

@@ -38,7 +38,8 @@ fn settled(lab: &Lab) -> Option<BTreeSet<u64>> {
     }
     let id = |node: &Value| node["id"].as_u64();
     let ids = |nodes: &Value| nodes.as_array()?.iter().map(id).collect::<Option<BTreeSet<u64>>>();
-    let (members, nodes) = (ids(&listed["members"])?, ids(&lab.status()["nodes"])?);
+    let members = ids(&listed["members"])?;
+    let nodes = ids(&lab.status()["nodes"])?;
     (members == nodes && lab.run(&["wait", "--until", "healthy", "--timeout", "10s"]).code == 0)
         .then_some(members)
 }

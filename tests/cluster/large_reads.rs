@@ -33,9 +33,11 @@ fn read_more_than_a_reply(protocol: &'static str, nodes: usize) {
     // So it reads most pages twice, and cannot hold the whole result.
     let gateway = Gateway::start(&lab, &["--call-memory-bytes", "134217728", "--timeout", "60s"]);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let (mut node, mut gateway) = (connect(&lab.address(2)).await, connect(&gateway.address).await);
+        let mut node = connect(&lab.address(2)).await;
+        let mut gateway = connect(&gateway.address).await;
         for number in 0..KEYS {
-            let (key, value) = (Bytes::from(vec![b'k', number]), vec![number; VALUE_BYTES].into());
+            let key = Bytes::from(vec![b'k', number]);
+            let value = vec![number; VALUE_BYTES].into();
             gateway.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
         }
         let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };

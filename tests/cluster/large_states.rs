@@ -72,8 +72,8 @@ fn an_idle_node_returns_the_memory_of_what_was_compacted() {
         }
         client.close().await;
     });
-    let (stored, full) =
-        (metric("etcd_mvcc_db_total_size_in_bytes"), metric("process_resident_memory_bytes"));
+    let stored = metric("etcd_mvcc_db_total_size_in_bytes");
+    let full = metric("process_resident_memory_bytes");
     lab.run(&["kv", "del", "--prefix", "k"]).ok();
     lab.run(&["kv", "compact"]).ok();
     eventually("the memory is returned", || {

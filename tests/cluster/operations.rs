@@ -212,7 +212,8 @@ fn clients_reach_a_byzantine_cluster_that_has_moved_as_a_whole() {
     // From now on, the replicated configuration has addresses.
     hosts.run(&["member", "move", "4", &hosts.lab.address(5), "--timeout", "60s"]).ok();
     hosts.nodes.clear();
-    let (elsewhere, mut config) = (Lab::new(4, Mode::Processes), fs::read_to_string(&hosts.config).unwrap());
+    let elsewhere = Lab::new(4, Mode::Processes);
+    let mut config = fs::read_to_string(&hosts.config).unwrap();
     for (old, new) in [1, 2, 3, 5].into_iter().zip(1..) {
         config = config.replace(&hosts.lab.address(old), &elsewhere.address(new));
     }
@@ -240,7 +241,8 @@ fn a_removed_node_exits_and_its_id_stays_taken() {
         assert_eq!(hosts.nodes.get_mut(&last).unwrap().exit_code(), Some(7), "{protocol}");
         hosts.wait_until_healthy();
 
-        let (next, address) = (last + 1, hosts.lab.address(last + 1));
+        let next = last + 1;
+        let address = hosts.lab.address(last + 1);
         hosts.run(&["member", "add", &format!("{id}={address}")]).fails(
             2,
             &format!("error: node {id} was removed, and its id cannot be used again\nhint: the next free id is {next}"),
@@ -329,7 +331,8 @@ fn a_raft_node_learns_from_a_peer_that_its_data_is_old() {
 fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
     let mut hosts = Hosts::new("raft", 3);
     // A rollback marker gives it the incarnation that it would get in the year 2100.
-    let (marker, incarnation) = (hosts.path(3, "anchor"), 4_102_444_800_000);
+    let marker = hosts.path(3, "anchor");
+    let incarnation = 4_102_444_800_000;
     hosts.nodes.remove(&3);
     fs::remove_dir_all(hosts.path(3, "data")).unwrap();
     RollbackMarker { incarnation, ..RollbackMarker::default() }
@@ -485,8 +488,8 @@ fn a_stolen_client_key_is_revoked() {
 #[test]
 fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
     let mut hosts = Hosts::new("raft", 3);
-    let (issued, installed) =
-        (hosts.config.with_file_name("keys/node-3.pem"), hosts.path(3, "keys/node-3.pem"));
+    let issued = hosts.config.with_file_name("keys/node-3.pem");
+    let installed = hosts.path(3, "keys/node-3.pem");
     let operator = hosts.config.with_file_name("keys/operator.pem");
     hosts.issue(&["renew", "--valid-for", "36h"]).ok();
     assert_eq!(fs::read(&installed).unwrap(), fs::read(&issued).unwrap());
@@ -553,8 +556,8 @@ fn a_copy_from_when_a_node_was_alone_ends_up_with_the_data_of_the_others() {
 fn a_revocation_outlasts_a_node_that_was_down_and_an_old_copy_of_the_keys() {
     let mut hosts = Hosts::new("raft", 3);
     hosts.run(&["keys", "certify", "--client", "eve"]).ok();
-    let (installed, before) =
-        (hosts.path(3, "keys/node-3.pem"), fs::read(hosts.path(3, "keys/node-3.pem")).unwrap());
+    let installed = hosts.path(3, "keys/node-3.pem");
+    let before = fs::read(hosts.path(3, "keys/node-3.pem")).unwrap();
     hosts.run(&["keys", "revoke", "--client", "eve"]).ok();
     fs::write(&installed, before).unwrap();
     hosts.start(3, &[]);

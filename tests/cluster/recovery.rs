@@ -133,7 +133,8 @@ fn a_pbft_primary_with_a_repaired_log_keeps_its_data_but_not_its_key() {
     lab.run(&["kill", "1"]).ok();
     damage_log(&lab, 1);
     lab.run(&["wal", "repair", "1"]).ok();
-    let (repaired, newest) = (lab.dir.path().join("repaired"), lab.dir.path().join("newest"));
+    let repaired = lab.dir.path().join("repaired");
+    let newest = lab.dir.path().join("newest");
     copy(&lab.node_dir(1), &repaired);
     lab.run(&["cluster", "restart", "1"]).ok();
     let status = lab.run(&["status", "--output", "json"]).json();
@@ -167,7 +168,8 @@ fn with_strict_protection_an_old_copy_that_nobody_knows_of_loses_nothing() {
     lab.start().ok();
     lab.put("a", "old");
     lab.run(&["cluster", "down"]).ok();
-    let (dir, copied) = (lab.node_dir(3), lab.dir.path().join("copy"));
+    let dir = lab.node_dir(3);
+    let copied = lab.dir.path().join("copy");
     copy(&dir, &copied);
     lab.start().ok();
     lab.run(&["kill", "2"]).ok();

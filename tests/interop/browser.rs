@@ -31,7 +31,8 @@ impl Drop for Browser {
 
 impl Browser {
     pub(crate) async fn open(page: &str) -> Self {
-        let (port, profile) = (free_ports(1).unwrap(), tempfile::tempdir().unwrap());
+        let port = free_ports(1).unwrap();
+        let profile = tempfile::tempdir().unwrap();
         let driver = Command::new("chromedriver")
             .arg(format!("--port={}", port.first()))
             .process_group(0)

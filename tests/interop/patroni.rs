@@ -61,7 +61,8 @@ impl Postgres {
         let programs = programs();
         crate::support::has_tool(programs.is_some(), "PostgreSQL", "apt-get install postgresql");
         let programs = programs?;
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2 * MEMBERS as u16).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_ports(2 * MEMBERS as u16).unwrap();
         // PostgreSQL does not run as root.
         let user = if geteuid().is_root() { User::from_name("postgres").unwrap() } else { None };
         if let Some(user) = &user {
@@ -104,7 +105,10 @@ impl Postgres {
 
 /// Patroni's configuration. It has a short time to live, so that the test need not wait for long.
 fn configuration(name: &str, ports: &[u16], endpoints: &[String], dir: &Path, programs: &Path) -> String {
-    let (api, postgres, dir, programs) = (ports[0], ports[1], dir.display(), programs.display());
+    let api = ports[0];
+    let postgres = ports[1];
+    let dir = dir.display();
+    let programs = programs.display();
     let hosts = endpoints.join(",");
     format!(
         "scope: test\nname: {name}\n\

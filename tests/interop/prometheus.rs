@@ -29,7 +29,8 @@ fn a_prometheus_finds_everything_that_the_dashboard_shows() {
     if !is_installed("prometheus", "prometheus") {
         return;
     }
-    let (lab, metrics_port) = (Lab::new(3, Mode::Processes), free_ports(1).unwrap());
+    let lab = Lab::new(3, Mode::Processes);
+    let metrics_port = free_ports(1).unwrap();
     lab.start_with(&["--metrics-port", &metrics_port.first().to_string()]).ok();
     let supervisor = format!("127.0.0.1:{}", metrics_port.first());
     let gateway = Gateway::start(&lab, &[]);

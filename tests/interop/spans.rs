@@ -57,7 +57,8 @@ impl Collector {
     }
 
     fn start_on(mut server: Server) -> Self {
-        let (runtime, (sender, arriving)) = (Runtime::new().unwrap(), mpsc::channel());
+        let runtime = Runtime::new().unwrap();
+        let (sender, arriving) = mpsc::channel();
         let incoming = runtime.block_on(async { TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap() });
         let address = incoming.local_addr().unwrap();
         let server = server.add_service(TraceServiceServer::new(Service(sender)));
@@ -93,7 +94,8 @@ fn exporting(mut lab: Lab, collector: SocketAddr) -> Lab {
 
 /// Puts a key in a trace whose id repeats this byte, and returns the HTTP status.
 fn put(address: &str, trace: u8, sampled: bool, body: &str) -> u16 {
-    let (trace, caller) = (u128::from_be_bytes([trace; 16]), u64::from_be_bytes(CALLER));
+    let trace = u128::from_be_bytes([trace; 16]);
+    let caller = u64::from_be_bytes(CALLER);
     let header = format!("traceparent: 00-{trace:032x}-{caller:016x}-0{}", u8::from(sampled));
     http(address, "POST /v3/kv/put", &[&header], body).0
 }

@@ -352,14 +352,16 @@ const DRAWN_ARROWS: &str = "
 
 /// The messages that have arrived according to the output of `sim --trace`. Of duplicates, the first one counts.
 fn recorded_arrows(trace: &str) -> BTreeSet<String> {
-    let (mut sent, mut arrows) = (BTreeMap::new(), BTreeSet::new());
+    let mut sent = BTreeMap::new();
+    let mut arrows = BTreeSet::new();
     for event in trace.lines().filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
         if event.kind == EventKind::Send {
             sent.insert(event.id, event);
         } else if event.kind == EventKind::Receive
             && let Some(origin) = sent.remove(&event.id)
         {
-            let (from, to) = (origin.node.unwrap(), event.node.unwrap());
+            let from = origin.node.unwrap();
+            let to = event.node.unwrap();
             arrows.insert(format!("node {from} {} node {to} {}", origin.at_us, event.at_us));
         }
     }

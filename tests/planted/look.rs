@@ -30,7 +30,8 @@ fn main() -> ExitCode {
         Some("pbft") => Simulator::of::<Pbft>(),
         Some(other) => panic!("no protocol is called {other}"),
     };
-    let (mut options, mut seeds) = (RunOptions::default(), u64::MAX);
+    let mut options = RunOptions::default();
+    let mut seeds = u64::MAX;
     let mut jobs = std::thread::available_parallelism().map_or(1, usize::from);
     while let Some(name) = args.next() {
         let value = args.next().expect("a value for each option");
@@ -49,7 +50,8 @@ fn main() -> ExitCode {
         }
     }
     let mut round = Sweep { options, seeds: 0, jobs, guided: false };
-    let (mut runs, mut failed) = (0, None);
+    let mut runs = 0;
+    let mut failed = None;
     while failed.is_none() && cpu_seconds() < seconds && runs < seeds {
         round.seeds = (4 * jobs as u64).min(seeds - runs);
         let found = sweep(simulator, &round, &|_| {});

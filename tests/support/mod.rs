@@ -52,7 +52,8 @@ impl Etcd {
         if !is_installed("etcd", "etcd-server") {
             return None;
         }
-        let (data, ports) = (tempfile::tempdir().unwrap(), free_ports(2).unwrap());
+        let data = tempfile::tempdir().unwrap();
+        let ports = free_ports(2).unwrap();
         let urls: Vec<String> = ports.ports().map(|port| format!("http://127.0.0.1:{port}")).collect();
         let process = Command::new("etcd")
             .args(["--data-dir", data.path().to_str().unwrap(), "--name", "compare"])

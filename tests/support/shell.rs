@@ -33,7 +33,8 @@ impl Shell {
     }
 
     fn command(&self, line: &str) -> Command {
-        let (mut shell, dir) = (Command::new("sh"), self.lab.dir.path());
+        let mut shell = Command::new("sh");
+        let dir = self.lab.dir.path();
         shell
             .args(["-c", &format!("{}{line}", self.definitions)])
             .current_dir(dir.join("work"))

@@ -98,7 +98,8 @@ impl Log {
 
     /// The operations that follow `number`, until they have reached `max_bytes`.
     pub(crate) fn ops_after(&self, number: OpNumber, max_bytes: usize) -> Vec<Op> {
-        let (start, following) = (self.offset(number), self.entries.iter().skip(self.count_up_to(number)));
+        let start = self.offset(number);
+        let following = self.entries.iter().skip(self.count_up_to(number));
         let wanted = following.take_while(|entry| entry.offset - entry.op.bytes() - start < max_bytes);
         wanted.map(|entry| entry.op.clone()).collect()
     }
@@ -122,7 +123,9 @@ impl Log {
     pub(crate) fn compact(&mut self, number: OpNumber, keep_bytes: usize) {
         let end = self.offset(number).saturating_sub(keep_bytes);
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.offset <= end) {
-            (self.base, self.base_view, self.base_offset) = (self.base.next(), entry.op.view, entry.offset);
+            self.base = self.base.next();
+            self.base_view = entry.op.view;
+            self.base_offset = entry.offset;
         }
     }
 

@@ -29,7 +29,8 @@ pub(crate) fn replay(
     for (lsn, record) in records {
         match record {
             Record::View { view, last_normal_view, op_number } => {
-                (state.view, state.last_normal_view) = (view, last_normal_view);
+                state.view = view;
+                state.last_normal_view = last_normal_view;
                 state.log.truncate(op_number);
             }
             Record::Op { op_number, previous, commit_number, op } => {

@@ -68,7 +68,9 @@ impl Simulated for Replica {
     fn lies(setup: &LieSetup<'_, Self>, from: NodeId, message: &Message) -> Vec<Lie<Message>> {
         let command = vec![0; setup.options.max_op_bytes].into();
         let requests = vec![Proposal { id: RequestId::default(), time: WallTime(0), command }];
-        let (view, body, zero) = (message.view, message.body.clone(), OpNumber::ZERO);
+        let view = message.view;
+        let body = message.body.clone();
+        let zero = OpNumber::ZERO;
         let ops = vec![Op { view, requests: requests.clone() }];
         let lie = |flaw, body| Lie { flaw, from, message: Message { view, body } };
         vec![

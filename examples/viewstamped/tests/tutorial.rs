@@ -51,8 +51,8 @@ fn a_real_node_catches_up_from_a_checkpoint() {
 fn arbitrary_message(rng: &mut Rng, view: u64, last: u64) -> Message {
     let mut near =
         |number: u64| *rng.pick(&[0, number.saturating_sub(1), number, number, number + 1, u64::MAX]);
-    let ([view, other_view], [op_number, commit_number]) =
-        ([view; 2].map(&mut near).map(Epoch), [last; 2].map(&mut near).map(Index));
+    let [view, other_view] = [view; 2].map(&mut near).map(Epoch);
+    let [op_number, commit_number] = [last; 2].map(&mut near).map(Index);
     let ops = vec![Op { view: other_view, requests: Vec::new() }; 2];
     let bodies = [
         Body::Request(Vec::new()),
@@ -73,9 +73,11 @@ fn messages_that_make_no_sense_cause_no_panic() {
     for seed in 0..100 {
         let setup = Setup::new(NodeId(1), [1, 2, 3].map(NodeId), Options::default());
         let mut replica = Replica::recover(setup, Recovered::default()).unwrap();
-        let (mut rng, mut out) = (Rng::new(seed, 0), consensusctl_core::Output::default());
+        let mut rng = Rng::new(seed, 0);
+        let mut out = consensusctl_core::Output::default();
         for step in 0..1000 {
-            let (status, from) = (replica.status(), NodeId(rng.below(5)));
+            let status = replica.status();
+            let from = NodeId(rng.below(5));
             let message = arbitrary_message(&mut rng, status.epoch, status.last);
             let input = match Checked::new::<Replica>(&replica.checker(), from, message) {
                 Ok(message) => Input::Message { from, message },

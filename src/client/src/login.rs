@@ -120,7 +120,8 @@ pub async fn sign_token(
 pub async fn hash_password(password: String) -> Password {
     let hash = move || {
         let unknown = || format!("{:x}", rand::random::<u128>());
-        let (salt, password) = (rand::random(), if password.is_empty() { unknown() } else { password });
+        let salt = rand::random();
+        let password = if password.is_empty() { unknown() } else { password };
         Password::new(salt, &key_of_password(password, &salt))
     };
     tokio::task::spawn_blocking(hash).await.expect("the runtime is running")

@@ -91,7 +91,8 @@ impl Client {
     pub async fn log_in(self, user: Option<User>) -> Result<Self, Error> {
         let Some(user) = user else { return Ok(self) };
         self.get_token(&user).await?;
-        let (recheck, mut task) = (Arc::new(Notify::new()), JoinSet::new());
+        let recheck = Arc::new(Notify::new());
+        let mut task = JoinSet::new();
         task.spawn(stay_logged_in(Arc::downgrade(&self.0), user, Arc::clone(&recheck)));
         Ok(Self(self.0, Some(Arc::new(Relogin { recheck, _task: task }))))
     }
@@ -335,7 +336,8 @@ impl Client {
     /// The operations are sent in batches of up to [`MAX_BATCH_COMMANDS`], one after the other. The timeout applies to
     /// each batch, and once more to the operations that it leaves open, which are then sent on their own.
     pub async fn execute_all(&self, ops: Vec<Op>) -> Vec<Result<Reply, Error>> {
-        let (mut results, mut ops) = (Vec::with_capacity(ops.len()), ops.into_iter());
+        let mut results = Vec::with_capacity(ops.len());
+        let mut ops = ops.into_iter();
         while ops.len() > 0 {
             let batch = ops.by_ref().take(MAX_BATCH_COMMANDS);
             results.extend(match &*self.0 {

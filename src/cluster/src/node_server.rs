@@ -184,7 +184,8 @@ pub struct NodeServer {
 impl NodeServer {
     /// Starts the node and serves its ports. Returns once it listens.
     pub async fn start(entry: &'static Entry, config: ServerConfig) -> Result<Self> {
-        let (id, endpoints) = (config.node.id, &config.endpoints);
+        let id = config.node.id;
+        let endpoints = &config.endpoints;
         let address = endpoints.listen.as_ref().or(config.node.member().map(|member| &member.address));
         let address =
             address.ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?;
@@ -197,7 +198,8 @@ impl NodeServer {
             clients: bind(endpoints.client_listen.as_ref().or(endpoints.client_address.as_ref())).await?,
             metrics: bind(endpoints.metrics_listen.as_ref()).await?,
         };
-        let (how, limits) = (Box::new((entry, config.clone())), config.local.limits);
+        let how = Box::new((entry, config.clone()));
+        let limits = config.local.limits;
         // Not on the runtime's own threads, as reading a long log takes time.
         let started = tokio::task::spawn_blocking(move || (entry.start)(config.node, limits)).await;
         let started = started.map_err(|panic| Error::failed(format!("a panic while starting: {panic}")))?;
@@ -223,8 +225,8 @@ impl NodeServer {
     /// Applies the settings that can [change](ClusterConfig::reload) while the node runs.
     pub fn reload(&mut self, config: &ClusterConfig) {
         let ServerConfig { node, local, source, .. } = &mut self.started.1;
-        (*local, *source) =
-            (local_settings(config, node.id.0), CredentialSource::new(config, node.id.0, &source.file));
+        *local = local_settings(config, node.id.0);
+        *source = CredentialSource::new(config, node.id.0, &source.file);
         self.node.handle.reload(local.clone());
         self.source.send_replace(source.clone());
     }

@@ -117,7 +117,8 @@ impl Attempts {
             AttemptFailure::Unknown => self.maybe_executed = true,
             // The node may only be slow, so the next one gets more time.
             AttemptFailure::TimedOut => {
-                (self.maybe_executed, self.timeout) = (true, self.timeout.saturating_mul(2));
+                self.maybe_executed = true;
+                self.timeout = self.timeout.saturating_mul(2);
             }
         }
         self.failed += 1;

@@ -196,7 +196,8 @@ impl Encode for PublicKey {
 
 impl Decode for PublicKey {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (scheme, bytes) = (reader.u8()?, reader.array()?);
+        let scheme = reader.u8()?;
+        let bytes = reader.array()?;
         match scheme {
             ED25519 => Self::from_bytes(&bytes).ok(),
             TAG => Some(Self(Public::Tag(bytes))),
@@ -372,9 +373,10 @@ mod tests {
     fn both_libraries_make_the_same_keys_and_signatures() {
         use ed25519_dalek::Signer as _;
         for byte in 0..20 {
-            let (seed, text) = ([byte; 32], vec![byte; 50 * usize::from(byte)]);
-            let (key, other) =
-                (SecretKey::from_seed(Scheme::Ed25519, seed), ed25519_dalek::SigningKey::from(seed));
+            let seed = [byte; 32];
+            let text = vec![byte; 50 * usize::from(byte)];
+            let key = SecretKey::from_seed(Scheme::Ed25519, seed);
+            let other = ed25519_dalek::SigningKey::from(seed);
             assert_eq!((key.seed(), key.public().to_bytes()), (seed, other.verifying_key().to_bytes()));
             assert_eq!(key.sign(&text).0, other.sign(&text).to_bytes());
         }

@@ -42,7 +42,8 @@ fn encode(input: DeriveInput) -> syn::Result<TokenStream> {
     });
     // A reference to an enum without variants does not count as uninhabited.
     let value = if cases.is_empty() { quote!(*self) } else { quote!(self) };
-    let (name, (generics, arguments, bounds)) = (&input.ident, input.generics.split_for_impl());
+    let name = &input.ident;
+    let (generics, arguments, bounds) = input.generics.split_for_impl();
     let tagged = matches!(input.data, Data::Enum(_))
         .then(|| quote!(impl #generics ::consensusctl_core::Tagged for #name #arguments #bounds {}));
     let method = quote! {
@@ -63,7 +64,8 @@ fn decode(input: DeriveInput) -> syn::Result<TokenStream> {
         })
     });
     let body = if matches!(input.data, Data::Enum(_)) {
-        let (tags, what) = (cases.iter().map(|case| case.tag), format!("the tag of {}", input.ident));
+        let tags = cases.iter().map(|case| case.tag);
+        let what = format!("the tag of {}", input.ident);
         quote!(match reader.u8()? {
             #(#tags => #blocks)*
             other => ::core::result::Result::Err(
@@ -88,7 +90,8 @@ fn implement(mut input: DeriveInput, trait_path: &TokenStream, method: &TokenStr
     for parameter in input.generics.type_params_mut() {
         parameter.bounds.push(parse_quote!(#trait_path));
     }
-    let (name, (generics, arguments, bounds)) = (&input.ident, input.generics.split_for_impl());
+    let name = &input.ident;
+    let (generics, arguments, bounds) = input.generics.split_for_impl();
     quote! {
         #[automatically_derived]
         impl #generics #trait_path for #name #arguments #bounds { #method }
@@ -131,9 +134,11 @@ fn cases(input: &DeriveInput) -> syn::Result<Vec<Case>> {
         Data::Enum(data) => &data.variants,
         Data::Union(_) => return Err(Error::new_spanned(&input.ident, "a union has no canonical encoding")),
     };
-    let (mut cases, mut tag) = (Vec::<Case>::new(), 0);
+    let mut cases = Vec::<Case>::new();
+    let mut tag = 0;
     for variant in variants {
-        let (name, attributes) = (&variant.ident, Attributes::of(variant)?);
+        let name = &variant.ident;
+        let attributes = Attributes::of(variant)?;
         tag = attributes.tag.unwrap_or(tag);
         let options: &[_] = if attributes.option_in_tag { &[Some(false), Some(true)] } else { &[None] };
         for is_some in options {

@@ -214,7 +214,8 @@ impl<M: StateMachine> Backup<M> {
         let BootstrapMember { id, cluster_id, .. } = *member;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
         let dir = DataDir::open(disk, dir, owner, options, Some(DataId::BOOTSTRAP), WallTime::default())?;
-        let (snapshot, configuration) = (self.state.snapshot(), Arc::new(bootstrap.clone()));
+        let snapshot = self.state.snapshot();
+        let configuration = Arc::new(bootstrap.clone());
         let meta = KeptState { epoch: P::FIRST_EPOCH, configuration, snapshot: Arc::clone(&snapshot) }.meta();
         let records = P::bootstrap_records(member, &meta);
         let mut writer = dir.open_snapshots()?.begin(meta.clone())?;
@@ -318,7 +319,9 @@ mod tests {
         assert_eq!(backup.state.digest(), digest);
         let member = BootstrapMember { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
         let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };
-        let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::BOOTSTRAP);
+        let disk = Arc::new(FaultyDisk::new());
+        let dir = Path::new("/node");
+        let data = DataId::BOOTSTRAP;
         let bootstrap = Configuration::without_addresses([1, 2, 3].map(NodeId));
         let options = WalOptions::with_segment_bytes(64 << 10);
         backup.restore_to::<Raft>(disk.clone(), dir, (&member, &bootstrap), options).unwrap();

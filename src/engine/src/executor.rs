@@ -174,7 +174,8 @@ impl<M: StateMachine> Executor<M> {
             }
         }
         if !self.will_continue && (self.checkpoint.is_some() || self.state.has_background_work()) {
-            (self.will_continue, done.unfinished) = (true, true);
+            self.will_continue = true;
+            done.unfinished = true;
         }
     }
 

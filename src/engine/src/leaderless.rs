@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn a_frozen_leader_is_none_but_an_idle_one_is() {
-        let (me, at) = (NodeId(1), |seconds| Time::from_origin(Duration::from_secs(seconds)));
+        let me = NodeId(1);
+        let at = |seconds| Time::from_origin(Duration::from_secs(seconds));
         let mut time = Leaderless::new(me, Time::ZERO);
         for (now, due, total) in [(0, 0, 0), (5, 5, 0), (12, 6, 7)] {
             time.wake(at(now), || Some(at(due)));

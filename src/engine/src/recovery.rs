@@ -192,7 +192,8 @@ pub fn open<P: Protocol, M: StateMachine>(
     let origin = (config.id, incarnation);
     let mut executor =
         Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, config.piece_bytes);
-    let (snapshot_size, mut unreadable) = (snapshots.size(), None);
+    let snapshot_size = snapshots.size();
+    let mut unreadable = None;
     let records = wal.reader().read(vec![log.records]).map(|record| decode::<P>(record?, &path));
     let records = Box::new(records.map_while(|record| record.map_err(|error| unreadable = Some(error)).ok()));
     let mut replayed = Ok(());
@@ -211,7 +212,8 @@ pub fn open<P: Protocol, M: StateMachine>(
     if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
         protocol.remember(committed);
     }
-    let (checker, applied) = (protocol.checker(), executor.state().applied);
+    let checker = protocol.checker();
+    let applied = executor.state().applied;
     Ok(Opened {
         sequencer: Sequencer::new(config.id, protocol, config.now, recovery.last_lsn, applied),
         logger: Logger::new(wal, snapshot_size),

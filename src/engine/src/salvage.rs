@@ -76,7 +76,8 @@ pub fn salvage<P: Protocol, M: StateMachine>(
     (trusted, empty): (&TrustedCluster, &M),
     report: SalvageReport<'_, M>,
 ) -> Option<Salvage<M>> {
-    let (mut bases, mut remains) = (Vec::new(), Vec::new());
+    let mut bases = Vec::new();
+    let mut remains = Vec::new();
     for node in survivors {
         match read::<P>(disk, node, trusted) {
             Ok((base, log)) => {
@@ -151,7 +152,8 @@ fn execute<P: Protocol, M: StateMachine>(
         meta.map_or((Epoch::ZERO, bootstrap), |meta| (meta.epoch, meta.configuration));
     let last_epoch = slots.last().map_or(epoch, |slot| slot.epoch);
     // No client waits here, and no checkpoint is cut into pieces.
-    let (origin, piece_bytes) = ((NodeId::ZERO, 0), usize::MAX);
+    let origin = (NodeId::ZERO, 0);
+    let piece_bytes = usize::MAX;
     let mut executor =
         Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, piece_bytes);
     for slot in slots {

@@ -327,8 +327,8 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
             if let Ok(reply) = M::Reply::from_bytes(bytes) {
                 effects.answered.push((ticket, reply));
             } else {
-                let (reason, leader) = (RejectReason::TimedOut, None);
-                effects.rejected.push((ticket, Rejection { reason, never_executed: false, leader }));
+                let reason = RejectReason::TimedOut;
+                effects.rejected.push((ticket, Rejection { reason, never_executed: false, leader: None }));
             }
         }
     }

@@ -395,7 +395,8 @@ impl<M: StateMachine> SnapshotStore<M> {
 
     fn compare(&mut self, own: Arc<dyn Snapshot>) -> Option<SnapshotResult<M>> {
         let receiving = self.receiving.as_ref()?;
-        let (index, manifest) = (receiving.meta.index, receiving.manifest.clone()?);
+        let index = receiving.meta.index;
+        let manifest = receiving.manifest.clone()?;
         let parts = self.compared.get_or_insert((index, own)).1.shared_with(manifest);
         Some(SnapshotResult::Progress(InstallProgress::Shared { index, parts }))
     }

@@ -82,14 +82,17 @@ impl Pages {
     pub fn add(&mut self, page: RangeResponse) {
         let Some(mut next) = self.next.take() else { return };
         if self.response.revision == 0 {
-            (self.response.revision, self.response.count) = (page.revision, page.count);
+            self.response.revision = page.revision;
+            self.response.count = page.count;
             next.revision = if next.revision > 0 { next.revision } else { page.revision };
         }
-        let (keys, bytes) = (page.kvs.len(), page.kvs.iter().map(KeyValue::bytes).sum::<usize>());
+        let keys = page.kvs.len();
+        let bytes = page.kvs.iter().map(KeyValue::bytes).sum::<usize>();
         self.scanned += bytes;
         let after =
             page.kvs.last().filter(|_| page.more).map(|last| Bytes::from([&last.key[..], &[0]].concat()));
-        let (limit, kvs) = (self.limit(), &mut self.response.kvs);
+        let limit = self.limit();
+        let kvs = &mut self.response.kvs;
         let before = kvs.len();
         kvs.extend(page.kvs.into_iter().filter(|kv| passes(&self.whole, kv)).take(self.wanted));
         self.wanted -= kvs.len() - before;
@@ -121,7 +124,8 @@ impl Pages {
 
     /// The response after the last page, without the keys that were taken.
     pub fn finish(mut self) -> RangeResponse {
-        let (left, kvs) = (self.limit() - self.taken, &mut self.response.kvs);
+        let left = self.limit() - self.taken;
+        let kvs = &mut self.response.kvs;
         sort(&self.whole, kvs);
         self.response.more = kvs.len() > left;
         kvs.truncate(left);
@@ -151,8 +155,8 @@ mod tests {
     use crate::{KvError, Op, PutRequest, Store, StoreConfig};
 
     fn put(stores: [&mut Store; 2], number: usize) {
-        let (key, value) =
-            (format!("{:03}", number * 37 % 150).into(), vec![number as u8; number % 7 * 30].into());
+        let key = format!("{:03}", number * 37 % 150).into();
+        let value = vec![number as u8; number % 7 * 30].into();
         let put = Op::Put(PutRequest { key, value, ..PutRequest::default() });
         for store in stores {
             store.execute(&put).unwrap();
@@ -179,7 +183,8 @@ mod tests {
                 ..RangeRequest::default()
             };
             let expected = large.range(&request).unwrap();
-            let (mut pages, mut taken) = (Pages::new(request.clone()), Vec::new());
+            let mut pages = Pages::new(request.clone());
+            let mut taken = Vec::new();
             while let Some(page) = pages.request() {
                 match small.range(page) {
                     Ok(page) => pages.add(page),

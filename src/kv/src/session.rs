@@ -169,7 +169,8 @@ impl Sessions {
         reader: &mut Reader,
         has_owners: bool,
     ) -> Result<(Section, Digest), DecodeError> {
-        let (mut sessions, mut hasher) = (Vec::new(), Hasher::new(Domain::SessionSection));
+        let mut sessions = Vec::new();
+        let mut hasher = Hasher::new(Domain::SessionSection);
         for _ in 0..reader.u32()? {
             let id = reader.u64()?;
             let owner = if has_owners { Owner::decode(reader)? } else { None };

@@ -238,7 +238,8 @@ impl Store {
     /// Executes a member's maintenance request.
     pub fn maintain(&mut self, member: NodeId, maintenance: &Maintenance) -> Reply {
         let place = self.config.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
-        let (needed, revision) = (self.config.votes(), self.mvcc.revision);
+        let needed = self.config.votes();
+        let revision = self.mvcc.revision;
         match *maintenance {
             Maintenance::ExpireLeases(ref expiry_votes) => {
                 let was_settled = self.is_settled();
@@ -323,7 +324,8 @@ impl Store {
         self.mvcc.leases.change_members(&self.config.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
         self.quota.votes.retain(|member, _| members.contains(member));
-        (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
+        self.config.members = members.into();
+        self.config.expiry_votes = expiry_votes;
         // A cluster that is smaller while it replaces a member must not adopt the quota of a single one.
         self.quota.count(needed.max(self.config.votes()));
         self.end_alarm_without_votes(were_disks_full);

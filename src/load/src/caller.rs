@@ -161,9 +161,11 @@ pub(crate) fn name_under(prefix: &str, key: u64) -> Bytes {
 
 /// A transaction that checks whether a key exists, and writes the key in either case.
 pub(crate) fn check_and_put(put: PutRequest) -> Op {
-    let (result, target) = (CompareResult::Greater, CompareTarget::Version(0));
+    let result = CompareResult::Greater;
+    let target = CompareTarget::Version(0);
     let exists = Compare { result, target, key: put.key.clone(), range_end: Bytes::new() };
-    let (success, failure) = (vec![TxnOp::Put(put.clone())], vec![TxnOp::Put(put)]);
+    let success = vec![TxnOp::Put(put.clone())];
+    let failure = vec![TxnOp::Put(put)];
     Op::Txn(TxnRequest { compare: vec![exists], success, failure })
 }
 

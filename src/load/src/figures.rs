@@ -193,7 +193,8 @@ impl Spread {
     pub fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut figures: Vec<f64> = figures.into_iter().collect();
         figures.sort_by(f64::total_cmp);
-        let (min, max) = (*figures.first()?, *figures.last()?);
+        let min = *figures.first()?;
+        let max = *figures.last()?;
         let middle = figures.len() / 2;
         let median = if figures.len() % 2 == 1 {
             figures[middle]

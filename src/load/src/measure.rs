@@ -95,7 +95,8 @@ impl LoadState {
 
     /// Makes the call with this number. Calls use the load's keys in turn.
     async fn call(&self, caller: &Caller, number: u64) -> Result<(), Error> {
-        let (load, value) = (&self.load, self.value());
+        let load = &self.load;
+        let value = self.value();
         if let (Caller::Library(client), 2..) = (caller, load.batch) {
             return put_batch(client, load, number, value).await;
         }
@@ -240,7 +241,8 @@ fn run<'a>(
         if is_growth {
             unless(&mut interrupted, growth::next_snapshot(&meter, &shared)).await;
         }
-        let (limit, is_empty) = (Instant::now() + MAX_EXTENSION, || lock(&shared.tally).is_empty());
+        let limit = Instant::now() + MAX_EXTENSION;
+        let is_empty = || lock(&shared.tally).is_empty();
         while is_empty() && Instant::now() < limit && !*interrupted.borrow() {
             pause(load.seconds, &mut interrupted).await;
         }
@@ -281,7 +283,8 @@ fn lock(tally: &Mutex<LatencyRecorder>) -> MutexGuard<'_, LatencyRecorder> {
 
 /// Starts the load's watches, lists and compactions. They end when the result is dropped.
 async fn start_background(callers: &[Caller], shared: &Arc<LoadState>) -> Result<JoinSet<()>, Error> {
-    let (mut background, load) = (JoinSet::new(), &shared.load);
+    let mut background = JoinSet::new();
+    let load = &shared.load;
     for (number, caller) in (0..).zip(callers.iter().cycle().take(load.watchers)) {
         let keys = if load.operation == Operation::Kubernetes {
             kubernetes::kind(number, load)
@@ -290,7 +293,8 @@ async fn start_background(callers: &[Caller], shared: &Arc<LoadState>) -> Result
         };
         background.spawn(keep_watching(caller.watch(keys).await?, Arc::clone(shared)));
     }
-    let (caller, shared) = (callers[0].clone(), Arc::clone(shared));
+    let caller = callers[0].clone();
+    let shared = Arc::clone(shared);
     background.spawn(async move {
         match shared.load.operation {
             Operation::Growth => growth::keep_compacting(&caller, &shared).await,
@@ -396,7 +400,8 @@ async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> 
     }
     let mut filling = JoinSet::new();
     for caller in callers.iter().cycle().take(FILLERS.min(shared.load.concurrency)) {
-        let (caller, shared) = (caller.clone(), Arc::clone(shared));
+        let caller = caller.clone();
+        let shared = Arc::clone(shared);
         filling.spawn(async move {
             loop {
                 let key = shared.next.fetch_add(1, Relaxed);

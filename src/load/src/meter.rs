@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn there_are_no_costs_if_they_cannot_be_known() {
-        let (before, after) = (reading(1, [10, 20], 5), reading(1, [14, 26], 5));
+        let before = reading(1, [10, 20], 5);
+        let after = reading(1, [14, 26], 5);
         assert_eq!(costs(&before, &after, 0), None, "no command was answered");
         assert_eq!(costs(&before, &reading(2, [14, 0], 5), 5), None, "a node was restarted");
         assert_eq!(costs(&Reading::new(), &Reading::new(), 5), None, "no node reports counters");

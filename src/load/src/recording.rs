@@ -137,7 +137,8 @@ impl PrefixWatch {
         let end = PutRequest { key: format!("{prefix}end").into(), ..PutRequest::default() };
         let keys = KeyRange { key: prefix.to_owned().into(), range_end: format!("{prefix}~").into() };
         let read = RangeRequest { key: end.key.clone(), ..RangeRequest::default() };
-        let (mut task, now) = (JoinSet::new(), client.get(read, Consistency::Linearizable).await?.revision);
+        let mut task = JoinSet::new();
+        let now = client.get(read, Consistency::Linearizable).await?.revision;
         task.spawn(revisions_until(client.watch(&keys, now + 1), end.key.clone()));
         Ok(Self { client, end, task })
     }

@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn a_warning_is_repeated_after_a_while_with_the_number_of_occurrences() {
-        let (mut warning, now) = (RepeatedWarning::default(), Instant::now());
+        let mut warning = RepeatedWarning::default();
+        let now = Instant::now();
         assert_eq!(warning.record(now), Some(1));
         assert_eq!(warning.record(now), None);
         assert_eq!(warning.record(now + WARNING_INTERVAL / 2), None);

@@ -91,10 +91,8 @@ impl NodeConfig {
     pub fn bootstrap<P: Protocol>(addresses: &[String], dir: &Path) -> io::Result<Vec<Self>> {
         let member = |(id, address): (u64, &String)| Member { id: NodeId(id), address: address.clone() };
         let members: Vec<_> = (1..).zip(addresses).map(member).collect();
-        let (cluster_id, ca) = (
-            rand::random_range(1..=u64::MAX >> 1),
-            CertificateAuthority::generate().map_err(io::Error::other)?,
-        );
+        let cluster_id = rand::random_range(1..=u64::MAX >> 1);
+        let ca = CertificateAuthority::generate().map_err(io::Error::other)?;
         let new_key = |member: &Member| (member.id, SecretKey::from_seed(Scheme::Ed25519, rand::random()));
         let secrets: BTreeMap<_, _> =
             members.iter().filter(|_| P::FAULT_MODEL == FaultModel::Byzantine).map(new_key).collect();

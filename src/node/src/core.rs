@@ -108,8 +108,9 @@ struct InputBatch<P: Protocol, M: StateMachine> {
 impl<P: Wire, M: StateMachine> Core<P, M> {
     /// Runs the core until its inputs are closed, or until it is dropped.
     pub(crate) async fn run(mut self, mut inputs: Inputs<P, M>) {
-        let (reports, messages, refused, requests) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut batch = InputBatch { reports, messages, refused, requests };
+        let messages = Vec::new();
+        let mut batch =
+            InputBatch { reports: Vec::new(), messages, refused: Vec::new(), requests: Vec::new() };
         // The deadline moves with most messages. Postponing a timer costs much less than replacing it.
         let mut timer = pin!(sleep_until(Instant::now()));
         while wait_for_input(&mut inputs, &mut batch, timer.as_mut(), self.due()).await {
@@ -147,7 +148,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
 
     /// Cuts off former members, and ends the node if it is a former member itself.
     fn follow_removals(&mut self) {
-        let (decided, links) = (self.sequencer.protocol().decided_configuration(), &mut self.links);
+        let decided = self.sequencer.protocol().decided_configuration();
+        let links = &mut self.links;
         let Some(removed) = self.removals.poll(self.clock.now(), decided, || links.reporting_removal())
         else {
             return;
@@ -296,7 +298,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     }
 
     fn process_calls(&mut self, calls: Vec<Call<M>>) {
-        let (mut proposals, mut reads) = (Vec::new(), Vec::new());
+        let mut proposals = Vec::new();
+        let mut reads = Vec::new();
         let mut recorded = if self.recorder.is_on() { 0 } else { MAX_RECORDED };
         for call in calls {
             match call {
@@ -423,10 +426,12 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     /// decides the replies.
     fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Responder<M::Reply>)> {
         if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
-            let (first, last) = (first.index, last.index);
+            let first = first.index;
+            let last = last.index;
             self.recorder.record(|| RawEvent::Committed { first, last });
         }
-        let (mut replies, origin) = (Vec::new(), self.proposer.origin());
+        let mut replies = Vec::new();
+        let origin = self.proposer.origin();
         for Committed { index, proposals, .. } in slots {
             let ids = proposals.iter().map(|proposal| proposal.id);
             for id in ids.filter(|id| (id.origin, id.incarnation) == origin) {

@@ -86,8 +86,8 @@ impl<M: StateMachine> Handle<M> {
     pub(crate) fn new(config: NodeConfig, parts: Parts<M>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         let next_read = AtomicU64::new(0);
-        let (calls, local_reads) =
-            (Batcher::start(parts.requests.clone()), Batcher::start(parts.apply.clone()));
+        let calls = Batcher::start(parts.requests.clone());
+        let local_reads = Batcher::start(parts.apply.clone());
         Self {
             shared: Arc::new(Shared { config, parts, permits, calls, local_reads, next_read }),
             held: None,
@@ -293,7 +293,8 @@ impl<M: StateMachine> Handle<M> {
         let Shared { config, parts, .. } = &*self.shared;
         let Progress { applied, configuration } = parts.progress.borrow().clone();
         status.replica.applied = digest.map_or(applied, |(at, _)| at).0;
-        let (why, blocked) = (&mut status.replica.why, parts.links.blocked());
+        let why = &mut status.replica.why;
+        let blocked = parts.links.blocked();
         if !blocked.is_empty() {
             why.insert(0, format!("partitioned from {}", joined(&blocked)));
         }
@@ -332,7 +333,8 @@ impl<M: StateMachine> Handle<M> {
 
     /// The measurements of the node's links and disk, which [`status`](Self::status) leaves out.
     pub async fn measurements(&self) -> Result<Measurements, NodeError> {
-        let (links, Shared { config, parts, .. }) = (self.ask(Request::Links).await?, &*self.shared);
+        let links = self.ask(Request::Links).await?;
+        let Shared { config, parts, .. } = &*self.shared;
         let disk = parts.counters.disk(parts.clock.now());
         let free_bytes = if parts.disk.get() == DiskFault::Full { Some(0) } else { disk.free_bytes };
         let lacks_space = disk.lacks_space || free_bytes.is_some_and(|free| free < config.wal.segment_bytes);

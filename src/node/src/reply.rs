@@ -61,7 +61,8 @@ impl<R> Responder<R> {
     ) -> Option<(Self, ReplyReceiver<R>)> {
         let permit = permits.clone().try_acquire_owned().ok()?;
         let (channel, answer) = oneshot::channel();
-        let (began, counters) = (Instant::now(), Arc::clone(counters));
+        let began = Instant::now();
+        let counters = Arc::clone(counters);
         let phases = Phases::current().inspect(|phases| phases.end("queue"));
         Some((Self { channel, record: None, began, counters, phases, _permit: permit, held: None }, answer))
     }

@@ -99,7 +99,8 @@ impl<M: StateMachine> Node<M> {
         let quarantine = Arc::new(Quarantine::new(guarded.clone()));
         let options = options::<P>(&config)?;
         let mut markers = MarkerFiles::read(&config, guarded.clone()).map_err(OpenError::from)?;
-        let (leader_timeout, grace_period) = (P::leader_timeout(&options), P::grace_period(&options));
+        let leader_timeout = P::leader_timeout(&options);
+        let grace_period = P::grace_period(&options);
         let opened =
             open::<P, M>(&config, options.clone(), &markers, disk.wrap(Arc::new(guarded.clone())), &clock)?;
         let gate = Gate::default();
@@ -148,7 +149,8 @@ impl<M: StateMachine> Node<M> {
         links.cut_off(decided.removed());
         let listed = config.members.iter().map(|member| member.id).collect();
         let removals = Removals::new(config.id, P::FAULT_MODEL, listed, decided);
-        let (routes, acceptor) = (links.routes(), links.acceptor());
+        let routes = links.routes();
+        let acceptor = links.acceptor();
         let address = config.member().map(|member| member.address.clone());
         let (failed, failure) = watch::channel(None);
         observer.on_recovered(Index(sequencer.status().last));

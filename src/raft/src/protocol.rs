@@ -86,7 +86,8 @@ impl Protocol for Raft {
             Input::Applied { index, .. } => self.server.applied = self.server.applied.max(index),
             // Raft does not need the digest: it only saves the state.
             Input::Checkpointed { index, .. } => {
-                (out.save, out.release) = (Some(index), Some(Release::below(index.next())));
+                out.save = Some(index);
+                out.release = Some(Release::below(index.next()));
             }
             Input::Saved(meta) => self.server.on_saved(meta, out),
             Input::SnapshotSize(size) => {

@@ -112,8 +112,8 @@ impl Script {
             let line = scenario.at("convicted", Invalid::new("")).line;
             steps.push(Step { line, text: format!("wait convicted {}", list(&scenario.expect.convicted)) });
         }
-        let (mut faults, ids) =
-            (ActiveFaults::default(), scenario.cluster.malicious.keys().copied().collect());
+        let mut faults = ActiveFaults::default();
+        let ids = scenario.cluster.malicious.keys().copied().collect();
         faults.apply(&Fault::SetAttack { ids, attack: Some(AttackSpec::always(None)) }, Duration::ZERO);
         Self {
             engine,
@@ -344,7 +344,8 @@ impl Scenario {
     /// Evaluates the steps on a cluster that stays as it is. Of long loops, it takes only the first rounds.
     fn rehearse(&self, engine: &Engine, mut view: View, accepts: Accepts<'_>) -> Result<(), Mistake> {
         let mut script = Script::new(self, engine.clone(), 0);
-        let (mut clients, mut evaluated) = (self.workload.clients.clone(), 0);
+        let mut clients = self.workload.clients.clone();
+        let mut evaluated = 0;
         let mut rehearse = |script: &mut Script, text: &str| {
             let instruction = script.evaluate(text, &view).map_err(|unclear| match unclear {
                 Unclear::Invalid(why) => why,

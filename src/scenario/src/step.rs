@@ -39,7 +39,8 @@ pub(crate) struct Step {
 impl Step {
     /// Splits a script that begins in line `first`, and checks that each loop has its `end`.
     pub(crate) fn parse_all(script: &str, first: usize) -> Result<Vec<Self>, Mistake> {
-        let (mut steps, mut loops) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut loops = Vec::new();
         for (text, line) in script.lines().zip(first..) {
             let text = text.split('#').next().unwrap_or_default().trim();
             match text.split_whitespace().next() {

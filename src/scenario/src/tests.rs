@@ -17,8 +17,9 @@ fn scenario(steps: &str, sections: &str) -> Result<Scenario, Mistake> {
 /// the leader is still running, and a write is acknowledged if a majority runs. Returns the faults, and the result.
 fn run(steps: &str, sections: &str, seed: u64) -> (Vec<String>, Result<(), Failure>) {
     let scenario = scenario(steps, &format!("[cluster]\nnodes = 5\n{sections}")).unwrap();
-    let (mut script, mut view, mut faults) =
-        (Script::new(&scenario, engine(), seed), View::of_idle(5, 2), Vec::new());
+    let mut script = Script::new(&scenario, engine(), seed);
+    let mut view = View::of_idle(5, 2);
+    let mut faults = Vec::new();
     loop {
         match script.next(&view) {
             Ok(Next::Do(Action::Fault(fault))) => {

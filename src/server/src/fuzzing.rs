@@ -28,8 +28,11 @@ pub fn translate_json(path: &str, body: &[u8]) -> Option<Vec<u8>> {
 /// The bytes that the HTTP/2 library gets of `stream`. The stream arrives in pieces of `arriving` bytes, and is read in
 /// pieces of `read` bytes. Neither size may be zero.
 pub fn rewrite_authorities(stream: &[u8], arriving: usize, read: usize) -> Vec<u8> {
-    let (mut rewriter, mut stream) = (AuthorityRewriter::default(), Pieces { rest: stream, size: arriving });
-    let (mut context, mut all, mut room) = (Context::from_waker(Waker::noop()), Vec::new(), vec![0; read]);
+    let mut rewriter = AuthorityRewriter::default();
+    let mut stream = Pieces { rest: stream, size: arriving };
+    let mut context = Context::from_waker(Waker::noop());
+    let mut all = Vec::new();
+    let mut room = vec![0; read];
     loop {
         let mut buf = ReadBuf::new(&mut room);
         let polled = rewriter.poll_read(&mut stream, &mut context, &mut buf);

@@ -34,7 +34,8 @@ async fn start() -> (Node, TempDir) {
 #[tokio::test]
 async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
     let (node, _data) = start().await;
-    let (authenticator, began) = (Authenticator::new(Upstream::Node(node.handle.clone())), Instant::now());
+    let authenticator = Authenticator::new(Upstream::Node(node.handle.clone()));
+    let began = Instant::now();
     for _ in 0..11 {
         let reads = join_all((0..1000).map(|_| authenticator.read_points.next()));
         assert!(timeout(TIMEOUT, reads).await.unwrap().iter().all(Result::is_ok));
@@ -61,7 +62,8 @@ async fn an_abandoned_login_counts_until_its_work_has_ended() {
 #[tokio::test]
 async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     let (node, _data) = start().await;
-    let (queue, flow) = (FairQueue::new(1), Flow::default());
+    let queue = FairQueue::new(1);
+    let flow = Flow::default();
     let handle = node.handle.clone();
     node.replica.pause();
     let command =

@@ -153,8 +153,8 @@ impl RunOptions {
             format!(" --keep={list}")
         });
         if let Some(scenario) = &self.scenario {
-            let (name, keep) =
-                (shell_word(&scenario.name), if self.schedule.is_some() { &*keep } else { "" });
+            let name = shell_word(&scenario.name);
+            let keep = if self.schedule.is_some() { &*keep } else { "" };
             return format!(
                 "consensusctl sim --protocol {protocol} --scenario {name} --seed {}{variant}{signatures}{keep}",
                 self.seed
@@ -266,7 +266,8 @@ pub(crate) fn report<P: Simulated, W: Workload>(
     if world.trace.is_on() {
         // After a failed assertion, a replica may be in no state to describe itself. The report then has no scene.
         let _ = catching(|| {
-            (report.scene, report.evidence) = (Some(world.scene()), world.evidence());
+            report.scene = Some(world.scene());
+            report.evidence = world.evidence();
             Ok(())
         });
     }

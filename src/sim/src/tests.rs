@@ -26,7 +26,8 @@ fn passes(options: &RunOptions) -> Report {
 #[test]
 fn a_seed_gives_the_same_run_twice_with_or_without_a_trace() {
     for seed in 1..=4 {
-        let (one, two) = (passes(&short(seed)), passes(&short(seed)));
+        let one = passes(&short(seed));
+        let two = passes(&short(seed));
         assert_eq!((one.digest, &one.stats), (two.digest, &two.stats), "seed {seed}");
         assert_eq!(one.history, two.history, "seed {seed}");
         let traced = passes(&RunOptions { tracing: Tracing::Last(10), ..short(seed) });
@@ -136,7 +137,8 @@ fn pbft_passes(options: &RunOptions) -> Report {
 #[test]
 fn a_seed_gives_the_same_run_twice_under_bft() {
     for seed in [1, 3] {
-        let (one, two) = (pbft_passes(&short(seed)), pbft_passes(&short(seed)));
+        let one = pbft_passes(&short(seed));
+        let two = pbft_passes(&short(seed));
         assert_eq!(
             (one.digest, &one.stats, &one.participants),
             (two.digest, &two.stats, &two.participants),
@@ -159,10 +161,8 @@ fn a_byzantine_primary_causes_at_most_two_view_changes() {
             let report = pbft_passes(&RunOptions { faults: FaultMix::none(), ..options });
             assert!(report.stats.elections <= 2, "seed {seed}, {attack}: {}", report.stats.elections);
             // Large clusters get fewer calls, and the view changes take up to half of the time.
-            let (answered, offered) = (
-                report.stats.answered,
-                5 * Pbft::rate(RunOptions::default().rate, report.participants.nodes),
-            );
+            let answered = report.stats.answered;
+            let offered = 5 * Pbft::rate(RunOptions::default().rate, report.participants.nodes);
             assert!(2 * answered > offered, "seed {seed}, {attack}: {answered} of {offered}");
         }
     }
@@ -225,7 +225,8 @@ fn each_message_that_arrives_was_sent_before() {
 #[test]
 fn the_end_of_a_trace_comes_with_the_roles_before_it() {
     let traced = |tracing| passes(&RunOptions { nodes: Some(3), tracing, ..short(1) });
-    let (all, end) = (traced(Tracing::All).trace, traced(Tracing::Last(10)));
+    let all = traced(Tracing::All).trace;
+    let end = traced(Tracing::Last(10));
     let changes = all[..all.len() - 10].iter().filter(|event| event.role.is_some());
     let last: BTreeMap<_, _> = changes.map(|event| (&event.place, event)).collect();
     assert!(end.earlier_roles.iter().eq(last.into_values()), "{:?}", end.earlier_roles);
@@ -241,7 +242,8 @@ fn a_fork_changes_only_what_comes_after_it() {
         let (before, after): (Vec<_>, Vec<_>) = report.trace.into_iter().partition(|event| event.at_us < at);
         (before, after)
     };
-    let (original, fork) = (traced(None), traced(Some((at, 1))));
+    let original = traced(None);
+    let fork = traced(Some((at, 1)));
     assert!(original.0 == fork.0 && original.1 != fork.1);
     assert!(fork == traced(Some((at, 1))) && fork.1 != traced(Some((at, 2))).1);
 }
@@ -289,8 +291,8 @@ impl SimulatedMachine for Counter {
 
 #[test]
 fn another_state_machine_runs_on_both_protocols_and_its_mistakes_are_found() {
-    let (raft, pbft) =
-        (Simulator::with_machine::<Raft, Counter>(), Simulator::with_machine::<Pbft, Counter>());
+    let raft = Simulator::with_machine::<Raft, Counter>();
+    let pbft = Simulator::with_machine::<Pbft, Counter>();
     for (simulator, seeds) in [(raft, 8), (pbft, 2)] {
         let outcome = (1..=seeds).map(|seed| simulator.run(&RunOptions { nodes: Some(4), ..short(seed) }));
         let reports: Vec<_> = outcome.inspect(|report| assert_eq!(report.failure, None)).collect();
@@ -338,7 +340,8 @@ fn a_saved_run_has_the_digest_of_the_original() {
     let simulator = Simulator::of::<Raft>();
     for seed in 1..=6 {
         let report = simulator.run(&short(seed));
-        let (digest, options) = (report.digest, short(seed).with(&report.participants));
+        let digest = report.digest;
+        let options = short(seed).with(&report.participants);
         let saved =
             Scenario::parse("saved", &Shrunk { options, report, faults_before: 0 }.to_scenario("raft"))
                 .unwrap();

@@ -52,7 +52,8 @@ impl Clocks {
     /// Learns from an event how fast a message was. Returns whether a limit on the clocks' differences has changed.
     fn learn(&mut self, event: &Event) -> bool {
         let (Some(id), Some(peer), None) = (event.id, &event.peer, &event.lost) else { return false };
-        let (place, at) = (event.place.clone(), event.at_us);
+        let place = event.place.clone();
+        let at = event.at_us;
         let (key, sent, arrived) = match event.kind {
             EventKind::Send => {
                 let key = (place, peer.clone(), id);
@@ -112,7 +113,8 @@ mod tests {
     use super::*;
 
     fn message(kind: EventKind, place: &str, peer: &str, id: u64, at_us: u64) -> Event {
-        let (id, peer) = (Some(MessageId(id)), Some(peer.to_owned()));
+        let id = Some(MessageId(id));
+        let peer = Some(peer.to_owned());
         Event { id, peer, ..Event::new(at_us, place, kind, "") }
     }
 
@@ -155,7 +157,8 @@ mod tests {
 
         // Later events are corrected in the same way, even if the ends of a message come one after the other.
         let [sent, arrived] = pair("n1", "n2", 4, 200_000, 195_150);
-        let (mut first, mut second) = ([sent], [arrived]);
+        let mut first = [sent];
+        let mut second = [arrived];
         clocks.align(&mut first);
         clocks.align(&mut second);
         assert!(!runs_backwards(&[first, second].concat()));

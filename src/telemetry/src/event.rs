@@ -110,8 +110,10 @@ impl Event {
     /// Adds the message that is sent or received.
     #[must_use]
     pub fn with_message(mut self, kind: &'static str, outline: &Outline) -> Self {
-        (self.message, self.slots) = (Some(kind.into()), outline.slots());
-        (self.details.epoch, self.details.declines) = (outline.epoch, outline.declines);
+        self.message = Some(kind.into());
+        self.slots = outline.slots();
+        self.details.epoch = outline.epoch;
+        self.details.declines = outline.declines;
         self.details.digest = outline.digest.map(|digest| format!("{:08x}", u32::from_be_bytes(digest)));
         let names_content = outline.digest.is_some() && outline.number.is_none() && !outline.what.is_empty();
         self.details.content = names_content.then(|| outline.what.to_owned());

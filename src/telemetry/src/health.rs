@@ -226,7 +226,8 @@ impl NodeStatus {
                 report(ProblemKind::PeerLost(*peer), Some(format!("does not hear node {peer}{why}")));
                 continue;
             }
-            let (percent, seconds) = (link.loss_per_mille / 10, link.clock_offset_ms as f64 / 1e3);
+            let percent = link.loss_per_mille / 10;
+            let seconds = link.clock_offset_ms as f64 / 1e3;
             report(
                 ProblemKind::SlowLink(*peer),
                 slow(link.round_trip).map(|it| format!("round trips to node {peer} take {it}")),
@@ -251,7 +252,8 @@ impl NodeStatus {
                 slow(disk.fsync).map(|it| format!("its disk is slow: fsync takes {it}")),
             );
         }
-        let (free, quota) = (disk.free_bytes.unwrap_or_default() >> 20, self.quota_bytes >> 20);
+        let free = disk.free_bytes.unwrap_or_default() >> 20;
+        let quota = self.quota_bytes >> 20;
         report(
             ProblemKind::FullDisk,
             (self.disk_full || disk.lacks_space).then(|| format!("its disk is full: {free} MiB are left")),

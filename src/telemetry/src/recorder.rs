@@ -77,8 +77,15 @@ impl Recorder {
     /// Records the events of `node`. `started` gives one moment twice: by the monotonic clock, and in microseconds
     /// since the Unix epoch.
     pub fn new(node: NodeId, terms: Terms, started: (Instant, u64)) -> Self {
-        let (new, read) = (ArrayQueue::new(EVENTS), Mutex::default());
-        Self(Some(Arc::new(Ring { node, terms, started, new, replaced: AtomicU64::new(0), read })))
+        let new = ArrayQueue::new(EVENTS);
+        Self(Some(Arc::new(Ring {
+            node,
+            terms,
+            started,
+            new,
+            replaced: AtomicU64::new(0),
+            read: Mutex::default(),
+        })))
     }
 
     /// Whether events are recorded. If not, there is no need to prepare them.
@@ -173,7 +180,9 @@ mod tests {
         const WRITERS: u64 = 3;
         const EACH: u64 = 40_000;
         let recorder = recorder();
-        let (mut seen, mut skipped, mut from) = (std::collections::BTreeSet::new(), 0, Position::default());
+        let mut seen = std::collections::BTreeSet::new();
+        let mut skipped = 0;
+        let mut from = Position::default();
         std::thread::scope(|scope| {
             let writers: Vec<_> = (0..WRITERS)
                 .map(|writer| {
@@ -185,7 +194,8 @@ mod tests {
             loop {
                 let is_last = writers.iter().all(std::thread::ScopedJoinHandle::is_finished);
                 let Recorded { events, next, skipped: now } = recorder.read(from, 1000);
-                (from, skipped) = (next, skipped + now);
+                from = next;
+                skipped = skipped + now;
                 assert!(events.iter().all(|event| seen.insert(event.slots)), "an event was repeated");
                 if is_last {
                     break;

@@ -115,7 +115,8 @@ impl NodeStatus {
         if !self.attack.as_ref().is_some_and(lies) {
             return self;
         }
-        let (replica, members) = (&mut self.replica, &mut self.configuration);
+        let replica = &mut self.replica;
+        let members = &mut self.configuration;
         for number in [
             &mut replica.last,
             &mut replica.committed,
@@ -125,7 +126,8 @@ impl NodeStatus {
         ] {
             *number = number.saturating_add(FAR);
         }
-        (replica.role, replica.leader) = (Role::Leader, Some(self.id));
+        replica.role = Role::Leader;
+        replica.leader = Some(self.id);
         let others = members.members.extract_if(.., |member| member.id != self.id);
         replica.convicted = others
             .map(|other| Conviction { id: other.id, pieces: 1, newest: "made up".to_owned() })

@@ -170,7 +170,8 @@ fn invalid_options_are_refused_with_a_hint() {
     let unknown = format!("error: there is no cluster nowhere in {state}\nhint: existing clusters: lab");
     lab.run(&["gateway", "--cluster", "nowhere"]).fails(5, &unknown);
     let file = |name: &str| lab.state_dir().join(&lab.name).join(name).to_string_lossy().into_owned();
-    let (private, absent) = (file("keys/node-1.key"), file("keys/client-9.key"));
+    let private = file("keys/node-1.key");
+    let absent = file("keys/client-9.key");
     let not_a_client = format!(
         "error: {private} holds the private key of node 1, not of a client\n\
          hint: replicas accept requests only from clients that have a [[client]] section in the configuration"

@@ -44,7 +44,8 @@ fn kv_returns_the_answers_of_honest_replicas() {
 fn kv_acts_as_the_client_whose_key_it_has() {
     let lab = four(&[]);
     lab.put("a", "1");
-    let (config, client) = (cluster_file(&lab, "cluster.toml"), cluster_file(&lab, "keys/client-1001.key"));
+    let config = cluster_file(&lab, "cluster.toml");
+    let client = cluster_file(&lab, "keys/client-1001.key");
     let named = ["kv", "get", "a", "--config", &config, "--key", &client];
     assert_eq!(lab.run(&named).ok().stdout, "1\n");
     let node = cluster_file(&lab, "keys/node-1.key");
@@ -190,7 +191,8 @@ fn a_client_follows_a_reconfiguration_in_a_new_incarnation_and_remembers_it() {
 fn a_client_with_an_old_file_does_not_follow_a_cluster_that_tolerates_fewer_faults() {
     let lab = four(&[]);
     let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
-    let (old, key) = (dir.path().join("old.toml"), dir.key(1002));
+    let old = dir.path().join("old.toml");
+    let key = dir.key(1002);
     std::fs::copy(dir.config(), &old).unwrap();
     lab.run(&["member", "remove", "4"]).ok();
     lab.put("a", "1");

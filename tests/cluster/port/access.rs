@@ -59,7 +59,8 @@ fn is_refused(answer: Result<(), Status>) -> bool {
 #[tokio::test]
 async fn callers_can_do_what_the_documentation_says() {
     let node = start_among(&[(2, "127.0.0.1:2")], true).await;
-    let (table, pool) = (table(), DescriptorPool::decode(DESCRIPTORS).unwrap());
+    let table = table();
+    let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let mut calls = JoinSet::new();
     for caller in CALLERS {
         let channel = connect(&node, caller).await;

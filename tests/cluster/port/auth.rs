@@ -108,7 +108,8 @@ async fn a_large_message_is_not_read_before_its_caller_has_logged_in() {
             }
             grpc.ready().await.unwrap();
             let message = pb::PutRequest { key: vec![0xff; 100_000].into(), ..Default::default() };
-            let (path, codec) = ("/etcdserverpb.KV/Txn".parse().unwrap(), tonic_prost::ProstCodec::default());
+            let path = "/etcdserverpb.KV/Txn".parse().unwrap();
+            let codec = tonic_prost::ProstCodec::default();
             let answer: Result<tonic::Response<pb::TxnResponse>, _> =
                 grpc.unary(with_token(token, message), path, codec).await;
             answer.unwrap_err().message().to_owned()
@@ -132,7 +133,8 @@ async fn guesses_by_token_are_slow_however_many_come_at_once() {
     let key = key_of_password("wrong".to_owned(), &[0; 16]);
     let forged =
         |seed| Bearer::Token(Token::new("root".to_owned(), &key, validity, u64::MAX, [seed; 32])).to_text();
-    let (tokens, began) = ((0..10).map(forged).collect::<Vec<_>>(), Instant::now());
+    let tokens = (0..10).map(forged).collect::<Vec<_>>();
+    let began = Instant::now();
     for refused in join_all(tokens.iter().map(|token| put_with(&node, token))).await {
         assert_eq!(refused, Err(KvError::InvalidAuthToken.to_string()));
     }
@@ -177,7 +179,8 @@ async fn old_tokens_and_delegations_from_the_log_are_refused() {
 async fn callers_without_a_login_get_nothing_ordered() {
     let (node, _) = protected().await;
     let last = async || node.node.handle.status(false).await.unwrap().replica.last;
-    let (before, client) = (last().await, kv(&node).await);
+    let before = last().await;
+    let client = kv(&node).await;
     let anonymous = (0..100).map(|_| async { client.clone().put(pb::PutRequest::from(put("a", "1"))).await });
     for refused in join_all(anonymous).await {
         assert_eq!(refused.unwrap_err().message(), KvError::UserEmpty.to_string());

@@ -96,9 +96,11 @@ async fn unused_connections_cost_the_clients_at_their_address_no_call() {
         unused.shutdown().await.unwrap();
         unused.read_to_end(&mut Vec::new()).await.unwrap();
     }
-    let (writer, reader) = (kv(&node).await, kv(&node).await);
+    let writer = kv(&node).await;
+    let reader = kv(&node).await;
     let calls = (0..100).map(async |_| {
-        let (mut writer, mut reader) = (writer.clone(), reader.clone());
+        let mut writer = writer.clone();
+        let mut reader = reader.clone();
         let put = writer.put(PutRequest { key: "k".into(), ..PutRequest::default() });
         let range = reader.range(RangeRequest { key: "k".into(), ..RangeRequest::default() });
         tokio::try_join!(put, range)

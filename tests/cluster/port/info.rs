@@ -28,7 +28,9 @@ async fn status_and_members_are_reported_as_by_etcd() {
         member_id,
     };
     let mut alarm = async |request| maintenance.alarm(request).await.map(|answer| answer.into_inner().alarms);
-    let (no_kind, space, corrupt) = (pb::AlarmType::None, pb::AlarmType::Nospace, pb::AlarmType::Corrupt);
+    let no_kind = pb::AlarmType::None;
+    let space = pb::AlarmType::Nospace;
+    let corrupt = pb::AlarmType::Corrupt;
     let raised = pb::AlarmMember { member_id: 1, alarm: corrupt.into() };
     assert_eq!(
         alarm(request(AlarmAction::Activate, no_kind, 1)).await.unwrap_err().code(),

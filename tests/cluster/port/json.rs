@@ -27,7 +27,8 @@ async fn calls_take_and_return_json() {
 #[tokio::test]
 async fn errors_have_etcds_code_and_an_http_status() {
     let node = start(false).await;
-    let (key, base64) = ("key is not provided", "invalid base64: Invalid symbol 33, offset 0.");
+    let key = "key is not provided";
+    let base64 = "invalid base64: Invalid symbol 33, offset 0.";
     for (path, body, expected, code, text) in [
         ("/v3/kv/range", "", 400, 3, format!("etcdserver: {key}")),
         ("/v3/lease/revoke", r#"{"ID": 5}"#, 404, 5, "etcdserver: requested lease not found".to_owned()),

@@ -136,7 +136,8 @@ async fn a_lock_has_one_holder_and_goes_to_the_next_in_the_queue() {
 async fn an_election_has_one_leader_and_observers_see_each() {
     let node = start(false).await;
     let mut elections = ElectionClient::new(channel(&node.address).await);
-    let (name, value) = (bytes::Bytes::from("e"), |text: &'static str| bytes::Bytes::from(text));
+    let name = bytes::Bytes::from("e");
+    let value = |text: &'static str| bytes::Bytes::from(text);
     let request = LeaderRequest { name: name.clone() };
     let nobody = elections.leader(request.clone()).await.unwrap_err();
     assert_eq!((nobody.code(), nobody.message()), (Code::Unknown, "election: no leader"));
@@ -149,7 +150,8 @@ async fn an_election_has_one_leader_and_observers_see_each() {
     let first = elections.campaign(campaign(value("one"))).await.unwrap().into_inner().leader;
     assert_eq!(next().await, "one");
     let second = tokio::spawn({
-        let (mut elections, request) = (elections.clone(), campaign(value("two")));
+        let mut elections = elections.clone();
+        let request = campaign(value("two"));
         async move { elections.campaign(request).await }
     });
     let proclaim = ProclaimRequest { leader: first.clone(), value: value("uno") };

@@ -61,7 +61,8 @@ async fn a_snapshot_can_be_restored() {
     }
     let mut responses =
         maintenance(&node.address).await.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
-    let (mut all, mut remaining) = (Vec::new(), u64::MAX);
+    let mut all = Vec::new();
+    let mut remaining = u64::MAX;
     while let Some(response) = responses.message().await.unwrap() {
         all.extend_from_slice(&response.blob);
         remaining = response.remaining_bytes;
@@ -72,7 +73,8 @@ async fn a_snapshot_can_be_restored() {
 
     let mut rest = content;
     assert_eq!((rest.copy_to_bytes(8), rest.get_u32_le(), rest.get_u64_le()), ("CCTLCOPY".into(), 1, 7));
-    let (index, mut digest) = (Index(rest.get_u64_le()), [0; 32]);
+    let index = Index(rest.get_u64_le());
+    let mut digest = [0; 32];
     rest.copy_to_slice(&mut digest);
     let pieces = rest.get_u32_le();
     let mut next = || {

@@ -49,9 +49,11 @@ impl Stream {
     /// The next events: their type, key, value and previous value.
     async fn events(&mut self) -> Vec<String> {
         let text = |event: Event| {
-            let (kind, kv) = (event.r#type(), event.kv.unwrap());
+            let kind = event.r#type();
+            let kv = event.kv.unwrap();
             let previous = event.prev_kv.map(|kv| format!(" was {}", kv.value.escape_ascii()));
-            let (key, value) = (kv.key.escape_ascii(), kv.value.escape_ascii());
+            let key = kv.key.escape_ascii();
+            let value = kv.value.escape_ascii();
             format!("{} {kind:?} {key}={value}{}", kv.mod_revision, previous.unwrap_or_default())
         };
         self.response().await.events.into_iter().map(text).collect()
@@ -80,7 +82,8 @@ fn watch(key: &'static str) -> pb::WatchCreateRequest {
 #[tokio::test]
 async fn many_watches_share_a_stream() {
     let node = start(false).await;
-    let (client, mut stream) = (client(&node).await, Stream::open(&node.address, false).await.unwrap());
+    let client = client(&node).await;
+    let mut stream = Stream::open(&node.address, false).await.unwrap();
     client.put(put("a", "1")).await.unwrap();
     let all =
         pb::WatchCreateRequest { range_end: "\0".into(), prev_kv: true, start_revision: 2, ..watch("") };
@@ -104,7 +107,8 @@ async fn many_watches_share_a_stream() {
 #[tokio::test]
 async fn a_client_may_end_its_requests_and_still_listen() {
     let node = start(false).await;
-    let (client, mut stream) = (client(&node).await, Stream::open(&node.address, false).await.unwrap());
+    let client = client(&node).await;
+    let mut stream = Stream::open(&node.address, false).await.unwrap();
     stream.create(watch("a")).await;
     assert!(stream.response().await.created);
     stream.requests = None;
@@ -115,7 +119,8 @@ async fn a_client_may_end_its_requests_and_still_listen() {
 #[tokio::test]
 async fn a_watch_of_compacted_changes_ends_with_the_revision_to_continue_from() {
     let node = start(false).await;
-    let (client, mut stream) = (client(&node).await, Stream::open(&node.address, false).await.unwrap());
+    let client = client(&node).await;
+    let mut stream = Stream::open(&node.address, false).await.unwrap();
     for value in ["1", "2", "3"] {
         client.put(put("a", value)).await.unwrap();
     }

@@ -34,12 +34,16 @@ struct Call(&'static str, &'static str, Value, Option<Op>);
 /// All calls for clients. They concern the keys of `alice`, and do no harm if they are allowed.
 #[rustfmt::skip]
 fn calls() -> Vec<Call> {
-    let (key, lock, election) = (text("a/k"), text("a/lock"), text("a/election"));
+    let key = text("a/k");
+    let lock = text("a/lock");
+    let election = text("a/election");
     let leader = json!({"leader": {"name": election, "key": text("a/election/7"), "rev": 1}});
     let range = RangeRequest { key: "a/k".into(), ..RangeRequest::default() };
     let txn = TxnRequest { failure: vec![TxnOp::Range(range.clone())], ..TxnRequest::default() };
     let alarm = Alarm { kind: AlarmKind::NoSpace, member: NodeId(99) };
-    let (auth, lease, no) = (|op| Some(Op::Auth(op)), |op| Some(Op::Lease(op)), || "none".to_owned());
+    let auth = |op| Some(Op::Auth(op));
+    let lease = |op| Some(Op::Lease(op));
+    let no = || "none".to_owned();
     vec![
         Call("SessionService/Summarize", "", json!({"range": STANDARD.encode(range.to_bytes()), "limit": 1000}), None),
         Call("KV/Range", "kv/range", json!({"key": key}), Some(Op::Range(range))),
@@ -197,8 +201,10 @@ impl Principal {
         let (name, body) = match path {
             Path::Json if json_path.is_empty() || self.has_certificate => return None,
             Path::Json => {
-                let (address, token, path, body) =
-                    (self.address.clone(), self.token.clone(), *json_path, body.clone());
+                let address = self.address.clone();
+                let token = self.token.clone();
+                let path = *json_path;
+                let body = body.clone();
                 let first = move || next(&mut post(&address, token.as_deref(), path, &body));
                 let line = tokio::task::spawn_blocking(first).await.unwrap();
                 let errors = [&line["error"]["message"], &line["error"], &line["result"]["cancel_reason"]];
@@ -257,8 +263,8 @@ impl Principal {
 fn post(address: &str, token: Option<&str>, path: &str, body: &Value) -> BufReader<TcpStream> {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let (token, body) =
-        (token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default(), body.to_string());
+    let token = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
+    let body = body.to_string();
     write!(stream, "POST /v3/{path} HTTP/1.0\r\n{token}Content-Length: {}\r\n\r\n{body}", body.len())
         .unwrap();
     BufReader::new(stream)
@@ -332,7 +338,9 @@ async fn principals_may_do_what_the_table_says(protocol: &'static str) {
     // Its own user has more rights than most of its callers.
     let gateway = Gateway::start(&lab, &["--user", "root:root", "--timeout", "30s"]);
     enable(&lab);
-    let (node, table, methods) = (lab.address(1), table(), methods());
+    let node = lab.address(1);
+    let table = table();
+    let methods = methods();
     let root = log_in(&node, "root");
     let mut callers = Vec::new();
     for principal in PRINCIPALS {
@@ -413,7 +421,9 @@ async fn a_node_that_has_missed_auth_enable_serves_nobody_without_a_login() {
         lab.run(&["kill", "3"]).ok();
         eventually("auth is enabled", || (lab.run(&["auth", "enable"]).code == 0).then_some(()));
         lab.run(&["cluster", "restart", "3"]).ok();
-        let (table, methods, calls) = (table(), methods(), calls());
+        let table = table();
+        let methods = methods();
+        let calls = calls();
         let caller = Principal::new(&lab, &lab.address(3), "anonymous", None);
         let private = || {
             let private = calls.iter().filter(|call| table[call.0].0 != "anyone");
@@ -507,7 +517,8 @@ async fn the_certificate_of_a_removed_member_allows_nothing() {
     assert!(former.has_certificate);
     lab.run(&["member", "remove", "3", "--force", "--timeout", "60s"]).ok();
     enable(&lab);
-    let (table, methods) = (table(), methods());
+    let table = table();
+    let methods = methods();
     for call in calls().iter().filter(|call| table[call.0].0 != "anyone") {
         let error = former.call(&methods, call, Path::Fast).await.unwrap();
         assert!(is_denial(&error), "{}: {error:?}", call.0);

@@ -15,10 +15,12 @@ use crate::support::{Gateway, Lab, Mode, Node, eventually, is_installed};
 #[test]
 fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
     let lab = Lab::new(2, Mode::Processes);
-    let (path, data) = (lab.config(), lab.dir.path().join("data"));
+    let path = lab.config();
+    let data = lab.dir.path().join("data");
     let config = path.to_str().unwrap();
     let keys = lab.dir.path().join("keys");
-    let (own, other) = (keys.join("node-1.pem"), keys.join("node-2.pem"));
+    let own = keys.join("node-1.pem");
+    let other = keys.join("node-2.pem");
     let node = |more: &[&str]| {
         let args =
             ["node", "--id", "1", "--config", config, "--data-dir", data.to_str().unwrap(), "--create"];
@@ -94,8 +96,8 @@ fn clients_may_use_tls_on_the_same_port() {
             String::from_utf8(output.stdout).unwrap()
         };
         let trust = ["--cacert", authority.to_str().unwrap()];
-        let (by_address, by_name) =
-            (format!("https://127.0.0.1:{}", lab.ports[0]), format!("https://localhost:{}", lab.ports[1]));
+        let by_address = format!("https://127.0.0.1:{}", lab.ports[0]);
+        let by_name = format!("https://localhost:{}", lab.ports[1]);
         let members = etcdctl(by_address.clone(), &[&trust[..], &["member", "list"]].concat());
         assert_eq!(members.matches("https://127.0.0.1:").count(), 8, "for peers and clients: {members}");
         assert_eq!(etcdctl(by_address, &[&trust[..], &["put", "a", "1"]].concat()), "OK\n");
@@ -107,10 +109,12 @@ fn clients_may_use_tls_on_the_same_port() {
 #[test]
 fn the_ca_of_a_running_cluster_can_be_rotated() {
     let lab = Lab::up(3, Mode::Processes);
-    let (config, operator) = (lab.state_dir().join(&lab.name).join("cluster.toml"), lab.operator());
+    let config = lab.state_dir().join(&lab.name).join("cluster.toml");
+    let operator = lab.operator();
     let old = lab.dir.path().join("old.pem");
     fs::copy(&operator, &old).unwrap();
-    let (pids, runtime) = (lab.pids(), tokio::runtime::Runtime::new().unwrap());
+    let pids = lab.pids();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let stolen = ClientTls::issued(&fs::read_to_string(&old).unwrap()).unwrap();
     let thief = runtime.block_on(async {
         ControlClient::new(&lab.address(1), Some(&stolen)).unwrap().with_timeout(crate::support::TIMEOUT)
@@ -181,7 +185,8 @@ fn an_interrupted_ca_rotation_is_repeated() {
 
 #[test]
 fn a_connection_ends_when_its_certificate_is_revoked_or_expires() {
-    let (lab, runtime) = (Lab::up(1, Mode::Processes), tokio::runtime::Runtime::new().unwrap());
+    let lab = Lab::up(1, Mode::Processes);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let connect = |name: &str, validity| {
         eventually("the client connects", || {
             lab.run(&["keys", "certify", "--client", name, "--valid-for", validity]).ok();
@@ -194,8 +199,8 @@ fn a_connection_ends_when_its_certificate_is_revoked_or_expires() {
                 .filter(|client| runtime.block_on(client.ping()).is_ok())
         })
     };
-    let (ending, other) =
-        ([connect("alice", "1h"), connect("alice", "1h"), connect("bob", "3s")], connect("carol", "1h"));
+    let ending = [connect("alice", "1h"), connect("alice", "1h"), connect("bob", "3s")];
+    let other = connect("carol", "1h");
     assert_eq!(
         lab.run(&["keys", "revoke", "--client", "alice"]).ok().stdout,
         "revoked 2 certificates of alice\n"

@@ -166,14 +166,16 @@ fn a_wrong_address_does_not_connect_two_clusters_and_both_sides_report_it() {
     let [mut ours, mut theirs] = [(); 2].map(|()| Hosts::new(Lab::new(3, Mode::Processes)));
     identify(&ours.lab);
     identify(&theirs.lab);
-    let (our_config, their_config) = (ours.lab.config(), theirs.lab.config());
+    let our_config = ours.lab.config();
+    let their_config = theirs.lab.config();
     for id in 1..=3 {
         theirs.start(id, &their_config, &["--create"]);
     }
     theirs.kv(&["put", "whose", "theirs"]);
     // Host 1 has a wrong address for node 3.
     let mistaken = ours.lab.dir.path().join("mistaken.toml");
-    let (right, wrong) = (format!(":{}", ours.lab.ports[2]), format!(":{}", theirs.lab.ports[2]));
+    let right = format!(":{}", ours.lab.ports[2]);
+    let wrong = format!(":{}", theirs.lab.ports[2]);
     fs::write(&mistaken, fs::read_to_string(&our_config).unwrap().replace(&right, &wrong)).unwrap();
     ours.start(1, &mistaken, &["--create"]);
     ours.start(2, &our_config, &["--create"]);
@@ -242,7 +244,8 @@ fn a_recreated_cluster_takes_no_data_of_the_old_one() {
 #[test]
 fn a_fresh_start_never_reuses_the_id_of_the_old_data() {
     let lab = Lab::of(signing().name, 4, Mode::InProcess);
-    let (config, id) = (lab.config(), identify(&lab));
+    let config = lab.config();
+    let id = identify(&lab);
     let effective = || ClusterConfig::load(&lab.state_dir().join(&lab.name).join("cluster.toml")).unwrap();
     lab.start().ok();
     assert_eq!(effective().cluster_id, id);
@@ -273,7 +276,8 @@ fn a_fresh_start_never_reuses_the_id_of_the_old_data() {
 
 #[test]
 fn a_wrong_address_or_directory_leads_to_no_other_cluster() {
-    let (one, other) = (Lab::up(1, Mode::InProcess), Lab::up(1, Mode::InProcess));
+    let one = Lab::up(1, Mode::InProcess);
+    let other = Lab::up(1, Mode::InProcess);
     let config = fs::read_to_string(one.state_dir().join(&one.name).join("cluster.toml")).unwrap();
     let wrong = one.dir.path().join("wrong.toml");
     fs::write(&wrong, config.replace(&one.address(1), &other.address(1))).unwrap();
@@ -281,7 +285,8 @@ fn a_wrong_address_or_directory_leads_to_no_other_cluster() {
         let config = ClusterConfig::load(&lab.state_dir().join(&lab.name).join("cluster.toml"));
         format!("{:016x}", config.unwrap().cluster_id)
     };
-    let (own, others) = (id(&one), id(&other));
+    let own = id(&one);
+    let others = id(&other);
     let refused = format!(
         "error: {} refused: this node belongs to the cluster {others}, but the call is for the cluster {own}",
         other.address(1)

@@ -104,7 +104,8 @@ fn key(lab: &Lab, name: &str) -> PathBuf {
 fn keys_survive_down_and_up_and_a_fresh_start_makes_new_ones() {
     let lab = lab(4, Mode::Processes);
     lab.start().ok();
-    let (first, id) = (public_keys(&effective(&lab)), effective(&lab)["cluster_id"].clone());
+    let first = public_keys(&effective(&lab));
+    let id = effective(&lab)["cluster_id"].clone();
     assert_eq!(first.len(), 4 + 5, "one for each node, one for `kv`, and one for each of four gateways");
     for name in ["node-1.key", "node-4.key", "client-1001.key"] {
         let mode = key(&lab, name).metadata().unwrap().permissions().mode();
@@ -127,7 +128,9 @@ fn a_wrong_private_key_is_refused_before_anything_starts() {
     let lab = lab(4, Mode::InProcess);
     lab.start().ok();
     lab.run(&["cluster", "down"]).ok();
-    let (one, two, aside) = (key(&lab, "node-1.key"), key(&lab, "node-2.key"), key(&lab, "aside"));
+    let one = key(&lab, "node-1.key");
+    let two = key(&lab, "node-2.key");
+    let aside = key(&lab, "aside");
     let refused = |error: &str| {
         lab.start().fails(1, error);
         assert_eq!(lab.processes(), Vec::<u32>::new(), "something was started");
@@ -160,7 +163,8 @@ fn a_key_that_does_not_match_the_data_is_refused_with_a_hint() {
     let lab = lab(4, Mode::InProcess);
     lab.start().ok();
     lab.run(&["cluster", "down"]).ok();
-    let (out, bare) = (lab.dir.path().join("keys"), lab.config());
+    let out = lab.dir.path().join("keys");
+    let bare = lab.config();
     let args = ["keys", "generate", "--config", bare.to_str().unwrap(), "--out", out.to_str().unwrap()];
     let sections = lab.run(&args).ok().stdout;
     let (id, sections) = sections.split_once("\n\n").unwrap();
@@ -213,7 +217,8 @@ fn a_node_without_a_supervisor_needs_its_own_private_key() {
     let out = out.to_str().unwrap();
     let sections = lab.run(&["keys", "generate", "--config", config, "--out", out]).ok().stdout;
     assert!(!sections.contains("cluster_id"), "the file has an id already");
-    let (one, two) = (format!("{out}/node-1.key"), format!("{out}/node-2.key"));
+    let one = format!("{out}/node-1.key");
+    let two = format!("{out}/node-2.key");
     node(&["--key", &two]).fails(
         2,
         "error: the configuration has no public_key for node 2\n\
@@ -241,7 +246,8 @@ fn a_node_without_a_supervisor_needs_its_own_private_key() {
 fn adversaries_are_shown_and_kept_until_they_are_changed() {
     for mode in [Mode::Processes, Mode::InProcess] {
         let lab = lab(4, mode);
-        let (first, other) = (signing().attacks[0].name, signing().attacks[1].name);
+        let first = signing().attacks[0].name;
+        let other = signing().attacks[1].name;
         let lies = || -> Vec<Value> {
             let nodes = lab.status()["nodes"].as_array().unwrap().clone();
             nodes.into_iter().map(|node| node["malicious"].clone()).collect()

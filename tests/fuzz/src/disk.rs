@@ -24,7 +24,8 @@ const SEGMENT_BYTES: u64 = 4096;
 
 fn data_dir(disk: &FaultyDisk) -> DataDir {
     let owner = Identity { cluster_id: 1, node: NodeId(1), protocol: "raft".to_owned() };
-    let (options, id) = (WalOptions::with_segment_bytes(SEGMENT_BYTES), Some(DataId::BOOTSTRAP));
+    let options = WalOptions::with_segment_bytes(SEGMENT_BYTES);
+    let id = Some(DataId::BOOTSTRAP);
     DataDir::open(Arc::new(disk.clone()), DIR.as_ref(), owner, options, id, WallTime(0)).unwrap()
 }
 
@@ -131,7 +132,8 @@ pub(crate) fn log_seeds() -> Vec<Vec<u8>> {
 /// Fuzzes snapshots. The first part of the input is the file of a snapshot, and all others are pieces from a peer,
 /// which chooses their digest, too.
 pub(crate) fn snapshot(input: &[u8]) -> bool {
-    let (disk, parts) = (FaultyDisk::new(), split(input));
+    let disk = FaultyDisk::new();
+    let parts = split(input);
     let dir = data_dir(&disk);
     write(&disk, "snapshots/0000000000000001.snap", parts[0]);
     let _ = verify(&disk, DIR.as_ref());
@@ -169,7 +171,8 @@ fn states() -> impl Iterator<Item = State<Store>> {
 }
 
 pub(crate) fn snapshot_seeds() -> Vec<Vec<u8>> {
-    let (disk, configuration) = (FaultyDisk::new(), Configuration::without_addresses([NodeId(1)]));
+    let disk = FaultyDisk::new();
+    let configuration = Configuration::without_addresses([NodeId(1)]);
     let meta = SnapshotMeta {
         index: Index(1),
         epoch: Epoch(1),
@@ -201,8 +204,8 @@ pub(crate) fn backup(input: &[u8]) -> bool {
 
 pub(crate) fn backup_seeds() -> Vec<Vec<u8>> {
     let seed = |mut state: State<Store>| {
-        let (origin, mut file) =
-            (BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), may_be_behind: false }, Vec::new());
+        let origin = BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), may_be_behind: false };
+        let mut file = Vec::new();
         write_backup(&origin, &*state.snapshot(), &mut file).unwrap();
         file
     };
@@ -213,7 +216,8 @@ pub(crate) fn backup_seeds() -> Vec<Vec<u8>> {
 /// another id.
 pub(crate) fn configuration(input: &[u8]) -> bool {
     consensusctl_protocols::register();
-    let (text, path) = (String::from_utf8_lossy(input), Path::new("/cluster.toml"));
+    let text = String::from_utf8_lossy(input);
+    let path = Path::new("/cluster.toml");
     let Ok(draft) = Draft::parse(&text, path, None).map_err(|error| error.to_string()) else { return false };
     let written = draft.into_new().to_toml();
     assert_eq!(Draft::parse(&written, path, None).unwrap().into_new().to_toml(), written);

@@ -168,7 +168,8 @@ pub(crate) fn evidence(input: &[u8]) -> bool {
 fn judge(input: &[u8]) -> Option<bool> {
     let (trusted, liar, seen) = &*COURT;
     let mut parts = split(input).into_iter().map(Bytes::copy_from_slice);
-    let (evidence, members) = (Evidence::from_bytes(parts.next()?).ok()?, parts.next().unwrap_or_default());
+    let evidence = Evidence::from_bytes(parts.next()?).ok()?;
+    let members = parts.next().unwrap_or_default();
     let piece = visit_evidence(&evidence, &mut as_liar(liar, seen));
     let judgement = Pbft::judge_evidence(trusted, &members, &piece);
     Some(judgement.inspect(|judgement| assert_eq!(judgement.accused, LIAR, "{judgement:?}")).is_ok())

@@ -67,10 +67,11 @@ impl Target {
     /// measured for the whole process, so only one target may run at a time.
     pub fn run(&self, input: &[u8]) -> bool {
         ALLOCATOR.reset_peak_usage();
-        let (time, bytes) = (processor_time(), ALLOCATOR.current_usage());
+        let time = processor_time();
+        let bytes = ALLOCATOR.current_usage();
         let is_accepted = (self.check)(input);
-        let (time, bytes) =
-            (processor_time().saturating_sub(time), ALLOCATOR.peak_usage().saturating_sub(bytes));
+        let time = processor_time().saturating_sub(time);
+        let bytes = ALLOCATOR.peak_usage().saturating_sub(bytes);
         assert!(
             time <= MOST_TIME && bytes <= MOST_BYTES,
             "{}: an input takes {time:?} and {bytes} bytes",

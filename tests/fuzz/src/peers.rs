@@ -139,7 +139,8 @@ impl<P: Fuzzed> Network<P> {
 }
 
 pub(crate) fn messages<P: Fuzzed>(input: &[u8]) -> bool {
-    let (mut network, parts) = (Network::<P>::new(), split(input));
+    let mut network = Network::<P>::new();
+    let parts = split(input);
     let instructions: Vec<_> = parts.iter().filter_map(|part| Instruction::decode::<P>(part)).collect();
     let are_valid = instructions.len() == parts.len();
     for instruction in instructions {
@@ -161,7 +162,9 @@ const SCRIPTS: [&str; 5] = [
 /// A run in which node 1 is honest: as an input, and as the messages of all nodes.
 pub(crate) fn record<P: Fuzzed>(script: &str) -> (Vec<u8>, Vec<P::Message>) {
     let mut network = Network::<P> { recorded: Some(Vec::new()), ..Network::new() };
-    let (mut parts, mut all, mut place) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut all = Vec::new();
+    let mut place = 0;
     for letter in script.bytes().filter(|letter| *letter != b' ') {
         let mut next = VecDeque::from([match letter {
             b'0'..=b'9' => {

@@ -40,12 +40,15 @@ pub(crate) fn pieces(snapshot: &dyn Snapshot) -> impl Iterator<Item = Bytes> {
 
 /// Returns the state after these commands, and their replies.
 pub(crate) fn execute(input: &[u8]) -> (State<Store>, Vec<Reply>) {
-    let (mut state, mut model, mut replies) = (empty(), Model::default(), Vec::new());
+    let mut state = empty();
+    let mut model = Model::default();
+    let mut replies = Vec::new();
     model.reconfigure(&members(), FaultModel::Crash);
     for command in split(input).into_iter().map(Bytes::copy_from_slice) {
-        let (index, origin) = (state.applied.next(), NodeId(1));
-        let (id, payload) =
-            (RequestId { origin, incarnation: 1, counter: index.0 }, Payload::from_bytes(command.clone()));
+        let index = state.applied.next();
+        let origin = NodeId(1);
+        let id = RequestId { origin, incarnation: 1, counter: index.0 };
+        let payload = Payload::from_bytes(command.clone());
         let slot = Committed::new(index, Epoch::ZERO, vec![Proposal { id, time: WallTime(0), command }]);
         let (_, result) = apply_slot(&mut state, &slot, FaultModel::Crash, &mut ()).remove(0);
         let ApplyResult::Now { reply, .. } = result else { panic!("request {index} counts as a duplicate") };
@@ -65,7 +68,8 @@ pub(crate) fn command_seeds() -> Vec<Vec<u8>> {
     let encode =
         |payloads: &[Payload]| join(&payloads.iter().map(|it| it.to_bytes().to_vec()).collect::<Vec<_>>());
     let seed = |number| {
-        let (generator, mut rng) = (Generator::default(), Rng::new(number, 0));
+        let generator = Generator::default();
+        let mut rng = Rng::new(number, 0);
         let enable = [
             AuthOp::AddUser { name: ROOT.to_owned(), password: None },
             AuthOp::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() },

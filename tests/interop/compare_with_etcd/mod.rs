@@ -562,7 +562,8 @@ async fn compare_watches(generator: &mut Generator, etcd: &str, ours: &[(&str, &
         }
         let expected = watch(etcd, &create, Some(&told[0].1)).await;
         for (name, told) in told {
-            let (expected, told) = (shown(&expected), shown(&told));
+            let expected = shown(&expected);
+            let told = shown(&told);
             assert!(told == expected, "{create:?}\netcd tells {expected}\nthe {name} {told}");
         }
         events += expected.events.len();

@@ -30,7 +30,8 @@ impl Checkpoints {
 
 /// Saves the checkpoint that the engine has taken. The copy in memory is needed only until it is saved.
 pub(super) fn save(op_number: OpNumber, out: &mut Out) {
-    (out.save, out.release) = (Some(op_number), Some(Release::below(op_number.next())));
+    out.save = Some(op_number);
+    out.release = Some(Release::below(op_number.next()));
 }
 
 impl Replica {

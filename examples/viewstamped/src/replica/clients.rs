@@ -62,7 +62,8 @@ impl Replica {
     }
 
     pub(super) fn on_propose(&mut self, requests: Vec<Proposal>, out: &mut Out) {
-        let (deadline, mut accepted) = (self.now + self.clients.timeout, Vec::new());
+        let deadline = self.now + self.clients.timeout;
+        let mut accepted = Vec::new();
         for request in requests {
             let is_barrier = request.command.is_empty();
             let reads = if is_barrier { std::mem::take(&mut self.clients.reads) } else { Vec::new() };
@@ -111,11 +112,13 @@ impl Replica {
     /// Passes waiting requests to the primary, if there is one, in batches that each become an operation (§6.2).
     fn submit(&mut self, ids: Vec<RequestId>, out: &mut Out) {
         let Some(primary) = self.working_primary() else { return };
-        let (mut batches, mut room) = (Vec::<Vec<Proposal>>::new(), 0);
+        let mut batches = Vec::<Vec<Proposal>>::new();
+        let mut room = 0;
         for id in ids {
             let Some(waiting) = self.clients.waiting.get_mut(&id) else { continue };
             waiting.submitted_at = Some(self.now);
-            let (request, bytes) = (waiting.request.clone(), request_bytes(&waiting.request));
+            let request = waiting.request.clone();
+            let bytes = request_bytes(&waiting.request);
             match batches.last_mut() {
                 Some(batch) if bytes <= room => batch.push(request),
                 _ => {
@@ -136,7 +139,8 @@ impl Replica {
 
     /// Rejects a waiting request. Only a request that was never submitted is certain to have no effect.
     fn reject(&self, waiting: Waiting, reason: RejectReason, out: &mut Out) {
-        let (never_executed, leader) = (waiting.submitted_at.is_none(), self.working_primary());
+        let never_executed = waiting.submitted_at.is_none();
+        let leader = self.working_primary();
         let rejection = Rejection { reason, never_executed, leader };
         out.reads.extend(waiting.reads.into_iter().map(|id| (id, Err(rejection.clone()))));
         out.rejected.push((waiting.request.id, rejection));

@@ -29,14 +29,17 @@ impl Replica {
     pub(super) fn append(&mut self, op: Op, out: &mut Out) {
         let last = self.log.op_number();
         let previous = self.log.view_at(last).expect("the log knows the view of its last operation");
-        let (op_number, commit_number) = (last.next(), self.commit_number);
+        let op_number = last.next();
+        let commit_number = self.commit_number;
         let lsn = self.write(Record::Op { op_number, previous, commit_number, op: op.clone() }, out);
         self.log.push(op, lsn);
         self.current.matched = op_number;
     }
 
     pub(super) fn write_view(&mut self, out: &mut Out) {
-        let (view, last_normal_view, op_number) = (self.view, self.last_normal_view, self.log.op_number());
+        let view = self.view;
+        let last_normal_view = self.last_normal_view;
+        let op_number = self.log.op_number();
         self.disk.view_lsn = self.write(Record::View { view, last_normal_view, op_number }, out);
     }
 
@@ -51,7 +54,8 @@ impl Replica {
 
     /// §4.1, step 4: a backup acknowledges operations once they are durable.
     pub(super) fn on_durable(&mut self, lsn: Lsn, out: &mut Out) {
-        (self.disk.durable, self.disk.waiting_since) = (lsn, self.now);
+        self.disk.durable = lsn;
+        self.disk.waiting_since = self.now;
         if self.is_normal() && !self.is_primary() {
             self.send_prepare_ok(out);
         }

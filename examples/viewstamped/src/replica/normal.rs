@@ -18,7 +18,8 @@ impl Replica {
             return;
         }
         self.append(Op { view: self.view, requests: requests.clone() }, out);
-        let (op_number, commit_number) = (self.log.op_number(), self.commit_number);
+        let op_number = self.log.op_number();
+        let commit_number = self.commit_number;
         self.broadcast(&Body::Prepare { op_number, commit_number, requests }, out);
     }
 
@@ -38,7 +39,8 @@ impl Replica {
 
     pub(super) fn on_prepare_ok(&mut self, from: NodeId, op_number: OpNumber) {
         let (acknowledged, at) = self.current.acknowledged.entry(from).or_default();
-        (*acknowledged, *at) = (op_number.min(self.log.op_number()).max(*acknowledged), self.now);
+        *acknowledged = op_number.min(self.log.op_number()).max(*acknowledged);
+        *at = self.now;
     }
 
     pub(super) fn acknowledged_by(&self, id: NodeId) -> OpNumber {

@@ -48,7 +48,8 @@ impl Replica {
 
     /// Ends the transfer if the log is complete, and otherwise asks for more.
     fn continue_transfer(&mut self, out: &mut Out) {
-        let (after, has_room) = (self.current.matched, self.has_room());
+        let after = self.current.matched;
+        let has_room = self.has_room();
         let Some(transfer) = &mut self.current.transfer else { return };
         if after >= transfer.target {
             self.current.transfer = None;
@@ -126,7 +127,8 @@ impl Replica {
         out.trace.push(TraceEvent::Noted { what: "installed a checkpoint", index: meta.index });
         if meta.index > self.commit_number {
             if self.log.view_at(meta.index) != Some(meta.epoch) {
-                (self.log, self.current.matched) = (Log::after(meta), meta.index);
+                self.log = Log::after(meta);
+                self.current.matched = meta.index;
             }
             self.commit_number = meta.index;
             self.current.matched = self.current.matched.max(meta.index);

@@ -123,9 +123,11 @@ impl Replica {
     pub(super) fn become_normal(&mut self, out: &mut Out) {
         probe!("a view change drops operations", if self.log.op_number() > self.current.matched);
         self.log.truncate(self.current.matched);
-        (self.last_normal_view, self.current.heard_at) = (self.view, self.now);
+        self.last_normal_view = self.view;
+        self.current.heard_at = self.now;
         self.write_view(out);
-        let (epoch, why) = (self.view, "it has the log of the view");
+        let epoch = self.view;
+        let why = "it has the log of the view";
         if self.is_primary() {
             probe!(Trigger, "a primary starts its view");
             out.trace.push(TraceEvent::Became { role: Role::Leader, epoch, why });

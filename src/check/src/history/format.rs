@@ -82,7 +82,8 @@ impl History {
     pub fn read(mut input: impl BufRead) -> Result<Self, FormatError> {
         let mut history = Self::default();
         let mut text = Vec::new();
-        let (mut line, mut has_header) = (0, false);
+        let mut line = 0;
+        let mut has_header = false;
         loop {
             text.clear();
             line += 1;
@@ -97,7 +98,8 @@ impl History {
             if has_header {
                 history.add(line, text)?;
             } else if is_json(text) {
-                (history.header, has_header) = (read_header(line, text)?, true);
+                history.header = read_header(line, text)?;
+                has_header = true;
             } else {
                 let blank_lines = io::repeat(b'\n').take(line as u64 - 1);
                 return jepsen::read(blank_lines.chain(text).chain(input));
@@ -113,7 +115,8 @@ impl History {
     /// Writes the history, facts first.
     pub fn write<W: Write>(&self, mut out: W) -> io::Result<W> {
         let Header { protocol, source, started, about } = self.header.clone();
-        let (history, version) = ("consensusctl".to_owned(), FORMAT_VERSION);
+        let history = "consensusctl".to_owned();
+        let version = FORMAT_VERSION;
         write_line(&mut out, &HeaderLine { history, version, protocol, source, started, about })?;
         for Fact { at, until, what } in self.facts.iter().cloned() {
             write_line(&mut out, &Line { at: Some(at), until, fact: Some(what), ..Line::default() })?;

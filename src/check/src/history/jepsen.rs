@@ -69,7 +69,8 @@ pub(super) fn read(input: impl Read) -> Result<History, FormatError> {
         let why = format!("this is no consensusctl history, and Jepsen's may have {} MiB", MAX_BYTES >> 20);
         return Err(invalid(1, why));
     }
-    let (text, mut pairing) = (String::from_utf8_lossy(&bytes), Pairing::default());
+    let text = String::from_utf8_lossy(&bytes);
+    let mut pairing = Pairing::default();
     let content = skip_blanks(&text);
     let content = content.strip_prefix(['[', '(']).map_or(content, skip_blanks);
     if content.starts_with(['{', '#']) {
@@ -158,7 +159,8 @@ fn parse(line: usize, text: &str) -> Result<(Edn<'_>, &str), FormatError> {
 impl Pairing {
     /// Reads maps from `rest`, which is the end of `text`. The maps may be inside a vector or a list.
     fn read_maps(&mut self, text: &str, mut rest: &str) -> Result<(), FormatError> {
-        let (mut line, mut counted) = (1, 0);
+        let mut line = 1;
+        let mut counted = 0;
         while !rest.is_empty()
             && !rest.strip_prefix([']', ')']).is_some_and(|end| skip_blanks(end).is_empty())
         {
@@ -180,7 +182,8 @@ impl Pairing {
         let (Some(Edn::Key(kind)), Some(Edn::Key(function))) = (field("type"), field("f")) else {
             return Err(invalid(line, "expected a map with the keywords `:type` and `:f`"));
         };
-        let (nil, time) = (Edn::Nil, number("time"));
+        let nil = Edn::Nil;
+        let time = number("time");
         match (number("process"), field("process")) {
             (Some(process), _) => {
                 let value = field("value").unwrap_or(&nil);
@@ -234,7 +237,8 @@ impl Pairing {
     }
 
     fn add(&mut self, event: &Event<'_>) -> Result<(), FormatError> {
-        let (line, client) = (event.line, event.process);
+        let line = event.line;
+        let client = event.process;
         let now = self.advance(line, event.time);
         match (event.kind, self.open.remove(&client)) {
             ("invoke", None) => {

@@ -71,7 +71,8 @@ fn compactions(run: &Run<'_>) -> Result<Vec<Compaction>, Verdict> {
         return Err(violated(&story, &[operation]));
     }
     if let Some([first, second]) = chain.array_windows().find(|[first, second]| first.below >= second.below) {
-        let (first, second) = (run.operation(first.index), run.operation(second.index));
+        let first = run.operation(first.index);
+        let second = run.operation(second.index);
         let story =
             format!("{} succeeded although {} had already compacted that far", name(second), name(first));
         return Err(violated(&story, &[second, first]));
@@ -156,7 +157,8 @@ fn in_time(run: &Run<'_>, chain: &[Compaction], served: &[(usize, i64, i64)]) ->
         if let Some((seen, other)) =
             compaction.until.iter().find_map(|&seen| Some((seen, before.contradicts(run, seen)?)))
         {
-            let (refused, other) = (run.operation(seen), run.operation(other));
+            let refused = run.operation(seen);
+            let other = run.operation(other);
             let story = format!(
                 "{} was refused as compacted, although {}, which was called later, must precede the compaction",
                 name(refused),
@@ -169,7 +171,8 @@ fn in_time(run: &Run<'_>, chain: &[Compaction], served: &[(usize, i64, i64)]) ->
 }
 
 fn served_after(run: &Run<'_>, index: usize, compaction: &Compaction) -> Verdict {
-    let (operation, cause) = (run.operation(index), run.operation(compaction.index));
+    let operation = run.operation(index);
+    let cause = run.operation(compaction.index);
     let story = format!(
         "{} came after {}, which compacted up to revision {}, so it should have been refused",
         name(operation),

@@ -97,7 +97,8 @@ fn too_many(run: &Run<'_>, index: usize, revision: i64, writes: usize) -> Explan
 
 /// Goes through the revisions once and compares them with call and return times.
 fn order_in_time(run: &Run<'_>) -> Result<(), Verdict> {
-    let (mut all, mut writes) = (LatestCall::default(), LatestCall::default());
+    let mut all = LatestCall::default();
+    let mut writes = LatestCall::default();
     let mut revisions: Vec<i64> = run.writers.keys().chain(run.readers.keys()).copied().collect();
     revisions.sort_unstable();
     revisions.dedup();
@@ -126,9 +127,12 @@ fn order_in_time(run: &Run<'_>) -> Result<(), Verdict> {
 
 /// The verdict when `early` returned before `late` was called, yet the revision of `late` is not higher.
 fn went_back(run: &Run<'_>, early: usize, late: usize) -> Verdict {
-    let (first, second) = (run.operation(early), run.operation(late));
-    let (high, low) = (run.ops[early].place.revision(), run.ops[late].place.revision());
-    let (high, low) = (high.unwrap_or_default(), low.unwrap_or_default());
+    let first = run.operation(early);
+    let second = run.operation(late);
+    let high = run.ops[early].place.revision();
+    let low = run.ops[late].place.revision();
+    let high = high.unwrap_or_default();
+    let low = low.unwrap_or_default();
     let kind = match (run.ops[late].place, &second.op) {
         (Place::Write(_), _) => "write",
         (_, Op::Range(_)) => "stale read",
@@ -148,7 +152,8 @@ fn went_back(run: &Run<'_>, early: usize, late: usize) -> Verdict {
 
 /// The verdict when a read returned a revision that includes a write which had not been called yet.
 fn from_the_future(run: &Run<'_>, reader: usize, writer: usize) -> Verdict {
-    let (read, write) = (run.operation(reader), run.operation(writer));
+    let read = run.operation(reader);
+    let write = run.operation(writer);
     let story = format!(
         "{} returned revision {} at {}, although {}, which created revision {}, was not called until {}",
         name(read),

@@ -181,9 +181,11 @@ fn search(
     let mut done: Bits = vec![0; accesses.len().div_ceil(64)];
     let mut seen: BTreeSet<(usize, Bits, Value)> = BTreeSet::new();
     let mut seen_bytes = 0;
-    let (mut value, mut placed) = (None::<Bytes>, 0);
+    let mut value = None::<Bytes>;
+    let mut placed = 0;
     let mut trail: Vec<(usize, Option<Bytes>)> = Vec::new();
-    let (mut from, mut furthest) = (0, (0, None));
+    let mut from = 0;
+    let mut furthest = (0, None);
     while placed < needed {
         *steps += 1;
         if *steps > limits.steps || (steps.is_multiple_of(256) && (limits.expired)()) {

@@ -129,8 +129,11 @@ impl<'a> Watched<'a> {
         } else {
             record.created.saturating_add(1)
         };
-        let (mut progress, mut last_event, mut is_overtaken) = (0, 0, false);
-        let (mut events, mut seen) = (BTreeMap::<_, Vec<&Change>>::new(), BTreeSet::new());
+        let mut progress = 0;
+        let mut last_event = 0;
+        let mut is_overtaken = false;
+        let mut events = BTreeMap::<_, Vec<&Change>>::new();
+        let mut seen = BTreeSet::new();
         for response in &record.responses {
             let changes = match response {
                 Notification::Events(changes) => changes,
@@ -223,7 +226,8 @@ impl<'a> Watched<'a> {
     }
 
     fn missing(&self, change: &Change, revision: &Revision<'_>) -> (Rule, String) {
-        let (number, missed) = (revision.number, describe(change));
+        let number = revision.number;
+        let missed = describe(change);
         if number > self.last_event {
             return (Rule::WatchBookmarkable, overtaken(*self.revisions.end(), "had not been sent", change));
         }

@@ -49,7 +49,8 @@ pub(super) fn draw(out: &mut String, history: &History, facts: &[&Fact], clock: 
     let step = round_up(end / (history.operations.len() as u64 / 4).clamp(10, MAX_INTERVALS) + 1);
     let mut intervals = vec![Interval::default(); (end / step) as usize + 1];
     for operation in &history.operations {
-        let (kind, invoked) = (Kind::of(&operation.outcome) as usize, operation.invoked);
+        let kind = Kind::of(&operation.outcome) as usize;
+        let invoked = operation.invoked;
         let latency = operation.completed.map_or(u64::MAX, |completed| completed.saturating_sub(invoked));
         intervals[(invoked / step) as usize].latencies[kind].push(latency.max(1));
         intervals[(operation.completed.unwrap_or(invoked) / step) as usize].ended[kind] += 1;
@@ -83,7 +84,8 @@ impl Charts<'_> {
         ];
         self.begin(out, "Latency", "by the time of the call, on a logarithmic scale", &legend, ticks);
         for (class, percent) in [("p99", 99), ("median", 50)] {
-            let (mut path, mut is_connected) = (String::new(), false);
+            let mut path = String::new();
+            let mut is_connected = false;
             for (index, interval) in self.intervals.iter().enumerate() {
                 let latencies = &interval.latencies[Kind::Ok as usize];
                 if let Some(rank) = (latencies.len() * percent).div_ceil(100).checked_sub(1) {
@@ -98,7 +100,8 @@ impl Charts<'_> {
         for (index, interval) in self.intervals.iter().enumerate() {
             for (class, kind) in [("error", Kind::Error), ("unknown", Kind::Unknown)] {
                 if let Some(&slowest) = interval.latencies[kind as usize].last() {
-                    let (x, y) = (self.middle(index), y(slowest));
+                    let x = self.middle(index);
+                    let y = y(slowest);
                     let _ = writeln!(out, "<circle class='{class}' cx='{x:.1}' cy='{y:.1}' r='3'/>");
                 }
             }
@@ -123,7 +126,8 @@ impl Charts<'_> {
         self.begin(out, "Throughput", &note, &legend, ticks);
         let width = 0.84 * (RIGHT - LEFT) / self.intervals.len() as f64;
         for (index, interval) in self.intervals.iter().enumerate() {
-            let (x, mut y) = (self.middle(index) - width / 2.0, HEIGHT);
+            let x = self.middle(index) - width / 2.0;
+            let mut y = HEIGHT;
             for ((class, _), ended) in legend.into_iter().zip(interval.ended).filter(|(_, ended)| *ended > 0)
             {
                 // A single error among thousands of operations must still be visible.
@@ -178,7 +182,8 @@ impl Charts<'_> {
         let end = self.step.saturating_mul(self.intervals.len() as u64);
         let tick = round_up(end / 10);
         for time in (0..=end / tick).map(|number| number * tick) {
-            let (x, label) = (self.x(time), self.clock.span(time));
+            let x = self.x(time);
+            let label = self.clock.span(time);
             let _ = writeln!(
                 out,
                 "<path class='axis' d='M{x:.1} {HEIGHT}v5'/><text class='middle' x='{x:.1}' y='{}'>{label}</text>",
@@ -190,9 +195,11 @@ impl Charts<'_> {
 
     /// Draws the facts. Each label takes the lowest row that has room, if any. Also returns the number of rows.
     fn facts(&self) -> (String, usize) {
-        let (mut out, mut taken) = (String::new(), Vec::<(usize, f64, f64)>::new());
+        let mut out = String::new();
+        let mut taken = Vec::<(usize, f64, f64)>::new();
         for fact in self.facts {
-            let (from, until) = (self.x(fact.at), self.x(fact.until.unwrap_or(fact.at)));
+            let from = self.x(fact.at);
+            let until = self.x(fact.until.unwrap_or(fact.at));
             let label = shortened(&fact.what, 40);
             let length = CHARACTER_WIDTH * label.chars().count() as f64 + 8.0;
             let left = from.min(WIDTH - length);
@@ -202,7 +209,8 @@ impl Charts<'_> {
             let top = row.map_or(0.0, |row| -ROW_HEIGHT * (row + 1) as f64 - 4.0);
             let _ = write!(out, "<g><title>{}</title>", escape(&shortened(&fact.what, 200)));
             let _ = if fact.until.is_some() {
-                let (width, height) = ((until - from).max(1.5), HEIGHT - top);
+                let width = (until - from).max(1.5);
+                let height = HEIGHT - top;
                 write!(
                     out,
                     "<rect class='fault' x='{from:.1}' y='{top}' width='{width:.1}' height='{height}'/>"
@@ -212,7 +220,8 @@ impl Charts<'_> {
             };
             if let Some(row) = row {
                 taken.push((row, left, right));
-                let (x, y) = (left + 4.0, top + 13.0);
+                let x = left + 4.0;
+                let y = top + 13.0;
                 let _ = write!(out, "<text class='fact' x='{x:.1}' y='{y}'>{}</text>", escape(&label));
             }
             out.push_str("</g>\n");

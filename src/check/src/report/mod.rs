@@ -47,7 +47,8 @@ pub fn html(page: &Page<'_>) -> String {
         (Verdict::Passed(_), None) => "passed",
         (Verdict::Unknown(_), None) => "unknown",
     };
-    let (title, style) = (escape(page.title), include_str!("style.css"));
+    let title = escape(page.title);
+    let style = include_str!("style.css");
     let mut out = format!(
         "<!DOCTYPE html>\n<html lang='en'>\n<meta charset='utf-8'>\n\
          <meta name='viewport' content='width=device-width, initial-scale=1'>\n\
@@ -64,7 +65,8 @@ pub fn html(page: &Page<'_>) -> String {
     let clock = Clock::of(history);
     charts::draw(&mut out, history, &facts, clock);
     for (number, finding) in (1..).zip(findings) {
-        let (title, story) = (capitalized(finding.rule.title()), sentence(&finding.story));
+        let title = capitalized(finding.rule.title());
+        let story = sentence(&finding.story);
         let _ = writeln!(out, "<h2 id='violation-{number}'>Violation {number}: {title}</h2>\n<p>{story}</p>");
         timeline::draw(&mut out, history, finding, clock);
         out.push_str("<ul class='operations'>\n");

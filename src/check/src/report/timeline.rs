@@ -71,7 +71,9 @@ pub(super) fn draw(out: &mut String, history: &History, finding: &Explanation, c
             _ if index < conflicting => "involved",
             _ => "context",
         };
-        let (from, until, y) = (x(from), x(until), top(operation.client));
+        let from = x(from);
+        let until = x(until);
+        let y = top(operation.client);
         if Kind::of(&operation.outcome) == Kind::Unknown {
             let _ = writeln!(out, "<path class='tail' d='M{until:.1} {}H{width:.0}'/>", y + 39.0);
         }
@@ -118,7 +120,8 @@ fn axis(out: &mut String, mut ticks: Vec<(f64, u64)>, bottom: f64, clock: Clock)
     for (x, time) in ticks {
         let Some(row) = last.iter().position(|last| x - last > 84.0) else { continue };
         last[row] = x;
-        let (y, time) = (bottom + 5.0 + 15.0 * row as f64, clock.exact(time));
+        let y = bottom + 5.0 + 15.0 * row as f64;
+        let time = clock.exact(time);
         let _ = writeln!(
             out,
             "<path class='guide' d='M{x:.1} 20V{y}'/><text class='middle' x='{x:.1}' y='{}'>{time}</text>",
@@ -181,7 +184,8 @@ fn layout(operations: &[&Operation]) -> (Vec<(f64, f64)>, f64) {
     let events = operations.iter().enumerate();
     let events: BTreeSet<_> =
         events.flat_map(|(index, it)| [(it.invoked, false, index), (end(it), true, index)]).collect();
-    let (mut bars, mut x) = (vec![(0.0, 0.0); operations.len()], -MIN_EVENT_GAP);
+    let mut bars = vec![(0.0, 0.0); operations.len()];
+    let mut x = -MIN_EVENT_GAP;
     for (_, is_return, index) in events {
         x += MIN_EVENT_GAP;
         if is_return {

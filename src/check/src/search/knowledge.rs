@@ -78,9 +78,11 @@ impl Knowledge {
             self.mark_certain(key, revision, at);
         }
         for observation in observations.present {
-            let (key, kv) = (observation.kv.key.clone(), &observation.kv);
+            let key = observation.kv.key.clone();
+            let kv = &observation.kv;
             self.mark_certain(key.clone(), revision, observation.at);
-            let (written, created) = (kv.mod_revision, kv.create_revision);
+            let written = kv.mod_revision;
+            let created = kv.create_revision;
             self.mark_unchanged(&key, written, observation.at);
             let versions =
                 self.lifetimes.entry((created, key)).or_insert_with(|| BTreeMap::from([(1, created)]));

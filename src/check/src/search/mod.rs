@@ -435,7 +435,8 @@ impl Search<'_, '_> {
     /// A key whose state in the model differs from the state that the gap left according to a reply.
     fn wrong_by_proof(&self, gap: i64, model: &Store) -> Option<&Bytes> {
         let wrong = self.knowledge.proofs.get(&gap)?.iter().find(|proof| {
-            let (shown, held) = (&proof.observation.kv, get(model, &proof.observation.kv.key, 0));
+            let shown = &proof.observation.kv;
+            let held = get(model, &proof.observation.kv.key, 0);
             held.is_none_or(|held| {
                 let state = (held.create_revision, held.mod_revision, held.version);
                 if proof.creation {

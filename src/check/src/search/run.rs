@@ -105,7 +105,8 @@ impl<'a> Run<'a> {
         }
         let answered: Vec<_> = calls.iter().copied().filter(|&call| self.is_answered(call)).collect();
         if let [kept, again @ ..] = &answered[..] {
-            let (kept, again) = (self.operation(*kept), again.iter().map(|&call| self.operation(call)));
+            let kept = self.operation(*kept);
+            let again = again.iter().map(|&call| self.operation(call));
             if let Some(other) = again.into_iter().find(|other| other.outcome != kept.outcome) {
                 return Err(Verdict::Violated(executed_twice(kept, other)));
             }
@@ -117,7 +118,8 @@ impl<'a> Run<'a> {
             self.ops[call].place = Place::NoEffect;
         }
         let op = &mut self.ops[survivor];
-        (op.invoked, op.completed) = (invoked, completed);
+        op.invoked = invoked;
+        op.completed = completed;
         if answered.is_empty() && calls.iter().any(|&call| may_have_run(self.operation(call))) {
             self.ops[survivor].place = Place::MaybeWrite;
         }

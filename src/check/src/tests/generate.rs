@@ -315,12 +315,14 @@ impl World {
             }
             Bug::RefusedButExecuted if put => {
                 self.store.execute(&operation.op).ok()?;
-                (self.armed, self.invalid) = (false, true);
+                self.armed = false;
+                self.invalid = true;
                 return Some(CallOutcome::Refused("no leader".to_owned()));
             }
             _ => return None,
         };
-        (self.armed, self.invalid) = (false, true);
+        self.armed = false;
+        self.invalid = true;
         Some(CallOutcome::of(reply))
     }
 

@@ -20,7 +20,9 @@ fn verdict(history: &History) -> Verdict {
 #[test]
 fn generated_histories_of_a_correct_store_pass() {
     for (seed, unknown_percent) in (0..60).zip([0, 2, 10, 40].into_iter().cycle()) {
-        let (operations, clients, keys) = (5 + 5 * seed as usize, 1 + seed % 7, 1 + seed % 11);
+        let operations = 5 + 5 * seed as usize;
+        let clients = 1 + seed % 7;
+        let keys = 1 + seed % 11;
         let plan = Plan { seed, operations, clients, keys, unknown_percent, bug: None };
         let verdict = verdict(&generate(&plan).history);
         assert!(matches!(verdict, Verdict::Passed(_)), "{plan:?}: {verdict:?}");
@@ -121,7 +123,8 @@ fn a_refused_write_that_was_executed_is_caught() {
 
 #[test]
 fn a_witness_changes_no_verdict() {
-    let (mut passed, mut violated) = (0, 0);
+    let mut passed = 0;
+    let mut violated = 0;
     for seed in 0..30 {
         for bug in [None, Some(Bug::StaleRead), Some(Bug::WrongValue)] {
             let plan = Plan { seed, operations: 200, unknown_percent: 5, bug, ..Plan::default() };

@@ -70,7 +70,9 @@ fn requests(revision: i64) -> Vec<Op> {
 
 #[test]
 fn requests_and_watches_may_name_the_revisions_of_other_clients() {
-    let (recorder, mut store, mut now) = (Recorder::default(), Store::new(), 0);
+    let recorder = Recorder::default();
+    let mut store = Store::new();
+    let mut now = 0;
     // Other clients write `x`.
     for key in ["x", "x", "a", "x", "b", "x", "x", "a", "x"] {
         let put = Op::Put(PutRequest { key: key.into(), ..PutRequest::default() });

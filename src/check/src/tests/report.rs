@@ -12,8 +12,8 @@ fn page(history: &History, failure: Option<&str>) -> String {
 #[test]
 fn the_verdict_comes_first_and_a_violation_outranks_a_failure() {
     let plan = Plan { operations: 200, ..Plan::default() };
-    let (good, bad) =
-        (generate(&plan).history, generate(&Plan { bug: Some(Bug::StaleRead), ..plan }).history);
+    let good = generate(&plan).history;
+    let bad = generate(&Plan { bug: Some(Bug::StaleRead), ..plan }).history;
     for (history, failure, word) in
         [(&good, None, "passed"), (&good, Some("no leader"), "failed"), (&bad, Some("no leader"), "violated")]
     {

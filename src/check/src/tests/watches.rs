@@ -18,7 +18,8 @@ fn put(key: &'static str, value: &'static str) -> Op {
 
 /// Revision 2 writes `a`, 3 writes `b` with an unknown outcome, 4 writes `a`, and 5 deletes both. Another write of `b` is lost.
 fn broken_rule(responses: impl FnOnce([Change; 5]) -> Vec<Notification>) -> Option<Rule> {
-    let (recorder, mut store) = (Recorder::default(), Store::new());
+    let recorder = Recorder::default();
+    let mut store = Store::new();
     let keys = KeyRange { key: "a".into(), range_end: "c".into() };
     let delete =
         Op::DeleteRange(DeleteRangeRequest { key: "a".into(), range_end: "c".into(), prev_kv: false });
@@ -106,7 +107,9 @@ fn findings(history: &History) -> Vec<(Rule, Vec<usize>)> {
 
 /// Lines 2 to 4 put `a`, delete it, and put `b`, at these revisions. Line 5 compacts at the deletion.
 fn compacted() -> (History, [Change; 3]) {
-    let (recorder, mut store, mut changes) = (Recorder::default(), Store::new(), Vec::new());
+    let recorder = Recorder::default();
+    let mut store = Store::new();
+    let mut changes = Vec::new();
     let delete = Op::DeleteRange(DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() });
     let compact = Op::Compact(CompactionRequest { revision: 3 });
     for (now, op) in (0..).zip([put("a", "1"), delete, put("b", "1"), compact]) {
@@ -158,7 +161,8 @@ fn with_unknown_outcomes_all_broken_watches_are_found_and_no_others() {
         history.watches = vec![watch(1001, 2, vec![Events(changes.clone())])];
         assert_eq!(findings(&history), [], "{plan:?}");
 
-        let (mut missing, mut forged) = (changes.clone(), changes);
+        let mut missing = changes.clone();
+        let mut forged = changes;
         missing.remove(5 + seed as usize % 20);
         let put = forged.iter_mut().skip(15).find(|change| !change.is_deletion).unwrap();
         put.prev_kv = Some(put.kv.clone());

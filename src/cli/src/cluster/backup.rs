@@ -122,7 +122,8 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
             };
             let first_starts = FirstStarts::new(context.state().ok(), context.select.config.as_deref());
             restore(file, &config, std::slice::from_ref(&target), bump, &first_starts)?;
-            let (id, dir) = (target.id, &target.data_dir);
+            let id = target.id;
+            let dir = &target.data_dir;
             let text =
                 format!("restored the data of node {id} to {}: start the node as usual", dir.display());
             context.out.result(&json!({"id": id, "data_dir": dir}), &text)
@@ -311,7 +312,8 @@ fn describe(
     signers: &BTreeSet<u64>,
 ) -> CliResult {
     let Backup { origin, state: store, .. } = backup;
-    let (first, end) = (vec![0].into(), vec![0].into());
+    let first = vec![0].into();
+    let end = vec![0].into();
     let all = RangeRequest { key: first, range_end: end, count_only: true, ..RangeRequest::default() };
     let keys = store.range(&all).map_or(0, |all| all.count.max(0) as u64);
     if context.out.is_json() {

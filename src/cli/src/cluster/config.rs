@@ -55,8 +55,8 @@ fn value_of(setting: Setting, text: &str) -> CliResult<u64> {
         if setting == Setting::QuotaBytes { &[("KiB", 10), ("MiB", 20), ("GiB", 30)] } else { &[] };
     let (digits, shift) =
         units.iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, *shift))).unwrap_or((text, 0));
-    let (value, range) =
-        (digits.trim().parse::<u64>().ok().and_then(|it| it.checked_mul(1 << shift)), setting.range());
+    let value = digits.trim().parse::<u64>().ok().and_then(|it| it.checked_mul(1 << shift));
+    let range = setting.range();
     value.filter(|value| range.contains(value)).ok_or_else(|| {
         let or = if units.is_empty() { "" } else { ", such as 512MiB or 4GiB" };
         CliError::usage(format!(
@@ -104,7 +104,8 @@ struct Row<'a> {
 async fn show(context: &mut Context<'_>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let status = cluster.status(false).await?;
-    let (rows, answering) = (rows(&status), status.reports().count());
+    let rows = rows(&status);
+    let answering = status.reports().count();
     if answering == 0 {
         return Err(CliError::unreachable(&status.headline)
             .hint(format!("find the cause and its fix with: {}", cluster.command("doctor"))));

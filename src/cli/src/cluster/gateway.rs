@@ -162,7 +162,8 @@ fn tls_source(certificate: &Path, args: &GatewayArgs) -> GatewayTlsSource {
 fn announce(context: &mut Context<'_>, upstream: &Upstream, listener: &TcpListener) -> CliResult {
     let address = listener.local_addr().map_err(cannot_listen)?.to_string();
     let Upstream { cluster, connector, .. } = upstream;
-    let (client, votes) = (connector.client(), connector.votes());
+    let client = connector.client();
+    let votes = connector.votes();
     if context.out.is_json() {
         let pid = std::process::id();
         return context.out.object(&json!({

@@ -79,7 +79,8 @@ pub(crate) fn boot(context: &Context<'_>, options: LaunchOptions) -> CliResult<B
         Some(name) => name,
         None => options.default_name()?,
     };
-    let (dir, log) = (context.state()?.cluster(&name)?, context.log.clone());
+    let dir = context.state()?.cluster(&name)?;
+    let log = context.log.clone();
     Ok(Boot { log, ..Boot::new(dir, options, program) })
 }
 

@@ -205,7 +205,8 @@ async fn change(
     ChangeOptions { force, if_config, timeout }: ChangeOptions,
     plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<DesiredMembers>,
 ) -> CliResult {
-    let (now, file) = (&cluster.members().await?, cluster.file());
+    let now = &cluster.members().await?;
+    let file = cluster.file();
     let desired = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
         Some(desired) => desired,
         None => plan(now, &cluster.leftovers(now).await?)?,

@@ -328,7 +328,9 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
 }
 
 fn confirm_wipe(context: &mut Context<'_>, dir: &ClusterDir) -> CliResult {
-    let (name, path, bytes) = (dir.name(), dir.path().display(), HumanBytes(bytes_on_disk(dir.path())));
+    let name = dir.name();
+    let path = dir.path().display();
+    let bytes = HumanBytes(bytes_on_disk(dir.path()));
     context.out.confirm(&[format!("the data, keys and logs of the cluster {name} in {path} ({bytes})")])
 }
 
@@ -387,7 +389,8 @@ async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
     let mut cluster = context.supervised().await?;
     let ids = cluster.resolve(&args.targets.concat()).await?;
     upgrade::keep_last_copy(&mut cluster, &ids).await?;
-    let (nodes, restart) = (ids.len(), Fault::Restart { ids, rolling: args.rolling });
+    let nodes = ids.len();
+    let restart = Fault::Restart { ids, rolling: args.rolling };
     upgrade::restart(context, cluster, nodes, Request::Fault(restart)).await
 }
 

@@ -111,7 +111,8 @@ pub(crate) fn run(context: &mut Context<'_>, args: &NewArgs) -> CliResult {
 
 /// Gives an existing configuration an id.
 fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
-    let (path, shown) = (&args.file, args.file.display());
+    let path = &args.file;
+    let shown = args.file.display();
     let new = format!("consensusctl cluster new {}", shell_path(path));
     if args.protocol.is_some()
         || !args.member.is_empty()
@@ -162,7 +163,8 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
 
 /// Writes a new configuration, and the keys that it needs.
 fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
-    let (path, shown) = (&args.file, args.file.display());
+    let path = &args.file;
+    let shown = args.file.display();
     if args.replace_id {
         return Err(CliError::usage(format!("cannot replace the id in {shown}: there is no such file")));
     }
@@ -182,7 +184,8 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     } else {
         placeholder_addresses(args.nodes.unwrap_or(entry.default_nodes), entry)?
     };
-    let (id, count) = (new_cluster_id(), members.len());
+    let id = new_cluster_id();
+    let count = members.len();
     let head = format!(
         "# The same on every host of the cluster.\nname = {}\ncluster_id = {id:#018x}\n\
          created_ms = {}\nprotocol = {}\n{}",

@@ -81,7 +81,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     }
     let spinner = context.out.spinner("preparing the data");
     if let Some((new, out)) = new.zip(out) {
-        let (revision, complete) = (found.state.revision(), found.incomplete.is_none());
+        let revision = found.state.revision();
+        let complete = found.incomplete.is_none();
         write_new(&found.origin, found.state, new)?;
         spinner.finish_and_clear();
         let text = format!("wrote the data at revision {revision} to {}", out.display());
@@ -102,7 +103,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
 
 fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {
     let dir = if names_dirs { " --data-dir DIR" } else { "" };
-    let (config, backup) = (shell_path(config), shell_path(backup));
+    let config = shell_path(config);
+    let backup = shell_path(backup);
     format!(
         "to continue with the same members and CA:\n  \
          1. stop all nodes for good, and move their data directories and rollback markers aside\n  \
@@ -183,7 +185,8 @@ fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<u64, P
             return refuse("is not a data directory".to_owned());
         };
         if owner.cluster_id != config.cluster_id {
-            let (found, wanted) = (owner.cluster_id, config.cluster_id);
+            let found = owner.cluster_id;
+            let wanted = config.cluster_id;
             return refuse(format!(
                 "belongs to the cluster {found:#018x}, but the configuration is that of {wanted:#018x}"
             ));
@@ -196,7 +199,8 @@ fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<u64, P
 }
 
 fn describe(config: &ClusterConfig, data: &Salvage<Store>) -> String {
-    let (entry, (epoch, index)) = (config.entry(), data.last);
+    let entry = config.entry();
+    let (epoch, index) = data.last;
     let vocabulary = entry.vocabulary;
     let mut text = format!(
         "the data of node {} leads to {} {index} of {} {}, revision {}",

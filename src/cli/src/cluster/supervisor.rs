@@ -34,7 +34,8 @@ pub(crate) async fn run(boot: Boot) -> CliResult {
         let _ = writeln!(std::io::stdout(), "{text}");
     };
     let progress = |text: String| report(&Reply::Progress { text });
-    let (dir, tethered) = (boot.dir.clone(), boot.tethered);
+    let dir = boot.dir.clone();
+    let tethered = boot.tethered;
     let ended = async {
         tokio::select! {
             () = interrupted => {}

@@ -33,7 +33,8 @@ pub(crate) async fn resume(context: &mut Context<'_>, args: TargetArgs) -> CliRe
 }
 
 pub(crate) async fn disk(context: &mut Context<'_>, args: DiskArgs) -> CliResult {
-    let (mut cluster, fault) = (context.cluster().await?, args.fault());
+    let mut cluster = context.cluster().await?;
+    let fault = args.fault();
     let ids = cluster.resolve(&args.nodes.targets()).await?;
     change(context, cluster, ids, "is unchanged", |ids| Fault::Disk { ids, fault }).await
 }

@@ -235,7 +235,8 @@ async fn find(context: &mut Context<'_>, args: &ShowArgs) -> CliResult<(ClusterC
         Some(number) => held.get(number - 1).into_iter().collect(),
         None => held.iter().filter(|held| held.evidence.id().starts_with(&args.which)).collect(),
     };
-    let (which, all) = (&args.which, counted(held.len() as u64, "piece", "pieces"));
+    let which = &args.which;
+    let all = counted(held.len() as u64, "piece", "pieces");
     let error = match found[..] {
         [HeldEvidence { evidence, .. }] => return Ok((config, evidence.clone())),
         [] => CliError::failed(format!("there is no evidence {which:?}, and no such file")),

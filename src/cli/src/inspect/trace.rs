@@ -121,7 +121,8 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
     let interrupted = interrupted()?;
     let mut cluster = context.cluster().await?;
     let mut collector = EventCollector::new(cluster.access().clone());
-    let (mut events, mut left_out) = (Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut left_out = 0;
     let status = cluster.status(false).await?;
     let kinds = status.entry().message_kinds;
     let ClusterStatus { name, leader, .. } = status;
@@ -202,7 +203,8 @@ fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
     let start = events.first().map_or(0, |event| event.at_us);
     let since =
         |time: Option<Duration>, default: u64| time.map_or(default, |time| start + time.as_micros() as u64);
-    let (from, to) = (since(args.from, 0), since(args.to, u64::MAX));
+    let from = since(args.from, 0);
+    let to = since(args.to, u64::MAX);
     events.retain(|event| (from..=to).contains(&event.at_us));
     if events.is_empty() {
         return Err(CliError::failed("there are no events in this time"));

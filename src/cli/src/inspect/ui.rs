@@ -32,7 +32,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
     if let Cluster::Supervised(cluster) = &cluster {
         return show(context, cluster, args.port, !args.no_open).await;
     }
-    let (name, interrupted) = (cluster.current_roster().await?.name, interrupted()?);
+    let name = cluster.current_roster().await?.name;
+    let interrupted = interrupted()?;
     let page = consensusctl_lab::ui::serve_unsupervised(cluster, context.state()?.clone(), args.port).await?;
     announce(context, &format!("{page}#{name}"), !args.no_open)?;
     context.out.note("press Ctrl-C to stop the web UI");

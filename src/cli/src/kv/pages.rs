@@ -103,7 +103,8 @@ mod tests {
             store.range(&range).map_err(refused)
         };
         for limit in [0, 40, 149, 150] {
-            let (mut keys, mut pages) = (Vec::new(), 0);
+            let mut keys = Vec::new();
+            let mut pages = 0;
             let range =
                 RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() };
             let took = each_page(range, get, |found| {

@@ -119,7 +119,8 @@ pub(super) fn deleted(out: &mut Output, delete: &DeleteRangeResponse) -> CliResu
 /// Prints a change, and with `prev` also the previous version of the key, if there was one.
 pub(super) fn change(out: &mut Output, change: &Change, prev: bool) -> CliResult {
     let Change { is_deletion, kv, prev_kv } = change;
-    let (kind, prev_kv) = (if *is_deletion { "del" } else { "put" }, prev_kv.as_ref().filter(|_| prev));
+    let kind = if *is_deletion { "del" } else { "put" };
+    let prev_kv = prev_kv.as_ref().filter(|_| prev);
     if out.is_json() {
         let mut document = kv_to_json(kv);
         if *is_deletion {
@@ -168,7 +169,8 @@ fn keys(range: &RangeResponse) -> Vec<u8> {
 }
 
 fn kv_to_json(kv: &KeyValue) -> Map<String, Value> {
-    let (key, value) = (bytes_to_json("key", &kv.key), bytes_to_json("value", &kv.value));
+    let key = bytes_to_json("key", &kv.key);
+    let value = bytes_to_json("value", &kv.value);
     let counters =
         [("create_revision", kv.create_revision), ("mod_revision", kv.mod_revision), ("version", kv.version)];
     let counters = counters.into_iter().map(|(name, number)| (name.to_owned(), number.into()));

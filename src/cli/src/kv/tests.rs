@@ -18,8 +18,8 @@ struct Served {
 
 /// Starts the only member of a cluster.
 async fn start() -> Served {
-    let (data, listener) =
-        (tempfile::tempdir().unwrap(), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let data = tempfile::tempdir().unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let config =
         NodeConfig::bootstrap::<consensusctl_raft::Raft>(std::slice::from_ref(&address), data.path())

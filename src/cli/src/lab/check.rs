@@ -67,7 +67,8 @@ pub(crate) fn run(args: &CheckArgs, out: &mut Output) -> CliResult {
             .hint("name the page first: --html report.html history.jsonl"));
     }
     out.yield_to(&args.html)?;
-    let (mut violated, mut unknown) = (0, 0);
+    let mut violated = 0;
+    let mut unknown = 0;
     for (done, file) in args.files.iter().enumerate() {
         let history = read(file, out)?;
         let spinner =

@@ -101,7 +101,8 @@ fn dir_of(file: &Path) -> &Path {
 
 pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: &CertifyArgs) -> CliResult {
     let (config, file) = issue.load(context)?;
-    let (dir, terms) = (dir_of(&file), issue.terms(false));
+    let dir = dir_of(&file);
+    let terms = issue.terms(false);
     if let Some(name) = client {
         let file = cluster::certify_client(dir, name, &terms)?;
         let text = format!("issued {} for {name}: copy it to the client's host", file.display());
@@ -132,7 +133,8 @@ pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: 
 
 pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliResult {
     let (config, file) = args.load_live(context, false).await?;
-    let (dir, keys) = (dir_of(&file), dir_of(&file).join(KEYS));
+    let dir = dir_of(&file);
+    let keys = dir_of(&file).join(KEYS);
     if !keys.join(CA_KEY).exists() {
         return Err(CliError::usage(format!("there is no {}", keys.join(CA_KEY).display()))
             .hint("run this on the host that has the key of the cluster's CA"));
@@ -177,7 +179,8 @@ pub(crate) async fn rotate(
     RotateArgs { issue, offline }: &RotateArgs,
 ) -> CliResult {
     let (config, file) = issue.load_live(context, !offline).await?;
-    let (dir, terms) = (dir_of(&file), issue.terms(true));
+    let dir = dir_of(&file);
+    let terms = issue.terms(true);
     let hand_out = async |hint: &str| {
         all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)
             .map_err(|error| error.hint(hint))

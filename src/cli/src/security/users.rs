@@ -252,7 +252,8 @@ fn print(out: &mut Output, result: AuthResult) -> CliResult {
         AuthResult::Names(names) => names.iter().try_for_each(|name| out.line(&one_line(name))),
         AuthResult::Permissions(permissions) => {
             let rows = permissions.iter().map(|Permission { keys, access }| {
-                let (key, end) = (text_of(&keys.key), text_of(&keys.range_end));
+                let key = text_of(&keys.key);
+                let end = text_of(&keys.range_end);
                 let access = match access {
                     Access::Read => "read",
                     Access::Write => "write",

@@ -22,7 +22,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
 /// The command line with a top-level help that lists the subcommands in groups.
 pub(crate) fn grouped() -> Command {
     let cli = Cli::command();
-    let (header, literal) = (cli.get_styles().get_header(), cli.get_styles().get_literal());
+    let header = cli.get_styles().get_header();
+    let literal = cli.get_styles().get_literal();
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");

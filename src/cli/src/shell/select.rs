@@ -178,7 +178,8 @@ impl Context<'_> {
             return Ok(Selection::Local(None));
         }
         // The lock file outlasts a killed supervisor and a reboot.
-        let (local, is_up) = (self.local_clusters(), |dir: &ClusterDir| dir.lock().exists());
+        let local = self.local_clusters();
+        let is_up = |dir: &ClusterDir| dir.lock().exists();
         if let Some(dir) = self.local_twin(file).filter(|twin| is_up(twin) || !local.iter().any(is_up)) {
             return Ok(Selection::Local(Some(dir.name().to_owned())));
         }

@@ -104,7 +104,8 @@ mod tests {
     #[test]
     fn a_subcommand_on_another_level_is_suggested_and_a_hidden_one_is_not() {
         let hint = |line| explained(line).1.unwrap();
-        let (some, one) = ("tip: some similar subcommands exist: ", "tip: a similar subcommand exists: ");
+        let some = "tip: some similar subcommands exist: ";
+        let one = "tip: a similar subcommand exists: ";
         assert!(hint("consensusctl get a").starts_with(&format!("{some}'kv get', 'bench get'")));
         assert!(hint("consensusctl up").starts_with(&format!("{one}'cluster up'")));
         assert!(hint("consensusctl cluster start").starts_with(&format!("{one}'cluster up'")));

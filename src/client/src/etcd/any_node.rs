@@ -79,7 +79,8 @@ impl AnyNode {
         if endpoints.is_empty() {
             return Err(Error::Unreachable { message: "no endpoint was given".to_owned() });
         }
-        let (nodes, uses_sessions) = (Nodes::new(endpoints, &login), options.sessions.into());
+        let nodes = Nodes::new(endpoints, &login);
+        let uses_sessions = options.sessions.into();
         Ok(Self {
             nodes,
             options,
@@ -93,7 +94,8 @@ impl AnyNode {
 
     /// A client that shares this client's connections, but makes its calls with `login`, in a session of its own.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
-        let (nodes, options) = (self.nodes.with_login(login), self.options.clone());
+        let nodes = self.nodes.with_login(login);
+        let options = self.options.clone();
         let uses_sessions = options.sessions.into();
         Self {
             nodes,
@@ -259,7 +261,8 @@ impl AnyNode {
 
     /// Watches keys from revision `from` on, and returns the changes that a node reports.
     pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
-        let (endpoints, keys) = (self.nodes.cycle(), keys.clone());
+        let endpoints = self.nodes.cycle();
+        let keys = keys.clone();
         Watch::new(|reports| {
             follow(endpoints, keys, from, self.seen.clone(), WatchBudget::trusted(), reports)
         })
@@ -301,7 +304,9 @@ impl AnyNode {
     {
         let timeouts = self.timeouts();
         let with = |tag: Option<SessionTag>| {
-            let (retry, request, send) = (Retry::of(&op, tag.is_some()), &request, &send);
+            let retry = Retry::of(&op, tag.is_some());
+            let request = &request;
+            let send = &send;
             self.nodes.call(retry, timeouts, move |connection| {
                 let mut request = Request::new(request.clone());
                 if let Some(tag) = tag.filter(|_| retry == Retry::InSession) {

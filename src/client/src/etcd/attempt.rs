@@ -142,7 +142,8 @@ impl Nodes {
         let time = |instant: Instant| Time::from_origin(instant - began);
         let mut attempts = Attempts::new(retry, time(timeouts.deadline), timeouts.attempt);
         let mut failed = FailedAttempts::default();
-        let (mut at, mut now) = (self.preferred(), Time::ZERO);
+        let mut at = self.preferred();
+        let mut now = Time::ZERO;
         loop {
             let known = self.known();
             let endpoint = &known[at % known.len()].endpoint;

@@ -75,7 +75,8 @@ impl AnyNode {
             let mut client = client(endpoint.connection()).max_decoding_message_size(MAX_BRIEF_ANSWER_BYTES);
             asked.spawn(async move { client.lease_time_to_live(request).await });
         }
-        let (mut times, deadline) = (Vec::new(), self.timeouts().deadline);
+        let mut times = Vec::new();
+        let deadline = self.timeouts().deadline;
         while times.len() < 2 * votes - 1
             && let Ok(Some(answer)) = timeout_at(deadline, asked.join_next()).await
         {
@@ -100,7 +101,9 @@ fn response(header: Option<pb::ResponseHeader>, result: LeaseResult) -> LeaseRes
 
 /// Keeps leases alive once, on a stream of its own.
 async fn keep_alive(connection: Connection, ids: Vec<i64>) -> Result<Response<LeaseResponse>, Status> {
-    let (count, mut header, mut ttls) = (ids.len(), None, Vec::new());
+    let count = ids.len();
+    let mut header = None;
+    let mut ttls = Vec::new();
     let requests = tokio_stream::iter(ids.into_iter().map(|id| pb::LeaseKeepAliveRequest { id }));
     let mut responses = client(connection).lease_keep_alive(requests).await?.into_inner();
     while ttls.len() < count {

@@ -206,7 +206,8 @@ impl Maintenance {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (mut answers, mut earlier) = (self.ask_all(&ask), Vec::new());
+        let mut answers = self.ask_all(&ask);
+        let mut earlier = Vec::new();
         while let Some(answer) = answers.next().await {
             let answer = answer.map_err(|status| (status.code(), status.message().to_owned()));
             if 1 + earlier.iter().filter(|other| **other == answer).count() >= self.votes {

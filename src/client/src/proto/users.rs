@@ -15,7 +15,8 @@ use super::pb::authpb::{self as pb};
 /// The private key that belongs to a password and a salt. Computing it takes tens of milliseconds and 19 MiB of memory
 /// (Argon2id with its recommended parameters), which makes guessing passwords expensive.
 pub fn key_of_password(password: String, salt: &[u8; 16]) -> SecretKey {
-    let (password, mut seed) = (Zeroizing::new(password), Zeroizing::new([0; 32]));
+    let password = Zeroizing::new(password);
+    let mut seed = Zeroizing::new([0; 32]);
     Argon2::default().hash_password_into(password.as_bytes(), salt, &mut *seed).expect(
         "the lengths of the salt and of the key are valid, and no password is too long for a message",
     );

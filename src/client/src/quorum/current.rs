@@ -68,7 +68,8 @@ impl MemberEndpoints {
     pub(super) fn new(config: &QuorumConfig, options: Options) -> Result<Self, Error> {
         let any_node = Arc::new(AnyNode::of_replicas(&config.members, options.clone())?);
         let (now, _) = watch::channel(MemberSet::new(any_node, Vec::new(), config.votes, Ok(None)));
-        let (listed, keys) = (config.members.iter().cloned().collect(), config.keys.clone());
+        let listed = config.members.iter().cloned().collect();
+        let keys = config.keys.clone();
         Ok(Self { options, cluster_id: config.cluster_id, keys, listed, now })
     }
 
@@ -79,7 +80,8 @@ impl MemberEndpoints {
     /// Switches to these witnesses, if they have changed. Without witnesses, the endpoints stay, but watches wait or
     /// fail.
     pub(super) fn follow(&self, witnesses: Result<Option<Witnesses<'_>>, Distrust>) {
-        let (before, proven) = (self.now(), witnesses.map(|it| it.map(|(members, _)| members.index)));
+        let before = self.now();
+        let proven = witnesses.map(|it| it.map(|(members, _)| members.index));
         if proven == before.proven {
             return;
         }
@@ -121,10 +123,13 @@ impl MemberEndpoints {
                 return drop(reports.send(Err(end)).await);
             }
             let endpoints = current.any_node.with_login(&login).endpoints();
-            let (replicas, votes, keys) = (endpoints.len(), current.votes, keys.clone());
+            let replicas = endpoints.len();
+            let votes = current.votes;
+            let keys = keys.clone();
             let budgets = WatchBudget::for_each(replicas, votes);
             let start = move |replica: usize, from| {
-                let (endpoint, keys) = (std::iter::repeat(endpoints[replica].clone()), keys.clone());
+                let endpoint = std::iter::repeat(endpoints[replica].clone());
+                let keys = keys.clone();
                 // All replicas are followed at once, so there is none to leave.
                 Watch::new(|reports| {
                     follow(endpoint, keys, from, SeenRevision::default(), budgets[replica].clone(), reports)

@@ -49,7 +49,8 @@ pub(super) async fn drive<P: Protocol>(
 ) {
     let origin = Instant::now();
     let time = |instant: Instant| Time::from_origin(instant.saturating_duration_since(origin));
-    let (mut queued, mut replies) = (Vec::new(), Vec::new());
+    let mut queued = Vec::new();
+    let mut replies = Vec::new();
     loop {
         let messages = calls.advance(time(Instant::now()), replicas.connected_count(), |new, witnesses| {
             if let Some(new) = new {

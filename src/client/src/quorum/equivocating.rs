@@ -103,7 +103,8 @@ impl<C: VotingClient> EquivocatingClient<C> {
         run_a: impl FnOnce(&mut C, &mut ClientOutput<MessageOf<C>>),
         run_b: impl FnOnce(&mut C, &mut ClientOutput<MessageOf<C>>),
     ) {
-        let (mut output_a, mut output_b) = (ClientOutput::default(), ClientOutput::default());
+        let mut output_a = ClientOutput::default();
+        let mut output_b = ClientOutput::default();
         run_a(&mut self.client_a, &mut output_a);
         run_b(&mut self.client_b, &mut output_b);
         out.answers.extend(output_a.answers);
@@ -121,7 +122,8 @@ impl<C: VotingClient> EquivocatingClient<C> {
 /// The command with [`VARIANT_B`] in place of [`VARIANT_A`].
 fn variant_b(command: &Bytes) -> Bytes {
     let mut bytes = command.to_vec();
-    let (from, to) = (VARIANT_A.as_bytes(), VARIANT_B.as_bytes());
+    let from = VARIANT_A.as_bytes();
+    let to = VARIANT_B.as_bytes();
     for at in 0..bytes.len().saturating_sub(from.len() - 1) {
         if bytes[at..].starts_with(from) {
             bytes[at..at + to.len()].copy_from_slice(to);

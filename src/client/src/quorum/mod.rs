@@ -193,7 +193,8 @@ impl QuorumClient {
 
     /// A client that shares this client's key and connections, and makes its calls with `login`.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
-        let (queue, members) = (self.queue.clone(), Arc::clone(&self.members));
+        let queue = self.queue.clone();
+        let members = Arc::clone(&self.members);
         Self { queue, driver: None, members, login: login.clone(), ..*self }
     }
 
@@ -220,7 +221,9 @@ impl QuorumClient {
 
     /// Watches keys from revision `from` on, and returns the changes on which enough replicas agree.
     pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
-        let (members, login, keys) = (Arc::clone(&self.members), self.login.clone(), keys.clone());
+        let members = Arc::clone(&self.members);
+        let login = self.login.clone();
+        let keys = keys.clone();
         Watch::new(move |reports| members.watch(login, keys, from, reports))
     }
 

@@ -49,8 +49,9 @@ impl MemberEndpoints {
         let order = voters.preferred().clone();
         let (mut read, mut step) =
             ReadAgreement::start(range, revision, &order, voters.votes, Summary::SMALL);
-        let (range, nonce, mut answers) =
-            (read.request().to_bytes(), rand::random(), FuturesUnordered::new());
+        let range = read.request().to_bytes();
+        let nonce = rand::random();
+        let mut answers = FuturesUnordered::new();
         if let ReadStep::Ask(replicas, _) = &mut step
             && rand::random_ratio(1, ASK_ALL_EVERY)
             && let ReadStep::Ask(others, _) = read.on_late()
@@ -63,7 +64,8 @@ impl MemberEndpoints {
             async move { (replica, limit, summary.await) }
         };
         // The replica that was last asked for a large result, and those that were slow to deliver it.
-        let (mut source, mut slow) = (None, Vec::new());
+        let mut source = None;
+        let mut slow = Vec::new();
         while let ReadStep::Ask(replicas, limit) = step {
             source = replicas.first().copied().filter(|_| limit > Summary::SMALL).or(source);
             answers.extend(replicas.into_iter().map(|replica| ask(replica, limit)));
@@ -97,8 +99,8 @@ impl MemberEndpoints {
         request: SummarizeRequest,
         size: ResultLimit,
     ) -> Option<Summary> {
-        let (connection, limit) =
-            (voters.any_node.endpoints()[replica].connection_as(login), request.limit as usize);
+        let connection = voters.any_node.endpoints()[replica].connection_as(login);
+        let limit = request.limit as usize;
         let mut client =
             SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING_BYTES);
         let SummarizeResponse { summary, signature } =

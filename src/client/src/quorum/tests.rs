@@ -190,7 +190,8 @@ fn a_write_in_an_incarnation_that_was_never_opened_is_certainly_not_executed() {
 #[test]
 fn if_the_replicas_refuse_an_incarnation_the_client_continues_in_a_higher_one_without_errors() {
     let mut calls = calls();
-    let (mut first, mut second) = (read(&mut calls, at(500)), write(&mut calls, at(500)));
+    let mut first = read(&mut calls, at(500));
+    let mut second = write(&mut calls, at(500));
     assert_eq!(
         commands(&calls.advance(at(0), 4, |_, _| {})).len(),
         2,

@@ -22,7 +22,8 @@ pub(super) async fn agree(
 ) {
     let mut agreement = WatchAgreement::new(replicas, votes, from, WatchAgreement::MAX_BYTES);
     let mut watches: Vec<Watch> = (0..replicas).map(|replica| start(replica, from)).collect();
-    let (mut first, mut refusals) = (0, BTreeMap::new());
+    let mut first = 0;
+    let mut refusals = BTreeMap::new();
     loop {
         // The replicas are polled in round robin, so that one with many reports does not keep the others waiting.
         let next = poll_fn(|context| {
@@ -102,7 +103,8 @@ mod tests {
 
     /// What two of these replicas report. If a replica is asked again, it reports progress up to revision 9.
     fn agreed(replicas: Vec<Vec<WatchReport>>) -> Watch {
-        let (count, scripts) = (replicas.len(), Mutex::new(replicas));
+        let count = replicas.len();
+        let scripts = Mutex::new(replicas);
         let start = move |replica: usize, from| {
             let script = std::mem::take(&mut scripts.lock().unwrap()[replica]);
             scripted(if from == 1 { script } else { vec![Ok(progress(9))] })

@@ -53,7 +53,8 @@ pub async fn collect_attestation(
 /// Checks that enough members of the cluster in `config` have signed a backup, and returns their ids.
 pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Result<BTreeSet<u64>> {
     if backup.origin.cluster_id != config.cluster_id {
-        let (found, expected) = (backup.origin.cluster_id, config.cluster_id);
+        let found = backup.origin.cluster_id;
+        let expected = config.cluster_id;
         return Err(Error::failed(format!(
             "the backup is from the cluster {found:#018x}, not {expected:#018x}"
         )));
@@ -71,8 +72,8 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
                 )
             },
         )?;
-    let (trusted, statement) =
-        (trusted_cluster(config), Attestation::statement(config.cluster_id, &backup.digest));
+    let trusted = trusted_cluster(config);
+    let statement = Attestation::statement(config.cluster_id, &backup.digest);
     let ids = |signers: BTreeSet<NodeId>| signers.into_iter().map(|id| id.0).collect();
     // The file vouches for the keys of its own members, whatever the cluster was like when they signed.
     let adversaries = config.entry().adversaries(config.members.len()).max(config.trusted().min_faults);
@@ -92,8 +93,8 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
     let proven = (config.entry().proven_members)(&trusted, &attestation.members).map_err(|why| {
         Error::failed(format!("the backup's signers are not proved to be members: {why}")).hint(older)
     })?;
-    let (signers, needed) =
-        (attestation.signers(&statement, &voters(&trusted, &proven)), proven.checkpoint.min_faults + 1);
+    let signers = attestation.signers(&statement, &voters(&trusted, &proven));
+    let needed = proven.checkpoint.min_faults + 1;
     if signers.len() < needed {
         let valid = counted(signers.len() as u64, "valid signature", "valid signatures");
         return Err(Error::failed(format!("the backup has {valid}, but needs {needed}: it may be forged")));
@@ -119,8 +120,8 @@ fn combine(
     let proven = chains.filter_map(|chain| Some(((entry.proven_members)(trusted, &chain).ok()?, chain)));
     let admitted = proven.filter(|(proven, _)| trusted.keys.checkpoint().admits(&proven.checkpoint).is_ok());
     let (proven, members) = admitted.max_by_key(|(proven, _)| proven.checkpoint.index)?;
-    let (mut attestation, voters) =
-        (Attestation { members, ..Attestation::default() }, voters(trusted, &proven));
+    let mut attestation = Attestation { members, ..Attestation::default() };
+    let voters = voters(trusted, &proven);
     let statement = Attestation::statement(trusted.cluster_id, state);
     for answer in answers {
         let signers = answer.signers(&statement, &voters);
@@ -156,8 +157,10 @@ mod tests {
             let attestation = combine(pbft(), &trusted, &state, answers)?;
             Some(attestation.signatures.into_keys().map(|id| id.0).collect::<Vec<_>>())
         };
-        let (honest, in_its_name) = (answer(1, 1, state), answer(1, 4, state));
-        let (other_state, no_member) = (answer(3, 3, Digest([2; 32])), answer(5, 5, state));
+        let honest = answer(1, 1, state);
+        let in_its_name = answer(1, 4, state);
+        let other_state = answer(3, 3, Digest([2; 32]));
+        let no_member = answer(5, 5, state);
         let mut answers = vec![honest.clone(), honest, in_its_name, other_state, no_member];
         assert_eq!(signers(&answers), None);
         answers.push(answer(2, 2, state));

@@ -110,7 +110,8 @@ pub fn restore(
     for target in targets {
         first_starts.check_restore(config, target.id, revisions)?;
     }
-    let (entry, bootstrap) = (config.entry(), config.bootstrap());
+    let entry = config.entry();
+    let bootstrap = config.bootstrap();
     let mut store = backup.state.machine.for_new_cluster(config.cluster_id, FIRST);
     store.skip_to(revisions.first, bump.marks_compacted());
     let mut backup = Backup { state: store.into(), ..backup };

@@ -27,7 +27,8 @@ impl ClusterConfig {
     fn update(&self, document: &mut DocumentMut, dir: &Path) {
         let relative = |file: &Path| file.strip_prefix(dir).unwrap_or(file).to_string_lossy().into_owned();
         let member = |MemberConfig { id, address, endpoints, public_key, key_file }: &MemberConfig| {
-            let (key, file) = (public_key.map(|key| key.to_string()), key_file.as_deref().map(relative));
+            let key = public_key.map(|key| key.to_string());
+            let file = key_file.as_deref().map(relative);
             let own = [("address", Some(address.clone())), ("public_key", key), ("key_file", file)];
             (*id, own.into_iter().chain(endpoints.clone().settings()).collect())
         };

@@ -366,7 +366,8 @@ fn members(file: &ConfigFile, entry: &Entry, keys: &mut KeyReader) -> Result<Vec
 
 /// The members in a list of sections.
 fn listed(sections: &[FileMember], keys: &mut KeyReader) -> Result<Vec<MemberConfig>, ParseError> {
-    let (mut ids, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+    let mut ids = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
     let mut members = Vec::new();
     for section @ FileMember { id, address, public_key, key_file, .. } in sections {
         if *id.get_ref() == 0 {

@@ -67,7 +67,8 @@ impl KeyReader {
 
     /// Parses the clients and sorts them by id.
     pub(super) fn clients(&mut self, clients: &[FileClient]) -> Result<Vec<ClientConfig>, ParseError> {
-        let (mut ids, mut all) = (BTreeSet::new(), Vec::new());
+        let mut ids = BTreeSet::new();
+        let mut all = Vec::new();
         for FileClient { id, public_key, key_file } in clients {
             let client = *id.get_ref();
             if client < FIRST_CLIENT {

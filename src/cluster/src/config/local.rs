@@ -123,7 +123,8 @@ impl ClusterConfig {
                 .and_then(|it| toml::Value::try_from(&it.endpoints).ok())
                 .map(|it| ("member".to_owned(), it)),
         );
-        let (mut open, mut settings) = (Vec::from_iter(table), BTreeMap::new());
+        let mut open = Vec::from_iter(table);
+        let mut settings = BTreeMap::new();
         open.extend(self.member(id).map(|it| ("member.address".to_owned(), it.address.as_str().into())));
         while let Some((name, value)) = open.pop() {
             match value {
@@ -139,13 +140,15 @@ impl ClusterConfig {
     /// Takes those settings from `new` that can change while a node runs. Returns the names of the other settings that
     /// differ.
     pub fn reload(&mut self, new: &Self, id: u64) -> Vec<String> {
-        (self.quota_bytes, self.history, self.slow_request) =
-            (new.quota_bytes, new.history, new.slow_request);
+        self.quota_bytes = new.quota_bytes;
+        self.history = new.history;
+        self.slow_request = new.slow_request;
         self.log.filter.clone_from(&new.log.filter);
         if self.pki.is_some() && new.pki.is_some() {
             self.pki.clone_from(&new.pki);
         }
-        let (old, new) = (self.settings_of(id), new.settings_of(id));
+        let old = self.settings_of(id);
+        let new = new.settings_of(id);
         let removed = old.keys().filter(|name| !new.contains_key(*name));
         new.keys().filter(|name| old.get(*name) != new.get(*name)).chain(removed).cloned().collect()
     }

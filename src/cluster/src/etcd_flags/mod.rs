@@ -67,7 +67,8 @@ impl EtcdFlags {
                  then start this program with another --data-dir, and once with --restore etcd.backup",
             ));
         }
-        let (file, data_dir) = (dir.join("cluster.toml"), dir.join("node"));
+        let file = dir.join("cluster.toml");
+        let data_dir = dir.join("node");
         let mut config = self.settings()?;
         let (id, create) = match read_identity(&RealDisk, &data_dir)? {
             Some(identity) => {
@@ -158,7 +159,8 @@ impl EtcdFlags {
 
     /// Sets the members and the id of the cluster. Returns the id of this member.
     fn found(&self, config: &mut ClusterConfig) -> Result<u64> {
-        let (own, invalid) = (self.text("name"), |why: &str| self.invalid("initial-cluster", why));
+        let own = self.text("name");
+        let invalid = |why: &str| self.invalid("initial-cluster", why);
         let mut members = BTreeMap::new();
         for member in self.text("initial-cluster").split_terminator(',') {
             let (name, url) = member.trim().split_once('=').ok_or_else(|| invalid("write NAME=URL,..."))?;
@@ -231,7 +233,8 @@ impl EtcdFlags {
     fn add_addresses(&self, config: &mut ClusterConfig, id: u64) -> Result<()> {
         let both = format!("{},{}", self.text("listen-client-urls"), self.text("listen-client-http-urls"));
         let clients = Urls::parse(&both).map_err(|why| self.invalid("listen-client-urls", why))?;
-        let (peers, metrics) = (self.urls("listen-peer-urls")?, self.urls("listen-metrics-urls")?);
+        let peers = self.urls("listen-peer-urls")?;
+        let metrics = self.urls("listen-metrics-urls")?;
         if metrics.uses_tls {
             return Err(
                 self.invalid("listen-metrics-urls", "use http; the client URLs serve the metrics with TLS")
@@ -245,7 +248,8 @@ impl EtcdFlags {
             }
             (false, _) => ClientPolicy::Optional,
         };
-        let (advertised, is_alone) = (self.urls("advertise-client-urls")?, config.members.len() == 1);
+        let advertised = self.urls("advertise-client-urls")?;
+        let is_alone = config.members.len() == 1;
         let own = config.members.iter_mut().find(|member| member.id == id);
         let own = own
             .ok_or_else(|| Error::failed(format!("cluster.toml in the data directory has no member {id}")))?;
@@ -283,12 +287,12 @@ impl EtcdFlags {
             }
             _ => return Err(self.invalid("auto-compaction-mode", "use `periodic` or `revision`")),
         }
-        let (heartbeat, timeout) =
-            (self.value::<u32>("heartbeat-interval")?, self.value::<u32>("election-timeout")?);
+        let heartbeat = self.value::<u32>("heartbeat-interval")?;
+        let timeout = self.value::<u32>("election-timeout")?;
         if heartbeat.or(timeout).is_some() {
             // The other one has etcd's default.
-            let (heartbeat, timeout) =
-                (i64::from(heartbeat.unwrap_or(100)), i64::from(timeout.unwrap_or(1000)));
+            let heartbeat = i64::from(heartbeat.unwrap_or(100));
+            let timeout = i64::from(timeout.unwrap_or(1000));
             let options = [
                 ("heartbeat_interval_ms", heartbeat),
                 ("election_timeout_min_ms", timeout),
@@ -296,7 +300,8 @@ impl EtcdFlags {
             ];
             config.options.extend(options.map(|(name, ms)| (name.to_owned(), ms.into())));
         }
-        let (api, progress) = (config.api, self.duration("watch-progress-notify-interval")?);
+        let api = config.api;
+        let progress = self.duration("watch-progress-notify-interval")?;
         let request_bytes = self.value("max-request-bytes")?.unwrap_or(api.max_request_bytes);
         if request_bytes > ApiSettings::LARGEST_REQUEST {
             self.warnings.push(format!("--max-request-bytes is lowered to {}", ApiSettings::LARGEST_REQUEST));

@@ -112,7 +112,8 @@ pub struct EtcdFlags {
 impl EtcdFlags {
     /// Reads the arguments after the program's name, and the `ETCD_*` variables among `environment`.
     pub fn parse(args: &[String], environment: impl Iterator<Item = (String, String)>) -> Result<Self> {
-        let (mut flags, mut args) = (Self::default(), args.iter());
+        let mut flags = Self::default();
+        let mut args = args.iter();
         while let Some(arg) = args.next() {
             let unknown = || Error::usage(format!("{arg} is not a flag of etcd"));
             let flag = arg.strip_prefix("--").or(arg.strip_prefix('-')).ok_or_else(unknown)?;

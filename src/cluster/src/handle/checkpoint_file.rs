@@ -95,7 +95,8 @@ mod tests {
     #[test]
     fn a_saved_checkpoint_never_goes_back_and_belongs_to_one_cluster() {
         let temp = tempfile::tempdir().unwrap();
-        let (key, config) = (temp.path().join("client.key"), ClusterConfig::defaults(pbft()));
+        let key = temp.path().join("client.key");
+        let config = ClusterConfig::defaults(pbft());
         let at = |index: u8, min_faults| TrustedCheckpoint {
             index: Index(index.into()),
             digest: Digest([index; 32]),

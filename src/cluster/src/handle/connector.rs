@@ -59,14 +59,12 @@ impl Connector {
     /// not sign, `id` and `file` are ignored.
     pub fn open(config: &ClusterConfig, id: u64, file: &Path, access: Access) -> Result<Self> {
         let addresses = config.members.iter().map(|member| member.client_address().to_owned()).collect();
-        let (entry, any_node) = (
-            config.entry(),
-            Self {
-                cluster_id: Some(config.cluster_id),
-                api: config.api,
-                ..Self::to_any_node(addresses, access)
-            },
-        );
+        let entry = config.entry();
+        let any_node = Self {
+            cluster_id: Some(config.cluster_id),
+            api: config.api,
+            ..Self::to_any_node(addresses, access)
+        };
         let Some(connect) = entry.connect else { return Ok(any_node) };
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
         let quorum = QuorumConfig {
@@ -125,7 +123,8 @@ impl Connector {
     pub fn impersonating(mut self, id: u64, secret: SecretKey) -> Self {
         if let Some((_, QuorumConfig { id: name, keys, .. })) = &mut self.quorum {
             let public = keys.ids().filter_map(|id| Some((id, *keys.public(id)?))).collect();
-            (*name, *keys) = (NodeId(id), Keys::new(secret, public));
+            *name = NodeId(id);
+            *keys = Keys::new(secret, public);
         }
         self
     }

@@ -140,7 +140,8 @@ impl Cluster {
             let client = client.with_timeout(ANSWER_TIMEOUT);
             asked.push((endpoint, tokio::spawn(async move { identify(&client).await })));
         }
-        let (mut found, mut silent) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut silent = Vec::new();
         for (endpoint, answer) in asked {
             match answer.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(there) => found.push((endpoint, there)),

@@ -53,8 +53,8 @@ impl Roster {
         let node = |(id, address)| NodeInfo { id, address, ..NodeInfo::default() };
         let mut nodes: Vec<NodeInfo> = members.into_iter().map(node).collect();
         nodes.sort_by_key(|node| node.id);
-        let (cluster_id, partition) = (Some(cluster_id), Partition::default());
-        Self { name, protocol, cluster_id, partition, links: Vec::new(), nodes }
+        let cluster_id = Some(cluster_id);
+        Self { name, protocol, cluster_id, partition: Partition::default(), links: Vec::new(), nodes }
     }
 
     /// The ids of all nodes.

@@ -303,7 +303,8 @@ impl StateDir {
 }
 
 fn not_running(dir: &ClusterDir) -> Error {
-    let (name, up) = (dir.name(), dir.command("cluster up"));
+    let name = dir.name();
+    let up = dir.command("cluster up");
     let (what, hint) = if dir.lock().exists() {
         ("has lost its supervisor", "start it again with")
     } else if dir.config().exists() {
@@ -316,7 +317,9 @@ fn not_running(dir: &ClusterDir) -> Error {
 
 /// The error for a running supervisor whose socket was deleted.
 fn socket_missing(dir: &ClusterDir, socket: &Path, supervisor: &ProcessId) -> Error {
-    let (name, pid, socket) = (dir.name(), supervisor.pid, socket.display());
+    let name = dir.name();
+    let pid = supervisor.pid;
+    let socket = socket.display();
     Error::unreachable(format!(
         "the cluster {name} is running, but its supervisor (pid {pid}) cannot be reached: its socket {socket} is gone"
     ))
@@ -324,7 +327,8 @@ fn socket_missing(dir: &ClusterDir, socket: &Path, supervisor: &ProcessId) -> Er
 }
 
 fn supervisor_ended(dir: &ClusterDir) -> Error {
-    let (name, log) = (dir.name(), dir.supervisor_log());
+    let name = dir.name();
+    let log = dir.supervisor_log();
     let up = dir.command("cluster up");
     Error::unreachable(format!("the supervisor of the cluster {name} exited before it answered"))
         .hint(format!("its log is {}; start the cluster again with: {up}", log.display()))

@@ -18,8 +18,9 @@ pub(crate) fn resolve(
     match Target::resolve(targets, &nodes, status.leader) {
         Ok(ids) => Ok(ids.into_iter().collect()),
         Err(Target::Id(id)) => {
-            let (all, leader, follower) =
-                (joined(nodes.iter().map(|node| node.0)), words.leader, words.follower);
+            let all = joined(nodes.iter().map(|node| node.0));
+            let leader = words.leader;
+            let follower = words.follower;
             Err(Error::usage(format!("there is no node {id}"))
                 .hint(format!("valid targets are {all}, `{leader}`, `{follower}` and `all`")))
         }

@@ -71,18 +71,17 @@ pub fn needs_supervisor() -> Error {
 
 impl UnsupervisedCluster {
     pub(super) fn new(listed: Roster, access: Access, file: Option<PathBuf>) -> Self {
-        let (options, members, gone, partition, faults, silent) = Default::default();
         Self {
             listed,
             file,
-            options,
+            options: Vec::default(),
             collector: StatusCollector::remote(access),
-            members,
-            gone,
+            members: ConfigurationReport::default(),
+            gone: BTreeSet::default(),
             moved: BTreeSet::new(),
-            partition,
-            faults,
-            silent,
+            partition: Partition::default(),
+            faults: BTreeMap::default(),
+            silent: BTreeSet::default(),
         }
     }
 
@@ -170,7 +169,8 @@ impl UnsupervisedCluster {
 
     async fn read_faults(&mut self, reports: &[&NodeStatus]) {
         let roster = self.roster();
-        let (ids, mut asked) = (roster.ids(), Vec::new());
+        let ids = roster.ids();
+        let mut asked = Vec::new();
         for node in &roster.nodes {
             if let Some(report) = reports.iter().find(|report| report.id == node.id && report.laboratory)
                 && let Some(client) = self.collector.client(&node.address)
@@ -210,7 +210,8 @@ impl UnsupervisedCluster {
     fn differences(&self) -> Vec<String> {
         let mut differences = Vec::new();
         for member in &self.members.members {
-            let (id, address) = (member.id, &member.address);
+            let id = member.id;
+            let address = &member.address;
             match self.listed.nodes.iter().find(|node| node.id == id) {
                 None => differences.push(format!("it lacks node {id} at {address}")),
                 Some(node) if node.address != *address && self.moved.contains(&id) => {
@@ -267,7 +268,8 @@ impl UnsupervisedCluster {
 
     /// Applies a fault to `roster`, and returns the nodes that must carry it out.
     fn plan(&self, fault: Fault, status: &ClusterStatus, roster: &mut Roster) -> Result<BTreeSet<u64>> {
-        let (entry, all) = (status.entry(), roster.ids());
+        let entry = status.entry();
+        let all = roster.ids();
         // Nodes that are down or refuse faults have none to remove.
         let accepting: BTreeSet<u64> = self.faults.keys().copied().collect();
         Ok(match fault {
@@ -353,7 +355,8 @@ mod tests {
                 ConfigurationReport { index, members, removed, ..ConfigurationReport::default() };
             NodeStatus { configuration, ..NodeStatus::default() }
         };
-        let (old, new) = (report(0, [1, 2, 3, 4], &[]), report(9, [1, 2, 3, 5], &[4]));
+        let old = report(0, [1, 2, 3, 4], &[]);
+        let new = report(9, [1, 2, 3, 5], &[4]);
         let forged = report(7, [3, 6, 7, 8], &[1, 2]);
         let mut after = |reports: &[&NodeStatus]| {
             cluster.follow_members(reports);

@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_and_the_entries_after_it_are_timed_separately() {
-        let (mut catch_up, start) = (CatchUpEstimator::default(), Instant::now());
+        let mut catch_up = CatchUpEstimator::default();
+        let start = Instant::now();
         let mut at = |seconds, behind, pieces: Option<u32>| {
             let snapshot = pieces.map(|pieces| Receiving {
                 index: 9,

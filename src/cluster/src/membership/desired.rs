@@ -39,7 +39,8 @@ impl ClusterStatus {
             return Err(Error::usage(format!("node {id} was removed, and its id cannot be used again"))
                 .hint(format!("the next free id is {}", desired.next_id(now))));
         }
-        let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), desired.voters());
+        let before: BTreeSet<u64> = now.voters().collect();
+        let after = desired.voters();
         let is_down = |id: &u64| self.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
         // The evidence is not checked here, so an adversary must not be its only witness. Honest replicas pass it on at
         // once.
@@ -56,7 +57,8 @@ impl ClusterStatus {
             return Ok(());
         }
         let state = if staying.iter().all(is_down) { "down" } else { "down or convicted" };
-        let (nodes, are) = (node_list(&staying), if staying.len() == 1 { "is" } else { "are" });
+        let nodes = node_list(&staying);
+        let are = if staying.len() == 1 { "is" } else { "are" };
         let refused =
             |what| Error::failed(format!("the members were not changed: {nodes} {are} {state}, so {what}"));
         match spare(&after) {
@@ -102,8 +104,8 @@ impl PendingChange {
     /// The desired members of this command, if the command was the last to run and was interrupted.
     pub fn resume(config: &Path, command: &str, now: &ConfigurationReport) -> Option<DesiredMembers> {
         let pending: Self = serde_json::from_slice(&std::fs::read(Self::file(config)).ok()?).ok()?;
-        let (DesiredMembers { members, removed }, mut all) =
-            (pending.difference, DesiredMembers::from(now).members);
+        let DesiredMembers { members, removed } = pending.difference;
+        let mut all = DesiredMembers::from(now).members;
         all.retain(|id, _| !removed.contains(id));
         all.extend(members);
         let desired = DesiredMembers { members: all, removed };
@@ -158,7 +160,8 @@ mod tests {
     #[test]
     fn an_interrupted_command_adds_the_same_node_again() {
         let temp = tempfile::tempdir().unwrap();
-        let (config, before) = (temp.path().join("cluster.toml"), members(&[(1, "voter"), (2, "voter")]));
+        let config = temp.path().join("cluster.toml");
+        let before = members(&[(1, "voter"), (2, "voter")]);
         let mut desired = DesiredMembers::from(&before);
         desired.remove(2).unwrap();
         desired.add(None, None, true, &before).unwrap();

@@ -32,7 +32,8 @@ pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
             file.with_file_name(name).exists() || external.iter().any(|it| it.ends_with(name))
         };
         for name in host_files(config, file, member.id).iter().filter(is_needed) {
-            let (link, up) = (folder.join(name), "../".repeat(1 + name.iter().count()));
+            let link = folder.join(name);
+            let up = "../".repeat(1 + name.iter().count());
             create_private(link.parent().unwrap_or(&folder))?;
             if link.symlink_metadata().is_err() {
                 symlink(Path::new(&up).join(name), &link)
@@ -105,7 +106,8 @@ impl Cluster {
             }
             if config.entry().signs && member.public_key.is_none() {
                 let file = keys::file_of(&config, &dir, id.0);
-                (member.public_key, member.key_file) = (Some(keys::create_key(&file, id.0)?), Some(file));
+                member.public_key = Some(keys::create_key(&file, id.0)?);
+                member.key_file = Some(file);
             }
             config.members.retain(|other| other.id != id.0);
             config.members.push(member);
@@ -119,9 +121,11 @@ impl Cluster {
 
     /// Removes nodes that have left from the configuration file, and deletes their keys.
     pub(crate) fn forget_hosts(&mut self, left: &BTreeSet<u64>) -> Result<()> {
-        let ((mut config, dir), file) = (self.config()?, self.required_file()?);
+        let (mut config, dir) = self.config()?;
+        let file = self.required_file()?;
         for id in left {
-            let (folder, names) = (host_folder(&file, id), host_files(&config, &file, *id));
+            let folder = host_folder(&file, id);
+            let names = host_files(&config, &file, *id);
             let issued = config.pki.is_none().then(|| certificate_file(&dir, *id));
             let signing = config.entry().signs.then(|| dir.join(KEYS).join(keys::file_name(*id)));
             let links = names.iter().map(|name| folder.join(name)).filter(|link| link.is_symlink());

@@ -278,7 +278,8 @@ impl Cluster {
 
     async fn recover_host(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
         DesiredMembers::from(&self.members().await?).remove(id)?;
-        let (status, file) = (self.status(false).await?, self.required_file()?);
+        let status = self.status(false).await?;
+        let file = self.required_file()?;
         if !status.has_quorum_without(id) {
             let why = format!("node {id} cannot be recovered: the remaining nodes cannot form a quorum");
             return Err(Error::failed(why).hint(status.how_to_do_without(id)));

@@ -59,7 +59,9 @@ impl Cluster {
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let (mut expected, mut catch_up, mut waiting_since) = (if_index, CatchUpEstimator::default(), None);
+        let mut expected = if_index;
+        let mut catch_up = CatchUpEstimator::default();
+        let mut waiting_since = None;
         loop {
             let status = self.status(false).await?;
             let now = match proven_members(&self.config()?.0, self.access(), &status).await {
@@ -141,11 +143,13 @@ impl Cluster {
 
     /// Signs a change, has the cluster execute it, and waits until there is a later configuration.
     async fn order(&mut self, change: MembershipChange) -> Result<()> {
-        let (config, secret) = (self.config()?.0, self.operator()?.1);
+        let config = self.config()?.0;
+        let secret = self.operator()?.1;
         if let Some(lower) = CurrentMembers::checkpoint_before(&change, config.trusted()) {
             write_checkpoint(&self.required_file()?, Some(&lower))?;
         }
-        let (change, connector) = (change.sign(config.cluster_id, &secret), self.operator()?.0);
+        let change = change.sign(config.cluster_id, &secret);
+        let connector = self.operator()?.0;
         let mut refusal = String::new();
         for _ in 0..ATTEMPTS {
             // There may be no answer, because the change can revoke the operator's own key.
@@ -175,7 +179,8 @@ impl Cluster {
     /// The operator as a client, and the private key with which the operator signs changes. No other client's key
     /// delivers the changes, because a thief of that key could prevent the very change that replaces the key.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
-        let ((config, dir), id) = (self.config()?, NodeId::OPERATOR.0);
+        let (config, dir) = self.config()?;
+        let id = NodeId::OPERATOR.0;
         if config.operator_key.is_none() {
             return Err(Error::failed("the configuration has no operator_key, so nobody can sign a change")
                 .hint("use the newest copy of the file, or move the data to a new cluster with `backup save` and `backup restore`"));
@@ -200,7 +205,8 @@ fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUpEstimator, id: u64) -> S
 /// Describes the voters and learners.
 fn describe(members: &BTreeMap<NodeId, bool>) -> String {
     let with = |votes: bool| members.iter().filter(|(_, it)| **it == votes).map(|(id, _)| id.0).collect();
-    let (voters, learners): (BTreeSet<u64>, BTreeSet<u64>) = (with(true), with(false));
+    let voters: BTreeSet<u64> = with(true);
+    let learners: BTreeSet<u64> = with(false);
     let vote = if voters.len() == 1 { "votes" } else { "vote" };
     match learners.len() {
         0 => format!("{} {vote}", node_list(&voters)),

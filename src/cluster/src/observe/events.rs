@@ -63,17 +63,21 @@ impl EventCollector {
         let mut asked = JoinSet::new();
         for node in roster.nodes.iter().filter(|node| node.state.may_answer()) {
             let Some(source) = self.sources.get(&node.id) else { continue };
-            let (id, client, position) = (node.id, source.client.clone(), source.position);
+            let id = node.id;
+            let client = source.client.clone();
+            let position = source.position;
             let limit = if source.has_older { limits.first } else { limits.later };
             asked.spawn(async move { (id, client.events(NodeId(id), position, limit).await) });
         }
-        let (mut told, mut left_out) = (Vec::new(), 0);
+        let mut told = Vec::new();
+        let mut left_out = 0;
         while let Some(answer) = asked.join_next().await {
             // A node that does not answer is asked again the next time.
             let Ok((id, Ok(Recorded { events, next, skipped }))) = answer else { continue };
             if let Some(source) = self.sources.get_mut(&id) {
                 left_out += if source.has_older { 0 } else { skipped };
-                (source.position, source.has_older) = (next, false);
+                source.position = next;
+                source.has_older = false;
             }
             told.extend(events);
         }
@@ -88,7 +92,9 @@ impl EventCollector {
     pub async fn inspect(&mut self) -> BTreeMap<u64, NodeInspection> {
         let mut asked = JoinSet::new();
         for (id, source) in self.sources.iter().filter(|(_, source)| source.state.may_answer()) {
-            let (id, client, after_us) = (*id, source.client.clone(), source.sampled_us);
+            let id = *id;
+            let client = source.client.clone();
+            let after_us = source.sampled_us;
             asked.spawn(async move { Some((id, client.inspect(after_us).await.ok()?)) });
         }
         let answers: BTreeMap<_, _> = asked.join_all().await.into_iter().flatten().collect();
@@ -115,9 +121,17 @@ impl EventCollector {
             } else if let Ok(client) = self.access.control_client(&node.address) {
                 let has_older =
                     !self.has_begun && (node.state.may_answer() || node.state == NodeState::Paused);
-                let (address, client) = (node.address.clone(), client.with_timeout(TIMEOUT));
-                let (position, state) = (Position::default(), node.state);
-                let source = Source { address, client, position, has_older, state, sampled_us: 0 };
+                let address = node.address.clone();
+                let client = client.with_timeout(TIMEOUT);
+                let state = node.state;
+                let source = Source {
+                    address,
+                    client,
+                    position: Position::default(),
+                    has_older,
+                    state,
+                    sampled_us: 0,
+                };
                 self.sources.insert(node.id, source);
             }
         }

@@ -113,7 +113,8 @@ mod tests {
     #[test]
     fn a_link_at_a_predictable_temporary_path_has_no_effect() {
         let temp = tempfile::tempdir().unwrap();
-        let (path, victim) = (temp.path().join("served"), temp.path().join("victim"));
+        let path = temp.path().join("served");
+        let victim = temp.path().join("victim");
         fs::write(&victim, "precious").unwrap();
         symlink(&victim, temp.path().join("served.tmp")).unwrap();
         replace(&path, "new").unwrap();
@@ -129,8 +130,9 @@ mod tests {
     #[test]
     fn a_directory_that_is_a_link_or_writable_by_others_is_refused() {
         let temp = tempfile::tempdir().unwrap();
-        let (ours, link, open) =
-            (temp.path().join("ours"), temp.path().join("link"), temp.path().join("open"));
+        let ours = temp.path().join("ours");
+        let link = temp.path().join("link");
+        let open = temp.path().join("open");
         create_ours(&ours).unwrap();
         create_ours(&ours).unwrap();
         assert_eq!(mode(&ours), 0o700);

@@ -218,7 +218,8 @@ mod tests {
         assert!(short.starts_with(temp.path()));
 
         let long = temp.path().join("d".repeat(120));
-        let (one, other) = (dir(&long), dir(&long.join("x")));
+        let one = dir(&long);
+        let other = dir(&long.join("x"));
         let path = one.socket().unwrap();
         assert!(path.as_os_str().len() <= MAX_SOCKET_PATH);
         assert_eq!(path, one.socket().unwrap(), "the path is not deterministic");

@@ -240,9 +240,11 @@ mod tests {
 
     #[test]
     fn two_calls_get_different_ports() {
-        let (one, other) = (free_ports(5).unwrap(), free_ports(5).unwrap());
+        let one = free_ports(5).unwrap();
+        let other = free_ports(5).unwrap();
         assert!(one.ports().all(|port| other.ports().all(|taken| taken != port)));
-        let (dir, port) = (lock_dir().unwrap(), one.first());
+        let dir = lock_dir().unwrap();
+        let port = one.first();
         assert!(reserve(&dir, port).is_none());
         assert!(reserve(&dir, port + 5).is_none(), "the port of the next member");
     }

@@ -171,8 +171,9 @@ pub fn is_rotating(dir: &Path) -> bool {
 
 /// Takes the next step of replacing the CA, and issues new certificates; see [`certify`].
 pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<Rotation> {
-    let (key, next, previous) =
-        (dir.join(KEYS).join(CA_KEY), dir.join(KEYS).join(NEXT_KEY), dir.join(KEYS).join(PREVIOUS));
+    let key = dir.join(KEYS).join(CA_KEY);
+    let next = dir.join(KEYS).join(NEXT_KEY);
+    let previous = dir.join(KEYS).join(PREVIOUS);
     let current = load_ca(dir, terms)?;
     // If this was interrupted between two files, both exist, and the old CA is still in use.
     let step = if next.exists() {
@@ -207,7 +208,8 @@ pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Resul
 /// certificate.
 pub fn revoke_client(dir: &Path, name: &str) -> Result<usize> {
     load_ca(dir, &CertificateTerms::default())?;
-    let (known, suffix) = (clients(dir)?, format!(" {name}"));
+    let known = clients(dir)?;
+    let suffix = format!(" {name}");
     let mut serials: BTreeSet<_> =
         known.lines().filter_map(|line| line.strip_suffix(&suffix)).map(str::to_owned).collect();
     serials.extend(issued(&dir.join(KEYS).join(format!("{CLIENT_PREFIX}{name}.pem"))).map(|it| it.serial));
@@ -258,7 +260,9 @@ pub(crate) fn generate_ca(key_file: &Path) -> Result<()> {
 fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority> {
     refuse_foreign_ca(dir)?;
     let keys = dir.join(KEYS);
-    let (key_file, next, previous) = (keys.join(CA_KEY), keys.join(NEXT_KEY), keys.join(PREVIOUS));
+    let key_file = keys.join(CA_KEY);
+    let next = keys.join(NEXT_KEY);
+    let previous = keys.join(PREVIOUS);
     if !key_file.exists() {
         return Err(Error::usage(format!("there is no CA key {}", key_file.display())).hint(
             "run this where `cluster new` or `cluster up` has written the configuration and its keys",

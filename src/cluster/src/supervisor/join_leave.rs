@@ -132,7 +132,8 @@ impl Supervisor {
             let file = self.setup.dir.key(id);
             let key = keys::create_key(&keys::successor_of(&file), id)?;
             if let Some(member) = config.members.iter_mut().find(|member| member.id == id) {
-                (member.public_key, member.key_file) = (Some(key), None);
+                member.public_key = Some(key);
+                member.key_file = None;
             }
             self.save(&config)?;
             keys::secret_of(&config, id, &file)?;

@@ -28,7 +28,8 @@ pub(crate) async fn serve(listener: TcpListener, supervisor: Arc<Supervisor>) {
     let turn = Arc::new(Mutex::new(()));
     let scrape = move |headers: HeaderMap| async move {
         let _turn = turn.lock().await;
-        let (info, mut metrics) = (supervisor.info(), Metrics::for_request(&headers));
+        let info = supervisor.info();
+        let mut metrics = Metrics::for_request(&headers);
         // A new collector each time, because the certificates may have been replaced.
         let status = supervisor.collector().collect(&info.clone().into(), false).await;
         add_cluster(&mut metrics, &info, &status);

@@ -103,9 +103,16 @@ impl Supervisor {
     pub(crate) fn new(setup: SupervisorSetup) -> Arc<Self> {
         let slots = setup.config.members.iter().map(|member| (member.id, NodeSlot::default())).collect();
         let adversaries = setup.adversaries.clone();
-        let (members, programs) = (setup.config.members.clone(), Programs::new(setup.program.clone()));
-        let (partition, links) = (Partition::default(), Vec::new());
-        let state = Mutex::new(SupervisorState { members, programs, slots, partition, links, adversaries });
+        let members = setup.config.members.clone();
+        let programs = Programs::new(setup.program.clone());
+        let state = Mutex::new(SupervisorState {
+            members,
+            programs,
+            slots,
+            partition: Partition::default(),
+            links: Vec::new(),
+            adversaries,
+        });
         let (phase, _) = watch::channel(Phase::Starting);
         Arc::new(Self { setup, state, changing: tokio::sync::Mutex::new(()), phase, page: OnceCell::new() })
     }
@@ -244,10 +251,12 @@ impl Supervisor {
         if self.phase() == Phase::Stopping {
             return Err(Error::failed("the cluster is being taken down"));
         }
-        let (config, dir) = (self.config()?, &self.setup.dir);
+        let config = self.config()?;
+        let dir = &self.setup.dir;
         let bootstrap = (!dir.served().exists()).then_some(DataId::BOOTSTRAP.0);
         let program = state.programs.of(id).to_owned();
-        let (blocked, malicious) = (state.partition.blocked(id), state.adversaries.attack(id).cloned());
+        let blocked = state.partition.blocked(id);
+        let malicious = state.adversaries.attack(id).cloned();
         let links = state.links.clone();
         let slot = state.slots.get_mut(&id).ok_or_else(|| Error::usage(format!("there is no node {id}")))?;
         if slot.member.is_some() {
@@ -255,7 +264,8 @@ impl Supervisor {
         }
         if slot.is_removed {
             let why = removed(dir, id);
-            (slot.ended_by, slot.why) = (Some(why.clone()), Some(why.clone()));
+            slot.ended_by = Some(why.clone());
+            slot.why = Some(why.clone());
             return Err(Error::failed(why));
         }
         let start = NodeStart {
@@ -275,12 +285,15 @@ impl Supervisor {
         let member = match self.spawn_member(&config, &program, start) {
             Ok(member) => member,
             Err(error) => {
-                (slot.ended_by, slot.why) = (None, Some(error.message.clone()));
+                slot.ended_by = None;
+                slot.why = Some(error.message.clone());
                 return Err(error);
             }
         };
         let watch = member.watch();
-        (slot.member, slot.ended_by, slot.why) = (Some(member), None, None);
+        slot.member = Some(member);
+        slot.ended_by = None;
+        slot.why = None;
         slot.since_us = Some(unix_micros());
         self.record_children(&state)?;
         drop(state);
@@ -312,7 +325,8 @@ impl Supervisor {
         if let Some(slot) = state.slots.get_mut(&id) {
             slot.member = None;
             if why == NodeFailure::Removed.to_string() {
-                (slot.is_removed, slot.ended_by) = (true, Some(removed(&self.setup.dir, id)));
+                slot.is_removed = true;
+                slot.ended_by = Some(removed(&self.setup.dir, id));
             }
             slot.since_us = Some(unix_micros());
             slot.why = Some(slot.ended_by.clone().unwrap_or_else(|| why.clone()));

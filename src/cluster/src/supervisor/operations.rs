@@ -241,7 +241,8 @@ impl Supervisor {
     /// Sets the attack of running nodes, or makes any nodes honest. If a node refuses, the change is undone for all of
     /// them.
     async fn set_attack(&self, ids: &BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<()> {
-        let (entry, cluster_id) = (self.setup.config.entry(), self.setup.config.cluster_id);
+        let entry = self.setup.config.entry();
+        let cluster_id = self.setup.config.cluster_id;
         if entry.attacks.is_empty() {
             return Err(only_crashes(entry));
         }
@@ -266,7 +267,8 @@ impl Supervisor {
     /// Sends the current faults to the running nodes in parallel, and waits until each has confirmed. Nodes that are
     /// down or paused get them when they start or resume.
     async fn hand_out_faults(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        let (access, info) = (&self.access(), &self.info());
+        let access = &self.access();
+        let info = &self.info();
         let mut handed = Vec::new();
         for node in
             info.nodes.iter().filter(|node| ids.contains(&node.id) && node.state == NodeState::Running)

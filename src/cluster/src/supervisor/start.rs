@@ -126,7 +126,8 @@ impl Supervisor {
                     self.all_started(&failed, failed.len())?;
                 }
                 if let Some(leader) = status.leader.and_then(|id| status.node(id)) {
-                    let (id, epoch) = (leader.id, leader.epoch());
+                    let id = leader.id;
+                    let epoch = leader.epoch();
                     let held = seen
                         .filter(|seen| (seen.0, seen.1) == (id, epoch))
                         .map_or(leader.last(), |seen| seen.2);

@@ -119,7 +119,8 @@ async fn running(boot: &Boot) -> Result<Option<SupervisedCluster>> {
         Ok(None)
     };
     tokio::time::timeout(BUSY_TIMEOUT, looked).await.unwrap_or_else(|_| {
-        let (name, log) = (boot.dir.name(), boot.dir.supervisor_log());
+        let name = boot.dir.name();
+        let log = boot.dir.supervisor_log();
         let pid = Lock::holder(&boot.dir.lock())?.map_or_else(String::new, |by| format!(" (pid {})", by.pid));
         let message =
             format!("the supervisor{pid} of the cluster {name} is stuck: it neither responds nor exits");

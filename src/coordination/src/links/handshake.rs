@@ -205,7 +205,8 @@ impl Handshake {
 
     /// Verifies the message of a peer on `host`, and remembers the peer's rollback marker.
     pub fn verify(&mut self, peer: NodeId, host: &str, message: &Greeting, now: Time) -> Result<(), String> {
-        let (ours, theirs) = (WireVersions::OURS, message.versions);
+        let ours = WireVersions::OURS;
+        let theirs = message.versions;
         if ours.agree(theirs).is_none() {
             return Err(format!(
                 "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"

@@ -47,7 +47,8 @@ impl Commits {
                 .iter()
                 .any(|proposal| (proposal.id.origin, proposal.id.incarnation) == (me, incarnation))
         };
-        let (point, members) = (replica.commit_point(), replica.configuration());
+        let point = replica.commit_point();
+        let members = replica.configuration();
         let is_alone =
             members.is_voter(me) && members.members().all(|(id, member)| id == me || !member.votes());
         // Under BFT, there is no commit point, and a copy among several voters is one of the tolerated faults.

@@ -83,7 +83,8 @@ impl LinkMonitor {
         if now.since(self.returned) < BACKLOG_TIME {
             self.samples.clear();
         }
-        (self.packets, self.packets_arrive) = (None, false);
+        self.packets = None;
+        self.packets_arrive = false;
         while self.samples.front().is_some_and(|it| now.since(it.arrived) > LOSS_WINDOW)
             || self.samples.len() >= MAX_SAMPLES
         {
@@ -138,7 +139,8 @@ impl LinkMonitor {
         let totals: Vec<_> =
             self.samples.iter().zip(0..).map(|(it, n)| (totals(&it.heartbeat, n), it.arrived)).collect();
         let [((first_sent, first_lost), _), .., ((sent, lost), _)] = totals[..] else { return 0 };
-        let (sent, lost) = (sent.saturating_sub(first_sent), lost.saturating_sub(first_lost));
+        let sent = sent.saturating_sub(first_sent);
+        let lost = lost.saturating_sub(first_lost);
         let mut losses = totals.windows(2).filter(|pair| pair[1].0.1 > pair[0].0.1).map(|pair| pair[1].1);
         let is_lossy = losses.clone().count().min(lost as usize) >= MIN_LOSSES
             && losses.any(|at| now.since(at) < RECENT_WINDOW);
@@ -158,7 +160,8 @@ mod tests {
     fn measure(trip: fn(u64) -> Option<u64>) -> LinkMonitor {
         let mut monitor = LinkMonitor::default();
         for (number, trip) in (10..110).filter_map(|number| Some((number, trip(number)?))) {
-            let (now, wall) = (100 * number, WallTime(100 * number + 5000));
+            let now = 100 * number;
+            let wall = WallTime(100 * number + 5000);
             let heartbeat = Heartbeat { number, wall, echo: Some(at(now - trip)), ..Heartbeat::default() };
             monitor.on_heartbeat(at(now), WallTime(now), heartbeat);
         }

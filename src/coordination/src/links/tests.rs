@@ -55,7 +55,8 @@ fn a_node_that_comes_back_with_less_finds_out() {
         for (found, is_old) in
             [((20, 50), false), ((25, 60), false), ((20, 49), true), ((10, 50), true), ((0, 0), true)]
         {
-            let (mut node, mut witness) = (run(key, DataId::BOOTSTRAP, found, 30), witness(key, now));
+            let mut node = run(key, DataId::BOOTSTRAP, found, 30);
+            let mut witness = witness(key, now);
             greet_in_vain(&node, &mut witness, now);
             assert_eq!(greet(&mut node, &mut witness, now).is_err(), is_old, "{found:?}");
             assert_eq!(node.remembered().old_copy.is_some(), is_old, "{found:?}");
@@ -73,14 +74,16 @@ fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts()
         ([(10, 0), (25, 40), (30, 80), (40, 90)], true),
         ([(10, 0), (20, 40), (30, 49), (40, 90)], true),
     ] {
-        let (mut known, setup) = (PeerMarkers::default(), run(None, DataId::BOOTSTRAP, (30, 90), 40).setup);
+        let mut known = PeerMarkers::default();
+        let setup = run(None, DataId::BOOTSTRAP, (30, 90), 40).setup;
         for (incarnation, last) in runs {
             known.runs.begin(&Run {
                 incarnation,
                 found: RollbackMarker { last_lsn: Lsn(last), ..RollbackMarker::default() },
             });
         }
-        let (mut node, mut witness) = (Handshake::new(setup, known), witness(None, now));
+        let mut node = Handshake::new(setup, known);
+        let mut witness = witness(None, now);
         greet_in_vain(&node, &mut witness, now);
         assert_eq!(
             greet(&mut node, &mut witness, now).err().as_deref(),
@@ -148,8 +151,10 @@ fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
 fn only_a_node_that_asks_others_may_have_an_older_copy() {
     let now = Time::ZERO;
     for survives_old_copy in [false, true] {
-        let (mut node, mut witness) = (run(None, DataId::BOOTSTRAP, (0, 0), 30), witness(None, now));
-        (node.setup.survives_old_copy, witness.setup.survives_old_copy) = (survives_old_copy, true);
+        let mut node = run(None, DataId::BOOTSTRAP, (0, 0), 30);
+        let mut witness = witness(None, now);
+        node.setup.survives_old_copy = survives_old_copy;
+        witness.setup.survives_old_copy = true;
         greet_in_vain(&node, &mut witness, now);
         assert_eq!(greet(&mut node, &mut witness, now).is_ok(), survives_old_copy);
     }
@@ -157,7 +162,8 @@ fn only_a_node_that_asks_others_may_have_an_older_copy() {
 
 #[test]
 fn a_byzantine_replica_cannot_stop_a_node() {
-    let (mut node, now) = (run(Some(1), DataId::BOOTSTRAP, (20, 50), 30), Time::ZERO);
+    let mut node = run(Some(1), DataId::BOOTSTRAP, (20, 50), 30);
+    let now = Time::ZERO;
     let mut message = witness(Some(1), now).greeting(NODE, now, false);
     message.remembered.as_mut().unwrap().marker.last_lsn.0 += 1;
     assert_eq!(node.verify(WITNESS, "b", &message, now), Ok(()));
@@ -166,7 +172,8 @@ fn a_byzantine_replica_cannot_stop_a_node() {
 #[test]
 fn of_two_processes_the_younger_stays() {
     let now = Time::ZERO;
-    let (mut older, mut witness) = (run(None, DataId::BOOTSTRAP, (5, 30), 10), witness(None, now));
+    let mut older = run(None, DataId::BOOTSTRAP, (5, 30), 10);
+    let mut witness = witness(None, now);
     assert!(
         greet(&mut older, &mut witness, now).unwrap_err().starts_with("two processes are running as node 1")
     );
@@ -202,7 +209,9 @@ fn unproven() -> Handshake {
 
 #[test]
 fn an_empty_node_opens_no_link_before_all_peers_have_spoken_and_its_marker_is_durable() {
-    let (mut node, mut peer, now) = (unproven(), run(None, DataId::BOOTSTRAP, (0, 0), 10), Time::ZERO);
+    let mut node = unproven();
+    let mut peer = run(None, DataId::BOOTSTRAP, (0, 0), 10);
+    let now = Time::ZERO;
     for is_known in [false, true] {
         assert_eq!(greet(&mut node, &mut peer, now).unwrap_err(), Handshake::WAITING);
         assert_eq!(node.remembered().of.contains_key(&WITNESS), is_known);
@@ -214,8 +223,8 @@ fn an_empty_node_opens_no_link_before_all_peers_have_spoken_and_its_marker_is_du
 
 #[test]
 fn an_empty_node_is_exposed_by_a_marker_from_before_the_first_record() {
-    let (mut lost, mut peer) =
-        (run(None, DataId::BOOTSTRAP, (0, 0), 20), run(None, DataId::BOOTSTRAP, (0, 0), 10));
+    let mut lost = run(None, DataId::BOOTSTRAP, (0, 0), 20);
+    let mut peer = run(None, DataId::BOOTSTRAP, (0, 0), 10);
     lost.on_durable(Lsn::ZERO);
     greet(&mut lost, &mut peer, Time::ZERO).unwrap();
     assert_eq!(greet(&mut unproven(), &mut peer, Time::ZERO).unwrap_err(), OLD_COPY);

@@ -195,7 +195,8 @@ impl CurrentMembers {
         file: &ListedNodes,
     ) -> Result<MembershipChange, NodeId> {
         let spec = |(id, votes): (&NodeId, &bool)| {
-            let ((address, key), current) = (file.get(id).ok_or(*id)?, self.configuration.get(*id));
+            let (address, key) = file.get(id).ok_or(*id)?;
+            let current = self.configuration.get(*id);
             let moved = desired.members.get(&id.0).and_then(|(address, _)| address.as_ref());
             let address = moved.or(current.map(|member| &member.address)).unwrap_or(address).clone();
             let key = current.and_then(|member| member.key).or(*key);
@@ -255,7 +256,8 @@ impl CurrentMembers {
     /// The next step towards the `desired` members.
     pub fn next_step(&self, desired: &DesiredMembers) -> ChangeStep {
         let moves = desired.changes_address(&(&self.configuration).into());
-        let (current, desired) = (self.roles(), &desired.roles());
+        let current = self.roles();
+        let desired = &desired.roles();
         if moves && current == *desired {
             return ChangeStep::Take(current);
         }

@@ -79,8 +79,14 @@ pub struct QuorumOutput<M> {
 
 impl<M> Default for QuorumOutput<M> {
     fn default() -> Self {
-        let (proposed, messages, ended, dissenters) = Default::default();
-        Self { verified: None, members: None, proposed, messages, ended, dissenters }
+        Self {
+            verified: None,
+            members: None,
+            proposed: Vec::default(),
+            messages: Vec::default(),
+            ended: Vec::default(),
+            dissenters: Vec::default(),
+        }
     }
 }
 
@@ -141,7 +147,9 @@ impl<P: Protocol> QuorumCalls<P> {
         votes: usize,
         create: impl FnOnce(ClientSetup) -> Box<dyn VotingClient<Protocol = P>>,
     ) -> Self {
-        let (id, number, replicas) = (setup.id, setup.incarnation, setup.contacts.len());
+        let id = setup.id;
+        let number = setup.incarnation;
+        let replicas = setup.contacts.len();
         let client = create(setup);
         Self {
             id,
@@ -248,7 +256,8 @@ impl<P: Protocol> QuorumCalls<P> {
             self.give_up(why);
         }
         if self.members_due <= now || (!self.has_asked && connected >= self.votes) {
-            (self.members_due, self.has_asked) = (now + MEMBERS_INTERVAL, true);
+            self.members_due = now + MEMBERS_INTERVAL;
+            self.has_asked = true;
             self.client.look_for_members(now, &mut self.from_client);
         }
         self.expire(now, connected, |proposed| proposed.is_none());
@@ -335,7 +344,8 @@ impl<P: Protocol> QuorumCalls<P> {
 
     /// Hands the waiting calls to the protocol's client. Writes keep waiting until the incarnation is open.
     fn propose_waiting(&mut self, now: Time, time: WallTime) {
-        let (origin, incarnation) = (self.id, self.current.number);
+        let origin = self.id;
+        let incarnation = self.current.number;
         let proposal =
             |counter, command| Proposal { id: RequestId { origin, incarnation, counter }, time, command };
         let mut proposals = Vec::new();
@@ -403,7 +413,8 @@ impl<P: Protocol> QuorumCalls<P> {
     /// The error of a call that was never sent, because too few replicas were connected or too many calls were ahead of
     /// it.
     fn not_proposed(&self, connected: usize) -> QuorumError {
-        let (replicas, votes) = (self.all_replicas(), self.votes);
+        let replicas = self.all_replicas();
+        let votes = self.votes;
         match connected {
             0 => QuorumError::Unreachable(format!("none of the {replicas} answers")),
             few if few < votes => QuorumError::TooFewReplicas(format!(

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn numbers_increase_within_a_process_and_differ_between_processes() {
-        let (mut one, mut other) = (Incarnations::new(7), Incarnations::new(8));
+        let mut one = Incarnations::new(7);
+        let mut other = Incarnations::new(8);
         let numbers: Vec<u64> = (0..100).map(|_| one.next(NOW, 0, 0)).collect();
         assert!(numbers.is_sorted_by(|earlier, later| earlier < later), "{numbers:?}");
         assert!(!numbers.contains(&other.next(NOW, 0, 0)));

@@ -106,8 +106,17 @@ impl ReadAgreement {
     ) -> (Self, ReadStep) {
         let is_future = request.revision > revision;
         request.revision = if request.revision > 0 { request.revision } else { revision };
-        let (unasked, asked, summaries) = (replicas.iter().copied().collect(), BTreeMap::new(), Vec::new());
-        let mut read = Self { request, revision, votes, small, unasked, asked, summaries, agreed: None };
+        let unasked = replicas.iter().copied().collect();
+        let mut read = Self {
+            request,
+            revision,
+            votes,
+            small,
+            unasked,
+            asked: BTreeMap::new(),
+            summaries: Vec::new(),
+            agreed: None,
+        };
         let step = if is_future { ReadStep::Order } else { read.ask(votes) };
         (read, step)
     }

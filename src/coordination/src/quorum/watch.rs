@@ -113,11 +113,13 @@ impl WatchAgreement {
             Ok(changes) => self.replicas[replica].add(changes, self.accepted),
             Err(end) => self.replicas[replica].end = Some(end),
         }
-        let (changes, mut restart) = (self.accept(), Vec::new());
+        let changes = self.accept();
+        let mut restart = Vec::new();
         for (number, replica) in self.replicas.iter_mut().enumerate() {
             if replica.can_start_again(self.accepted) {
                 probe!(Bft, "a replica's watch starts again after a compaction");
-                (replica.from, replica.end) = (self.accepted + 1, None);
+                replica.from = self.accepted + 1;
+                replica.end = None;
                 restart.push(number);
             }
         }
@@ -146,7 +148,8 @@ impl WatchAgreement {
 
     /// What has been accepted since the last call, if anything.
     fn accept(&mut self) -> Option<Changes> {
-        let (before, mut accepted) = (self.accepted, Vec::new());
+        let before = self.accepted;
+        let mut accepted = Vec::new();
         while let Some((revision, changes)) = self.agreed_changes() {
             let Some(changes) = changes else {
                 // Nothing comes before it, so replicas that were too slow for a compaction can start again and help.
@@ -280,7 +283,8 @@ mod tests {
 
     #[test]
     fn the_key_before_a_change_is_left_out_only_if_an_honest_replica_lacks_it() {
-        let (without, mut with_prev) = (changes(2, &[(2, "a")]), changes(2, &[(2, "a")]));
+        let without = changes(2, &[(2, "a")]);
+        let mut with_prev = changes(2, &[(2, "a")]);
         with_prev.changes[0].prev_kv = Some(KeyValue::default());
         for (third, expected) in [
             (Ok(with_prev.clone()), &with_prev),

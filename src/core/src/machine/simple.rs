@@ -189,7 +189,8 @@ impl<S: SimpleStateMachine> Restore<S> for SimpleRestore<S> {
             let found = hash(Domain::Manifest, &bytes);
             let (found_index, mut digests) = <(Index, Vec<Digest>)>::from_bytes(bytes)
                 .map_err(|error| RestoreError::Malformed { piece, error })?;
-            let (expected, expected_index) = (self.digest, self.index);
+            let expected = self.digest;
+            let expected_index = self.index;
             if (found, found_index) != (expected, expected_index) {
                 return Err(RestoreError::WrongManifest { found, found_index, expected, expected_index });
             }
@@ -213,7 +214,8 @@ impl<S: SimpleStateMachine> Restore<S> for SimpleRestore<S> {
         if parts > 0 {
             return Err(RestoreError::Incomplete { parts });
         }
-        let (mut reader, mut clients) = (Reader::new(self.content.freeze()), self.empty.clients);
+        let mut reader = Reader::new(self.content.freeze());
+        let mut clients = self.empty.clients;
         let machine = clients.decode_from(&mut reader).and_then(|()| S::decode(&mut reader));
         let machine = machine.and_then(|machine| reader.finish().map(|()| machine));
         let machine = machine.map_err(|error| RestoreError::Malformed { piece: 1, error })?;

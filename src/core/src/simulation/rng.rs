@@ -70,7 +70,9 @@ mod tests {
 
     #[test]
     fn streams_of_one_seed_differ_and_repeat() {
-        let (mut one, mut two, mut again) = (Rng::new(7, 1), Rng::new(7, 2), Rng::new(7, 1));
+        let mut one = Rng::new(7, 1);
+        let mut two = Rng::new(7, 2);
+        let mut again = Rng::new(7, 1);
         let first: Vec<_> = (0..4).map(|_| one.any()).collect();
         assert_ne!(first, (0..4).map(|_| two.any()).collect::<Vec<_>>());
         assert_eq!(first, (0..4).map(|_| again.any()).collect::<Vec<_>>());

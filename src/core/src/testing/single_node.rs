@@ -60,8 +60,8 @@ impl Protocol for SingleNode {
                 Outcome::Answered(_) if self.babbles => out.answers.push((id, vec![0xff].into())),
                 Outcome::Answered(bytes) => out.answers.push((id, bytes)),
                 Outcome::Forgotten | Outcome::IncarnationEnded { .. } => {
-                    let (reason, leader) = (RejectReason::TimedOut, None);
-                    out.rejected.push((id, Rejection { reason, never_executed: false, leader }));
+                    let reason = RejectReason::TimedOut;
+                    out.rejected.push((id, Rejection { reason, never_executed: false, leader: None }));
                 }
             }),
             Input::RequestStatuses(requests) => self.request_statuses.extend(requests),

@@ -219,7 +219,8 @@ fn a_snapshot_and_the_log_after_it_give_the_same_state() {
         replica.propose(&format!("key-{}", number % 17), &"v".repeat(number));
         replica.settle();
     }
-    let (before, applied) = (replica.stages.executor.digest(), replica.stages.executor.state().applied);
+    let before = replica.stages.executor.digest();
+    let applied = replica.stages.executor.state().applied;
     drop(replica);
 
     let mut replica = Replica::open(&disk.crash(&Crash::Lose)).unwrap();
@@ -331,7 +332,8 @@ fn after_a_full_disk_no_segment_is_prepared_before_the_retry() {
 
 #[test]
 fn a_replica_does_not_start_from_an_interrupted_restore() {
-    let (disk, dir) = (FaultyDisk::new(), PathBuf::from("/node"));
+    let disk = FaultyDisk::new();
+    let dir = PathBuf::from("/node");
     let owner = consensusctl_wal::Identity { cluster_id: 7, node: NodeId(1), protocol: "raft".to_owned() };
     let interrupted =
         consensusctl_wal::restore_into(&disk, &dir, &owner, consensusctl_core::Digest::default(), || {

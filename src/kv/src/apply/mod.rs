@@ -41,7 +41,9 @@ pub(crate) fn range(
     // Unless a sort decides which keys are left out, the first ones that are found are all part of the result.
     let is_sorted = request.sort_order == SortOrder::Descend || request.sort_target != SortTarget::Key;
     let certain = if is_sorted && request.limit > 0 { 0 } else { limit };
-    let (mut kvs, mut scanned, mut left) = (Vec::new(), 0, *budget);
+    let mut kvs = Vec::new();
+    let mut scanned = 0;
+    let mut left = *budget;
     for kv in mvcc.scan(interval, revision).take(wanted).filter_map(|history| history.at(revision)) {
         scanned += 1;
         if !passes(request, &kv) {

@@ -122,7 +122,8 @@ impl Branch<'_> {
                     TxnOpResponse::DeleteRange(delete_range(writer, request, budget)?)
                 }
                 Step::Txn(nested) => {
-                    let (succeeded, responses) = (nested.succeeded, nested.run(writer, budget)?);
+                    let succeeded = nested.succeeded;
+                    let responses = nested.run(writer, budget)?;
                     // In etcd, only the outermost transaction has a revision.
                     TxnOpResponse::Txn(TxnResponse { revision: 0, succeeded, responses })
                 }

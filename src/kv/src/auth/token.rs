@@ -63,7 +63,8 @@ struct Certificate {
 
 impl Certificate {
     fn signed_bytes(&self) -> Vec<u8> {
-        let (epoch, expires) = (self.epoch.to_le_bytes(), self.expires.to_le_bytes());
+        let epoch = self.epoch.to_le_bytes();
+        let expires = self.expires.to_le_bytes();
         [CERTIFICATE_DOMAIN, &epoch, &expires, &self.key, self.user.as_bytes()].concat()
     }
 

@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn a_short_lease_outlasts_a_long_timeout() {
-        let (mut store, mut expiry) = (Store::new(), Expiry::default().outlasting(Duration::from_secs(12)));
+        let mut store = Store::new();
+        let mut expiry = Expiry::default().outlasting(Duration::from_secs(12));
         lease(&mut store, LeaseOp::Grant { id: 1, ttl: 2 });
         expiry.restart();
         assert_eq!(expiry.remaining(store.leases().renewed_after(0).next().unwrap(), at(0)).as_secs(), 12);
@@ -150,7 +151,8 @@ mod tests {
 
     #[test]
     fn a_lease_is_over_when_its_time_has_passed_since_the_last_renewal() {
-        let (mut store, mut expiry) = (Store::new(), Expiry::default());
+        let mut store = Store::new();
+        let mut expiry = Expiry::default();
         lease(&mut store, LeaseOp::Grant { id: 1, ttl: 10 });
         lease(&mut store, LeaseOp::Grant { id: 2, ttl: 10 });
         assert!(over(&mut expiry, 5, &store).is_empty());
@@ -166,7 +168,8 @@ mod tests {
 
     #[test]
     fn after_a_restart_leases_get_their_whole_time_again() {
-        let (mut store, mut expiry) = (Store::new(), Expiry::default());
+        let mut store = Store::new();
+        let mut expiry = Expiry::default();
         lease(&mut store, LeaseOp::Grant { id: 1, ttl: 10 });
         assert!(over(&mut expiry, 0, &store).is_empty());
         expiry.restart();
@@ -177,7 +180,9 @@ mod tests {
 
     #[test]
     fn the_leases_of_a_state_that_replaced_a_wrong_one_are_found() {
-        let (mut wrong, mut right, mut expiry) = (Store::new(), Store::new(), Expiry::default());
+        let mut wrong = Store::new();
+        let mut right = Store::new();
+        let mut expiry = Expiry::default();
         lease(&mut wrong, LeaseOp::Grant { id: 1, ttl: 10 });
         lease(&mut right, LeaseOp::Grant { id: 2, ttl: 10 });
         lease(&mut right, LeaseOp::Grant { id: 3, ttl: 10 });

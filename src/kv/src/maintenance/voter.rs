@@ -93,7 +93,8 @@ impl MaintenanceVoter {
         self.compaction.limits = self.history.overridden_by(store.settings());
         let is_half_full = store.quota().is_some_and(|quota| store.memory() > quota / 2);
         let due = self.compaction.check(now, store.revision(), store.compacted(), is_half_full);
-        let (vote, seconds) = (store.vote_of(self.member), wall.0 / 1000);
+        let vote = store.vote_of(self.member);
+        let seconds = wall.0 / 1000;
         let wants_alarm = self.wants_space_alarm(store);
         // Votes from a time when it had other settings, or a wrong clock, must not add up with those of another
         // misconfigured member.
@@ -224,7 +225,9 @@ mod tests {
 
     #[test]
     fn the_settings_of_one_member_decide_nothing_and_those_of_f_plus_one_do() {
-        let (usual, odd, other) = ((None, u64::MAX), (Some(1), 0), (Some(5), u64::MAX));
+        let usual = (None, u64::MAX);
+        let odd = (Some(1), 0);
+        let other = (Some(5), u64::MAX);
         for (trusts_nodes, size) in [(true, 3), (false, 4)] {
             let outcome = |settings: &[_]| {
                 let all: Vec<_> = settings.iter().copied().chain([usual; 4]).take(size).collect();

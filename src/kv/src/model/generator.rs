@@ -72,7 +72,8 @@ impl Generator {
 
     /// A key, or a range, which may be empty or have no end.
     pub fn key_range(&self, rng: &mut Rng) -> KeyRange {
-        let (count, first) = (self.keys.len() as u64, rng.below(self.keys.len() as u64));
+        let count = self.keys.len() as u64;
+        let first = rng.below(self.keys.len() as u64);
         let is_wide = rng.below(count.min(50 * NARROW_RANGE_KEYS)) < NARROW_RANGE_KEYS;
         let range_end = match rng.below(7) {
             0..4 => Bytes::new(),
@@ -125,9 +126,12 @@ impl Generator {
     }
 
     fn put(&self, rng: &mut Rng) -> PutRequest {
-        let (ignore_value, ignore_lease) = (rng.chance(150), rng.chance(100));
+        let ignore_value = rng.chance(150);
+        let ignore_lease = rng.chance(100);
         let value = if ignore_value && rng.chance(900) { Bytes::new() } else { self.value(rng) };
-        let (key, lease, prev_kv) = (self.key(rng), self.lease_or_none(rng), rng.chance(500));
+        let key = self.key(rng);
+        let lease = self.lease_or_none(rng);
+        let prev_kv = rng.chance(500);
         PutRequest { key: or_empty(key, rng), value, lease, prev_kv, ignore_value, ignore_lease }
     }
 
@@ -250,8 +254,10 @@ impl Generator {
                     Action::Snapshot,
                     Action::Administer,
                 ];
-                let (check, challenge) = (AuthOp::Check(rng.pick(&actions).clone()), AuthOp::Challenge(name));
-                let (user, role) = (AuthOp::ShowUser(user), AuthOp::ShowRole(role));
+                let check = AuthOp::Check(rng.pick(&actions).clone());
+                let challenge = AuthOp::Challenge(name);
+                let user = AuthOp::ShowUser(user);
+                let role = AuthOp::ShowRole(role);
                 rng.pick(&[
                     check,
                     challenge,

@@ -265,7 +265,8 @@ impl Model {
         let count = found.len() as i64;
         let mut kvs: Vec<KeyValue> =
             if request.count_only { Vec::new() } else { found.into_iter().cloned().collect() };
-        let (limit, plain) = (request.limit, request.sort_order == SortOrder::None);
+        let limit = request.limit;
+        let plain = request.sort_order == SortOrder::None;
         let filters = [
             request.min_mod_revision,
             request.max_mod_revision,

@@ -100,7 +100,8 @@ impl Model {
 
     /// Applies a membership change.
     pub fn reconfigure(&mut self, configuration: &Configuration, fault_model: FaultModel) {
-        let (trusts_nodes, faulty) = (fault_model == FaultModel::Crash, self.faulty());
+        let trusts_nodes = fault_model == FaultModel::Crash;
+        let faulty = self.faulty();
         let members: Vec<_> =
             configuration.ids().filter(|id| trusts_nodes || configuration.is_voter(*id)).collect();
         self.leases.values_mut().for_each(|lease| lease.voters.retain(|voter| members.contains(voter)));
@@ -127,14 +128,16 @@ impl Model {
 
     /// The store becomes the first state of a new cluster: see [`Store::for_new_cluster`](crate::Store::for_new_cluster).
     pub fn restore(&mut self, cluster_id: u64, index: Index) {
-        (self.applied, self.users.validity) = (index, self.users.validity.next_epoch(cluster_id));
+        self.applied = index;
+        self.users.validity = self.users.validity.next_epoch(cluster_id);
         (self.sessions, self.alarms, self.votes, self.quota, self.quota_votes) = Default::default();
         self.leases.values_mut().for_each(|lease| lease.voters.clear());
     }
 
     /// Begins the slot at `index`, to which the following commands belong.
     pub fn begin_slot(&mut self, index: Index) {
-        (self.applied, self.slot_bytes) = (index, 0);
+        self.applied = index;
+        self.slot_bytes = 0;
     }
 
     /// The number of the last change.
@@ -193,7 +196,8 @@ impl Model {
 
     /// The right answer to a read between two slots, which a store has answered with `actual`.
     pub fn read(&mut self, Read { credential, op }: &Read, actual: &Reply) -> Reply {
-        (self.last_changes, self.slot_bytes) = (self.changes.len(), 0);
+        self.last_changes = self.changes.len();
+        self.slot_bytes = 0;
         self.admit(credential, None, op)?;
         require(op.is_read_only(), KvError::Malformed)?;
         self.execute_admitted(op, None, actual)
@@ -226,7 +230,8 @@ impl Model {
         check(op, self.config.max_scans)?;
         self.check_alarms(op)?;
         self.check_quota(op, actual)?;
-        let (revision, most) = (self.revision(), self.config.max_result_bytes);
+        let revision = self.revision();
+        let most = self.config.max_result_bytes;
         let fitting = |it: Response| require(it.bytes() <= most, KvError::ResultTooLarge).map(|()| it);
         match (op, actual) {
             (_, Err(KvError::SlotResultsTooLarge)) => {

@@ -226,7 +226,8 @@ impl Model {
             AuthOp::Disable if users.is_enabled => {
                 let epoch = users.validity.next_epoch(0).epoch;
                 assert_ne!(epoch, users.validity.epoch, "`auth disable` ends all tokens");
-                (users.is_enabled, users.validity) = (false, Validity { epoch, clock: 0 });
+                users.is_enabled = false;
+                users.validity = Validity { epoch, clock: 0 };
                 self.votes.values_mut().for_each(|vote| vote.time = 0);
             }
             AuthOp::AddUser { name, password } => {

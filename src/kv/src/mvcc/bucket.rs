@@ -74,7 +74,8 @@ impl BucketSlot {
     /// A history from a snapshot.
     pub(crate) fn new(history: History) -> Self {
         let hash = HashPrefix::hash(history.key());
-        let (name, chain) = (HashPrefix::from_hash(&hash), history.chain(&hash));
+        let name = HashPrefix::from_hash(&hash);
+        let chain = history.chain(&hash);
         Self { name, chain, history }
     }
 
@@ -146,7 +147,8 @@ impl Bucket {
             (at + expected).saturating_sub(expected_there).min(count)
         };
         let guess = correct(correct(expected));
-        let (mut start, mut end) = (guess, guess);
+        let mut start = guess;
+        let mut end = guess;
         while start > 0 && self.slots[start - 1].name >= name {
             start = start.saturating_sub(guess - start + 2);
         }
@@ -199,7 +201,8 @@ impl Bucket {
                 (slot.history.key().clone(), Size::of(slot.history.last()))
             }
             Err(at) => {
-                let (key, version) = (Key::from(key), version(None));
+                let key = Key::from(key);
+                let version = version(None);
                 let chain = version.link(hash);
                 let history = History::new(Version::new(key.clone(), &version));
                 let added = history.size();

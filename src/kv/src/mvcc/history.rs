@@ -114,7 +114,8 @@ impl History {
         if self.last.at().revision <= revision {
             return older + 1;
         }
-        let (mut low, mut high) = (0, older);
+        let mut low = 0;
+        let mut high = older;
         while low < high {
             let middle = low.midpoint(high);
             if self.version(middle).at().revision <= revision {

@@ -53,7 +53,8 @@ impl KeyIndex {
     pub(crate) fn count(&self, bounds: Bounds<'_>) -> usize {
         let mut leaves = self.leaves(bounds);
         let part = |leaf: &Leaf| leaf.existing_within(bounds).count_ones() as usize;
-        let (first, last) = (leaves.next().map_or(0, part), leaves.next_back().map_or(0, part));
+        let first = leaves.next().map_or(0, part);
+        let last = leaves.next_back().map_or(0, part);
         first + leaves.map(Leaf::count).sum::<usize>() + last
     }
 
@@ -96,7 +97,8 @@ impl KeyIndex {
         lease: i64,
         mut keys: impl Iterator<Item = &'a Key>,
     ) -> Vec<Leaf> {
-        let (mut deleted, mut next) = (Vec::new(), keys.next());
+        let mut deleted = Vec::new();
+        let mut next = keys.next();
         while let Some(key) = next {
             let leaf = self.leaf_mut(key);
             let taken = leaf.delete(leaf.attached_to(lease));

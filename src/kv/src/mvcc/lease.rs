@@ -198,7 +198,8 @@ impl Leases {
         self.renewals += 1;
         self.by_renewal.remove(&terms.renewal);
         self.by_renewal.insert(self.renewals, id);
-        (terms.renewal, terms.voters) = (self.renewals, 0);
+        terms.renewal = self.renewals;
+        terms.voters = 0;
         self.digests.remove(&section_of(id));
         terms.ttl
     }
@@ -306,7 +307,8 @@ impl Leases {
         reader: &mut Reader,
         has_owners: bool,
     ) -> Result<(Section, Digest), DecodeError> {
-        let (mut leases, mut hasher) = (Vec::new(), Hasher::new(Domain::LeaseSection));
+        let mut leases = Vec::new();
+        let mut hasher = Hasher::new(Domain::LeaseSection);
         for _ in 0..reader.u32()? {
             let id = i64::decode(reader)?;
             if id == 0 {

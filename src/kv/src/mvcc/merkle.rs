@@ -159,7 +159,8 @@ impl Group {
 }
 
 fn group_digest(buckets: impl Iterator<Item = Digest>) -> Digest {
-    let (mut hasher, mut empty) = (Hasher::new(Domain::Group), true);
+    let mut hasher = Hasher::new(Domain::Group);
+    let mut empty = true;
     for digest in buckets {
         empty &= digest == EMPTY;
         hasher = hasher.digest(&digest);
@@ -261,7 +262,8 @@ impl Tree {
 
     /// Deletes keys that exist. Takes effect at once, but most of the work is left to [`settle`](Self::settle).
     pub(crate) fn delete(&mut self, leaves: Vec<Arc<Deleted>>) {
-        let (deletions, mut start) = (Arc::new(Deletions::new(leaves)), 0);
+        let deletions = Arc::new(Deletions::new(leaves));
+        let mut start = 0;
         for part in deletions.keys.chunk_by(|a, b| a.bucket == b.bucket) {
             let number = part[0].bucket.into();
             if self.place_mut(number).note(&deletions, start..start + part.len()) {

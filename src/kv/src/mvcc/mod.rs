@@ -185,7 +185,9 @@ impl Mvcc {
         if from < self.compacted {
             return Err(Compacted { revision: self.compacted });
         }
-        let (mut changes, mut bytes, mut last) = (Vec::new(), 0, from);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let mut last = from;
         for (visited, (at, key)) in self.writes.since(from).enumerate() {
             if at.revision > last && (bytes >= max_bytes || visited >= max_visited) {
                 probe!("a read of changes ends before it has found any", if changes.is_empty());
@@ -210,7 +212,8 @@ impl Mvcc {
         let mut entries = Vec::with_capacity(histories().count());
         let mut writes = Vec::with_capacity(entries.capacity());
         for (name, history) in histories() {
-            let (key, last) = (history.key(), history.last().content());
+            let key = history.key();
+            let last = history.last().content();
             entries.push((
                 front(key),
                 Entry { key: key.clone(), name, lease: last.lease },
@@ -268,7 +271,8 @@ impl Writer<'_> {
     /// Writes a key, and attaches it to `lease` only, or to no lease if `lease` is 0.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
         let at = self.moment(1);
-        let (mut existed, mut lease_before) = (false, 0);
+        let mut existed = false;
+        let mut lease_before = 0;
         let (name, key) = self.mvcc.tree.push(key, |last| {
             let last = last.map(Version::content).filter(|last| last.value.is_some());
             existed = last.is_some();

@@ -70,7 +70,8 @@ impl Store {
         leases: &BTreeMap<i64, i64>,
     ) -> Result<Self, KvError> {
         let mut store = Self::new();
-        (store.mvcc.revision, store.mvcc.compacted) = (revision, revision);
+        store.mvcc.revision = revision;
+        store.mvcc.compacted = revision;
         for (&id, &ttl) in leases {
             store.mvcc.leases.grant(id, ttl, None, store.config.max_leases)?;
         }

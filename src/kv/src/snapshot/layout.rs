@@ -128,7 +128,8 @@ impl Layout {
         if nodes.clone().all(|at| shared(at).is_none()) {
             return self.encode(store, number);
         }
-        let (mut fragments, mut literal) = (Vec::new(), BytesMut::new());
+        let mut fragments = Vec::new();
+        let mut literal = BytesMut::new();
         literal.put_u32_le(nodes.len() as u32);
         for at in nodes {
             let Some(bucket) = shared(at) else {
@@ -148,7 +149,8 @@ impl Layout {
     pub(crate) fn complete(&self, store: &State<Store>, piece: Bytes) -> Option<Bytes> {
         let mut reader = Reader::new(piece);
         reader.u32().ok().filter(|first| *first == ABRIDGED)?;
-        let (fragments, mut buf) = (reader.list().ok()?, BytesMut::new());
+        let fragments = reader.list().ok()?;
+        let mut buf = BytesMut::new();
         reader.finish().ok()?;
         for fragment in fragments {
             match fragment {
@@ -223,7 +225,8 @@ impl LayoutBuilder {
 /// Returns the first version of each run, the oldest run first. Runs are filled from the newest version on, up to
 /// `limit` bytes.
 fn starts_of_runs(history: &History, limit: usize) -> Vec<usize> {
-    let (mut starts, mut bytes) = (Vec::new(), 0);
+    let mut starts = Vec::new();
+    let mut bytes = 0;
     for number in (0..history.len()).rev() {
         let weight = history.version(number).weight();
         if bytes + weight > limit && bytes > 0 {
@@ -239,7 +242,8 @@ fn starts_of_runs(history: &History, limit: usize) -> Vec<usize> {
 
 /// Returns the chain of the versions before each of these; `None` for the first.
 fn chains_at(history: &History, starts: &[usize]) -> Vec<Option<Digest>> {
-    let (mut chain, mut done) = (HashPrefix::hash(history.key()), 0);
+    let mut chain = HashPrefix::hash(history.key());
+    let mut done = 0;
     let mut chain_at = |start: usize| {
         chain = (done..start).fold(chain, |chain, number| history.version(number).content().link(&chain));
         done = start;

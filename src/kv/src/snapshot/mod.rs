@@ -235,7 +235,8 @@ fn numbered<N: Decode + Ord + Copy + Into<u64>>(
 ) -> Result<BTreeMap<N, Digest>, DecodeError> {
     let mut items = BTreeMap::new();
     for _ in 0..reader.u32()? {
-        let (number, digest) = (N::decode(reader)?, Digest::decode(reader)?);
+        let number = N::decode(reader)?;
+        let digest = Digest::decode(reader)?;
         if digest == EMPTY || items.last_key_value().is_some_and(|(last, _)| *last >= number) {
             return Err(invalid("the number of a section in a manifest", number));
         }

@@ -107,7 +107,8 @@ impl machine::Restore<Store> for Restore {
             return Err(RestoreError::Incomplete { parts: missing.len() });
         }
         self.state.mvcc.index_restored_tree();
-        let (found, expected) = (self.state.digest(), self.digest);
+        let found = self.state.digest();
+        let expected = self.digest;
         if found == expected { Ok(self.state) } else { Err(RestoreError::Inconsistent { found, expected }) }
     }
 
@@ -131,9 +132,11 @@ impl Restore {
         }
         let manifest =
             Manifest::from_bytes(piece).map_err(|error| RestoreError::Malformed { piece: 0, error })?;
-        let (found, found_index) = (manifest.digest(), manifest.summary.applied);
+        let found = manifest.digest();
+        let found_index = manifest.summary.applied;
         if found != self.digest || found_index != self.index {
-            let (expected, expected_index) = (self.digest, self.index);
+            let expected = self.digest;
+            let expected_index = self.index;
             return Err(RestoreError::WrongManifest { found, found_index, expected, expected_index });
         }
         if self.missing.is_some() {
@@ -255,13 +258,15 @@ fn decode_part(clients: &ClientTable, reader: &mut Reader) -> Result<(Part, Dige
             Ok((Part::Leases(section), digest))
         }
         kind::BLOCK => {
-            let (before, histories) = (Digest::decode(reader)?, reader.list::<History>()?);
+            let before = Digest::decode(reader)?;
+            let histories = reader.list::<History>()?;
             let slots: Vec<_> = histories.into_iter().map(BucketSlot::new).collect();
             let digest = block_digest(&before, slots.iter().map(|slot| &slot.chain));
             Ok((Part::Block { before, slots }, digest))
         }
         kind::OUTLINE => {
-            let (before, chains) = (Digest::decode(reader)?, reader.list::<Digest>()?);
+            let before = Digest::decode(reader)?;
+            let chains = reader.list::<Digest>()?;
             let digest = block_digest(&before, chains.iter());
             Ok((Part::Outline { before, chains }, digest))
         }

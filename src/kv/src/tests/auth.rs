@@ -109,7 +109,8 @@ fn protected(config: StoreConfig) -> Store {
 #[test]
 fn permissions_of_a_role_are_combined() {
     let mut store = protected(StoreConfig::default());
-    let (alice, root) = (login(&store, "alice", 1), login(&store, ROOT, 0));
+    let alice = login(&store, "alice", 1);
+    let root = login(&store, ROOT, 0);
     let mut as_alice = |op| by(&mut store, &alice, op);
     for allowed in [read("a", "e"), read("a", ""), read("b", "c"), write("d"), write("x")] {
         assert_eq!(as_alice(allowed.clone()), Ok(()), "{allowed:?}");
@@ -141,7 +142,9 @@ fn permissions_of_a_role_are_combined() {
 #[test]
 fn a_token_ends_with_the_password_the_user_or_the_role() {
     let store = &mut protected(StoreConfig::default());
-    let (alice, renewed, root) = (login(store, "alice", 1), login(store, "alice", 2), login(store, ROOT, 0));
+    let alice = login(store, "alice", 1);
+    let renewed = login(store, "alice", 2);
+    let root = login(store, ROOT, 0);
     assert_eq!(by(store, &alice, write("b")), Ok(()));
     assert_eq!(by(store, &renewed, write("b")), Err(KvError::InvalidAuthToken));
     let name = || "alice".to_owned();
@@ -254,7 +257,8 @@ fn open(store: &mut Store, credential: &Credential) -> Result<u64, KvError> {
 #[test]
 fn a_session_belongs_to_the_user_who_opened_it() {
     let store = &mut protected(StoreConfig { max_sessions: 4, ..StoreConfig::default() });
-    let (alice, root) = (login(store, "alice", 1), login(store, ROOT, 0));
+    let alice = login(store, "alice", 1);
+    let root = login(store, ROOT, 0);
     let session = open(store, &root).unwrap();
     let call = |store: &mut Store, credential: &Credential, sequence, op| {
         let command = Command { session: Some(SessionTag { session, sequence }), op };
@@ -363,7 +367,8 @@ fn the_users_cannot_outgrow_a_snapshots_first_piece() {
 #[test]
 fn a_challenge_reveals_nothing_about_any_password() {
     let challenges = |of: u8| {
-        let (mut store, password) = (Store::default(), Some(Password::new([1; 16], &secret(of))));
+        let mut store = Store::default();
+        let password = Some(Password::new([1; 16], &secret(of)));
         let grant = AuthOp::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };
         for op in [AuthOp::AddUser { name: ROOT.to_owned(), password }, grant, AuthOp::Enable] {
             store.execute(&Op::Auth(op)).unwrap();
@@ -375,8 +380,8 @@ fn a_challenge_reveals_nothing_about_any_password() {
 
 #[test]
 fn a_new_user_does_not_get_the_sessions_of_a_deleted_one() {
-    let (mut store, [root, bob]) =
-        (Store::default(), [ROOT, "bob"].map(|name| Credential::Certificate(name.to_owned())));
+    let mut store = Store::default();
+    let [root, bob] = [ROOT, "bob"].map(|name| Credential::Certificate(name.to_owned()));
     store.change_members(vec![NodeId(1)], 1);
     let add = |name: &str| AuthOp::AddUser { name: name.to_owned(), password: None };
     let grant = AuthOp::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };

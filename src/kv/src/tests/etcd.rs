@@ -333,7 +333,8 @@ fn a_result_above_the_limit_is_refused_and_changes_nothing() {
     for number in 0..=last {
         store.execute(&Op::Put(put(&format!("k{number:02}"), &"v".repeat(VALUE)))).unwrap();
     }
-    let (revision, digest) = (store.revision(), store.digest());
+    let revision = store.revision();
+    let digest = store.digest();
     let all = RangeRequest { key: bytes("k"), range_end: bytes("l"), ..RangeRequest::default() };
     let delete = DeleteRangeRequest { key: bytes("k"), range_end: bytes("l"), prev_kv: true };
     let txn = |ops: Vec<TxnOp>| TxnRequest { success: ops, ..TxnRequest::default() };
@@ -395,7 +396,9 @@ fn a_transaction_cannot_scan_the_store_again_and_again() {
     }
     let digest = store.digest();
     let sorted = TxnOp::Range(RangeRequest { limit: 1, sort_order: SortOrder::Descend, ..range("k", "l") });
-    let (key, range_end, target) = (bytes("k"), bytes("l"), CompareTarget::Version(1));
+    let key = bytes("k");
+    let range_end = bytes("l");
+    let target = CompareTarget::Version(1);
     let compare = vec![Compare { key, range_end, target, result: CompareResult::Equal }];
     let comparing = TxnOp::Txn(TxnRequest { compare, ..TxnRequest::default() });
     for (op, count) in [(sorted, 102), (comparing, 102), (TxnOp::Range(range("x", "y")), 385)] {

@@ -61,7 +61,8 @@ fn txn() -> TxnRequest {
 
 /// Sample operations on users and roles. The first five succeed in this order.
 fn auth_ops() -> Vec<AuthOp> {
-    let (user, role) = (|| "u".to_owned(), || "r".to_owned());
+    let user = || "u".to_owned();
+    let role = || "r".to_owned();
     let mut ops = vec![
         AuthOp::AddUser { name: "other".to_owned(), password: None },
         AuthOp::AddUser { name: user(), password: Some(PASSWORD) },
@@ -141,7 +142,9 @@ fn payloads(token: &Token) -> Vec<Payload> {
 }
 
 fn replies() -> Vec<Reply> {
-    let (revision, key, value) = (9, bytes("k"), bytes("v"));
+    let revision = 9;
+    let key = bytes("k");
+    let value = bytes("v");
     let kv = KeyValue { key, create_revision: 1, mod_revision: 2, version: 3, value, lease: 4 };
     let range = RangeResponse { revision, kvs: vec![kv.clone()], more: true, count: 5 };
     let delete = DeleteRangeResponse { revision, deleted: 6, prev_kvs: vec![kv.clone()] };

@@ -163,7 +163,8 @@ fn the_oldest_replies_of_an_incarnation_are_dropped_when_all_exceed_the_limit() 
 
 #[test]
 fn kept_replies_are_part_of_the_digest() {
-    let (mut one, mut other) = (store(), store());
+    let mut one = store();
+    let mut other = store();
     execute(&mut one, id(1, 1));
     let op = Op::Put(put("k", &id(1, 1).to_string()));
     apply(&mut other, id(2, 1), op);

@@ -158,7 +158,8 @@ fn a_retry_reports_that_a_reply_was_too_large_to_keep() {
 #[test]
 fn the_least_recently_used_session_expires_and_is_not_taken_for_a_new_one() {
     let mut client = Client::new();
-    let (first, second) = (client.open(), client.open());
+    let first = client.open();
+    let second = client.open();
     client.put(first, 1, "1").unwrap();
     for _ in 2..MAX_SESSIONS {
         client.open();

@@ -324,12 +324,14 @@ fn a_replica_that_lacks_one_write_is_sent_little_more_than_its_bucket() {
     let mut store = slow(FaultModel::Byzantine);
     let mut write_and_snapshot = |keys: std::ops::Range<u32>| {
         for key in keys {
-            let (key, value) = (key.to_string().into(), vec![0; 4096].into());
+            let key = key.to_string().into();
+            let value = vec![0; 4096].into();
             store.execute(&Op::Put(PutRequest { key, value, ..PutRequest::default() })).unwrap();
         }
         crate::Store::snapshot(&mut store, PIECE_BYTES)
     };
-    let (old, new) = (write_and_snapshot(0..1000), write_and_snapshot(0..1));
+    let old = write_and_snapshot(0..1000);
+    let new = write_and_snapshot(0..1);
     let shared = old.shared_with(new.piece(0).unwrap());
     let sent: usize = (1..new.pieces()).map(|number| new.piece_without(number, &shared).unwrap().len()).sum();
     assert!((2 * 4096..8 * 4096).contains(&sent), "{sent} bytes");
@@ -346,16 +348,19 @@ fn an_abridged_piece_with_a_value_above_the_usual_size_of_pieces_is_completed() 
     let mut store = slow(FaultModel::Byzantine);
     let mut write_and_snapshot = |keys: std::ops::Range<u32>, bytes: usize| {
         for key in keys {
-            let (key, value) = (key.to_string().into(), vec![1; bytes].into());
+            let key = key.to_string().into();
+            let value = vec![1; bytes].into();
             store.execute(&Op::Put(PutRequest { key, value, ..PutRequest::default() })).unwrap();
         }
         crate::Store::snapshot(&mut store, PIECE_BYTES)
     };
     // Such a value is alone in its piece, which is therefore abridged only if the receiver has the value.
-    let (old, new) = (write_and_snapshot(0..1, 3 << 20), write_and_snapshot(1..2, 64));
+    let old = write_and_snapshot(0..1, 3 << 20);
+    let new = write_and_snapshot(1..2, 64);
     let shared = old.shared_with(new.piece(0).unwrap());
     let large = (1..new.pieces()).find(|number| new.piece(*number).unwrap().len() > 3 << 20).unwrap();
-    let (whole, abridged) = (new.piece(large).unwrap(), new.piece_without(large, &shared).unwrap());
+    let whole = new.piece(large).unwrap();
+    let abridged = new.piece_without(large, &shared).unwrap();
     assert!(abridged.len() < whole.len());
     assert!(old.complete(abridged) == whole);
 }

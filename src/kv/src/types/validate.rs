@@ -137,7 +137,8 @@ fn check_overlaps(ops: &[TxnOp]) -> Result<WriteSet<'_>, KvError> {
     let mut writes = WriteSet { puts: BTreeSet::new(), deletes: deletes.collect() };
     for op in ops {
         let TxnOp::Txn(nested) = op else { continue };
-        let (success, failure) = (check_overlaps(&nested.success)?, check_overlaps(&nested.failure)?);
+        let success = check_overlaps(&nested.success)?;
+        let failure = check_overlaps(&nested.failure)?;
         writes.add_puts(&success.puts, &BTreeSet::new())?;
         writes.add_puts(&failure.puts, &success.puts)?;
         writes.deletes.merge(success.deletes);

@@ -201,8 +201,8 @@ async fn measure_loads(
         if let Some(cluster) = &mut cluster {
             cluster.wait(&[Condition::Leader], LEADER_TIMEOUT).await?;
         }
-        let (callers, used) =
-            (counted(concurrency as u64, "caller", "callers"), counted(keys, "key", "keys"));
+        let callers = counted(concurrency as u64, "caller", "callers");
+        let used = counted(keys, "key", "keys");
         on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}, {used}")));
         let figures = measure(target, load, interrupted.clone()).await;
         if *interrupted.borrow() && load.operation == Operation::Growth {
@@ -210,7 +210,10 @@ async fn measure_loads(
             break;
         }
         let figures = figures.map_err(|error| Error::failed(format!("{system}: {error}")))?;
-        let (protocol, nodes, round, fault) = (system.clone(), *nodes, *round, *fault);
+        let protocol = system.clone();
+        let nodes = *nodes;
+        let round = *round;
+        let fault = *fault;
         on_update(Update::Measured(&Measurement {
             protocol,
             nodes,

@@ -43,7 +43,8 @@ impl Etcd {
             Error::failed(format!("a cluster of {} does not start: {why}", program.display()))
         };
         let dir = tempfile::Builder::new().prefix("consensusctl-bench-").tempdir();
-        let (dir, ports) = (dir.map_err(|error| failed(&error))?, free_ports(2 * nodes)?);
+        let dir = dir.map_err(|error| failed(&error))?;
+        let ports = free_ports(2 * nodes)?;
         let urls: Vec<String> = ports.ports().map(|port| format!("http://127.0.0.1:{port}")).collect();
         let (clients, peers) = urls.split_at(nodes.into());
         let members: Vec<String> =

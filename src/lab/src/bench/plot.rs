@@ -104,7 +104,8 @@ fn panel(
         let (_, low, high) = values(summary);
         [low, high]
     });
-    let (x, y) = (span(measured.iter().copied()), span(ends));
+    let x = span(measured.iter().copied());
+    let y = span(ends);
     let mut chart =
         ChartBuilder::on(area).margin(12).x_label_area_size(36).y_label_area_size(60).build_cartesian_2d(
             // Only the values that were measured get a label.

@@ -18,7 +18,8 @@ pub fn judge(choices: &[String], right: &str, given: &str) -> Option<bool> {
     if !choices.is_empty() {
         return choose(choices, given).map(|choice| choice == right);
     }
-    let (right, given) = (normalise(right), normalise(given));
+    let right = normalise(right);
+    let given = normalise(given);
     let is_number = |text: &str| NUMBERS.contains(&text) || text.parse::<u64>().is_ok();
     (!given.is_empty() && is_number(&given) == is_number(&right)).then_some(given == right)
 }

@@ -38,7 +38,8 @@ impl Condition {
     /// a null field only in a comparison with `null`.
     pub(super) fn check(&self, status: &Value) -> Result<(), String> {
         let value = |text| value(text, status).ok_or_else(|| format!("the status has no {text}"));
-        let (left, right) = (value(&self.left)?, value(&self.right)?);
+        let left = value(&self.left)?;
+        let right = value(&self.right)?;
         let holds = match self.operator.as_str() {
             // The fields of a node that does not answer are null.
             _ if (left.is_null() || right.is_null()) && self.left != "null" && self.right != "null" => false,

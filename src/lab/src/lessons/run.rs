@@ -172,7 +172,8 @@ impl LessonCluster {
         line: &str,
         read: impl Fn(&Value) -> std::result::Result<T, String>,
     ) -> Result<T> {
-        let (line, limit) = (format!("{line} --output json"), Instant::now() + WAIT_TIMEOUT);
+        let line = format!("{line} --output json");
+        let limit = Instant::now() + WAIT_TIMEOUT;
         loop {
             let output = self.run(&line).await?.output;
             // What it prints to standard error follows the document.
@@ -250,7 +251,8 @@ fn reserve(state: &StateDir, settings: &str) -> Result<ClusterDir> {
             Err(error) => return Err(Error::at("cannot create", dir.path(), &error)),
         }
     }
-    let (list, wipe) = (state.command("cluster list"), state.command("cluster down --wipe --cluster NAME"));
+    let list = state.command("cluster list");
+    let wipe = state.command("cluster down --wipe --cluster NAME");
     Err(Error::failed("too many lessons are in progress")
         .hint(format!("`{list}` shows their clusters; remove one that is down with `{wipe}`")))
 }

@@ -143,7 +143,8 @@ mod tests {
     fn each_protocol_runs_exactly_the_scenarios_that_are_meant_for_it() {
         consensusctl_protocols::register();
         for scenario in SCENARIOS.iter() {
-            let (suite, name) = (suite_of(scenario), &*scenario.name);
+            let suite = suite_of(scenario);
+            let name = &*scenario.name;
             let needs_bft = ["pbft", "byzantine"].contains(&suite) || name == "lease/liar";
             let needs_raft = suite == "members" || name == "replication/snapshot-catch-up";
             for (protocol, is_meant) in [(raft(), !needs_bft), (pbft(), !needs_raft)] {

@@ -76,7 +76,8 @@ impl Subject {
 
     /// Finds the first mistake in a scenario, or the first thing in it that cannot be done to this subject.
     pub fn check(&self, scenario: &Scenario) -> Result<(), Mistake> {
-        let (mut scenario, engine) = (scenario.clone(), self.engine());
+        let mut scenario = scenario.clone();
+        let engine = self.engine();
         scenario.cluster.set_nodes(self.nodes(&scenario));
         match self {
             Self::Protocol(entry) => own::check(entry, &scenario, &engine),

@@ -194,7 +194,9 @@ async fn judge(Recorded { history, flaw }: Recorded) -> (History, Verdict, Vec<E
 impl Run<'_> {
     /// Starts the history of clients whose keys begin with `prefix`.
     pub(super) fn journal(&self, prefix: String) -> Arc<Journal> {
-        let (name, scenario, seed) = (self.subject.name(), shell_word(&self.scenario.name), self.setup.seed);
+        let name = self.subject.name();
+        let scenario = shell_word(&self.scenario.name);
+        let seed = self.setup.seed;
         let subject = match self.subject {
             Subject::Protocol(_) => format!("--protocol {name}"),
             Subject::System(system) => format!("--system {}", shell_word(&system.source)),

@@ -78,14 +78,16 @@ async fn act_alone(cluster: &mut Cluster, request: DirectAction) -> Result<Done>
         DirectAction::Put { node, key, value } => {
             let command = ("kv put", vec![key.clone(), value.clone()]);
             let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-            let (client, began) = (client(cluster, node).await?, Instant::now());
+            let client = client(cluster, node).await?;
+            let began = Instant::now();
             let revision = explained(cluster, client.put(put).await).await?.revision;
             Ok(done(cluster, command, began, &format!("written at revision {revision}")))
         }
         DirectAction::Get { node, key } => {
             let command = ("kv get", vec![key.clone()]);
             let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
-            let (client, began) = (client(cluster, node).await?, Instant::now());
+            let client = client(cluster, node).await?;
+            let began = Instant::now();
             let range = client.get(range, Consistency::Linearizable).await;
             let range = explained(cluster, range.map_err(consensusctl_client::Error::of_read)).await?;
             let text = match range.kvs.first() {
@@ -97,7 +99,8 @@ async fn act_alone(cluster: &mut Cluster, request: DirectAction) -> Result<Done>
         DirectAction::Delete { node, key } => {
             let command = ("kv del", vec![key.clone()]);
             let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
-            let (client, began) = (client(cluster, node).await?, Instant::now());
+            let client = client(cluster, node).await?;
+            let began = Instant::now();
             let deleted = explained(cluster, client.delete(delete).await).await?.deleted;
             Ok(done(cluster, command, began, if deleted > 0 { "deleted" } else { "no such key" }))
         }

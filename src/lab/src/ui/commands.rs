@@ -27,7 +27,8 @@ pub(super) enum UiCommand {
 impl UiCommand {
     /// Runs the command. Returns its command line, and what it said.
     pub(super) async fn run(self, cluster: &Cluster) -> Result<(String, String)> {
-        let (program, words) = (this_program()?, self.words(cluster));
+        let program = this_program()?;
+        let words = self.words(cluster);
         let mut command = Command::new(&program);
         command.args(&words).args(cluster.options());
         let is_backup = matches!(self, Self::SaveBackup);

@@ -78,7 +78,8 @@ mod tests {
     #[test]
     fn only_the_web_ui_itself_can_send_requests() {
         let accepts = |method: Method, list: &[_]| problem(7000, &method, &headers(list)).is_none();
-        let (here, json) = ((HOST, "127.0.0.1:7000"), (CONTENT_TYPE, "application/json"));
+        let here = (HOST, "127.0.0.1:7000");
+        let json = (CONTENT_TYPE, "application/json");
         assert!(accepts(Method::GET, std::slice::from_ref(&here)));
         assert!(accepts(Method::GET, &[(HOST, "localhost:7000")]));
         assert!(accepts(Method::POST, &[here.clone(), json.clone(), (ORIGIN, "http://127.0.0.1:7000")]));

@@ -115,7 +115,8 @@ async fn start(name: &str, state: &StateDir) -> Result<Arc<LessonRun>> {
 /// Runs the commands of the step at a position, from 0.
 pub(super) async fn run(Extension(runs): Extension<Runs>, Path((id, step)): Path<(u64, usize)>) -> Response {
     let ran = async {
-        let (run, mut commands) = (runs.get(id)?, Vec::new());
+        let run = runs.get(id)?;
+        let mut commands = Vec::new();
         let ran = run.run(step_of(&run, step)?, |ran| commands.push(ran.clone())).await;
         Ok(json!({"commands": commands, "problem": ran.err().map(|error| error.message)}))
     };

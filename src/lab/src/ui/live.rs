@@ -127,7 +127,8 @@ impl Live {
         // The scene comes first, because it names the protocol of the events. Nobody can read the logs of a busy cluster
         // five times a second.
         if is_due || self.busy < BUSY_INTERVALS {
-            let (mut logs, mut samples) = (BTreeMap::new(), BTreeMap::new());
+            let mut logs = BTreeMap::new();
+            let mut samples = BTreeMap::new();
             for (id, NodeInspection { log, samples: new }) in collector.inspect().await {
                 logs.insert(id, log);
                 samples.extend((!new.is_empty()).then_some((id, new)));

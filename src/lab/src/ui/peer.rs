@@ -74,7 +74,8 @@ fn ask_lsof(client: SocketAddrV4, server: SocketAddrV4) -> Option<Uid> {
     };
     let listing = ["/usr/sbin/lsof", "/usr/bin/lsof"].into_iter().find_map(list)?.stdout;
     // The line with the user of a process comes before those with the names of its sockets.
-    let (listing, socket) = (String::from_utf8_lossy(&listing), format!("n{client}->{server}"));
+    let listing = String::from_utf8_lossy(&listing);
+    let socket = format!("n{client}->{server}");
     let mut before = listing.lines().rev().skip_while(|line| *line != socket);
     before.find_map(|line| line.strip_prefix('u'))?.parse().ok().map(Uid::from_raw)
 }

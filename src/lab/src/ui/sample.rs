@@ -50,7 +50,8 @@ pub(super) fn sample<'a>(events: &'a [Event], kinds: &[MessageKind], kept: usize
     let received: BTreeSet<_> = ends(EventKind::Receive).collect();
     let delivered: BTreeSet<_> =
         ends(EventKind::Send).filter(|sent| received.contains(sent)).take(kept).collect();
-    let (mut others, mut elections) = (0, 0);
+    let mut others = 0;
+    let mut elections = 0;
     let is_kept = |event: &&Event| {
         let kind = kinds.iter().find(|kind| event.message.as_deref() == Some(kind.name));
         if kind.is_some_and(|kind| kind.phase == MessagePhase::Election) && elections < MAX_ELECTION_EVENTS {
@@ -76,7 +77,9 @@ pub(super) fn sample<'a>(events: &'a [Event], kinds: &[MessageKind], kept: usize
 
 /// The sender, receiver and id of the message whose sending or arrival `event` records.
 fn message_of(event: &Event) -> Option<(&str, &str, MessageId)> {
-    let (place, peer, id) = (event.place.as_str(), event.peer.as_deref()?, event.id?);
+    let place = event.place.as_str();
+    let peer = event.peer.as_deref()?;
+    let id = event.id?;
     match event.kind {
         EventKind::Send => Some((place, peer, id)),
         EventKind::Receive => Some((peer, place, id)),

@@ -34,7 +34,8 @@ impl RequestSpan {
     ) -> Option<Box<Self>> {
         let tracer = TRACER.get()?;
         let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(metadata));
-        let ((name, attributes), began) = (describe(), now());
+        let (name, attributes) = describe();
+        let began = now();
         let span = SpanBuilder::from_name(name)
             .with_kind(SpanKind::Server)
             .with_start_time(began)

@@ -40,7 +40,8 @@ async fn nodes_of_one_ca_recognize_each_other() {
     let ca = CertificateAuthority::generate().unwrap();
     // As after a restart.
     let ca = CertificateAuthority::from_pem(&ca.to_pem()).unwrap();
-    let (one, two) = (credentials(&ca, 1), credentials(&ca, 12));
+    let one = credentials(&ca, 1);
+    let two = credentials(&ca, 12);
     let (caller, connected) = connect(&one, calling(&two, 1)).await;
     assert_eq!(connected, Ok(()));
     let caller = caller.unwrap();
@@ -75,7 +76,8 @@ async fn the_name_of_a_host_gives_its_node_no_rights() {
 #[tokio::test]
 async fn another_ca_is_refused_by_both_ends() {
     let [ours, theirs] = [(); 2].map(|()| CertificateAuthority::generate().unwrap());
-    let (one, two) = (credentials(&ours, 1), credentials(&theirs, 2));
+    let one = credentials(&ours, 1);
+    let two = credentials(&theirs, 2);
     let (caller, connected) = connect(&one, calling(&two, 1)).await;
     assert_eq!(caller.unwrap_err(), "it does not accept this node's certificate");
     assert_eq!(connected.unwrap_err(), "its certificate is from another cluster's CA");
@@ -114,8 +116,8 @@ async fn a_connection_without_tls_is_accepted_unchanged() {
 #[test]
 fn incomplete_credentials_are_refused() {
     let ca = CertificateAuthority::generate().unwrap();
-    let (one, two) =
-        (ca.issue_to_node(NodeId(1), ["host-1"]).unwrap(), ca.issue_to_node(NodeId(2), ["[::1]"]).unwrap());
+    let one = ca.issue_to_node(NodeId(1), ["host-1"]).unwrap();
+    let two = ca.issue_to_node(NodeId(2), ["[::1]"]).unwrap();
     let key = |text: &str| text.split_at(text.find("-----BEGIN CERT").unwrap()).0.to_owned();
     for text in ["", "-----BEGIN", &ca.to_pem(), ca.certificate(), &key(&one)] {
         assert!(

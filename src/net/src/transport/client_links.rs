@@ -85,7 +85,8 @@ impl<P: Wire> ClientLinks<P> {
         }
         let context = LinkContext { peer: id, ..self.context.clone() };
         let lanes = P::CLIENT_LANES.to_vec();
-        let (checker, inbox) = (self.checker.clone(), self.inbox.clone());
+        let checker = self.checker.clone();
+        let inbox = self.inbox.clone();
         let peer = Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)));
         let hint = self.hints.get(&id).map(String::as_str).filter(|hint| *hint != address);
         let mut addresses: Vec<_> = [address].into_iter().chain(hint).collect();

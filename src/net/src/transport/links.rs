@@ -75,7 +75,8 @@ impl<P: Wire> Links<P> {
         let clients = Arc::new(Clients::new(setup.clients, &context, checker.clone(), inbox.clone()));
         let peers = Peers::new(context, checker, inbox);
         let shared = Arc::new(Shared { identity, peers, clients, handshake });
-        let (server, acceptor) = (PeerServer::new(Arc::clone(&shared)), Acceptor::new(credentials.server()));
+        let server = PeerServer::new(Arc::clone(&shared));
+        let acceptor = Acceptor::new(credentials.server());
         Self {
             shared,
             server,

@@ -114,7 +114,8 @@ impl Counters {
     }
 
     pub(crate) fn disk(&self, now: Time) -> DiskReport {
-        let (samples, began) = (self.samples(), self.fsync_began_us.load(Ordering::Relaxed));
+        let samples = self.samples();
+        let began = self.fsync_began_us.load(Ordering::Relaxed);
         DiskReport {
             fsync: Latency::of(samples.syncs.iter().copied()),
             busy_ms: if began == 0 { 0 } else { micros(now.since_origin()).saturating_sub(began) / 1000 },

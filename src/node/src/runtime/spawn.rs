@@ -41,14 +41,17 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     let (to_segments, for_segments) = mpsc::channel();
     let work = Work { log: to_log, segments: to_segments, apply: to_apply, snapshot_store: to_snapshots };
     let segment_thread = spawn(format!("segments-{id}"), failed.clone(), {
-        let (context, log, reader) = (context.clone(), work.log.clone(), logger.reader());
+        let context = context.clone();
+        let log = work.log.clone();
+        let reader = logger.reader();
         move || {
             threads::run_segments(&context, &reader, &for_segments, &log)
                 .or_else(|error| context.on_storage_error(&error))
         }
     })?;
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
-        let (context, work) = (context.clone(), work.clone());
+        let context = context.clone();
+        let work = work.clone();
         move || {
             // The closure holds the directory's lock for as long as the log may be written.
             let ended = threads::run_log(&context, logger, data_dir.path(), &for_log, &work.segments);
@@ -78,7 +81,8 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
         }
     })?;
     let snapshot_thread = spawn(format!("snapshots-{id}"), failed.clone(), {
-        let (context, work) = (context.clone(), work.clone());
+        let context = context.clone();
+        let work = work.clone();
         move || {
             threads::run_snapshots(&context, snapshot_store, &for_snapshots, &work.apply)
                 .or_else(|error| context.on_storage_error(&error))
@@ -94,7 +98,8 @@ pub(crate) fn spawn_core(
     failed: watch::Sender<Option<NodeFailure>>,
 ) -> AbortHandle {
     let core = tokio::spawn(core);
-    let (abort, abort_if_broken) = (core.abort_handle(), core.abort_handle());
+    let abort = core.abort_handle();
+    let abort_if_broken = core.abort_handle();
     let mut failure = failed.subscribe();
     tokio::spawn(async move {
         tokio::select! {

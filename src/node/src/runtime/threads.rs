@@ -111,7 +111,9 @@ pub(crate) fn run_log<P: Protocol>(
     segments: &Sender<ToSegments>,
 ) -> Result<(), WalError> {
     let mut pressure = Pressure::Ok;
-    let (mut sample_at, mut probe_at, mut warning) = (Time::ZERO, Time::ZERO, RepeatedWarning::default());
+    let mut sample_at = Time::ZERO;
+    let mut probe_at = Time::ZERO;
+    let mut warning = RepeatedWarning::default();
     // The first round begins at once, because the first segment must be prepared before the first write.
     while let Ok(item) = receive(work, Some(probe_at), context.clock.now()) {
         let mut last = false;
@@ -130,12 +132,14 @@ pub(crate) fn run_log<P: Protocol>(
             return Ok(());
         }
         // The protocol does not learn of a test that it has not asked for.
-        let (is_idle, began) = (logger.is_idle(), context.clock.now());
+        let is_idle = logger.is_idle();
+        let began = context.clock.now();
         logger.push(LogWork { probe: probe_at <= began, ..LogWork::default() });
         context.counters.sync_begins(began);
         if logger.write()? {
             let (took, result) = context.clock.time(|| logger.sync());
-            let (synced, now) = (result?, context.clock.now());
+            let synced = result?;
+            let now = context.clock.now();
             context.counters.sync_ended(now, took, &logger.counters());
             if !context.may_use_disk() {
                 return Ok(());
@@ -375,8 +379,8 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
     answer_all(&mut done.answers, waiting, epoch);
     for ticket in done.unanswered.drain(..) {
         if let Some(channel) = waiting.remove(&ticket) {
-            let (reason, leader) = (RejectReason::TimedOut, None);
-            channel.send(Err(Rejection { reason, never_executed: false, leader }.into()));
+            let reason = RejectReason::TimedOut;
+            channel.send(Err(Rejection { reason, never_executed: false, leader: None }.into()));
         }
     }
     for work in done.snapshot_store.drain(..) {
@@ -406,7 +410,8 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
     apply: &Sender<ToApply<M>>,
 ) -> Result<(), WalError> {
     // When to try a full disk again, and when to write the next piece of this node's own snapshot.
-    let (mut retry_at, mut rested_at): (Option<Time>, Time) = (None, Time::ZERO);
+    let mut retry_at: Option<Time> = None;
+    let mut rested_at: Time = Time::ZERO;
     let mut logged_before = 0;
     loop {
         let next_step = if snapshot_store.is_only_saving() { rested_at } else { Time::ZERO };
@@ -424,8 +429,8 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
         }
         let is_saving = snapshot_store.is_only_saving();
         let (took, result) = context.clock.time(|| snapshot_store.step());
-        let (saved, logged) =
-            (snapshot_store.saved_bytes(), context.counters.wal_bytes.load(Ordering::Relaxed));
+        let saved = snapshot_store.saved_bytes();
+        let logged = context.counters.wal_bytes.load(Ordering::Relaxed);
         context.counters.saving_bytes.store(saved, Ordering::Relaxed);
         if saved == 0 {
             logged_before = logged;

@@ -50,9 +50,11 @@ impl Queue {
     pub(super) fn take(&mut self, oldest: Option<u64>) -> Vec<(Time, Proposal)> {
         let first = self.waiting.keys().next().copied();
         let oldest = oldest.into_iter().chain(first).min().unwrap_or_default();
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while let Some(entry) = self.waiting.first_entry() {
-            let (counter, length) = (*entry.key(), entry.get().1.command.len());
+            let counter = *entry.key();
+            let length = entry.get().1.command.len();
             let full = taken.len() >= MAX_COMMANDS || bytes + length > REQUEST_BYTES;
             if counter - oldest >= REQUEST_SPAN || full && !taken.is_empty() {
                 break;

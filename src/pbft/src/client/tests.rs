@@ -27,8 +27,8 @@ struct Process {
 
 impl Process {
     fn new(checkpoint: TrustedCheckpoint) -> Self {
-        let (signers, id) =
-            (Signers::new(6), RequestId { origin: NodeId(CLIENT), incarnation: 1, counter: 0 });
+        let signers = Signers::new(6);
+        let id = RequestId { origin: NodeId(CLIENT), incarnation: 1, counter: 0 };
         let client = Client::new(ClientSetup {
             max_command_bytes: 1 << 20,
             id: id.origin,
@@ -73,8 +73,8 @@ impl Process {
         self.client.propose(Time::ZERO, vec![proposal], &mut ClientOutput::default());
         let RequestId { origin: client, incarnation, counter } = self.id;
         replicas.iter().any(|id| {
-            let (view, results) =
-                (View::first_after(Sequence(after)), vec![(counter, Outcome::Answered("yes".into()))]);
+            let view = View::first_after(Sequence(after));
+            let results = vec![(counter, Outcome::Answered("yes".into()))];
             let reply = self.signers.signer(*id).sign(Reply {
                 view,
                 client,
@@ -125,7 +125,8 @@ fn a_replica_that_was_shown_a_forged_configuration_does_not_count() {
 
 #[test]
 fn a_weaker_configuration_is_not_followed_until_the_operator_gives_a_newer_checkpoint() {
-    let (chain, mut process) = (shrunk_and_grown(), Process::new(ONE_FAULT));
+    let chain = shrunk_and_grown();
+    let mut process = Process::new(ONE_FAULT);
     process.show(&chain);
     assert_eq!(process.client.distrust(), Some(Distrust::TooWeak { index: Index(8), min_faults: 1 }));
     assert!(!process.believes(&[3], 8) && !process.believes(&[3, 5], 20));
@@ -138,7 +139,8 @@ fn a_weaker_configuration_is_not_followed_until_the_operator_gives_a_newer_check
 
 #[test]
 fn a_client_that_followed_to_a_weak_configuration_leaves_it_for_a_newer_checkpoint() {
-    let (chain, mut out) = (shrunk_and_grown(), ClientOutput::default());
+    let chain = shrunk_and_grown();
+    let mut out = ClientOutput::default();
     let mut process = Process::new(TrustedCheckpoint::default());
     process.show(&chain[..1]);
     assert!(process.believes(&[3], 8));

@@ -111,7 +111,8 @@ fn contradiction(
     require(other.signer() == Some(accused), "its statements have different signers")?;
     match (one, other) {
         (SignedStatement::Checkpoint(one), SignedStatement::Checkpoint(other)) => {
-            let (one, other) = (one.body, other.body);
+            let one = one.body;
+            let other = other.body;
             require(one.sequence == other.sequence && one.digest != other.digest, NO_CONTRADICTION)?;
             let (sequence, charge) = (one.sequence, format!("two CHECKPOINTs for sequence {}", one.sequence));
             Ok(Verdict { accused, kind: Kind::Checkpoints, view: View::ZERO, sequence, charge })
@@ -138,8 +139,11 @@ fn about_view(accused: NodeId, kind: Kind, view: View, charge: String) -> Verdic
 }
 
 fn votes(one: &SignedStatement, other: &SignedStatement) -> Validated<Verdict> {
-    let (first, second) = (one.vote().ok_or(NO_CONTRADICTION)?, other.vote().ok_or(NO_CONTRADICTION)?);
-    let (view, sequence, accused) = (first.view, first.sequence, first.replica);
+    let first = one.vote().ok_or(NO_CONTRADICTION)?;
+    let second = other.vote().ok_or(NO_CONTRADICTION)?;
+    let view = first.view;
+    let sequence = first.sequence;
+    let accused = first.replica;
     require((second.view, second.sequence) == (view, sequence), "its statements are about different slots")?;
     require(first.digest != second.digest, NO_CONTRADICTION)?;
     let which = if one.kind() == other.kind() {

@@ -63,7 +63,8 @@ impl Memory {
     /// Adds a certificate, and returns the COMMITs that contradict it. Its votes must have been added before.
     pub(super) fn add_certificate(&mut self, certificate: &Prepared, now: View) -> Vec<Evidence> {
         let slot = self.slots.entry(certificate.sequence()).or_default();
-        let (view, known) = (certificate.view(), &mut slot.certificates);
+        let view = certificate.view();
+        let known = &mut slot.certificates;
         if known.contains_key(&view) {
             return Vec::new(); // If it has another digest, its signers are convicted by their votes.
         }

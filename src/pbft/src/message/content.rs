@@ -48,7 +48,8 @@ pub struct Request {
 
 impl Request {
     pub fn ids(&self) -> impl Iterator<Item = RequestId> + '_ {
-        let (origin, incarnation) = (self.client, self.incarnation);
+        let origin = self.client;
+        let incarnation = self.incarnation;
         self.commands.iter().map(move |(counter, _)| RequestId { origin, incarnation, counter: *counter })
     }
 }

@@ -69,7 +69,8 @@ pub(crate) fn new_view_size(new_view: &NewView) -> usize {
 /// window, a NEW-VIEW in which all slots of the window have prepared at every replica.
 pub(crate) fn largest_record(options: &Options, members: usize) -> usize {
     let members: Vec<NodeId> = (1..=members.max(1) as u64).map(NodeId).collect();
-    let (quorum, window) = (Quorum::new(&members).quorum(), options.window as usize);
+    let quorum = Quorum::new(&members).quorum();
+    let window = options.window as usize;
     let view_change = 1 + quorum + window * quorum;
     let new_view = quorum * view_change + 1 + window;
     let commands = options.max_batch_bytes.max(options.max_request_bytes);

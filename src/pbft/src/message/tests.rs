@@ -70,8 +70,13 @@ fn signed<T>(body: T) -> Signed<T> {
 /// These bytes are signed, and are in the logs and the evidence of existing clusters.
 #[test]
 fn the_encoding_is_pinned() {
-    let (view, sequence, digest, replica) = (View(1), Sequence(2), Digest([3; 32]), NodeId(4));
-    let (client, incarnation, other) = (NodeId(5), 6, Digest([7; 32]));
+    let view = View(1);
+    let sequence = Sequence(2);
+    let digest = Digest([3; 32]);
+    let replica = NodeId(4);
+    let client = NodeId(5);
+    let incarnation = 6;
+    let other = Digest([7; 32]);
     let request = signed(Request { client, incarnation, time: WallTime(8), commands: vec![(9, "c".into())] });
     let batch = Batch(vec![request.clone()]);
     let pre_prepare = signed(PrePrepare { view, sequence, digest, replica });
@@ -86,7 +91,8 @@ fn the_encoding_is_pinned() {
     let new_view = signed(NewView { view, view_changes, pre_prepares: vec![pre_prepare], replica });
     let results = vec![(10, Outcome::Forgotten)];
     let reply = signed(Reply { view, client, incarnation, results, replica, history: other });
-    let (committed, fetching) = (Sequence(11), Sequence(12));
+    let committed = Sequence(11);
+    let fetching = Sequence(12);
     let status =
         Status { view, active: true, view_changes: 13, stable: sequence, committed, fetching, replica };
     let configuration = Configuration::without_addresses([replica]);

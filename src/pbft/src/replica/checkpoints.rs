@@ -40,7 +40,8 @@ impl Replica {
     /// A checkpoint is stable: moves the water marks and discards what is below them, except for what replicas that are
     /// behind still need.
     pub(super) fn become_stable(&mut self, stable: Stable, out: &mut Out) {
-        let (sequence, previous) = (stable.sequence(), self.checkpoints.low_water_mark());
+        let sequence = stable.sequence();
+        let previous = self.checkpoints.low_water_mark();
         // If it names members that this replica does not know, it first has to learn about them.
         let is_known = stable.configuration() == Some(self.ctx.configuration_digest(sequence));
         if sequence <= previous || !is_known {

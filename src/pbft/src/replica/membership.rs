@@ -45,7 +45,8 @@ impl Replica {
     }
 
     fn reconfigure(&mut self, next: ConfigurationCertificate, out: &mut Out) {
-        let (after, stable) = (next.stable.sequence(), next.stable.clone());
+        let after = next.stable.sequence();
+        let stable = next.stable.clone();
         let former = self.ctx.configurations.latest();
         let lsn = self.ctx.write(crate::state::record::Record::Members(next.clone()), out);
         probe!(Trigger, "a replica adopts a configuration");

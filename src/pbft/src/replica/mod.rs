@@ -106,7 +106,8 @@ impl Replica {
         self.peers.note_heard(from, &self.ctx);
         let retained = Retained { views: &self.views, remembered: self.remembered() };
         self.detector.observe(message.get(), &retained, &mut self.ctx, out);
-        let (kind, before) = (message.get().kind(), out.trace.len());
+        let kind = message.get().kind();
+        let before = out.trace.len();
         // A replica with many callers may well be the only one that reads.
         let is_read = matches!(message.get(), Message::Read(_));
         let handled = self.dispatch(from, message, out);

@@ -20,7 +20,8 @@ impl Replica {
         if !self.ctx.is_voter() {
             return Err("this replica does not vote");
         }
-        let (configuration, prepared) = (self.ctx.configuration.index.into(), self.last_prepared());
+        let configuration = self.ctx.configuration.index.into();
+        let prepared = self.last_prepared();
         self.ctx.send(to, Message::ReadReport(ReadReport { round, configuration, prepared }), Lsn::ZERO, out);
         Ok(())
     }
@@ -44,7 +45,8 @@ impl Replica {
         if self.reads.is_empty() {
             return;
         }
-        let (now, quorum) = (self.ctx.now, self.ctx.quorum.quorum());
+        let now = self.ctx.now;
+        let quorum = self.ctx.quorum.quorum();
         if let Some(round) = self.reads.ask(now, quorum) {
             for voter in self.ctx.others().filter(|id| self.ctx.quorum.contains(*id)) {
                 self.ctx.send(voter, Message::Read(round), Lsn::ZERO, out);

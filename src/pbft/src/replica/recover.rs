@@ -81,7 +81,8 @@ impl LogReplay {
                 if let Some(batch) = batch {
                     slot.keep_logged_batch(digest, batch);
                 }
-                (slot.decided, slot.decision_logged) = (Some(digest), true);
+                slot.decided = Some(digest);
+                slot.decision_logged = true;
                 self.last_decided = self.last_decided.max(sequence);
             }
             Record::Decision { sequence, commits, configuration } => {
@@ -100,7 +101,8 @@ impl LogReplay {
             }
             Record::NewView(new_view) => {
                 self.advance_view(new_view.body.view, lsn)?;
-                (self.view_change, self.new_view) = (None, Some((new_view, lsn)));
+                self.view_change = None;
+                self.new_view = Some((new_view, lsn));
             }
             Record::Evidence { statement, more } => self.read_evidence(half, statement, more),
             Record::Members(certificate) => self.certificates.push((certificate, lsn)),
@@ -125,8 +127,10 @@ impl LogReplay {
     }
 
     fn decided(&self, sequence: Sequence) -> Option<Committed> {
-        let (slot, configuration) = (self.slots.get(&sequence)?, self.decisions.get(&sequence)?);
-        let (digest, null) = (slot.decided?, Batch::default());
+        let slot = self.slots.get(&sequence)?;
+        let configuration = self.decisions.get(&sequence)?;
+        let digest = slot.decided?;
+        let null = Batch::default();
         let batch = slot.batch(&digest).or_else(|| (digest == null.digest()).then_some(&null))?;
         Some(Committed { configuration: configuration.clone().map(Arc::new), ..committed(sequence, batch) })
     }
@@ -171,7 +175,8 @@ impl LogReplay {
         }
         let first = View::first_after(bootstrap.latest().after());
         if self.view < first {
-            (self.view, self.view_change) = (first, None);
+            self.view = first;
+            self.view_change = None;
         }
         self.new_view.take_if(|(new_view, _)| new_view.body.view < first);
         for (sequence, slot) in &mut self.slots {

@@ -206,7 +206,8 @@ impl Replica {
         let view = self.views.installed_view();
         let Some(members) = self.ctx.configurations.of_view(view) else { return };
         for results in pieces(results) {
-            let (replica, history) = (self.ctx.id, members.checkpoint().digest);
+            let replica = self.ctx.id;
+            let history = members.checkpoint().digest;
             let body = Reply { view, client, incarnation, results, replica, history };
             let reply = self.ctx.signer.sign(body);
             if client == self.ctx.id {
@@ -220,7 +221,8 @@ impl Replica {
 
 /// Divides results into lists of bounded size.
 fn pieces(results: Results) -> Vec<Vec<(u64, Outcome)>> {
-    let (mut pieces, mut bytes) = (vec![Vec::new()], 0);
+    let mut pieces = vec![Vec::new()];
+    let mut bytes = 0;
     for (counter, result) in results {
         let length = result.answer().map_or(0, Bytes::len);
         bytes += length;

@@ -97,7 +97,8 @@ impl<'a> Logs<'a> {
             follow(&meta.configuration);
         }
         let mut last = snapshot.map_or(Sequence::ZERO, |meta| meta.index.into());
-        let (mut slots, mut decided) = (Vec::new(), last);
+        let mut slots = Vec::new();
+        let mut decided = last;
         let newest = self.proven.latest();
         let mut incomplete = (!self.proven.admits(&newest)).then_some(Incomplete::UnprovenMembers);
         while let Some(sequence) = last.0.checked_add(1).map(Sequence) {

@@ -98,11 +98,14 @@ impl Replica {
         }
         if !self.peers.hears_a_quorum(&self.ctx) {
             let heard = self.peers.heard(&self.ctx);
-            let (n, quorum) = (self.ctx.quorum.n(), self.ctx.quorum.quorum());
+            let n = self.ctx.quorum.n();
+            let quorum = self.ctx.quorum.quorum();
             why.push(format!("hears {heard} of {n} replicas, itself included; a quorum is {quorum}"));
         }
         if !self.views.is_active() {
-            let (view, primary, quorum) = (self.view(), self.primary(), self.ctx.quorum.quorum());
+            let view = self.view();
+            let primary = self.primary();
+            let quorum = self.ctx.quorum.quorum();
             let count = self.views.view_changes();
             why.push(format!(
                 "waits for the NEW-VIEW of view {view} from its primary {primary}: {count} VIEW-CHANGEs received, \

@@ -72,7 +72,9 @@ impl Replica {
 
     /// Leaves the view if another replica did so on its own and has waited for long enough.
     pub(super) fn follow_lone_view_change(&mut self, out: &mut Out) {
-        let (peers, evidence, ctx) = (&self.peers, self.detector.evidence(), &self.ctx);
+        let peers = &self.peers;
+        let evidence = self.detector.evidence();
+        let ctx = &self.ctx;
         let may_follow = |id| peers.hears(id, ctx) && !evidence.convicted().any(|convicted| convicted == id);
         if self.views.follows_lone_view_change(ctx, may_follow) {
             probe!("a replica follows a lone view change");

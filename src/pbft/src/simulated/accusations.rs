@@ -96,7 +96,8 @@ impl Accusations {
         }
         let state = self.nodes.entry(node).or_default();
         if std::mem::take(&mut state.accuses) {
-            let (pieces, most) = (replica.evidence().count(), MOST_PIECES * replica.accused().count());
+            let pieces = replica.evidence().count();
+            let most = MOST_PIECES * replica.accused().count();
             if pieces > most {
                 let detail =
                     format!("node {node} keeps {pieces} pieces of evidence, but at most {most} are allowed");
@@ -113,7 +114,8 @@ impl Accusations {
             .take()
             .filter(|_| !replica.context().is_recovering())
             .and_then(|vote| state.add(vote, floor));
-        (state.high_water_mark, state.view) = (replica.high_water_mark(), replica.view());
+        state.high_water_mark = replica.high_water_mark();
+        state.view = replica.view();
         let Some(vote) = contradicted.filter(|vote| replica.accused().all(|id| id != vote.signer)) else {
             return Ok(());
         };

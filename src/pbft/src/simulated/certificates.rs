@@ -65,7 +65,9 @@ impl Certificates {
         promises: &Promises,
     ) -> CheckResult {
         let pre_prepare = certificate.pre_prepare.body;
-        let (view, sequence, digest) = (pre_prepare.view, pre_prepare.sequence, pre_prepare.digest);
+        let view = pre_prepare.view;
+        let sequence = pre_prepare.sequence;
+        let digest = pre_prepare.digest;
         let first = *self.prepared.entry((view, sequence)).or_insert(digest);
         if first != digest {
             let detail = format!(

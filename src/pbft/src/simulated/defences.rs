@@ -79,7 +79,9 @@ impl Defences {
             self.services.remove(&node);
             return Ok(());
         }
-        let (view, now, executed) = (replica.view(), replica.context().now, replica.executed());
+        let view = replica.view();
+        let now = replica.context().now;
+        let executed = replica.executed();
         let fresh = Service { view, since: now, executed, progress: None };
         let service = self.services.entry(node).or_insert(fresh);
         if service.view != view {

@@ -193,7 +193,8 @@ impl Departures {
                 ViewEvent::Entered(view) => state.enter(view, true, now),
             }
         }
-        (state.executed, state.is_dismissed) = (replica.executed(), false);
+        state.executed = replica.executed();
+        state.is_dismissed = false;
         if replica.context().is_recovering() {
             // It does not listen.
             state.wanted.clear();
@@ -300,7 +301,10 @@ impl Departures {
 
 impl NodeState {
     fn enter(&mut self, view: View, active: bool, now: Time) {
-        (self.view, self.active, self.since, self.slow_slots) = (view, active, now, 0);
+        self.view = view;
+        self.active = active;
+        self.since = now;
+        self.slow_slots = 0;
     }
 }
 
@@ -324,7 +328,8 @@ fn may_follow(state: &mut NodeState, view: View, replica: &Replica) -> bool {
         return false;
     }
     let Some((since, followed)) = state.lone_view_changes.values_mut().find(has_waited) else { return false };
-    (*since, *followed) = (None, *followed + 1);
+    *since = None;
+    *followed = *followed + 1;
     true
 }
 

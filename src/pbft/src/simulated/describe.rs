@@ -149,8 +149,8 @@ fn certificate(prepared: &Prepared) -> String {
 }
 
 fn view_change(view_change: &ViewChange) -> String {
-    let (stable, prepared) =
-        (view_change.stable.sequence(), joined(view_change.prepared.iter().map(certificate)));
+    let stable = view_change.stable.sequence();
+    let prepared = joined(view_change.prepared.iter().map(certificate));
     format!("{} from n{}: stable {stable}, prepared [{prepared}]", view_change.view, view_change.replica)
 }
 

@@ -225,14 +225,16 @@ impl InvariantChecker<Pbft> for PbftInvariants {
         self.defences.restarted(node);
         self.resends.restarted(node);
         self.departures.restarted(node, replica.replica());
-        let (durable, view) = (self.promises.view(node), replica.view());
+        let durable = self.promises.view(node);
+        let view = replica.view();
         self.views.insert(node, view);
         if self.beyond_fault_model {
             return Ok(());
         }
         self.certificates.restarted(node, &replica.replica().membership_changes())?;
         void_votes_are_forgotten(node, replica.replica())?;
-        let (first, stable) = (view.config_index(), replica.replica().low_water_mark());
+        let first = view.config_index();
+        let stable = replica.replica().low_water_mark();
         if stable < first {
             let detail = format!(
                 "node {node} restarts with the members since {first}, but with the checkpoint {stable}"

@@ -53,9 +53,11 @@ impl Resends {
     pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
         let Message::Status(status) = message else { return };
         let link = self.links.entry((node, from)).or_default();
-        (link.has_repeated, link.status) = (false, Some(status.body));
+        link.has_repeated = false;
+        link.status = Some(status.body);
         if status.body.committed > link.committed {
-            (link.committed, link.repeats) = (status.body.committed, 0);
+            link.committed = status.body.committed;
+            link.repeats = 0;
         }
     }
 

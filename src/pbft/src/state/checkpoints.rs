@@ -170,7 +170,8 @@ impl Checkpoints {
     /// Returns the proof of a stable checkpoint if the others have confirmed this replica's own state. Learners have no
     /// CHECKPOINT that would complete the proof.
     pub(crate) fn confirmed(&self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
-        let (digest, configuration) = (*self.own.get(&sequence)?, ctx.configuration_digest(sequence));
+        let digest = *self.own.get(&sequence)?;
+        let configuration = ctx.configuration_digest(sequence);
         let own = Checkpoint { sequence, digest, configuration, replica: ctx.id };
         if sequence > self.low_water_mark() { Stable::of(&ctx.quorum, self.matching(own)) } else { None }
     }
@@ -287,7 +288,8 @@ impl Checkpoints {
 impl Checkpoints {
     /// Keeps a CHECKPOINT. Returns the proof of a stable checkpoint if the CHECKPOINT completes that proof.
     pub(crate) fn on_checkpoint(&mut self, checkpoint: Signed<Checkpoint>, ctx: &Context) -> Option<Stable> {
-        let (body, interval) = (checkpoint.body, ctx.options.checkpoint_interval);
+        let body = checkpoint.body;
+        let interval = ctx.options.checkpoint_interval;
         if body.sequence <= self.low_water_mark() {
             return None;
         }
@@ -308,7 +310,8 @@ impl Checkpoints {
         ctx: &mut Context,
         out: &mut Out,
     ) -> Vec<NodeId> {
-        let (sequence, digest) = (stable.sequence(), stable.digest());
+        let sequence = stable.sequence();
+        let digest = stable.digest();
         ctx.write(Record::Stable(stable.clone()), out);
         let differs = |vote: &&Signed<Checkpoint>| Some(vote.body.digest) != digest;
         let votes = self.votes.values().filter_map(|of| of.get(&sequence));
@@ -316,7 +319,8 @@ impl Checkpoints {
         let previous = self.low_water_mark();
         self.needed =
             fetching.range(..previous).chain([&previous]).map(|sequence| Index(sequence.0)).collect();
-        (self.stable, self.kept) = (stable, previous);
+        self.stable = stable;
+        self.kept = previous;
         self.signed = self.signed.split_off(&sequence.next());
         for of in self.votes.values_mut() {
             *of = of.split_off(&sequence.next());

@@ -216,8 +216,10 @@ impl Context {
     /// The next members are proved: they take over.
     pub(crate) fn reconfigure(&mut self, next: ConfigurationCertificate) {
         let latest = self.configurations.add(next);
-        (self.quorum, self.configuration) = (latest.quorum.clone(), Arc::clone(&latest.configuration));
-        (self.successor, self.members_since) = (None, self.now);
+        self.quorum = latest.quorum.clone();
+        self.configuration = Arc::clone(&latest.configuration);
+        self.successor = None;
+        self.members_since = self.now;
         self.has_known_key = knows_owner(&latest, self.id, &self.keys);
         self.votes.clear();
     }

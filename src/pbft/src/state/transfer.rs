@@ -83,7 +83,8 @@ impl Situation {
 
     /// Whether the messages since slot `before` was executed have filled enough of the gap to wait for more.
     fn fills_the_gap(&self, before: Sequence) -> bool {
-        let (filled, gap) = (self.executed.0 - before.0, self.stable.0.saturating_sub(before.0));
+        let filled = self.executed.0 - before.0;
+        let gap = self.stable.0.saturating_sub(before.0);
         filled > 0 && filled >= (gap / GAP_PART).min(SLOTS_AT_ONCE as u64)
     }
 }
@@ -185,7 +186,8 @@ impl Transfer {
         }
         self.too_slow += 1;
         if self.too_slow >= ctx.others().count() {
-            (self.patience, self.too_slow) = ((2 * self.patience).min(TURN_INTERVALS), 0);
+            self.patience = (2 * self.patience).min(TURN_INTERVALS);
+            self.too_slow = 0;
         }
     }
 
@@ -201,7 +203,8 @@ impl Transfer {
             pieces,
         };
         while let Some(data) = self.arrived.remove(&self.handed) {
-            let (peer, number) = (self.source, self.handed);
+            let peer = self.source;
+            let number = self.handed;
             let piece = SnapshotPiece { peer, meta: meta.clone(), number, data: Some(data) };
             out.install.push(Install { piece, repair: self.repair });
             self.handed += 1;
@@ -272,7 +275,9 @@ impl StateTransfer {
                 transfer.newest = stable;
             }
             Some(transfer) if !repair && !transfer.repair => {
-                (transfer.sequence, transfer.digest, transfer.newest) = (stable, digest, stable);
+                transfer.sequence = stable;
+                transfer.digest = digest;
+                transfer.newest = stable;
             }
             _ => return self.begin(digest, repair, at, ctx, out),
         }
@@ -319,13 +324,15 @@ impl StateTransfer {
             return Next::Wait;
         }
         if transfer.waits == 0 || at.gap() < transfer.gap - transfer.gap / 4 {
-            (transfer.waits, transfer.gap) = (0, at.gap());
+            transfer.waits = 0;
+            transfer.gap = at.gap();
         }
         let is_recent = self.installed.is_some_and(|(state, until)| at.executed > state && ctx.now < until);
         let is_worth_waiting = |before| is_recent || (transfer.waits < GAP_WAITS && at.fills_the_gap(before));
         if transfer.waiting.is_some_and(is_worth_waiting) {
             transfer.waits += 1;
-            (transfer.waiting, transfer.deadline) = (Some(at.executed), after_gap_wait(ctx));
+            transfer.waiting = Some(at.executed);
+            transfer.deadline = after_gap_wait(ctx);
             return Next::Wait;
         }
         transfer.end_turn(ctx);
@@ -349,12 +356,14 @@ impl StateTransfer {
         let restart = progress == StoredPieces::Lost || transfer.handed == 0;
         transfer.source = source;
         if restart {
-            (transfer.pieces, transfer.handed) = (None, 0);
+            transfer.pieces = None;
+            transfer.handed = 0;
             out.trace.push(TraceEvent::Noted { what: "fetches a state", index: Index(transfer.sequence.0) });
         }
         transfer.next = transfer.handed;
         transfer.arrived.clear();
-        (transfer.turn, transfer.waiting) = (after(TURN_INTERVALS, ctx), None);
+        transfer.turn = after(TURN_INTERVALS, ctx);
+        transfer.waiting = None;
         if restart {
             return Next::Announce;
         }
@@ -406,7 +415,8 @@ impl StateTransfer {
             transfer.pieces = Some(pieces);
             transfer.arrived.insert(number, data);
             let deadline = after(transfer.patience, ctx);
-            (transfer.deadline, transfer.refusals) = (deadline.min(transfer.turn), 0);
+            transfer.deadline = deadline.min(transfer.turn);
+            transfer.refusals = 0;
             transfer.hand_over(pieces, ctx, out);
             // If the comparison takes too long, the next source is asked for whole pieces.
             if number > 0 || transfer.shared.is_some() {
@@ -467,7 +477,9 @@ impl StateTransfer {
     /// unless parts of this replica's own state may have been at fault.
     pub(crate) fn on_install_failed(&mut self, sequence: Sequence, ctx: &Context) -> Option<NodeId> {
         let transfer = self.current.as_mut().filter(|transfer| transfer.sequence == sequence)?;
-        (transfer.pieces, transfer.next, transfer.handed) = (None, 0, 0);
+        transfer.pieces = None;
+        transfer.next = 0;
+        transfer.handed = 0;
         transfer.arrived.clear();
         let shared = transfer.shared.as_mut().map(std::mem::take).unwrap_or_default();
         transfer.deadline = after(1, ctx);
@@ -522,7 +534,8 @@ mod tests {
     #[test]
     fn messages_must_fill_a_part_of_the_gap_during_each_wait() {
         let fills = |before, executed, stable| {
-            let (executed, stable) = (Sequence(executed), Sequence(stable));
+            let executed = Sequence(executed);
+            let stable = Sequence(stable);
             Situation { executed, stable, digest: None, diverged: false }.fills_the_gap(Sequence(before))
         };
         assert!(fills(1, 2, 4));

@@ -22,7 +22,8 @@ impl Rng {
 fn run(size: u64, seed: u64) {
     let mut rng = Rng(ChaCha8Rng::seed_from_u64(seed));
     let mut cluster = Cluster::new(size);
-    let (mut counter, mut down) = (0, None);
+    let mut counter = 0;
+    let mut down = None;
     for _ in 0..400 {
         if rng.one_in(4) && counter < 40 {
             counter += 1;
@@ -38,7 +39,9 @@ fn run(size: u64, seed: u64) {
             let at = if rng.one_in(3) { rng.below(in_flight) } else { 0 };
             let Some(envelope) = cluster.network.remove(at as usize) else { break };
             if rng.one_in(50) {
-                let (from, to, message) = (envelope.from, envelope.to, envelope.message.clone());
+                let from = envelope.from;
+                let to = envelope.to;
+                let message = envelope.message.clone();
                 cluster.inject(from, to, message);
             }
             if !rng.one_in(12) {

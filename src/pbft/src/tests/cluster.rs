@@ -281,8 +281,8 @@ impl Cluster {
             None
         };
         pbft.handle(now, input, &mut out);
-        let (barrier, compared) =
-            (out.barrier, stored.filter(|_| out.stored == Some(consensusctl_core::StoredAction::Compare)));
+        let barrier = out.barrier;
+        let compared = stored.filter(|_| out.stored == Some(consensusctl_core::StoredAction::Compare));
         self.carry_out(id, out);
         if let Some(index) = compared {
             self.handle(id, Input::Install(InstallProgress::Shared { index, parts: "shared".into() }));
@@ -503,7 +503,8 @@ impl Cluster {
         node.retain_next = node.retained;
         node.held.clear();
         node.kept.clear();
-        (node.store_on, node.unreported) = (true, Vec::new());
+        node.store_on = true;
+        node.unreported = Vec::new();
         node.receiving = 0;
         node.store = node.saved.as_ref().map(|(_, state)| state.clone()).unwrap_or_default();
     }

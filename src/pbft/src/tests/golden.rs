@@ -84,7 +84,8 @@ impl Story {
     /// Takes the messages in flight that match.
     fn take(&mut self, arguments: &Arguments) -> Result<Vec<Envelope>, Box<dyn Error>> {
         let Arguments { words, from, to, .. } = arguments;
-        let (mut taken, mut left) = (Vec::new(), Vec::new());
+        let mut taken = Vec::new();
+        let mut left = Vec::new();
         for envelope in std::mem::take(&mut self.cluster.network) {
             let message = self.notation.message(&envelope.message);
             let kind = words.is_empty() || words.iter().any(|kind| message.split('(').next() == Some(kind));
@@ -113,11 +114,13 @@ impl Story {
 
     /// The sender signs its message again, with the digest of another batch.
     fn falsify(&self, from: u64, message: &mut Message, other: &Batch) -> Result<(), Box<dyn Error>> {
-        let (key, digest) = (self.cluster.signers.signer(from), other.digest());
+        let key = self.cluster.signers.signer(from);
+        let digest = other.digest();
         match message {
             Message::PrePrepare { pre_prepare, batch } => {
                 pre_prepare.body.digest = digest;
-                (*pre_prepare, *batch) = (key.sign(pre_prepare.body), other.clone());
+                *pre_prepare = key.sign(pre_prepare.body);
+                *batch = other.clone();
             }
             Message::Prepare(signed) => {
                 signed.body.digest = digest;
@@ -155,8 +158,8 @@ impl Story {
         for id in self.cluster.ids().into_iter().filter(|id| self.cluster.runs(*id)) {
             let Status { epoch, leader, .. } = self.cluster.status(id);
             let verb = if leader.is_some() { "in" } else { "waits for" };
-            let (low, high) =
-                (self.cluster.detail(id, "low_water_mark"), self.cluster.detail(id, "high_water_mark"));
+            let low = self.cluster.detail(id, "low_water_mark");
+            let high = self.cluster.detail(id, "high_water_mark");
             let executed = self.cluster.executed(id).join(" ");
             writeln!(lines, "{id}: {verb} view {epoch}, h={low}, H={high}, executed [{executed}]")
                 .expect("a string takes any text");

@@ -108,7 +108,8 @@ fn votes_for_another_digest_do_not_count() {
 fn a_primary_that_proposes_two_batches_for_a_slot_gets_neither_decided() {
     let mut cluster = Cluster::new(4);
     cluster.crash(1);
-    let (a, b) = (cluster.sign(1, "a"), cluster.sign(2, "b"));
+    let a = cluster.sign(1, "a");
+    let b = cluster.sign(2, "b");
     for (to, request) in [(2, &a), (3, &a), (4, &b)] {
         let batch = Batch(vec![request.clone()]);
         let pre_prepare = cluster.signers.pre_prepare(view(0), sequence(1), batch.digest());

@@ -46,7 +46,9 @@ impl Notation {
             Message::ViewChange(signed) => {
                 let body = &signed.body;
                 let prepared = self.slots(body.prepared.iter().map(|prepared| &prepared.pre_prepare));
-                let (view, stable, replica) = (body.view, body.stable.sequence(), body.replica);
+                let view = body.view;
+                let stable = body.stable.sequence();
+                let replica = body.replica;
                 format!("VIEW-CHANGE(v={view}, n={stable}, P={{{prepared}}}, i={replica})")
             }
             Message::NewView(signed) => {

@@ -83,7 +83,8 @@ fn load_slow_disks(cluster: &mut Cluster, counter: &mut u64, (sync_ms, syncs): (
 #[test]
 fn the_request_timer_follows_slow_disks_up_and_down() {
     for (sync_ms, pause) in [(110, 1), (200, 1), (200, 5), (200, 30), (700, 1), (700, 2)] {
-        let (mut cluster, mut counter) = (Cluster::with_options(4, |all| *all = Options::default()), 0);
+        let mut cluster = Cluster::with_options(4, |all| *all = Options::default());
+        let mut counter = 0;
         load_slow_disks(&mut cluster, &mut counter, (sync_ms, 90), pause);
         let settled = cluster.view(1);
         load_slow_disks(&mut cluster, &mut counter, (sync_ms, 120), pause);
@@ -124,7 +125,9 @@ fn a_primary_with_a_long_queue_is_not_slow() {
 
 fn empty_a_long_queue(pause: u64) {
     let mut cluster = Cluster::with_options(4, |options: &mut Options| {
-        (options.max_in_flight, options.max_batch_requests, options.request_timer_ms) = (1, 1, 5000);
+        options.max_in_flight = 1;
+        options.max_batch_requests = 1;
+        options.request_timer_ms = 5000;
     });
     cluster.hold("PrePrepare");
     for counter in 1..=80 {
@@ -302,7 +305,8 @@ fn a_request_that_waits_for_long_is_forwarded_again() {
 /// Four replicas that have executed forty slots and still have all of them.
 fn with_forty_slots() -> Cluster {
     let mut cluster = Cluster::with_options(4, |options| {
-        (options.checkpoint_interval, options.window) = (128, 256);
+        options.checkpoint_interval = 128;
+        options.window = 256;
     });
     (1..=40).for_each(|counter| cluster.put(counter, "a"));
     cluster
@@ -310,9 +314,12 @@ fn with_forty_slots() -> Cluster {
 
 /// After `millis`, replica 4 claims to have committed the first slots. Returns how many messages replica 1 sends it.
 fn claim(cluster: &mut Cluster, committed: u64, millis: u64) -> usize {
-    let (zero, committed, replica) = (sequence(0), sequence(committed), NodeId(4));
-    let (view, active, view_changes) = (view(0), true, 0);
-    let status = Status { view, active, view_changes, stable: zero, committed, fetching: zero, replica };
+    let zero = sequence(0);
+    let committed = sequence(committed);
+    let replica = NodeId(4);
+    let view = view(0);
+    let status =
+        Status { view, active: true, view_changes: 0, stable: zero, committed, fetching: zero, replica };
     let status = Message::Status(cluster.signers.signer(4).sign(status));
     cluster.tick(millis);
     cluster.lose(|_| true);

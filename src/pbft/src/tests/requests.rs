@@ -50,7 +50,8 @@ fn a_backup_forwards_requests_to_the_primary() {
 #[test]
 fn two_requests_with_the_same_id_do_no_harm() {
     let mut cluster = Cluster::new(4);
-    let (one, other) = (cluster.sign(1, "a"), cluster.sign(1, "b"));
+    let one = cluster.sign(1, "a");
+    let other = cluster.sign(1, "b");
     // Each replica receives one of them.
     for (to, request) in [(1, &one), (2, &other), (3, &one), (4, &other)] {
         cluster.send(to, request);
@@ -132,9 +133,10 @@ fn a_disputed_reply_is_compared_with_the_stores_answer() {
     let id = RequestId { origin: NodeId(CLIENT), incarnation: 1, counter: 1 };
     let right = Outcome::Answered(cluster.replies[&id][&3].clone());
     let mut dispute = |to, counter, result| {
-        let (view, client, replica) = (View::ZERO, NodeId(CLIENT), NodeId(4));
+        let client = NodeId(CLIENT);
+        let replica = NodeId(4);
         let body = Reply {
-            view,
+            view: View::ZERO,
             client,
             incarnation: 1,
             results: vec![(counter, result)],

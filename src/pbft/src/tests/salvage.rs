@@ -65,7 +65,8 @@ fn slots_that_no_log_has_decided_come_from_the_latest_certificates_of_all_logs()
 
 #[test]
 fn a_byzantine_log_adds_nothing_to_the_results_of_others() {
-    let (honest, mut forged) = (prepared(view(0), 1, batch(1)), prepared(view(1), 1, batch(7)));
+    let honest = prepared(view(0), 1, batch(1));
+    let mut forged = prepared(view(1), 1, batch(7));
     let Record::Prepared(certificate) = &mut forged[1] else { unreachable!() };
     certificate.prepares[0].signature.0[0] ^= 1;
     let mut stable = Signers::new(4).stable(sequence(8), Digest([1; 32]));
@@ -113,7 +114,8 @@ fn the_members_change_with_their_slot_and_what_former_members_ordered_above_it_i
 /// Node 1 founds the cluster alone, and three others join it after slot 2.
 #[test]
 fn a_bootstrap_member_that_once_was_alone_forges_neither_members_nor_slots() {
-    let (alone, all) = (Signers::new(1), Signers::new(4));
+    let alone = Signers::new(1);
+    let all = Signers::new(4);
     let grown = all.config_certificate([1], &[1, 2, 3, 4], sequence(2));
     let checkpoint = alone.configurations().add(grown.clone()).checkpoint();
     let salvage = |checkpoint: TrustedCheckpoint, logs| {

@@ -67,7 +67,8 @@ fn a_batch_that_only_one_replica_has_executed_survives_a_view_change() {
 /// slot 1.
 pub(super) fn with_a_gap() -> Cluster {
     let mut cluster = Cluster::new(4);
-    let (a, b) = (cluster.sign(1, "a"), cluster.sign(2, "b"));
+    let a = cluster.sign(1, "a");
+    let b = cluster.sign(2, "b");
     cluster.send(1, &a);
     cluster.network.clear();
     cluster.send(1, &b);
@@ -140,7 +141,8 @@ fn a_replayed_view_change_has_no_effect() {
     let request = cluster.sign(2, "b");
     cluster.send_to_all(&request);
     cluster.wait_until("a later view", |cluster| cluster.view(3) >= 2 && cluster.is_active(3));
-    let (seen, executed) = (cluster.view(3), cluster.executed(3));
+    let seen = cluster.view(3);
+    let executed = cluster.executed(3);
     for (replica, message) in old.clone().into_iter().chain(old) {
         cluster.inject(replica, 3, message);
     }

@@ -350,7 +350,7 @@ impl Raft {
             Won::PreVote => ("pre-votes", "starts an election for", self.server.term.next()),
             Won::Election(_) => ("votes", "becomes leader of", self.server.term),
         };
-        let (phase, index) = (MessagePhase::Election, None);
+        let phase = MessagePhase::Election;
         out.trace.push(TraceEvent::Quorum(QuorumReached {
             phase,
             votes: what,
@@ -358,7 +358,7 @@ impl Raft {
             of,
             effect,
             epoch,
-            index,
+            index: None,
         }));
         match won {
             Won::PreVote => self.become_candidate(false, "a quorum would vote for it", out),

@@ -16,7 +16,8 @@ impl Raft {
         self.follow(from, out);
         self.server.check_for_loss(append.prev_index, append.prev_term, out);
         append.entries.iter().for_each(|entry| self.server.check_for_loss(entry.index, entry.term, out));
-        let (round, reply) = (append.round, append.reply);
+        let round = append.round;
+        let reply = append.reply;
         if let Some((outcome, promise)) = self.server.try_append(from, append, out)
             && reply
         {

@@ -84,7 +84,8 @@ impl Raft {
     }
 
     fn invariant_3_the_durable_entries_are_a_prefix(&self) {
-        let (log, disk) = (&self.server.log, &self.server.disk);
+        let log = &self.server.log;
+        let disk = &self.server.disk;
         let durable = log.durable_index();
         assert!(
             durable <= self.server.snapshot_index() || disk.is_durable(log.lsn_at(durable)),
@@ -133,7 +134,8 @@ impl Server {
     }
 
     fn invariant_2_term_and_vote_are_kept(&self, before: &Before, out: &Out) {
-        let (now, then) = ((self.term, self.election.voted_for), (before.term, before.voted_for));
+        let now = (self.term, self.election.voted_for);
+        let then = (before.term, before.voted_for);
         if now == then {
             return;
         }

@@ -110,7 +110,8 @@ impl Raft {
 impl Leading<'_> {
     /// Appends an entry to the leader's own log (§5.3).
     pub(crate) fn append_entry(&mut self, payload: Payload, out: &mut Out) {
-        let (index, term) = (self.server.log.last_index().next(), self.server.term);
+        let index = self.server.log.last_index().next();
+        let term = self.server.term;
         self.server.append_to_log(Entry { index, term, payload }, out);
     }
 

@@ -208,7 +208,8 @@ impl Leading<'_> {
         );
         probe!(Trigger, "a leader appends a configuration");
         self.append_entry(Payload::Configuration(Arc::new(next), proposal), out);
-        let (server, peers) = (&*self.server, &mut self.leader.peers);
+        let server = &*self.server;
+        let peers = &mut self.leader.peers;
         for id in server.configuration().ids().filter(|id| *id != server.id) {
             peers.entry(id).or_insert_with(|| Progress::new(server.log.last_index().prev(), server.now));
         }
@@ -224,7 +225,8 @@ impl Leading<'_> {
 
     /// Measures how far the new members have caught up.
     pub(crate) fn advance_rounds(&mut self) {
-        let (server, patience) = (&*self.server, self.server.options.election_timeout_min());
+        let server = &*self.server;
+        let patience = self.server.options.election_timeout_min();
         for (id, peer) in &mut self.leader.peers {
             if !server.configuration().is_voter(*id) {
                 peer.catch_up.advance(peer.match_index, server.log.last_index(), server.now, patience);

@@ -146,7 +146,8 @@ impl Leading<'_> {
             }
         }
         for same in rejected.chunk_by(|a, b| a.0 == b.0) {
-            let (reason, ids) = (same[0].0, same.iter().map(|(_, id)| *id).collect());
+            let reason = same[0].0;
+            let ids = same.iter().map(|(_, id)| *id).collect();
             let rejected = ForwardRejected { ids, reason };
             self.server.send(from, Body::ForwardRejected(rejected), Lsn::ZERO, out);
         }
@@ -211,7 +212,8 @@ impl Server {
     /// timer forwards the proposals once the disk responds.
     fn forward(&mut self, ids: &[RequestId], out: &mut Out) {
         let Some(leader) = self.election.leader.filter(|_| !self.messages_blocked()) else { return };
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for id in ids {
             let Some(waiting) = self.clients.proposals.waiting.get_mut(id) else { continue };
             let size = proposal_size(&waiting.proposal);

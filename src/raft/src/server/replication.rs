@@ -79,7 +79,8 @@ impl Leading<'_> {
 
     /// Sends `to` these entries, which begin at its next index.
     fn send_next(&mut self, to: NodeId, entries: Vec<Entry>, out: &mut Out) {
-        let (server, round) = (&*self.server, self.leader.round);
+        let server = &*self.server;
+        let round = self.leader.round;
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
         let first = peer.next_index;
         let (Some(last), Some(prev_term)) = (entries.last(), server.log.term_at(first.prev())) else {
@@ -98,7 +99,8 @@ impl Leading<'_> {
     /// of a higher commit index. The commit index in the message does not exceed the entry that the follower is asked
     /// to match.
     pub(crate) fn send_empty(&mut self, to: NodeId, reply: bool, out: &mut Out) {
-        let (server, round) = (&*self.server, self.leader.round);
+        let server = &*self.server;
+        let round = self.leader.round;
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
         let prev_index = peer.next_index.prev().max(server.log.base_index());
         let prev_term = server.log.term_at(prev_index).expect("entries sent to a follower are in the log");

@@ -221,7 +221,8 @@ impl Raft {
             return ignore_kind(out, from, KIND, "this server has lost its data");
         }
         self.note_incarnations(&CrashVector::from_iter([(from, incarnation)]), out);
-        let (server, log) = (&self.server, &self.server.log);
+        let server = &self.server;
+        let log = &self.server.log;
         let (commit_term, commit_index) = server.last_committed();
         let response = RecoveryResponse {
             incarnation,
@@ -270,7 +271,8 @@ impl Raft {
         self.become_follower(term, "the others are in a later term", out);
         let server = &mut self.server;
         server.discount_answers_of_non_voters();
-        (server.recovery.asks_at, server.recovery.last_forgotten) = (None, term);
+        server.recovery.asks_at = None;
+        server.recovery.last_forgotten = term;
         server.election.last_heard = server.now;
         server.reset_election_timer();
         server.note("knows again what it may have promised", out);

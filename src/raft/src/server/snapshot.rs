@@ -62,7 +62,8 @@ impl Raft {
     pub(crate) fn trim_log(&mut self, out: &mut Out) {
         let server = &mut self.server;
         server.log.evict(server.commit_index, server.options.keep_log_bytes, &server.options);
-        let (base, wanted) = (server.log.base_index(), server.snapshots.compact_to);
+        let base = server.log.base_index();
+        let wanted = server.snapshots.compact_to;
         if wanted <= base {
             return;
         }
@@ -202,7 +203,8 @@ impl Leading<'_> {
                 number: sending.asked,
                 shared: Bytes::new(),
             });
-            (sending.asked, sending.reading) = (sending.asked + 1, sending.reading + 1);
+            sending.asked = sending.asked + 1;
+            sending.reading = sending.reading + 1;
         }
     }
 
@@ -247,11 +249,14 @@ impl Leading<'_> {
             InstallOutcome::Next(0) if sending.next > 0 => (sending.next, sending.asked) = (0, 0),
             InstallOutcome::Next(next) if next > sending.next && next <= sending.asked => {
                 sending.next = next;
-                (sending.deadline, sending.retries) = (deadline, 0);
+                sending.deadline = deadline;
+                sending.retries = 0;
             }
             InstallOutcome::Failed => {
                 // Wait for the retry timer, because the cause, such as a full disk, probably still exists.
-                (sending.next, sending.asked, sending.deadline) = (0, sending.meta.pieces, deadline);
+                sending.next = 0;
+                sending.asked = sending.meta.pieces;
+                sending.deadline = deadline;
             }
             InstallOutcome::Done => {
                 peer.on_matched(response.index, server.log.base_index());
@@ -271,7 +276,8 @@ impl Leading<'_> {
     /// not heard, nothing is read for it: that would delay this server's own next snapshot. Heartbeats show when the
     /// follower is back.
     pub(crate) fn retry_snapshot(&mut self, to: NodeId, out: &mut Out) {
-        let (now, newest) = (self.server.now, self.server.snapshot_index());
+        let now = self.server.now;
+        let newest = self.server.snapshot_index();
         let deadline = now + self.server.options.retry_interval();
         let is_active = self.leader.peers.get(&to).is_some_and(|peer| self.server.is_active(peer));
         let Some(sending) = self.sending(to) else { return };

@@ -58,7 +58,8 @@ impl Raft {
         };
         let last = log.last_index().0;
         let before = last.saturating_sub(Inspection::SLOTS as u64).max(log.base_index().0);
-        let (left, of) = (election.deadline.since(now), options.election_timeout_max());
+        let left = election.deadline.since(now);
+        let of = options.election_timeout_max();
         Inspection {
             slots: (before + 1..=last).map(Index).map(slot).collect(),
             timer: (!self.server.is_leader()).then_some(InspectedTimer { name: "election timer", left, of }),
@@ -146,7 +147,8 @@ impl Server {
 
     fn why_campaign(&self, campaign: &Campaign, why: &mut Vec<String>) {
         let what = if campaign.pre_vote { "pre-vote" } else { "vote" };
-        let (granted, refused) = (campaign.granted.len(), campaign.refused.len());
+        let granted = campaign.granted.len();
+        let refused = campaign.refused.len();
         let leaderless = seconds(self.now.since(self.election.last_heard));
         let needed = self.configuration().tally(|id| campaign.granted.contains(&id)).needed;
         why.push(format!(
@@ -170,7 +172,8 @@ impl Server {
             return Some("takes no entries: its disk is full".to_owned());
         }
         let Mode::Snapshot(sending) = &peer.mode else { return None };
-        let (sent, all) = (sending.next, counted(sending.meta.pieces.into(), "piece", "pieces"));
+        let sent = sending.next;
+        let all = counted(sending.meta.pieces.into(), "piece", "pieces");
         Some(format!("is receiving a snapshot: {sent} of {all}"))
     }
 

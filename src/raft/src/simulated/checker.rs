@@ -68,7 +68,9 @@ impl InvariantChecker<Raft> for RaftInvariants {
         view.snapshot = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
         view.written = DiskState::of(replica);
         view.durable = view.written.clone();
-        (view.term, view.commit, view.last) = (replica.term(), replica.commit_index(), replica.last_index());
+        view.term = replica.term();
+        view.commit = replica.commit_index();
+        view.last = replica.last_index();
     }
 
     fn snapshot(&mut self, node: NodeId, meta: &SnapshotMeta) {
@@ -155,7 +157,9 @@ impl InvariantChecker<Raft> for RaftInvariants {
         Self::voters_may_lead(node, replica)?;
         self.view(node).is_untrusted = !replica.server.is_trusted();
         let view = &self.views[node.prev().0 as usize];
-        let (term, commit, leads) = (replica.term(), replica.commit_index(), replica.leads());
+        let term = replica.term();
+        let commit = replica.commit_index();
+        let leads = replica.leads();
         if term < view.term || commit < view.commit {
             let detail = format!(
                 "node {node} goes back from term {} to {term}, or from commit index {} to {commit}",
@@ -163,7 +167,8 @@ impl InvariantChecker<Raft> for RaftInvariants {
             );
             return Err(Violation::new("monotonic", detail));
         }
-        let (led, before) = (view.leads && view.term == term, view.commit);
+        let led = view.leads && view.term == term;
+        let before = view.commit;
         self.full_log_stays(node, replica, led)?;
         if leads && !led {
             self.new_leader(node, replica)?;
@@ -181,7 +186,9 @@ impl InvariantChecker<Raft> for RaftInvariants {
             return Err(Violation::new("leader-completeness", detail));
         }
         let view = self.view(node);
-        (view.term, view.commit, view.leads) = (term, commit, leads);
+        view.term = term;
+        view.commit = commit;
+        view.leads = leads;
         view.last = replica.last_index();
         Ok(())
     }
@@ -227,7 +234,9 @@ impl InvariantChecker<Raft> for RaftInvariants {
         view.snapshot = newest;
         view.written = disk.clone();
         view.durable = disk;
-        (view.term, view.commit, view.leads) = (replica.term(), replica.commit_index(), false);
+        view.term = replica.term();
+        view.commit = replica.commit_index();
+        view.leads = false;
         view.last = replica.last_index();
         view.full_at = None;
         self.votes.extend(vote);

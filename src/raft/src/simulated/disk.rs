@@ -49,14 +49,16 @@ impl DiskState {
             DiskWrite::Entry(index, term) => {
                 if index <= self.base || index > self.last_index().next() {
                     // The log continues after a snapshot that is already on disk; the reset is still being written.
-                    (self.base, self.base_term) = (index.prev(), Term::ZERO);
+                    self.base = index.prev();
+                    self.base_term = Term::ZERO;
                     self.terms.clear();
                 }
                 self.terms.truncate((index.0 - self.base.0 - 1) as usize);
                 self.terms.push(term);
             }
             DiskWrite::Reset(index, term) => {
-                (self.base, self.base_term) = (index, term);
+                self.base = index;
+                self.base_term = term;
                 self.terms.clear();
             }
         }

@@ -161,9 +161,11 @@ impl RaftInvariants {
     /// A leader whose entries take more memory than allowed adds no commands until it can evict some. Its last
     /// proposals may exceed the limit. All servers evict the entries that are committed and durable, except for a tail.
     pub(super) fn full_log_stays(&mut self, node: NodeId, replica: &Raft, led: bool) -> CheckResult {
-        let (most, tail) = (replica.server.options.max_log_bytes, replica.server.options.keep_log_bytes);
+        let most = replica.server.options.max_log_bytes;
+        let tail = replica.server.options.keep_log_bytes;
         let log = &replica.server.log;
-        let (last, bytes) = (replica.last_index(), log.bytes());
+        let last = replica.last_index();
+        let bytes = log.bytes();
         let kept = log.bytes_between(
             log.evicted_index().next().min(last),
             replica.commit_index().min(log.durable_index()),
@@ -222,7 +224,8 @@ impl RaftInvariants {
         // A late leader of an earlier term need not have entries that were committed in a later term.
         let earlier = self.committed.iter().rposition(|(_, by)| *by < term);
         let Some(position) = earlier else { return self.elected(node, replica) };
-        let (last, wanted) = (Index(position as u64 + 1), Some(self.committed[position].0));
+        let last = Index(position as u64 + 1);
+        let wanted = Some(self.committed[position].0);
         let found = replica.term_at(last);
         if last >= replica.first_index() && found != wanted {
             let detail = format!(
@@ -237,7 +240,8 @@ impl RaftInvariants {
     /// A leader has a quorum of durable votes, because votes must not count before they are durable. Only the votes in
     /// the directories that the configuration names count.
     fn elected(&self, node: NodeId, replica: &Raft) -> CheckResult {
-        let (term, configuration) = (replica.term(), replica.server.configuration());
+        let term = replica.term();
+        let configuration = replica.server.configuration();
         let has_voted = |id| {
             let data = configuration.get(id).and_then(|member| member.data);
             data.is_some_and(|data| self.votes.get(&(term, id, data)) == Some(&node))
@@ -258,7 +262,8 @@ impl RaftInvariants {
     /// cluster stalls only in the rarest schedules if such a voter does not campaign, so this check does not wait for a
     /// stall.
     pub(super) fn voters_may_lead(node: NodeId, replica: &Raft) -> CheckResult {
-        let (server, committed) = (&replica.server, replica.configuration_at(replica.commit_index()));
+        let server = &replica.server;
+        let committed = replica.configuration_at(replica.commit_index());
         let votes = committed.is_voter(node) && committed.trusts(node, server.data);
         if !votes || server.election.removed.is_some() || server.may_campaign() {
             return Ok(());

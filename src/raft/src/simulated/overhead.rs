@@ -157,7 +157,8 @@ impl LinkState {
     fn append(&mut self, append: &AppendEntries, step: u64) -> Option<(&'static str, String)> {
         let prev = append.prev_index;
         if prev < self.assumed && step != self.last_step {
-            (self.steps, self.last_step) = (self.steps + 1, step);
+            self.steps = self.steps + 1;
+            self.last_step = step;
         }
         self.assumed = prev;
         if self.steps > MOST_STEPS {
@@ -166,7 +167,8 @@ impl LinkState {
         }
         let last = append.entries.last()?.index;
         if prev < self.sent && prev <= self.began && !self.full && step != self.last_repeat {
-            (self.repeats, self.last_repeat) = (self.repeats + 1, step);
+            self.repeats = self.repeats + 1;
+            self.last_repeat = step;
         }
         self.began = prev;
         if self.repeats > MOST_REPEATS {
@@ -198,7 +200,8 @@ impl LinkState {
 
     /// The follower has answered something.
     fn heard(&mut self) {
-        (self.sent, self.repeats) = (Index::ZERO, 0);
+        self.sent = Index::ZERO;
+        self.repeats = 0;
         self.pieces.clear();
     }
 
@@ -215,7 +218,8 @@ impl LinkState {
             AppendOutcome::Matched(index) => {
                 self.steps = 0;
                 if index > self.matched {
-                    (self.matched, self.full) = (index, false);
+                    self.matched = index;
+                    self.full = false;
                 }
                 while self.unanswered.pop_front_if(|(last, _)| *last <= index).is_some() {}
             }

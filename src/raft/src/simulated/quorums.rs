@@ -198,7 +198,8 @@ impl Quorums {
                 server.may_grant.insert((*term, *from, request.pre_vote));
             }
         }
-        let (removed, own) = (replica.server.election.removed, replica.server.configuration().index);
+        let removed = replica.server.election.removed;
+        let own = replica.server.configuration().index;
         if let (false, Some(index)) = (std::mem::replace(&mut server.is_removed, removed.is_some()), removed)
             && index <= own
         {
@@ -211,7 +212,8 @@ impl Quorums {
             let configuration = replica.server.configuration();
             let agrees = |id| id == node || server.pre_votes.contains(&(replica.term().prev(), id));
             if !is_quorum(configuration, agrees) {
-                let (term, those) = (replica.term(), those(configuration, agrees));
+                let term = replica.term();
+                let those = those(configuration, agrees);
                 let detail = format!("node {node} campaigns in term {term} with the pre-votes of {those}");
                 return Err(Violation::new("campaigns-follow-pre-votes", detail));
             }
@@ -222,8 +224,10 @@ impl Quorums {
 
     fn note_state(&mut self, node: NodeId, replica: &Raft) {
         let (now, server) = self.tick(node);
-        let (raft, configuration) = (&replica.server, replica.server.configurations.latest());
-        (server.term, server.last) = (replica.term(), (raft.log.last_term(), raft.log.last_index()));
+        let raft = &replica.server;
+        let configuration = replica.server.configurations.latest();
+        server.term = replica.term();
+        server.last = (raft.log.last_term(), raft.log.last_index());
         let heard = if replica.role() == Role::Leader { raft.now } else { raft.election.last_heard };
         server.led_until = raft.election.leader.map(|_| heard + raft.options.election_timeout_min());
         if let Some((_, until)) = server.used.last_mut() {

@@ -49,7 +49,8 @@ impl Disk {
 
     /// Notes that all records up to `lsn` are on disk.
     pub(crate) fn on_durable(&mut self, now: Time, lsn: Lsn) {
-        (self.probed, self.answered) = (None, now);
+        self.probed = None;
+        self.answered = now;
         assert!(lsn < self.next, "record {lsn} was reported as durable, but never written");
         self.durable = self.durable.max(lsn);
         while self.waiting.front().is_some_and(|(last, _)| *last <= self.durable) {

@@ -269,7 +269,8 @@ impl Cluster {
     }
 
     fn store_piece(&mut self, id: u64, piece: SnapshotPiece) {
-        let (index, next) = (piece.meta.index, piece.number + 1);
+        let index = piece.meta.index;
+        let next = piece.number + 1;
         if next < PIECES {
             return self.handle(id, Input::Install(InstallProgress::Stored { index, next }));
         }
@@ -356,8 +357,10 @@ impl Cluster {
     pub(super) fn join(&mut self, id: u64) {
         self.requests += 1;
         let mut setup = self.node(1).copy_setup();
-        (setup.id, setup.seed) = (NodeId(id), id);
-        (setup.data, setup.configuration) = (DataId(self.requests), Configuration::default());
+        setup.id = NodeId(id);
+        setup.seed = id;
+        setup.data = DataId(self.requests);
+        setup.configuration = Configuration::default();
         self.nodes.insert(id, Node::new(setup));
         self.restart(id);
     }

@@ -143,8 +143,10 @@ fn a_leader_refuses_proposals_when_its_log_in_memory_is_full() {
 #[test]
 fn a_follower_takes_no_more_entries_than_it_can_execute() {
     let mut cluster = Cluster::led_with(3, |options| {
-        (options.max_log_bytes, options.keep_log_bytes) = (1000, 0);
-        (options.max_append_entries, options.max_inflight_messages) = (1, 2);
+        options.max_log_bytes = 1000;
+        options.keep_log_bytes = 0;
+        options.max_append_entries = 1;
+        options.max_inflight_messages = 2;
     });
     let execute = |cluster: &mut Cluster, id| {
         cluster.handle(id, Input::Applied { index: Index(cluster.commit(id)), outcomes: Vec::new() });

@@ -186,7 +186,8 @@ fn of_each_server(cluster: &Cluster, describe: fn(&Raft) -> String) -> String {
 
 fn status(raft: &Raft) -> String {
     let status = raft.status();
-    let (role, why) = (status.role.name(), status.why.join("; "));
+    let role = status.role.name();
+    let why = status.why.join("; ");
     format!("{role} term={} last={} committed={} {why}", status.epoch, status.last, status.committed)
 }
 

@@ -10,7 +10,8 @@ fn noop(index: u64, term: u64) -> Entry {
 }
 
 fn append(prev: (u64, u64), commit: u64, entries: Vec<Entry>) -> Body {
-    let (prev_index, prev_term) = (Index(prev.0), Epoch(prev.1));
+    let prev_index = Index(prev.0);
+    let prev_term = Epoch(prev.1);
     Body::AppendEntries(AppendEntries {
         prev_index,
         prev_term,

@@ -343,9 +343,11 @@ fn a_server_reports_a_leader_that_lacks_what_was_committed() {
             cluster.restart(2);
             cluster.raft_mut(2).remember(committed);
         }
-        let (old, new) = (cluster.raft(1).term(), cluster.raft(1).term().next());
+        let old = cluster.raft(1).term();
+        let new = cluster.raft(1).term().next();
         let mut append = |entries| {
-            let (prev_index, commit) = (Index(1), Index(1));
+            let prev_index = Index(1);
+            let commit = Index(1);
             let append = AppendEntries { prev_index, prev_term: old, commit, round: 0, reply: true, entries };
             cluster.inject(3, 2, new.0, Body::AppendEntries(append));
             cluster.node(2).status().lost

@@ -139,7 +139,8 @@ impl ControlService for Control {
         request: Request<pb::SetCertificateRequest>,
     ) -> Result<Response<pb::SetCertificateResponse>, Status> {
         admit_change(&request, "replace the certificate")?;
-        let (node, pem) = (self.node.clone(), Zeroizing::new(request.into_inner().pem));
+        let node = self.node.clone();
+        let pem = Zeroizing::new(request.into_inner().pem);
         let replace = move || {
             let invalid =
                 |_| Status::invalid_argument(format!("these are not the credentials of node {}", node.id()));
@@ -211,7 +212,8 @@ impl ControlService for Control {
     ) -> Result<Response<pb::GetEvidenceResponse>, Status> {
         admit_operator(&request)?;
         let Proofs { mut pieces, members } = self.node.evidence().await.map_err(node_error)?;
-        let (total, number) = (pieces.len(), request.into_inner().number as usize);
+        let total = pieces.len();
+        let number = request.into_inner().number as usize;
         let piece = if number < total { pieces.swap_remove(number) } else { Bytes::new() };
         let members = if number == 0 { members } else { Bytes::new() };
         Ok(Response::new(pb::GetEvidenceResponse { total: total as u64, piece, members }))

@@ -104,7 +104,8 @@ impl CorruptionChecker {
         if now < *due {
             return Ok(());
         }
-        (*due, self.not_before) = (now + CHECK_INTERVAL, now + MIN_INTERVAL);
+        *due = now + CHECK_INTERVAL;
+        self.not_before = now + MIN_INTERVAL;
         let members = self.node.members();
         for alarm in alarms(&self.hashes(revision, limit).await, members.len()) {
             tracing::error!(node = alarm.member.0, revision, "the nodes' data differs");
@@ -123,7 +124,8 @@ impl CorruptionChecker {
         // An absent one may be refused for good reasons, and is compared when it returns.
         for member in self.node.members().iter().filter(|member| !self.absent.contains(&member.id.0)).cloned()
         {
-            let (id, credentials) = (member.id, self.node.credentials().clone());
+            let id = member.id;
+            let credentials = self.node.credentials().clone();
             asked.spawn(async move {
                 Some((id, timeout(limit, hash(member, credentials, revision)).await.ok()?))
             });

@@ -161,7 +161,8 @@ impl HealthService {
                 return (StatusCode::SERVICE_UNAVAILABLE, format!("[-]{} failed: {why}\n", checks[0].0));
             }
         };
-        let (mut lines, mut is_ok) = (String::new(), true);
+        let mut lines = String::new();
+        let mut is_ok = true;
         for (name, check) in checks {
             if !is_excluded(query, name) {
                 let _ = match self.run(*check, status.as_deref()).await.inspect_err(|_| is_ok = false) {

@@ -18,7 +18,8 @@ use crate::observe::calls::MethodCounters;
 
 /// Adds the metrics of a node.
 pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(), NodeError> {
-    let (status, bytes_on_disk) = (node.full_status(false).await?, node.bytes_on_disk().await);
+    let status = node.full_status(false).await?;
+    let bytes_on_disk = node.bytes_on_disk().await;
     let round_trips = node.round_trips().await?;
     add_etcd(metrics, &status, node.pending());
     metrics.gauge("consensusctl_disk_bytes", "The size of the log and snapshots on disk", bytes_on_disk);
@@ -121,7 +122,8 @@ pub(crate) fn add_requests(metrics: &mut Metrics, requests: &Histogram) {
 }
 
 fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, pending: usize) {
-    let (status, counters) = (&node.replica, &node.counters);
+    let status = &node.replica;
+    let counters = &node.counters;
     let leads = status.role == Role::Leader;
     metrics.counter("etcd_network_peer_sent_bytes", "Bytes sent to all peers", counters.links.bytes_sent);
     metrics.counter(
@@ -163,7 +165,9 @@ fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, pending: usize) {
 }
 
 fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
-    let (status, links, counters) = (&node.replica, &node.counters.links, &node.counters);
+    let status = &node.replica;
+    let links = &node.counters.links;
+    let counters = &node.counters;
     let info = [(env!("CARGO_PKG_VERSION"), 1)];
     metrics.gauges("consensusctl_build_info", "The version of the program", "version", &info);
     let protocol = [(&*node.protocol, 1)];

@@ -189,7 +189,9 @@ impl Authenticator {
         };
         if checked.elapsed() >= RECHECK {
             *checked = Instant::now();
-            let (this, text, identity) = (Arc::clone(self), TokenText::from(text), identity.clone());
+            let this = Arc::clone(self);
+            let text = TokenText::from(text);
+            let identity = identity.clone();
             tokio::spawn(async move {
                 if let Ok(TokenStatus::Refuted) = this.verify(identity).await {
                     this.tokens().valid.remove(&text);
@@ -291,7 +293,8 @@ impl Authenticator {
         if name.len() > MAX_NAME_BYTES {
             return Err(store_error(KvError::AuthFailed));
         }
-        let (upstream, op) = (self.upstream.clone(), Op::Auth(AuthOp::Challenge(name)));
+        let upstream = self.upstream.clone();
+        let op = Op::Auth(AuthOp::Challenge(name));
         let read = async move { upstream.read_own(UserIdentity::default(), op, 0).await };
         let Upstream::Node(node) = &self.upstream else {
             return self.throttled(flow, read, |_| Some(CHALLENGE_PAUSE)).await?;
@@ -310,7 +313,8 @@ impl Authenticator {
         work: impl Future<Output = T> + Send + 'static,
         pause: fn(&T) -> Option<Duration>,
     ) -> Result<T, Status> {
-        let (flow, failures) = (flow.cloned().unwrap_or_default(), Arc::clone(&self.failures));
+        let flow = flow.cloned().unwrap_or_default();
+        let failures = Arc::clone(&self.failures);
         let permit = self.wait_for_permit(&flow).await;
         let work = tokio::spawn(async move {
             let result = work.await;
@@ -330,7 +334,8 @@ impl Authenticator {
     /// Waits for a login permit. If a login from the caller's address or connection fails in the meantime, the caller
     /// waits again, among the demoted callers.
     async fn wait_for_permit(&self, flow: &Flow) -> (Permit, Option<Permit>) {
-        let (mut queue, shared) = (None::<usize>, Flow::default());
+        let mut queue = None::<usize>;
+        let shared = Flow::default();
         loop {
             let first = match queue {
                 Some(queue) => Some(self.demoted[queue].acquire(flow).await),

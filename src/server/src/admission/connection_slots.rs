@@ -140,13 +140,12 @@ impl ConnectionSlots {
 
     fn new(capacity: usize) -> Self {
         let open = Mutex::default();
-        let (freed, held) = (Notify::new(), AtomicUsize::new(0));
         Self(Arc::new(Shared {
             capacity,
             start: Instant::now(),
             open,
-            freed,
-            held,
+            freed: Notify::new(),
+            held: AtomicUsize::new(0),
             results: OnceLock::new(),
             limit: AtomicUsize::new(DEFAULT_CALL_MEMORY as usize),
             budget: Arc::new(CpuBudget::new()),
@@ -336,7 +335,8 @@ impl ConnectionMemory {
         let results = state.results.get_or_init(|| all.join(state.flow.clone(), Arc::clone(&state.evicted)));
         let room = results.reserve(bytes).await;
         // The last eighth is left to requests.
-        let (most, deadline) = (slots.limit() / 8 * 7, Instant::now() + MEMORY_TIMEOUT);
+        let most = slots.limit() / 8 * 7;
+        let deadline = Instant::now() + MEMORY_TIMEOUT;
         while slots.0.held.load(Ordering::Relaxed) + bytes > most {
             if Instant::now() >= deadline {
                 slots.lock().evict_largest(most);
@@ -479,7 +479,8 @@ mod tests {
     async fn a_large_result_waits_for_the_memory_of_other_calls_but_not_forever() {
         let slots = ConnectionSlots::new(2);
         let [greedy, reader] = [slots.take(CALLER).await, slots.take(CALLER).await];
-        let (held, began) = (greedy.memory().hold(DEFAULT_CALL_MEMORY as usize - 1), Instant::now());
+        let held = greedy.memory().hold(DEFAULT_CALL_MEMORY as usize - 1);
+        let began = Instant::now();
         let closing = async {
             greedy.evicted().await;
             drop(held);

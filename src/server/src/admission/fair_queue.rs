@@ -227,7 +227,9 @@ mod tests {
 
     #[test]
     fn principals_are_served_in_round_robin_and_within_them_connections() {
-        let (one, two, other) = (flow("10.0.0.1", 1), flow("10.0.0.1", 2), flow("10.0.0.2", 3));
+        let one = flow("10.0.0.1", 1);
+        let two = flow("10.0.0.1", 2);
+        let other = flow("10.0.0.2", 3);
         let user = one.as_user("alice");
         let flows = [&one, &one, &one, &two, &other, &other, &user].map(Flow::clone);
         assert_eq!(order_of(&flows), [0, 4, 6, 3, 5, 1, 2]);
@@ -235,7 +237,8 @@ mod tests {
 
     #[test]
     fn a_large_permit_waits_for_one_free_unit_and_then_makes_the_others_wait() {
-        let (queue, flow) = (FairQueue::new(2), Flow::default());
+        let queue = FairQueue::new(2);
+        let flow = Flow::default();
         let [first, _second] = [(); 2].map(|()| queue.acquire(&flow).now_or_never().unwrap());
         let [mut large, mut small] = [5, 1].map(|units| Box::pin(queue.acquire_many(&flow, units)));
         assert!(large.as_mut().now_or_never().is_none() && small.as_mut().now_or_never().is_none());
@@ -254,7 +257,8 @@ mod tests {
 
     #[test]
     fn waiters_that_give_up_take_no_memory_and_lose_no_permit() {
-        let (queue, flow) = (FairQueue::new(1), Flow::default());
+        let queue = FairQueue::new(1);
+        let flow = Flow::default();
         let first = queue.acquire(&flow).now_or_never().unwrap();
         assert!(queue.acquire(&flow).now_or_never().is_none());
         assert!(queue.lock().waiting.entries.is_empty());

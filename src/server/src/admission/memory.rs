@@ -101,7 +101,8 @@ pub(crate) fn count_request(
 ) -> (Request, Arc<Mutex<HeldMemory>>) {
     let mut held = hold_for_call(request.uri(), request.headers(), memory);
     held.add(BUFFER_BYTES);
-    let (fixed, held) = (held.bytes(), Arc::new(Mutex::new(held)));
+    let fixed = held.bytes();
+    let held = Arc::new(Mutex::new(held));
     if request.body().is_end_stream() {
         return (request, held);
     }
@@ -206,7 +207,8 @@ pub(crate) fn count_response(
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Body {
-    let (memory, throttle) = (connection.memory.clone(), Arc::clone(&connection.throttle));
+    let memory = connection.memory.clone();
+    let throttle = Arc::clone(&connection.throttle);
     Body::new(CountedResponse { body, _call: call, memory, throttle, is_sending: false })
 }
 

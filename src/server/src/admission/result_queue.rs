@@ -91,7 +91,8 @@ pub(crate) struct Transfer(Room);
 impl ResultQueue {
     pub(super) fn new(call_memory: usize) -> Arc<Self> {
         let capacity = capacity_for_results(call_memory).max(call_memory / 4);
-        let (queue, share) = (FairQueue::new(capacity), capacity.div_ceil(SHARES));
+        let queue = FairQueue::new(capacity);
+        let share = capacity.div_ceil(SHARES);
         Arc::new(Self { queue, share, sending: Mutex::default() })
     }
 
@@ -106,7 +107,8 @@ impl ResultQueue {
 
     /// Closes at most one overdue connection (invariant 4), because that may free enough room.
     fn evict_overdue(&self) {
-        let (Sending { receivers, deadline, checked, warning }, now) = (&mut *self.sending(), Instant::now());
+        let Sending { receivers, deadline, checked, warning } = &mut *self.sending();
+        let now = Instant::now();
         if checked.is_some_and(|checked| now < checked + POLL) {
             return;
         }
@@ -132,7 +134,8 @@ impl ConnectionResults {
         let mut shared = pin!(self.all.queue.acquire_many(&self.flow, bytes));
         loop {
             if let Ok(shared) = timeout(POLL, &mut shared).await {
-                let (all, evicted) = (Arc::clone(&self.all), Arc::clone(&self.evicted));
+                let all = Arc::clone(&self.all);
+                let evicted = Arc::clone(&self.evicted);
                 return Room { _permits: [shared, own], bytes, all, evicted, flow: self.flow.clone() };
             }
             self.all.evict_overdue();
@@ -163,7 +166,8 @@ impl Room {
 impl Transfer {
     /// Notes that the connection has taken a part of the result.
     pub(crate) fn advance(&self, bytes: usize) {
-        let (earned, now) = (Duration::from_secs(bytes as u64) / SLOWEST_RATE, Instant::now());
+        let earned = Duration::from_secs(bytes as u64) / SLOWEST_RATE;
+        let now = Instant::now();
         // Neither a fast nor a slow time is remembered for long.
         let earliest = now.checked_sub(GRACE_PERIOD).unwrap_or(now);
         let postpone =
@@ -210,7 +214,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_long_queue_a_slow_link_and_a_stalled_cluster_cost_no_connection() {
-        let (all, began) = (connections::<60>(), Instant::now());
+        let all = connections::<60>();
+        let began = Instant::now();
         let list = async |connection: &ConnectionResults| {
             let room = connection.reserve(LIST).await;
             sleep(Duration::from_secs(35)).await;

@@ -54,7 +54,8 @@ impl StreamLimit {
     /// Takes `units` units (not zero). Evicts other streams if necessary, or returns `None` if that would not be
     /// fair.
     pub(crate) fn take(&self, holder: &StreamHolder, units: usize) -> Option<Share> {
-        let (mut holdings, (flow, _)) = (self.lock(), &holder.key);
+        let mut holdings = self.lock();
+        let (flow, _) = &holder.key;
         while holdings.free < units {
             let (key, evicted) = holdings.victim(flow, units)?;
             holdings.release(&key, usize::MAX);
@@ -138,7 +139,8 @@ impl StreamHolder {
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<T, Status>> {
         let shared = Arc::new((Mutex::new(Some(responses.boxed())), AtomicWaker::new()));
-        let (weak, mut eviction) = (Arc::downgrade(&shared), JoinSet::new());
+        let weak = Arc::downgrade(&shared);
+        let mut eviction = JoinSet::new();
         eviction.spawn(async move {
             self.evicted.notified().await;
             if let Some((responses, reader)) = weak.upgrade().as_deref() {
@@ -147,7 +149,8 @@ impl StreamHolder {
             }
         });
         let next = poll_fn(move |context| {
-            let ((responses, reader), _aborted_with_the_stream) = (&*shared, &eviction);
+            let (responses, reader) = &*shared;
+            let _aborted_with_the_stream = &eviction;
             reader.register(context.waker());
             match &mut *responses.lock().expect("no panic while the lock is held") {
                 Some(responses) => responses.poll_next_unpin(context),
@@ -198,7 +201,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_evicted_stream_is_dropped_although_nobody_reads_it() {
-        let (limit, holder) = (StreamLimit::new(10), StreamHolder::new(flow(1, 1)));
+        let limit = StreamLimit::new(10);
+        let holder = StreamHolder::new(flow(1, 1));
         let share = limit.take(&holder, 10);
         let (mut sender, receiver) = oneshot::channel::<()>();
         let mut responses = holder.serve(receiver.into_stream().map(|_| Ok(())));

@@ -178,7 +178,8 @@ impl Throttle {
         let mut account = self.lock();
         account.control_frames = (account.control_frames + frames.control).saturating_sub(frames.calls);
         if account.control_frames > FLOOD_FRAMES {
-            (account.stage, account.control_frames) = (Stage::Unanswered, 0);
+            account.stage = Stage::Unanswered;
+            account.control_frames = 0;
         }
         if account.stage == Stage::Established {
             return false;

@@ -127,7 +127,8 @@ impl Feed {
 
     /// Reads changes from revision `from` on, up to revision `until` unless they are too large.
     pub(crate) fn past(&self, keys: KeyRange, from: i64, until: i64) -> PastChanges {
-        let (client, past_reads) = (self.client.clone(), Arc::clone(&self.past_reads));
+        let client = self.client.clone();
+        let past_reads = Arc::clone(&self.past_reads);
         Box::pin(async move {
             let _permit = past_reads.acquire().await.map_err(|_| deadline_exceeded(false, false))?;
             Ok(read_past(&client, &keys, from, until).await)

@@ -125,7 +125,8 @@ impl Backend {
             Upstream::Node(node) if node.fault_model() == FaultModel::Byzantine => MAX_EXECUTING_BFT,
             _ => MAX_EXECUTING,
         };
-        let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
+        let queue = FairQueue::new(most);
+        let local_queue = FairQueue::new(MAX_EXECUTING);
         let authenticator = Arc::new(Authenticator::new(upstream.clone()));
         let activity =
             if let Upstream::Node(node) = &upstream { Arc::clone(node.activity()) } else { Arc::default() };
@@ -337,7 +338,8 @@ impl Backend {
     /// memory, and all miss their timeout. So a read needs a permit for the worst case, but waits for one only if its
     /// result is large.
     async fn fetch(&self, gateway: &Gateway, range: &RangeRequest, bytes: usize) -> ExecuteResult {
-        let (flow, op) = (self.flow().await?, Op::Range(range.clone()));
+        let flow = self.flow().await?;
+        let op = Op::Range(range.clone());
         let acquire = || self.fetches.acquire_many(&flow, most_bytes(range, &self.settings));
         let _fetch = if let Some(fetch) = acquire().now_or_never() {
             fetch
@@ -418,7 +420,8 @@ impl Backend {
         if identity.is_read_only && !action.is_read_only() {
             return Err(store_error(KvError::PermissionDenied));
         }
-        let (op, read_points) = (Op::Auth(AuthOp::Check(action)), &self.authenticator.read_points);
+        let op = Op::Auth(AuthOp::Check(action));
+        let read_points = &self.authenticator.read_points;
         read_points.catch_up(Freshness::SinceStart).await?;
         let checked = self.upstream.read_own(identity.clone(), op.clone(), 0).await;
         if checked.is_ok() || matches!(self.upstream, Upstream::Gateway(_)) {

@@ -102,7 +102,8 @@ impl SessionService for SessionHandler {
         let connection = extensions.get::<ConnectionInfo>();
         let mut held = connection.map(|connection| hold_for_batch(&commands, &connection.memory));
         let mut results = vec![BatchResult::default(); commands.len()];
-        let (backend, metadata) = (&backend, &metadata);
+        let backend = &backend;
+        let metadata = &metadata;
         let serve = |(place, bytes)| async move { (place, serve_in_batch(backend, bytes, metadata).await) };
         let mut answers: FuturesUnordered<_> = commands.into_iter().enumerate().map(serve).collect();
         let mut bytes = 0;

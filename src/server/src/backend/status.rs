@@ -91,8 +91,8 @@ impl Backend {
 
     async fn status_of_node(&self, node: &Handle) -> Result<(pb::StatusResponse, Vec<AlarmReport>), Status> {
         self.check_own(Action::Inspect).await?;
-        let (mut status, has_leader) =
-            (node.status(false).await.map_err(node_error)?, self.has_leader().await);
+        let mut status = node.status(false).await.map_err(node_error)?;
+        let has_leader = self.has_leader().await;
         if status.disk_full {
             status
                 .alarms

@@ -27,7 +27,8 @@ impl AuthService {
         op: AuthOp,
     ) -> Result<(Option<pb::ResponseHeader>, AuthResult), Status> {
         let backend = self.backend.on_behalf_of(request);
-        let (op, metadata) = (Op::Auth(op), request.metadata());
+        let op = Op::Auth(op);
+        let metadata = request.metadata();
         let answer = if op.is_read_only() {
             backend.query(op, 0, false, metadata).await?
         } else {

@@ -251,7 +251,8 @@ mod tests {
             ),
             (Reason::Unreachable, few, Code::Unavailable, few),
         ] {
-            let (message, endpoint) = (message.to_owned(), "h:1".to_owned());
+            let message = message.to_owned();
+            let endpoint = "h:1".to_owned();
             let status = client_error(client::Error::Refused { reason: Some(reason), message, endpoint });
             assert_eq!((status.code(), status.message()), (code, text));
             assert_eq!(outcome_of(&status), Some(Execution::NeverExecuted));

@@ -132,7 +132,8 @@ pub(crate) fn methods() -> impl Iterator<Item = (&'static str, MethodDescriptor)
 pub(crate) fn with_json(services: &Router, max_message_bytes: usize) -> Router {
     // Base64 takes four characters for three bytes, and the rest is small.
     let max_body_bytes = max_message_bytes / 3 * 4;
-    let (mut router, translations) = (services.clone(), FairQueue::new(1));
+    let mut router = services.clone();
+    let translations = FairQueue::new(1);
     for (path, descriptor) in methods() {
         let method = Method {
             descriptor,
@@ -191,8 +192,8 @@ impl Method {
         // From now on, the connection stays open even if nothing is sent for a long time.
         let connection = extensions.get::<ConnectionInfo>().cloned();
         let kept_open = connection.as_ref().and_then(ConnectionInfo::keep_open);
-        let (translations, method) =
-            (Translations { queue: self.translations.clone(), connection }, self.descriptor.clone());
+        let translations = Translations { queue: self.translations.clone(), connection };
+        let method = self.descriptor.clone();
         let requests = translations.run(body, move |body| from_json(&method, &body)).await?;
         let requests = tokio_stream::iter(split(requests));
         let mut request = tonic::Request::from_parts(metadata_of(&headers), extensions, requests);
@@ -216,7 +217,8 @@ impl Method {
         let lines = responses.then(move |message| {
             // The connection is kept open until the stream ends.
             let _ = &kept_open;
-            let (translations, output) = (translations.clone(), output.clone());
+            let translations = translations.clone();
+            let output = output.clone();
             async move {
                 let json = match message {
                     Ok(message) => translations.to_json(&output, message).await,
@@ -233,7 +235,8 @@ impl Method {
 /// further messages are ignored, and a body without an object means an empty message.
 pub(crate) fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
     let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
-    let (options, mut encoded) = (DeserializeOptions::new().deny_unknown_fields(false), Vec::new());
+    let options = DeserializeOptions::new().deny_unknown_fields(false);
+    let mut encoded = Vec::new();
     let most = if method.is_client_streaming() { usize::MAX } else { 1 };
     for object in Deserializer::from_slice(body).into_iter::<&RawValue>().take(most) {
         let mut object = Deserializer::from_str(object.map_err(invalid)?.get());
@@ -292,7 +295,8 @@ impl Translations {
 pub(crate) fn to_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let message =
         DynamicMessage::decode(kind, message).map_err(|error| Status::internal(error.to_string()))?;
-    let (options, mut json) = (SerializeOptions::new().use_proto_field_name(true), Vec::new());
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    let mut json = Vec::new();
     let written = message.serialize_with_options(&mut Serializer::new(&mut json), &options);
     written.map_err(|error| Status::internal(error.to_string()))?;
     Ok(json)
@@ -336,7 +340,8 @@ pub(crate) fn document(status: StatusCode, body: impl Into<Body>) -> Response {
 }
 
 fn error_response(status: &Status) -> Response {
-    let (text, code) = (status.message(), status.code() as i32);
+    let text = status.message();
+    let code = status.code() as i32;
     let body = json!({"error": text, "message": text, "code": code}).to_string();
     let mut response = document(http_status(status.code()), body);
     response.extensions_mut().insert(status.code());

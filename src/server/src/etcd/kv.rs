@@ -56,7 +56,8 @@ impl KvCall for pb::RangeRequest {
     type Response = pb::RangeResponse;
 
     async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
-        let (serializable, bytes) = (self.serializable, self.encoded_len());
+        let serializable = self.serializable;
+        let bytes = self.encoded_len();
         let op = Op::Range(self.try_into().map_err(malformed)?);
         match backend.query(op, bytes, serializable, metadata).await? {
             (kv::Response::Range(range), header) => Ok(header.range(range)),
@@ -98,7 +99,8 @@ impl KvCall for pb::TxnRequest {
     type Response = pb::TxnResponse;
 
     async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
-        let (serializable, bytes) = (is_serializable(&self), self.encoded_len());
+        let serializable = is_serializable(&self);
+        let bytes = self.encoded_len();
         let txn: kv::TxnRequest = self.try_into().map_err(malformed)?;
         let answer = if txn.is_read_only() {
             match backend.query(Op::Txn(txn.clone()), bytes, serializable, metadata).await {
@@ -163,7 +165,8 @@ impl Kv for KvService {
     ) -> Result<Response<pb::CompactionResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let (metadata, _, message) = request.into_parts();
-        let (physical, bytes) = (message.physical, message.encoded_len());
+        let physical = message.physical;
+        let bytes = message.encoded_len();
         let mut answer = backend.propose(Op::Compact(message.into()), bytes, &metadata).await?;
         if physical {
             let complete = pin!(complete(&backend, answer));

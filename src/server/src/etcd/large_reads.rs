@@ -59,7 +59,8 @@ impl LargeRead {
     }
 
     fn of(request: RangeRequest, serializable: bool, backend: &Backend, metadata: &MetadataMap) -> Self {
-        let (backend, metadata) = (backend.clone(), metadata.clone());
+        let backend = backend.clone();
+        let metadata = metadata.clone();
         let is_current = request.revision <= 0;
         Self { backend, metadata, serializable, is_current, pages: Pages::new(request), header: None }
     }
@@ -101,7 +102,8 @@ impl LargeRead {
     /// Reads the whole result, which is added to what is `held` for the call.
     async fn collect(&mut self, held: &mut HeldMemory) -> Result<(), Status> {
         // It takes as much again when it is encoded.
-        let (before, most) = (held.bytes(), (held.limit() / 2).min(MAX_RESPONSE_BYTES));
+        let before = held.bytes();
+        let most = (held.limit() / 2).min(MAX_RESPONSE_BYTES);
         while self.advance().await? {
             let bytes = before + self.pages.bytes();
             if bytes > most {
@@ -158,10 +160,12 @@ impl LargeRead {
             let whole = encoded(self.whole().await?);
             return Ok((whole.len(), stream::iter([Ok(whole)]).boxed()));
         }
-        let (mut kept, mut length) = (Vec::new(), 0);
+        let mut kept = Vec::new();
+        let mut length = 0;
         // The first page is always kept, because it determines the revision.
         while self.advance().await? {
-            let (bytes, mut held) = (encoded(part(self.pages.take())), self.backend.hold_nothing()?);
+            let bytes = encoded(part(self.pages.take()));
+            let mut held = self.backend.hold_nothing()?;
             length += bytes.len();
             held.set(bytes.len());
             let has_room = held.is_plentiful();
@@ -202,7 +206,9 @@ pub(crate) async fn read_txn(
             (kv::Response::Txn(response), header) => (response, header),
             (other, _) => return Err(mismatch(&other)),
         };
-    let (revision, mut held, mut scanned) = (response.revision, backend.hold_nothing()?, 0);
+    let revision = response.revision;
+    let mut held = backend.hold_nothing()?;
+    let mut scanned = 0;
     for (mut request, counted) in ranges(txn, &mut response) {
         let is_current = request.revision <= 0;
         request.revision = if is_current { revision } else { request.revision };
@@ -214,7 +220,8 @@ pub(crate) async fn read_txn(
         read.collect(&mut held).await?;
         scanned += read.pages.scanned();
         let (range, _) = read.finish();
-        (counted.kvs, counted.more) = (range.kvs, range.more);
+        counted.kvs = range.kvs;
+        counted.more = range.more;
     }
     Ok((kv::Response::Txn(response), header))
 }

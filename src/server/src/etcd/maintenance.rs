@@ -93,8 +93,8 @@ impl MaintenanceService {
         request: Request<T>,
         kind: fn(T) -> MemberRequest,
     ) -> Result<(u64, pb::MemberListResponse), Status> {
-        let (server, backend) =
-            (self.check(&request, Action::Administer).await?, self.backend.on_behalf_of(&request));
+        let server = self.check(&request, Action::Administer).await?;
+        let backend = self.backend.on_behalf_of(&request);
         let request = kind(request.into_inner());
         let id = match server {
             Server::Node(node) => membership::change(node, &request).await?,
@@ -110,7 +110,8 @@ impl MaintenanceService {
         request: &Request<T>,
         action: Action,
     ) -> Result<Server<'_>, Status> {
-        let (backend, is_audited) = (self.backend.on_behalf_of(request), action != Action::Hash);
+        let backend = self.backend.on_behalf_of(request);
+        let is_audited = action != Action::Hash;
         // A quarantined node cannot catch up. The state that it sends also decides who may have that state.
         let is_rescue = action == Action::Snapshot && backend.is_quarantined();
         let freshness = if is_rescue { Freshness::SinceStart } else { Freshness::Current };
@@ -154,7 +155,8 @@ impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let (metadata, _, request) = request.into_parts();
-        let (action, wanted) = (request.action(), request.alarm());
+        let action = request.action();
+        let wanted = request.alarm();
         let alarm = Alarm::try_from(pb::AlarmMember { member_id: request.member_id, alarm: request.alarm });
         let op = match (action, alarm) {
             (AlarmAction::Get, _) => AlarmOp::List,
@@ -216,7 +218,8 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        let (server, revision) = (self.check(&request, Action::Hash).await?, request.get_ref().revision);
+        let server = self.check(&request, Action::Hash).await?;
+        let revision = request.get_ref().revision;
         let flow = self.backend.on_behalf_of(&request).flow_for(&Action::Hash).await?;
         self.hash_at(server, &flow, revision, move |store| store.hash_kv(revision)).await.map(Response::new)
     }

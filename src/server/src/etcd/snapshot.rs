@@ -68,7 +68,8 @@ pub(crate) async fn send(node: &Handle, permit: Share, wanted: Option<Digest>) -
 pub(crate) async fn relay(client: &Client, cluster_id: u64, permit: Share) -> Result<Responses, Status> {
     let size = client.maintenance().sizes().await.map(|[size, _]| size.unsigned_abs());
     let size = size.ok_or_else(|| Status::unavailable("too few nodes report the size of the store"))?;
-    let (mut sources, runtime) = (client.download().await.map_err(client_error)?, runtime::Handle::current());
+    let mut sources = client.download().await.map_err(client_error)?;
+    let runtime = runtime::Handle::current();
     Ok(respond(permit, move |sink| {
         let mut file = Err(Status::unavailable("no node has the state"));
         while file.is_err()

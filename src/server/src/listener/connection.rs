@@ -70,7 +70,8 @@ impl Connection {
         gate: Gate,
         mut shutdown: watch::Receiver<bool>,
     ) -> Self {
-        let (evicted, distrusted) = (slot.evicted(), stream.distrusted());
+        let evicted = slot.evicted();
+        let distrusted = stream.distrusted();
         let cut = async move {
             tokio::select! {
                 // An error means that the sender, and so the server, is gone.
@@ -80,20 +81,19 @@ impl Connection {
             }
         };
         let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));
-        let (kept_open, rewriter) = (Arc::default(), AuthorityRewriter::default());
         let cut: Option<Wakeup> = Some(Box::pin(cut));
-        let (stream, buffered) = (CoalescingWriter::new(stream), slot.memory().hold(0));
-        let (paused, delay) = (None, None);
+        let stream = CoalescingWriter::new(stream);
+        let buffered = slot.memory().hold(0);
         Self {
             stream,
             gate,
-            paused,
+            paused: None,
             slot,
-            delay,
+            delay: None,
             buffered,
             idle_timer,
-            kept_open,
-            rewriter,
+            kept_open: Arc::default(),
+            rewriter: AuthorityRewriter::default(),
             cut,
             read_since_yield: 0,
         }
@@ -274,8 +274,10 @@ impl Connected for Connection {
 
     fn connect_info(&self) -> ConnectionInfo {
         let caller = self.stream.get_ref().connect_info();
-        let (kept_open, memory) = (Arc::downgrade(&self.kept_open), self.slot.memory());
-        let (flow, throttle) = (self.slot.flow().clone(), Arc::clone(self.slot.throttle()));
+        let kept_open = Arc::downgrade(&self.kept_open);
+        let memory = self.slot.memory();
+        let flow = self.slot.flow().clone();
+        let throttle = Arc::clone(self.slot.throttle());
         ConnectionInfo { caller, memory, flow, throttle, kept_open }
     }
 }

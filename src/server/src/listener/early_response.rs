@@ -69,7 +69,8 @@ mod tests {
             sleep(upload).await;
             Ok::<_, Status>(Frame::data(Bytes::from_static(b"{}")))
         });
-        let (request, began) = (Request::new(RequestBody::new(StreamBody::new(body))), Instant::now());
+        let request = Request::new(RequestBody::new(StreamBody::new(body)));
+        let began = Instant::now();
         let response = serve_to_the_end(request, |_| async { status.into_response() }).await;
         assert_eq!(response.status(), status);
         began.elapsed()

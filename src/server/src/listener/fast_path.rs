@@ -173,7 +173,8 @@ mod tests {
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         assert_eq!(read(&[&message]).await, Ok(put.clone()));
         assert_eq!(read(&[&[], &message, &[]]).await, Ok(put));
-        let (compressed, malformed) = ([1, 0, 0, 0, 3, 0x0a, 1, b'k'], [0, 0, 0, 0, 3, 0x0a, 2, b'k']);
+        let compressed = [1, 0, 0, 0, 3, 0x0a, 1, b'k'];
+        let malformed = [0, 0, 0, 0, 3, 0x0a, 2, b'k'];
         let others: [&[&[u8]]; 7] = [
             &[],
             &[&compressed],

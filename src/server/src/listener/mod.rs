@@ -251,7 +251,8 @@ fn serve_routes(
         let serve_each = |port: &Port,
                           connections: mpsc::Receiver<(ServerStream, ConnectionSlot)>,
                           windows| {
-            let (gate, disconnected) = (port.gate.clone(), disconnected.clone());
+            let gate = port.gate.clone();
+            let disconnected = disconnected.clone();
             let incoming = ReceiverStream::new(connections)
                 .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()))
                 .map(Ok::<_, Infallible>);
@@ -263,7 +264,8 @@ fn serve_routes(
                 stopped,
             )
         };
-        let (mut servers, mut acceptors) = (JoinSet::new(), Vec::new());
+        let mut servers = JoinSet::new();
+        let mut acceptors = Vec::new();
         for port in ports {
             let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
             let (operator, from_operator) = mpsc::channel(ACCEPT_QUEUE);
@@ -290,7 +292,8 @@ fn serve_routes(
                 _ = select_all(acceptors) => {}
             }
             stop.send_replace(true);
-            let (deadline, mut busy) = (Instant::now() + grace, Instant::now());
+            let deadline = Instant::now() + grace;
+            let mut busy = Instant::now();
             while Instant::now() < deadline.min(busy + QUIET_PERIOD) {
                 tokio::time::sleep(QUIET_PERIOD / 10).await;
                 if activity.in_progress.load(Ordering::Relaxed) > 0 {
@@ -342,14 +345,16 @@ impl Port {
         if let Err(error) = SockRef::from(&self.listener).listen(BACKLOG) {
             tracing::warn!(%error, "cannot let more connections wait");
         }
-        let (slots, mut warning) = (ConnectionSlots::of_this_process(), RepeatedWarning::default());
+        let slots = ConnectionSlots::of_this_process();
+        let mut warning = RepeatedWarning::default();
         let mut opening = JoinSet::new();
         while !accepted.clients.is_closed() {
             while opening.try_join_next().is_some() {}
             match self.listener.accept().await {
                 Ok((stream, caller)) => {
                     let slot = slots.take(caller.ip()).await;
-                    let (acceptor, gate) = (self.acceptor.clone(), self.gate.clone());
+                    let acceptor = self.acceptor.clone();
+                    let gate = self.gate.clone();
                     let opened = open(stream, slot, acceptor, self.accounts.clone(), gate, accepted.clone());
                     opening.spawn_on(opened, HANDSHAKES.handle());
                 }

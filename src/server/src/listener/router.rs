@@ -134,7 +134,8 @@ impl PortRouter {
         let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
         let again = call.as_range().is_some().then(|| call.clone());
         let permit = if again.is_some() { connection.throttle.begin_range().await } else { None };
-        let (mut answer, mut room) = (call.execute(&backend, &metadata).await, None::<Room>);
+        let mut answer = call.execute(&backend, &metadata).await;
+        let mut room = None::<Room>;
         while let Some(again) = &again
             && let Ok(bytes @ LARGE_RESULT..) = answer.as_ref().map(Message::encoded_len)
             && room.as_ref().is_none_or(|room| room.bytes() < bytes)

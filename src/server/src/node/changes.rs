@@ -70,7 +70,8 @@ pub(crate) enum ToHub {
 pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, publisher: Publisher) {
     let mut batch = Vec::new();
     while messages.recv_many(&mut batch, MAX_BATCH).await > 0 {
-        let (mut updates, mut waiting) = (Vec::new(), Vec::new());
+        let mut updates = Vec::new();
+        let mut waiting = Vec::new();
         for message in batch.drain(..) {
             match message {
                 ToHub::Update(update) => updates.push(update),

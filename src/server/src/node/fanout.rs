@@ -32,7 +32,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Fanout {
     pub(crate) fn subscribe(&self) -> Subscriber {
-        let (sleeper, mut all) = (Arc::default(), lock(&self.sleepers));
+        let sleeper = Arc::default();
+        let mut all = lock(&self.sleepers);
         all.retain(|sleeper| sleeper.strong_count() > 0);
         all.push(Arc::downgrade(&sleeper));
         Subscriber { events: self.events.subscribe(), sleeper }
@@ -113,7 +114,8 @@ mod tests {
     async fn a_stream_sleeps_through_the_changes_of_other_keys_and_through_nothing_else() {
         for update in [put("a", 100), put("b1", 100), Update::Permissions, Update::Jump(100), Update::Jump(9)]
         {
-            let (fanout, mut watches) = (Fanout::default(), Watches::default());
+            let fanout = Fanout::default();
+            let mut watches = Watches::default();
             let subscriber = fanout.subscribe();
             for (key, end) in [("a", ""), ("b", "c")] {
                 let keys = KeyRange { key: key.into(), range_end: end.into() };

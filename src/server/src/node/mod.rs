@@ -103,7 +103,8 @@ impl Node {
         let (hub, updates) = mpsc::unbounded_channel();
         let publisher = Publisher::new(hub.downgrade());
         let (status, store_status) = watch::channel(StoreStatus::default());
-        let (activity, leads): (Arc<Activity>, Arc<AtomicBool>) = Default::default();
+        let activity = Arc::<Activity>::default();
+        let leads = Arc::<AtomicBool>::default();
         let observer = StoreObserver {
             feed: ChangeFeed::default(),
             publisher: publisher.clone(),
@@ -123,17 +124,16 @@ impl Node {
             api: ApiSettings::default(),
             reported: BTreeMap::new(),
         });
-        let (unusable_files, is_stopping) = Default::default();
         let shared = Arc::new(Shared {
             store_status,
             publisher: publisher.clone(),
             leases,
             lease_clocks: LeaseClocks::start(),
             settings,
-            unusable_files,
+            unusable_files: watch::Sender::default(),
             activity,
             leads,
-            is_stopping,
+            is_stopping: AtomicBool::default(),
         });
         let handle = Handle { node: replica.handle(), shared };
         // Next to the streams that it wakes.
@@ -348,10 +348,11 @@ impl Handle {
 
     /// The status of the node with its measurements, settings and activity, which take longer to collect.
     pub async fn full_status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
-        let (status, measurements) = (self.status(digest).await?, self.measurements().await?);
+        let status = self.status(digest).await?;
+        let measurements = self.measurements().await?;
         let Shared { settings, unusable_files, activity, .. } = &*self.shared;
-        let (settings, unusable_files) =
-            (settings.borrow().reported.clone(), unusable_files.borrow().clone());
+        let settings = settings.borrow().reported.clone();
+        let unusable_files = unusable_files.borrow().clone();
         Ok(NodeStatus { measurements, unusable_files, settings, activity: activity.report(), ..status })
     }
 

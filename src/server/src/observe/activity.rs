@@ -66,10 +66,18 @@ impl Period {
 
 impl Default for Activity {
     fn default() -> Self {
-        let (in_progress, requests, notable_us, log, watches, calls) = Default::default();
-        let (slow_us, periods) =
-            ((DEFAULT_SLOW_REQUEST.as_micros() as u64).into(), Mutex::new([Period::new(), Period::new()]));
-        Self { in_progress, slow_us, watches, calls, requests, notable_us, periods, log }
+        let slow_us = (DEFAULT_SLOW_REQUEST.as_micros() as u64).into();
+        let periods = Mutex::new([Period::new(), Period::new()]);
+        Self {
+            in_progress: AtomicUsize::default(),
+            slow_us,
+            watches: Arc::default(),
+            calls: CallCounters::default(),
+            requests: AtomicU64::default(),
+            notable_us: AtomicU64::default(),
+            periods,
+            log: LogBudget::default(),
+        }
     }
 }
 

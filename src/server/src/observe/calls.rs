@@ -40,7 +40,8 @@ impl Default for CallCounters {
                 (false, true) => "server_stream",
                 (false, false) => UNARY,
             };
-            let (service, name) = (method.parent_service().full_name().to_owned(), method.name().to_owned());
+            let service = method.parent_service().full_name().to_owned();
+            let name = method.name().to_owned();
             (
                 format!("/{service}/{name}"),
                 Arc::new(MethodCounters { service, name, kind, ..Default::default() }),

@@ -19,9 +19,11 @@ const RELAPSE_WINDOW: Duration = Duration::from_mins(1);
 
 /// Logs the problems of a node until the node has stopped.
 pub(crate) async fn log_problems(node: Handle) -> Result<(), NodeError> {
-    let (mut episodes, mut last) = (Episodes::default(), None::<(Time, NodeStatus)>);
+    let mut episodes = Episodes::default();
+    let mut last = None::<(Time, NodeStatus)>;
     loop {
-        let (status, now) = (node.full_status(false).await?, node.now());
+        let status = node.full_status(false).await?;
+        let now = node.now();
         let (gap, before) = last.map(|(then, before)| (now.since(then), before)).unzip();
         if let Some(gap) = gap.filter(|gap| *gap >= SILENCE) {
             // All peers seem lost until their heartbeats have been read.
@@ -72,7 +74,8 @@ struct Episode {
 impl Episodes {
     /// Returns the lines for the problems that have begun, and for those that have ended.
     fn update(&mut self, now: Time, problems: Vec<Problem>) -> (Vec<String>, Vec<String>) {
-        let (mut begun, mut ended) = (Vec::new(), Vec::new());
+        let mut begun = Vec::new();
+        let mut ended = Vec::new();
         for Problem { kind, text } in problems {
             let episode = self.0.entry(kind).or_insert(Episode {
                 began: None,
@@ -81,10 +84,12 @@ impl Episodes {
                 text: String::new(),
             });
             if episode.began.is_none() {
-                (episode.began, episode.calm) = (Some(now), (episode.calm * 2).min(RELAPSE_WINDOW));
+                episode.began = Some(now);
+                episode.calm = (episode.calm * 2).min(RELAPSE_WINDOW);
                 begun.push(text.clone());
             }
-            (episode.seen, episode.text) = (now, text);
+            episode.seen = now;
+            episode.text = text;
         }
         for (kind, Episode { began, seen, calm, text }) in &mut self.0 {
             if let Some(began) = began.take_if(|_| now.since(*seen) >= *calm) {
@@ -108,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_problem_that_comes_and_goes_takes_few_lines_and_ends_once() {
-        let (mut episodes, mut lines) = (Episodes::default(), (Vec::new(), Vec::new()));
+        let mut episodes = Episodes::default();
+        let mut lines = (Vec::new(), Vec::new());
         for second in 0..1000 {
             let problem = (second < 900 && second % 5 == 0)
                 .then(|| Problem { kind: ProblemKind::SlowDisk, text: "slow".to_owned() });

@@ -46,7 +46,9 @@ fn with_crashes(is_reconfigurable: bool) -> Vec<Case> {
     use Action::{Crash, Propose, Read, Remove, Timer};
     let any = |action| at(&[0, 1, 2], action);
     // A follower refuses its vote until its own timer has expired, so it takes two to replace the first leader.
-    let (first, second, third) = (|| at(&[0], Timer), || at(&[1], Timer), || at(&[2], Timer));
+    let first = || at(&[0], Timer);
+    let second = || at(&[1], Timer);
+    let third = || at(&[2], Timer);
     let mut cases = vec![
         Case {
             name: "election",

@@ -150,7 +150,8 @@ impl<P: Simulated> SteppedCluster<P> {
         let setup =
             ClusterSetup { members, keys: keys(1, Scheme::Tag, &ids, ids.len()), options: options.clone() };
         let host = |(place, id): (Place, &NodeId)| {
-            let (disk, history) = (FaultyDisk::new(), Fingerprint::seeded(place as u64));
+            let disk = FaultyDisk::new();
+            let history = Fingerprint::seeded(place as u64);
             let stages = setup.open(*id, &disk, Time::ZERO)?;
             Ok(Host { id: *id, now: Time::ZERO, disk, stages, requests: 0, led: None, history })
         };
@@ -261,7 +262,8 @@ impl<P: Simulated> Step<'_, P> {
     fn propose(&mut self, command: bytes::Bytes) {
         let host = &mut *self.host;
         host.requests += 1;
-        let (origin, incarnation) = (host.id, host.stages.recovery.incarnation);
+        let origin = host.id;
+        let incarnation = host.stages.recovery.incarnation;
         let id = RequestId { origin, incarnation, counter: host.requests };
         let proposals = vec![Proposal { id, time: WallTime(0), command }];
         self.invariants.iter_mut().for_each(|invariants| invariants.proposed(origin, &proposals));

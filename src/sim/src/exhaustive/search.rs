@@ -96,7 +96,8 @@ impl<'a, P: Simulated> Search<'a, P> {
     pub(super) fn run(&mut self, deviations: u8) -> Explored {
         self.round = deviations;
         let ended = catching(|| {
-            let (cluster, mut first) = (self.start()?, State::default());
+            let cluster = self.start()?;
+            let mut first = State::default();
             (0..self.case.nodes.len()).for_each(|place| first.nodes[place] = cluster.fingerprint(place));
             self.visit(&first, 0)
         });
@@ -133,13 +134,16 @@ impl<'a, P: Simulated> Search<'a, P> {
         if self.visited.len() >= self.most_states {
             return Ok(());
         }
-        let (hash, round) = (BuildHasherDefault::<DefaultHasher>::new().hash_one(state), self.round);
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(state);
+        let round = self.round;
         if self.visited.get(&hash).is_some_and(|visit| visit.deviations < deviations || visit.round == round)
         {
             return Ok(());
         }
         self.visited.insert(hash, Visit { deviations, round });
-        let (moves, steps, claims) = (self.run.moves.len(), self.run.steps.len(), self.run.claims.len());
+        let moves = self.run.moves.len();
+        let steps = self.run.steps.len();
+        let claims = self.run.claims.len();
         self.depth = self.depth.max(moves);
         if moves > MOST_STEPS {
             return Err(Violation::new("time-moves-on", "the nodes never come to rest"));
@@ -180,7 +184,8 @@ impl<'a, P: Simulated> Search<'a, P> {
             self.run.add(node, *claim, state.read_floor)?;
             let leaders =
                 self.run.claims.iter().filter(|(_, claim)| matches!(claim, Claim::Leads(_))).count();
-            (self.leaders, self.slots) = (self.leaders.max(leaders), self.slots.max(self.run.committed()));
+            self.leaders = self.leaders.max(leaders);
+            self.slots = self.slots.max(self.run.committed());
         }
         Ok(())
     }
@@ -210,7 +215,8 @@ impl<'a, P: Simulated> Search<'a, P> {
     }
 
     fn number(&mut self, message: P::Message) -> usize {
-        let (lane, mut bytes) = (P::lane(&message), Vec::new());
+        let lane = P::lane(&message);
+        let mut bytes = Vec::new();
         P::encode(message.clone(), &mut bytes);
         *self.numbers.entry((lane, bytes)).or_insert_with(|| {
             self.messages.push(message);

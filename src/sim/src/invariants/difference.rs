@@ -8,7 +8,8 @@ const SHOWN: usize = 80;
 /// Describes the first field that differs, such as `Ok.Range.kvs[2].version is 3, but should be 4`. Works on the
 /// values' `Debug` output, which has one field on each line.
 pub(crate) fn first_difference(found: &impl Debug, expected: &impl Debug) -> String {
-    let (found, expected) = (format!("{found:#?}"), format!("{expected:#?}"));
+    let found = format!("{found:#?}");
+    let expected = format!("{expected:#?}");
     // The lines that are open, each with the number of its items that are complete.
     let mut open: Vec<(&str, usize)> = Vec::new();
     let mut lines = (found.lines().map(str::trim), expected.lines().map(str::trim));

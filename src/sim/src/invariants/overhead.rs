@@ -57,8 +57,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         else {
             return Ok(());
         };
-        let (now, nodes) = (self.overhead(), self.plan.participants.nodes as u64);
-        let (calls, slots) = (now.calls - before.calls, now.slots - before.slots);
+        let now = self.overhead();
+        let nodes = self.plan.participants.nodes as u64;
+        let calls = now.calls - before.calls;
+        let slots = now.slots - before.slots;
         let election_bytes = P::election_bytes(&self.plan.settings, self.plan.participants.nodes);
         let bounds = [
             ("elections-end", "leaders were elected", now.elections - before.elections, P::MOST_ELECTIONS),

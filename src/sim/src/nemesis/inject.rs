@@ -208,8 +208,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.restarts_in_doubt() && !self.knows_its_place(n) {
             return false;
         }
-        let (data, last_lsn) = (self.nodes[n].storage.data, self.replica(n).log.last_lsn);
-        let (disk, durable) = (self.nodes[n].disk.crash(&Crash::Lose), self.nodes[n].storage.highest_lsn);
+        let data = self.nodes[n].storage.data;
+        let last_lsn = self.replica(n).log.last_lsn;
+        let disk = self.nodes[n].disk.crash(&Crash::Lose);
+        let durable = self.nodes[n].storage.highest_lsn;
         let now = DiskCopy { disk, data, last_lsn, durable };
         if self.nodes[n].storage.copy.is_none() {
             let position = self.plan.schedule.partition_point(|earlier| earlier.number < injection.number);
@@ -223,7 +225,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             // The node forgets what it promises in the next election, and is back before it ends.
             let crash = NodeCrash { away: rng.between(1_000, 200_000), ..crash };
             let after = self.nodes[n].replica.as_ref().map(|replica| replica.sequencer.status().epoch);
-            let (effects, copy) = (rng.below(12), Some(copy));
+            let effects = rng.below(12);
+            let copy = Some(copy);
             self.nodes[n].pending_crash = Some(PendingCrash { effects, after, copy, crash });
         } else {
             self.crash_with_copy(n, &crash, copy);
@@ -464,7 +467,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let n = rng.below(self.plan.participants.nodes as u64) as usize;
         let partitions: Vec<Fault> = PARTIAL.into_iter().filter(|fault| faults.has(*fault)).collect();
         if !partitions.is_empty() && !self.restarts_in_doubt() {
-            let (fault, target) = (*rng.pick(&partitions), Target::Node(n));
+            let fault = *rng.pick(&partitions);
+            let target = Target::Node(n);
             let lasts = u64::MAX - self.now;
             let injection = Injection {
                 number: LASTING_FAULT,

@@ -38,7 +38,8 @@ pub enum Target {
 impl fmt::Display for Injection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { number, at, lasts, fault, target, trigger, .. } = self;
-        let (at, lasts) = (*at as f64 / 1e6, *lasts as f64 / 1e6);
+        let at = *at as f64 / 1e6;
+        let lasts = *lasts as f64 / 1e6;
         match trigger {
             None => write!(f, "#{number} at {at:.3} s")?,
             Some(trigger) => write!(f, "#{number} after {at:.3} s, when {trigger}")?,
@@ -93,7 +94,8 @@ pub(crate) fn draw(
         let trigger = (!triggers.is_empty() && rng.chance(400)).then(|| *rng.pick(&triggers));
         for (weights, trigger) in [(&timed, None)].into_iter().chain(trigger.map(|_| (&sudden, trigger))) {
             let Some(drawn) = rng.weighted(weights) else { continue };
-            let (number, (fault, _)) = (injections.len(), faults[drawn]);
+            let number = injections.len();
+            let (fault, _) = faults[drawn];
             let target =
                 if rng.chance(450) { Target::Leader } else { Target::Node(rng.below(nodes as u64) as usize) };
             let lasts = duration(rng, fault);

@@ -214,8 +214,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             if !unserved.is_empty() && (*must_serve || self.now < *since + REFUSED_US) {
                 for id in unserved.iter().filter(|_| self.now >= *next) {
-                    let (caller, request) =
-                        (ReplyTo::Script { since: *since }, ClientRequest::Command(Bytes::new()));
+                    let caller = ReplyTo::Script { since: *since };
+                    let request = ClientRequest::Command(Bytes::new());
                     self.queue.immediately(SimEvent::Request { node: *id as usize - 1, caller, request });
                 }
                 *next += if self.now >= *next { ASK_EVERY_US } else { 0 };
@@ -336,7 +336,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.observed.invariants.corrupted(node.id);
             self.plan.participants.corrupt::<P>(node.id, &attack.attack_kind);
         }
-        (node.is_dormant, node.attack) = (attack.is_none(), attack.clone());
+        node.is_dormant = attack.is_none();
+        node.attack = attack.clone();
         let Some(replica) = &mut node.replica else { return Ok(()) };
         let refused = |why| Violation::new("scenario", Failure::new("the attack begins", why).to_string());
         replica.sequencer.set_attack(attack).map_err(refused)?;
@@ -366,7 +367,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         self.release_sync(n);
         let node = &mut self.nodes[n];
-        (node.storage.slow_sync, node.storage.full) = (0, fault == DiskFault::Full);
+        node.storage.slow_sync = 0;
+        node.storage.full = fault == DiskFault::Full;
         node.disk.set_capacity(node.storage.full.then(|| node.disk.used()));
         match fault {
             DiskFault::Slow(ms) => node.storage.slow_sync = ms.saturating_mul(1000).min(FOREVER),

@@ -48,7 +48,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Checks that a node that has started can open links to all others.
     pub(crate) fn open_links(&self, n: usize) -> CheckResult {
         let starting = self.identity(n);
-        let (me, proved) = (starting.me, Some(Subject::Node(starting.me)));
+        let me = starting.me;
+        let proved = Some(Subject::Node(starting.me));
         for other in (0..self.nodes.len()).filter(|other| self.nodes[*other].id != me) {
             let other = self.identity(other);
             if let Err(why) = other.admit(&starting.introduce(other.me), proved, true) {
@@ -83,7 +84,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let flaw = *rng.pick(&flaws);
         let next = self.now + rng.between(1, PAUSE_US);
         self.queue.at(next, SimEvent::Unauthenticated);
-        let (callee, claimed) = (self.identity(callee), self.identity(claimed));
+        let callee = self.identity(callee);
+        let claimed = self.identity(claimed);
         let (said, proved) = attempt(flaw, &claimed, callee.me, &mut self.unauthenticated);
         let is_member = !matches!(flaw, Flaw::WrongSignature);
         if callee.admit(&said, proved, is_member).is_ok() {

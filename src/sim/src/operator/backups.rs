@@ -63,10 +63,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let origin =
             BackupOrigin { cluster_id: CLUSTER_ID + 1, protocol: P::NAME.to_owned(), may_be_behind: false };
         let mut backup = Backup { origin, digest: snapshot.digest(), state, attestation: None };
-        let (slot, bootstrap) = (
-            Committed::new(snapshot.index(), P::FIRST_EPOCH, Vec::new()),
-            self.plan.participants.bootstrap(),
-        );
+        let slot = Committed::new(snapshot.index(), P::FIRST_EPOCH, Vec::new());
+        let bootstrap = self.plan.participants.bootstrap();
         self.observed.agreement.slot(bootstrap[0], &slot)?;
         self.observed.agreement.digest(bootstrap[0], slot.index, snapshot.digest())?;
         self.observed.invariants.committed(bootstrap[0], &slot)?;
@@ -82,7 +80,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Writes a backup to a node's disk. From then on, the node starts as after a crash.
     fn restore_node(&mut self, n: usize, backup: &mut Backup<W::Machine>) -> CheckResult {
         let EngineConfig { id, keys, configuration, wal, .. } = self.engine_config(n);
-        let (member, node) = (BootstrapMember { id, cluster_id: CLUSTER_ID, keys }, &mut self.nodes[n]);
+        let member = BootstrapMember { id, cluster_id: CLUSTER_ID, keys };
+        let node = &mut self.nodes[n];
         let disk = Arc::new(node.disk.clone());
         let written = backup.restore_to::<P>(disk, Path::new(DATA_DIR), (&member, &configuration), wal);
         let meta = written.map_err(|error| Violation::new("backups-restore", error.to_string()))?;
@@ -113,10 +112,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             W::Machine::snapshot(&mut self.replica(n).executor.state().clone(), self.plan.piece_bytes);
         self.observed.agreement.digest(self.nodes[n].id, snapshot.index(), snapshot.digest())?;
         self.forge_state(&*snapshot, rng)?;
-        let (origin, mut file) = (
-            BackupOrigin { cluster_id: CLUSTER_ID, protocol: P::NAME.to_owned(), may_be_behind: false },
-            Vec::new(),
-        );
+        let origin =
+            BackupOrigin { cluster_id: CLUSTER_ID, protocol: P::NAME.to_owned(), may_be_behind: false };
+        let mut file = Vec::new();
         engine::write_backup(&origin, &*snapshot, &mut file).map_err(|error| fails(&error))?;
         let read = Backup::read(&file[..], self.workload.machine(), |_| Some(P::FAULT_MODEL));
         let mut backup = read.map_err(|error| fails(&error))?;
@@ -151,7 +149,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// no snapshot covers yet, or an older copy whose node has not started yet.
     pub(crate) fn plan_recovery(&mut self) {
         if self.plan.options.faults.has(Fault::Recover) && self.operator.rng.chance(250) {
-            let (delay, seed) = (self.operator.rng.below(300_000), self.operator.rng.any());
+            let delay = self.operator.rng.below(300_000);
+            let seed = self.operator.rng.any();
             self.queue.at(self.now + delay, SimEvent::RecoveryDrill(seed));
         }
     }
@@ -161,12 +160,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if (0..self.nodes.len()).any(|n| self.hides_a_loss(n)) || !self.begin_drill() {
             return Ok(false);
         }
-        let (disk, losses, mut survivors) = (FaultyDisk::new(), *rng.pick(&[0, 0, 200, 500]), Vec::new());
+        let disk = FaultyDisk::new();
+        let losses = *rng.pick(&[0, 0, 200, 500]);
+        let mut survivors = Vec::new();
         for id in self.listed() {
-            let (node, dir) = (&self.nodes[id.prev().0 as usize], PathBuf::from(format!("/{id}")));
+            let node = &self.nodes[id.prev().0 as usize];
+            let dir = PathBuf::from(format!("/{id}"));
             let found = node.disk.crash(&Crash::Random(rng.any()));
             if !rng.chance(losses) && copy(&found, Path::new(DATA_DIR), &disk, &dir).is_ok() {
-                let (marker, known) = (dir.with_extension("marker"), node.storage.known());
+                let marker = dir.with_extension("marker");
+                let known = node.storage.known();
                 if let Some(known) = known.filter(|_| !self.restarts_in_doubt()) {
                     let owner = Identity { cluster_id: CLUSTER_ID, node: id, protocol: P::NAME.to_owned() };
                     known.write(&disk, &marker, &owner).expect("the disk for copies has no faults");
@@ -174,7 +177,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 survivors.push(Survivor { id, marker, dir, key: self.key_of(id) });
             }
         }
-        let (trusted, empty) = (self.trusted_cluster(), self.workload.machine());
+        let trusted = self.trusted_cluster();
+        let empty = self.workload.machine();
         let mut examined = 0;
         let best = engine::salvage::<P, _>(&disk, &survivors, (&trusted, &empty), &mut |_, _| examined += 1);
         if best.is_none() && examined < survivors.len() {
@@ -217,8 +221,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Checks that the recovered state is a state that the cluster had, and lacks nothing unless the recovery says so.
     fn judge_recovery(&self, best: &Salvage<W::Machine>) -> CheckResult {
-        let (order, (_, last)) = (self.observed.agreement.order(), best.last);
-        let (committed, is_complete) = (self.observed.agreement.last(), best.incomplete.is_none());
+        let order = self.observed.agreement.order();
+        let (_, last) = best.last;
+        let committed = self.observed.agreement.last();
+        let is_complete = best.incomplete.is_none();
         let fails = |what: String| {
             Err(Violation::new("recovery-loses-nothing", format!("the data of node {} {what}", best.id)))
         };
@@ -302,7 +308,8 @@ fn copy(from: &FaultyDisk, dir: &Path, to: &FaultyDisk, target: &Path) -> io::Re
     let names = from.list(dir)?;
     to.create_dir(target)?;
     for name in names {
-        let (path, target) = (dir.join(&name), target.join(&name));
+        let path = dir.join(&name);
+        let target = target.join(&name);
         if ["wal", "snapshots"].contains(&&*name) {
             copy(from, &path, to, &target)?;
         } else {

@@ -146,8 +146,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let node = &mut self.nodes[n];
         let Some(replica) = &mut node.replica else { return false };
         let others_vote = |known: &Configuration| known.ids().any(|id| id != node.id && known.is_voter(id));
-        let (latest, applied) =
-            (replica.sequencer.protocol().configuration(), replica.executor.configuration());
+        let latest = replica.sequencer.protocol().configuration();
+        let applied = replica.executor.configuration();
         latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(applied)
     }
 
@@ -204,7 +204,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The operator requests other voters. Enough of them must work. Until it is known what became of a request, only
     /// the same one is repeated. Under BFT, a command begins, and may interrupt the last one.
     pub(crate) fn request_members(&mut self, n: usize, rng: &mut Rng) -> CheckResult<bool> {
-        let (members, is_signed) = (&self.observed.members, P::FAULT_MODEL == FaultModel::Byzantine);
+        let members = &self.observed.members;
+        let is_signed = P::FAULT_MODEL == FaultModel::Byzantine;
         let base = members.committed.index;
         let is_busy = self.operator.ordered.is_some_and(|(last, _)| last == base)
             || self.nodes.iter().any(|node| node.is_dormant);
@@ -230,7 +231,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Begins a `member` command. The members that are paired with `true` are to be voters.
     pub(crate) fn begin_command(&mut self, members: impl Iterator<Item = (NodeId, bool)>) {
         // Bootstrap members may get other stale addresses.
-        let (bootstrap, rng) = (self.plan.participants.bootstrap(), &mut self.operator.rng);
+        let bootstrap = self.plan.participants.bootstrap();
+        let rng = &mut self.operator.rng;
         let mut moved =
             |id| (bootstrap.contains(&id) && rng.chance(100)).then(|| format!("stale-{}", rng.any()));
         let members = members.map(|(id, votes)| (id.0, (moved(id), votes))).collect();
@@ -313,10 +315,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The node's disk is replaced by an empty one. With `whole_host`, its rollback marker is lost, too.
     pub(crate) fn empty_disk(&mut self, n: usize, whole_host: bool) {
         // A clock that has stopped at its lowest value would repeat ids exactly.
-        let (data, whole_host) = (self.new_data_id(n), whole_host && self.wall_time(n).0 > 0);
+        let data = self.new_data_id(n);
+        let whole_host = whole_host && self.wall_time(n).0 > 0;
         let node = &mut self.nodes[n];
         node.disk = FaultyDisk::new();
-        let (stalled, mut marker) = (node.storage.stalled, node.storage.marker);
+        let stalled = node.storage.stalled;
+        let mut marker = node.storage.marker;
         // Under BFT, the node gets a new key, for which nobody remembers anything.
         let forgotten = marker.take_if(|_| whole_host).filter(|_| P::FAULT_MODEL == FaultModel::Crash);
         node.storage =

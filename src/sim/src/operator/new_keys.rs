@@ -45,7 +45,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Takes the next step to bring a node back: restarts it with a new key, or asks the members to accept that key.
     pub(crate) fn recover_member(&mut self, n: usize) {
-        let (node, mut rng) = (&self.nodes[n], self.operator_rng(n));
+        let node = &self.nodes[n];
+        let mut rng = self.operator_rng(n);
         match node.key {
             KeyState::Valid => return,
             KeyState::Spent if node.replica.is_some() && rng.chance(500) => {
@@ -68,7 +69,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let is_accepted = member.key == self.key_of(id);
             let node = &mut self.nodes[id.prev().0 as usize];
             if node.key == KeyState::New && is_accepted {
-                (node.key, node.storage.had) = (KeyState::Valid, Some(configuration.index));
+                node.key = KeyState::Valid;
+                node.storage.had = Some(configuration.index);
             }
         }
     }

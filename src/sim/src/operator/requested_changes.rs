@@ -44,7 +44,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let (Some(desired), Some(command)) = (&self.operator.desired, &mut self.operator.request) else {
             return Ok(());
         };
-        let (step, committed) = (command.steps.next_step(&now.into()), &self.observed.members.committed);
+        let step = command.steps.next_step(&now.into());
+        let committed = &self.observed.members.committed;
         let is_right = match step {
             RequestStep::Done => is_complete(now, desired),
             RequestStep::Superseded => !is_goal(committed, desired),

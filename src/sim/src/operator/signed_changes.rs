@@ -56,18 +56,17 @@ impl Operator {
     /// The operator of a cluster that starts with `min_faults` as its f.
     pub(crate) fn new(min_faults: usize, rng: Rng) -> Self {
         let checkpoint = TrustedCheckpoint { min_faults, ..TrustedCheckpoint::default() };
-        let (desired, client_key, ordered, last_backup) = Default::default();
         Self {
             checkpoint,
             version: 0,
-            desired,
+            desired: None,
             request: None,
-            client_key,
-            ordered,
+            client_key: None,
+            ordered: None,
             is_due: false,
             rng,
             restored: None,
-            last_backup,
+            last_backup: Vec::default(),
             drills: 0,
         }
     }
@@ -144,7 +143,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             listed.iter().filter_map(|id| Some((*id, self.claim_of(id.prev().0 as usize)?))).collect();
         let bootstrap = Configuration::without_addresses(self.plan.participants.bootstrap());
         let mut search = MemberSearch::new(self.operator.checkpoint, bootstrap, listed.len(), claims);
-        let (mut provers, trusted) = (search.provers(), self.trusted_cluster());
+        let mut provers = search.provers();
+        let trusted = self.trusted_cluster();
         self.operator.rng.shuffle(&mut provers);
         while let Some(id) = provers.pop().filter(|_| !search.is_done()) {
             let proofs = self.replica(id.prev().0 as usize).sequencer.protocol().evidence();
@@ -165,7 +165,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn check_step(&mut self, now: &Configuration, step: &ChangeStep) -> CheckResult {
         let committed = self.observed.agreement.last();
         for n in self.plan.endpoints.clone() {
-            let (id, claim) = (self.nodes[n].id, self.claim_of(n).filter(|it| it.configuration >= now.index));
+            let id = self.nodes[n].id;
+            let claim = self.claim_of(n).filter(|it| it.configuration >= now.index);
             let (invariant, what) = match step {
                 ChangeStep::CatchUp(lacking)
                     if lacking.contains(&id)
@@ -189,12 +190,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn claim_of(&mut self, n: usize) -> Option<Claim> {
         let node = &self.nodes[n];
         let replica = node.replica.as_ref().filter(|_| node.pause.faults == 0)?;
-        let (configuration, applied) =
-            (replica.executor.configuration().index, replica.executor.state().applied);
+        let configuration = replica.executor.configuration().index;
+        let applied = replica.executor.state().applied;
         let status = replica.sequencer.status();
-        let (adopted, can_vote) =
-            (status.adopted.map_or(configuration, Index), !status.needs_key && !node.storage.full);
-        let (truth, far) = (Claim { configuration, adopted, applied, can_vote }, Index(u64::MAX));
+        let adopted = status.adopted.map_or(configuration, Index);
+        let can_vote = !status.needs_key && !node.storage.full;
+        let truth = Claim { configuration, adopted, applied, can_vote };
+        let far = Index(u64::MAX);
         let everywhere = |at| Claim { configuration: at, adopted: at, applied: at, can_vote };
         Some(match self.plan.options.seed / 3 % 4 {
             _ if !node.is_lying() => truth,
@@ -239,7 +241,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Signs a change and sends it, unless a change for the same configuration is still under way.
     fn order(&mut self, change: MembershipChange) -> CheckResult {
-        let (base, mut running) = (change.base, self.endpoints());
+        let base = change.base;
+        let mut running = self.endpoints();
         running.retain(|n| self.nodes[*n].replica.is_some());
         if running.is_empty()
             || self.operator.ordered.is_some_and(|(last, at)| last == base && self.now < at + EFFECT_US)
@@ -257,7 +260,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The violation if a command has not ended although all nodes that it needs are honest and connected.
     pub(super) fn unfinished_command(&self) -> Option<Violation> {
-        let (desired, connected) = (self.operator.desired.as_ref()?.roles(), self.connected_nodes());
+        let desired = self.operator.desired.as_ref()?.roles();
+        let connected = self.connected_nodes();
         let is_able = |id: &NodeId| connected.contains(&(id.prev().0 as usize));
         let detail =
             format!("the members should be {}, but the command does not end", joined(desired.keys()));

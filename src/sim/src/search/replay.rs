@@ -13,13 +13,15 @@ use crate::{Fault, FaultMix, Injection, RunOptions, Shrunk, Target};
 impl Shrunk {
     /// A scenario whose `[replay]` repeats the run exactly, and whose steps come as close to it as a real cluster can.
     pub fn to_scenario(&self, protocol: &str) -> String {
-        let (RunOptions { seed, variant, clients, rate, time_us, faults, signatures, .. }, report) =
-            (&self.options, &self.report);
+        let RunOptions { seed, variant, clients, rate, time_us, faults, signatures, .. } = &self.options;
+        let report = &self.report;
         let invariant = report.failure.as_ref().map_or("nothing", |failure| failure.invariant);
         let malicious =
             joined(report.participants.malicious.iter().map(|(id, attack)| format!("\"{id}={attack}\"")));
         let signatures = if *signatures == Scheme::Tag { "tag" } else { "ed25519" };
-        let (nodes, mut steps, mut schedule) = (report.participants.nodes, String::new(), String::new());
+        let nodes = report.participants.nodes;
+        let mut steps = String::new();
+        let mut schedule = String::new();
         let mut moments: Vec<_> =
             report.schedule.iter().flat_map(|injection| steps_of(injection, nodes)).collect();
         moments.sort_by_key(|(at, _)| *at);

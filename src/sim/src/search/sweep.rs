@@ -47,7 +47,8 @@ pub fn sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync
     if sweep.guided {
         return guided_sweep(simulator, sweep, progress);
     }
-    let (next, failed) = (AtomicU64::new(0), AtomicBool::new(false));
+    let next = AtomicU64::new(0);
+    let failed = AtomicBool::new(false);
     let outcome = Mutex::new(SweepReport::default());
     std::thread::scope(|scope| {
         for _ in 0..sweep.jobs.max(1) {
@@ -75,7 +76,8 @@ pub fn sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync
 
 /// Runs seeds and variants until one fails.
 fn guided_sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
-    let (mut outcome, mut guide) = (SweepReport::default(), Guide::default());
+    let mut outcome = SweepReport::default();
+    let mut guide = Guide::default();
     while outcome.runs < sweep.seeds && !outcome.has_failed() {
         let round = guide.next_runs(&sweep.options, RUNS_PER_ROUND.min(sweep.seeds - outcome.runs));
         for report in run_all(simulator, &round, sweep.jobs, progress) {
@@ -93,7 +95,8 @@ pub(super) fn run_all(
     jobs: usize,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Vec<Report> {
-    let (next, reports) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    let next = AtomicUsize::new(0);
+    let reports = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {

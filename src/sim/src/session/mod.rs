@@ -97,7 +97,8 @@ impl<P: Simulated> Session<P> {
     /// or an action is due. Heartbeats count only if the cluster has a leader and no request waits. A step takes at
     /// most a second. It sees only what is traced.
     pub fn step(&mut self) -> Result<(), Invalid> {
-        let (began, scene) = (self.now_us(), self.scene());
+        let began = self.now_us();
+        let scene = self.scene();
         let is_idle = scene.leader.is_some() && !self.world.workload.is_waiting();
         let committed = scene.nodes.iter().filter_map(|node| Some(node.status.as_ref()?.committed)).max();
         let is_notable = |event: &Event| match event.kind {
@@ -152,7 +153,8 @@ impl<P: Simulated> Session<P> {
         }
         self.link.until_us = self.now_us();
         if self.checked.is_ok() && self.now_us() < to_us && self.is_at_limit() {
-            let (seconds, steps) = (MAX_TIME_US / SECOND_US, MAX_STEPS / 1_000_000);
+            let seconds = MAX_TIME_US / SECOND_US;
+            let steps = MAX_STEPS / 1_000_000;
             let why = format!("a run can have at most {seconds} seconds and {steps} million steps");
             return Err(Invalid::new(why).hint("rewind, or start a new cluster"));
         }
@@ -177,7 +179,8 @@ impl<P: Simulated> Session<P> {
 
     /// Handles the events and the actions that are due (invariant 1).
     fn finish_instant(&mut self) -> CheckResult {
-        let (now, world) = (self.now_us(), &mut self.world);
+        let now = self.now_us();
+        let world = &mut self.world;
         loop {
             while world.queue.next_at(now).is_some_and(|at| at <= now)
                 && let Some((at, what)) = world.queue.pop(now)

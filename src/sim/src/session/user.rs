@@ -54,7 +54,8 @@ impl User {
 
 impl Call {
     fn request(&self) -> ClientRequest<Store> {
-        let (credential, op) = (Credential::Anonymous, self.op.clone());
+        let credential = Credential::Anonymous;
+        let op = self.op.clone();
         if op.is_read_only() {
             ClientRequest::Linearizable(Read { credential, op })
         } else {
@@ -93,8 +94,8 @@ impl Call {
 impl<P: Simulated> World<P, User> {
     /// Sends a request to a node.
     pub(super) fn call(&mut self, node: usize, op: Op) {
-        let (client, call) =
-            (self.workload.begun, Call { op, began: self.now, ticket: None, is_awaited: true });
+        let client = self.workload.begun;
+        let call = Call { op, began: self.now, ticket: None, is_awaited: true };
         let caller = ReplyTo::Client { client, attempt: 0 };
         self.queue.immediately(SimEvent::Request { node, caller, request: call.request() });
         self.queue.at(self.now + TIMEOUT_US, SimEvent::GiveUp { client, attempt: 0 });

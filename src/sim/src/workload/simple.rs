@@ -75,7 +75,9 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         if world.progress.quiet.is_some() {
             return;
         }
-        let (endpoints, after, now) = (world.endpoints(), world.observed.agreement.last(), world.now);
+        let endpoints = world.endpoints();
+        let after = world.observed.agreement.last();
+        let now = world.now;
         let Client { rng, attempt, call, .. } = &mut world.workload.clients[client];
         let (noted, request) = if rng.chance(700) {
             let bytes = M::encode_command(&M::draw_command(rng));
@@ -84,7 +86,8 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
             (Request::Read(M::draw_query(&mut rng.clone())), ClientRequest::Linearizable(M::draw_query(rng)))
         };
         *call = Some(Call { request: noted, after, began: now });
-        let (node, caller) = (*rng.pick(&endpoints), ReplyTo::Client { client, attempt: *attempt });
+        let node = *rng.pick(&endpoints);
+        let caller = ReplyTo::Client { client, attempt: *attempt };
         world.queue.at(now + rng.between(50, 400), SimEvent::Request { node, caller, request });
         world
             .queue
@@ -132,7 +135,8 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
     /// call. A query's reply must come from a state of that time. No execution explains two calls.
     fn judge<P: Simulated>(world: &World<P, Self>, _: &mut Report) -> CheckResult {
         let mut state = State::new(M::default(), &Configuration::default(), P::FAULT_MODEL);
-        let (mut states, mut executions) = (vec![M::default()], BTreeMap::<_, Vec<Index>>::new());
+        let mut states = vec![M::default()];
+        let mut executions = BTreeMap::<_, Vec<Index>>::new();
         for slot in world.observed.agreement.order() {
             for (proposal, (_, result)) in
                 slot.proposals.iter().zip(apply_slot(&mut state, slot, P::FAULT_MODEL, &mut ()))
@@ -163,7 +167,8 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
                 }
             };
             if !is_explained {
-                let (what, seconds) = (what.unwrap_or_default(), *began as f64 / 1e6);
+                let what = what.unwrap_or_default();
+                let seconds = *began as f64 / 1e6;
                 let detail = format!(
                     "no state from slot {after} to {until} gives the reply to {what}, called at {seconds:.3} s"
                 );

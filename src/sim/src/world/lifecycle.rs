@@ -96,12 +96,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let expected = std::mem::replace(&mut node.storage.data, opened.data_dir.data_id());
         let first = !std::mem::replace(&mut node.storage.initialised, true);
         node.storage.rotten = false;
-        let (recovery, snapshot) = (opened.recovery.clone(), opened.snapshot_store.newest());
+        let recovery = opened.recovery.clone();
+        let snapshot = opened.snapshot_store.newest();
         let last_lsn = recovery.last_lsn;
         // A node that has lost records by its own fault also mistakes its disk for an older copy, but must still fail
         // this check.
-        let (rolled_back, is_exposed) =
-            (node.storage.rolled_back.take().is_some(), std::mem::take(&mut node.storage.is_exposed));
+        let rolled_back = node.storage.rolled_back.take().is_some();
+        let is_exposed = std::mem::take(&mut node.storage.is_exposed);
         if (rolled_back || is_exposed) && (recovery.is_old_copy || in_doubt) {
             self.observed.stats.old_copies += 1;
             let protocol = opened.sequencer.protocol();
@@ -132,12 +133,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
         node.storage.highest_lsn = last_lsn;
-        let (data_id, incarnation) = (node.storage.data, recovery.incarnation);
+        let data_id = node.storage.data;
+        let incarnation = recovery.incarnation;
         node.storage.forgotten.take_if(|last| last.incarnation < incarnation && last.data_id < data_id);
         node.storage.marker = Some(RollbackMarker { data_id, incarnation, last_lsn });
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
         node.replica = Some(Box::new(Replica::new(opened, links, old_segments)));
-        let (incarnation, index) = (node.incarnation, recovery.snapshot.unwrap_or_default());
+        let incarnation = node.incarnation;
+        let index = recovery.snapshot.unwrap_or_default();
         self.trace_lifecycle(n, true, || {
             let torn = if recovery.torn.is_some() { ", after a torn batch" } else { "" };
             format!(
@@ -210,7 +213,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             pending_crash.effects -= 1;
             return false;
         }
-        let (crash, copy) = (pending_crash.crash.clone(), pending_crash.copy.take());
+        let crash = pending_crash.crash.clone();
+        let copy = pending_crash.copy.take();
         self.observed.stats.crashes_between_effects += 1;
         // Another node may have become faulty in the meantime.
         match copy.filter(|_| self.may_get_old_copy()) {

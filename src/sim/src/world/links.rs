@@ -81,7 +81,8 @@ pub(crate) fn address_of(id: NodeId) -> String {
 impl<P: Simulated, W: Workload> World<P, W> {
     /// The links of a node that has just opened its data directory.
     pub(super) fn new_links(&self, n: usize, mut markers: Markers, opened: &Opened<P, W::Machine>) -> Links {
-        let (node, replica) = (&self.nodes[n], opened.sequencer.protocol());
+        let node = &self.nodes[n];
+        let replica = opened.sequencer.protocol();
         let setup = HandshakeSetup {
             cluster_id: CLUSTER_ID,
             key: self.plan.keys[&node.id]
@@ -139,7 +140,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Whether a message can leave. If the message needs a connection to a caller, the sender opens one for the next
     /// time.
     pub(super) fn has_link(&mut self, from: usize, to: usize, message: &P::Message) -> bool {
-        let (lane, id) = (P::lane(message), self.nodes[to].id);
+        let lane = P::lane(message);
+        let id = self.nodes[to].id;
         let Links { addresses, named, .. } = &mut self.replica(from).links;
         if addresses.call_back(id, lane, || named.remove(&id)) {
             self.later(from, 0, Step::Dial);
@@ -162,7 +164,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Adjusts a node's links if its configuration has changed.
     pub(super) fn follow_configuration(&mut self, n: usize) {
         let replica = self.replica(n);
-        let (links, configuration) = (&mut replica.links, replica.sequencer.protocol().configuration());
+        let links = &mut replica.links;
+        let configuration = replica.sequencer.protocol().configuration();
         if !Arc::ptr_eq(&links.configuration, configuration) {
             links.configuration = Arc::clone(configuration);
             links.addresses.follow(configuration);
@@ -176,7 +179,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Does what the tasks of a node's links do from time to time.
     pub(super) fn on_links_tick(&mut self, n: usize) -> CheckResult {
         self.later(n, TICK_US, Step::Links);
-        let (id, now) = (self.nodes[n].id, self.nodes[n].clock.at(self.now));
+        let id = self.nodes[n].id;
+        let now = self.nodes[n].clock.at(self.now);
         let replica = self.replica(n);
         let links = &mut replica.links;
         links.ticks += 1;
@@ -230,7 +234,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !self.reaches(caller, target) {
             return Ok(());
         }
-        let (ids, incarnation) = ([caller, target].map(|n| self.nodes[n].id), self.nodes[target].incarnation);
+        let ids = [caller, target].map(|n| self.nodes[n].id);
+        let incarnation = self.nodes[target].incarnation;
         let is_new = !self.is_connected(caller, target);
         self.replica(caller).links.connections.remove(&target);
         if self.nodes[target].byzantine {
@@ -283,7 +288,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !self.nodes[target].is_lying() || W::IS_INTERACTIVE {
             return;
         }
-        let (liar, now) = (self.nodes[target].id, self.nodes[caller].clock.at(self.now));
+        let liar = self.nodes[target].id;
+        let now = self.nodes[caller].clock.at(self.now);
         let greeting = self.handshake(caller).greeting(liar, now, false);
         let further = |it: SignedMarker| SignedMarker {
             marker: RollbackMarker { last_lsn: Lsn(u64::MAX), ..it.marker },
@@ -326,7 +332,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.nodes[n].replica.is_none() {
             return Ok(());
         }
-        let (name, witness) = (self.nodes[n].name(), self.nodes[witness].name());
+        let name = self.nodes[n].name();
+        let witness = self.nodes[witness].name();
         let detail = format!("{name} keeps running with an older copy, although {witness} remembers more");
         Err(Violation::new("old-copies-are-noticed", detail))
     }

@@ -168,7 +168,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let stream = |stream: RngStream| Rng::new(seed, stream as u64);
         let varied = |stream: RngStream| Rng::new(variant, stream as u64);
         let participants = Participants::draw::<P>(&options);
-        let (members, adversaries) = (participants.members(), participants.adversaries());
+        let members = participants.members();
+        let adversaries = participants.adversaries();
         let endpoints: Vec<usize> =
             (0..participants.nodes).filter(|n| !adversaries.contains(&members[*n])).collect();
         let mut settings = stream(RngStream::Settings);
@@ -499,7 +500,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn busiest_link(&self) -> String {
         let busiest = self.observed.traffic.iter().max_by_key(|(_, count)| **count);
         busiest.map_or("no messages were sent".to_owned(), |((from, to, kind), count)| {
-            let (from, to) = (&self.nodes[*from].name(), &self.nodes[*to].name());
+            let from = &self.nodes[*from].name();
+            let to = &self.nodes[*to].name();
             format!(
                 "most messages are {kind} from {from} to {to}, {count} of {}",
                 self.observed.stats.messages

@@ -95,7 +95,8 @@ impl Network {
             return Delivery::Lost(Fault::Isolate);
         }
         let mut at = now + self.rng.between(self.delay.0, self.delay.1);
-        let (mut keeps_order, mut again) = (true, None);
+        let mut keeps_order = true;
+        let mut again = None;
         for link_fault in &self.link_faults {
             if !link_fault.links[link] || !link_fault.kinds.is_empty() && !link_fault.kinds.contains(kind) {
                 continue;
@@ -141,7 +142,8 @@ impl Network {
         if injection.fault == Fault::Duplicate && rng.chance(300) {
             // Everything arrives again in the same order, such as all pieces of a snapshot.
             let later = rng.between(100_000, 4_000_000);
-            (per_mille, delay) = (1000, (later, later));
+            per_mille = 1000;
+            delay = (later, later);
         }
         if is_partition(injection.fault) {
             links.iter().zip(&mut self.cut).filter(|(struck, _)| **struck).for_each(|(_, cut)| *cut += 1);

@@ -183,7 +183,8 @@ impl SeedRotation {
     /// have had their turn.
     fn of(seed: u64, sizes: usize, attacks: usize) -> Self {
         const SIZE_STEP: usize = 7;
-        let (ten, rest) = (seed / 10, seed % 10);
+        let ten = seed / 10;
+        let rest = seed % 10;
         // The number of this seed among those with an adversary, or among those without.
         let number = if rest < WITH_ADVERSARY {
             ten * WITH_ADVERSARY + rest
@@ -304,7 +305,8 @@ mod tests {
 
     #[test]
     fn a_few_hundred_seeds_contain_each_attack_at_each_place_in_many_clusters() {
-        let (sizes, attacks) = (25, 16);
+        let sizes = 25;
+        let attacks = 16;
         let mut seen: BTreeMap<(usize, AdversaryPlace), std::collections::BTreeSet<usize>> = BTreeMap::new();
         for seed in 1..=600 {
             let SeedRotation { size, adversary } = SeedRotation::of(seed, sizes, attacks);

@@ -119,7 +119,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for n in &able {
             let id = self.nodes[*n].id;
             let Some(replica) = self.nodes[*n].replica.as_mut() else { continue };
-            let (applied, digest) = (replica.executor.state().applied, replica.executor.digest());
+            let applied = replica.executor.state().applied;
+            let digest = replica.executor.digest();
             self.observed.agreement.digest(id, applied, digest)?;
             states.push((id, applied, digest));
         }

@@ -17,7 +17,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn scene(&self) -> Scene {
         let nodes = &self.nodes[..self.plan.participants.nodes];
         let nodes: Vec<SceneNode> = nodes.iter().map(|node| self.scene_node(node)).collect();
-        let (mut problems, mut convicted) = (Vec::new(), BTreeMap::new());
+        let mut problems = Vec::new();
+        let mut convicted = BTreeMap::new();
         for SceneNode { id, state, status, attack, .. } in &nodes {
             match status {
                 None if *state == "failed" => problems.push(format!("node {id} has failed")),
@@ -33,7 +34,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
         problems.extend(convicted.keys().map(|id| format!("node {id} is convicted")));
-        let (leader, word) = (self.followed_leader(&nodes), P::VOCABULARY.leader);
+        let leader = self.followed_leader(&nodes);
+        let word = P::VOCABULARY.leader;
         let health = match leader {
             None => "unavailable",
             Some(_) if problems.is_empty() => "healthy",
@@ -103,7 +105,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The evidence that the nodes hold, without the pieces that prove nothing.
     pub(crate) fn evidence(&self) -> Vec<Charge> {
-        let (trusted, mut charges) = (self.trusted_cluster(), BTreeMap::new());
+        let trusted = self.trusted_cluster();
+        let mut charges = BTreeMap::new();
         for node in &self.nodes[..self.plan.participants.nodes] {
             let Some(replica) = &node.replica else { continue };
             let Proofs { pieces, members } = replica.sequencer.protocol().evidence();

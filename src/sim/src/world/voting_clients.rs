@@ -135,8 +135,16 @@ impl ClientHost for Host {
 
 impl<P: Simulated> VotingClients<P> {
     pub(crate) fn new(rng: Rng) -> Self {
-        let (running, saved, replaced, generations) = Default::default();
-        Self { running, last_pid: 0, gateway: None, saved, stolen: None, replaced, generations, rng }
+        Self {
+            running: BTreeMap::new(),
+            last_pid: 0,
+            gateway: None,
+            saved: Default::default(),
+            stolen: None,
+            replaced: Vec::new(),
+            generations: BTreeMap::new(),
+            rng,
+        }
     }
 
     /// How many times the clients' key has been replaced.
@@ -193,13 +201,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     fn start_process(&mut self, kind: ProcessKind, node: usize) -> Option<u32> {
-        let (contacts, given, clients) = (self.listed(), self.operator.checkpoint, &mut self.clients);
+        let contacts = self.listed();
+        let given = self.operator.checkpoint;
+        let clients = &mut self.clients;
         let stolen = clients.stolen.clone().filter(|_| kind == ProcessKind::Thief);
         let (keys, generation) =
             stolen.unwrap_or_else(|| (self.plan.keys[&CLIENT].clone(), clients.generation()));
         let keys = keys.trusting(given.or_saved(clients.saved.0, clients.saved.1));
         clients.last_pid += 1;
-        let (pid, rng) = (clients.last_pid, Rng::new(clients.rng.any(), 0));
+        let pid = clients.last_pid;
+        let rng = Rng::new(clients.rng.any(), 0);
         let mut host =
             Host { incarnations: Incarnations::new(pid), since_epoch: self.clock_of(kind, node), rng };
         let setup = ClientSetup {
@@ -341,7 +352,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             ProcessStep::Message { .. }
                 if self.progress.calm.is_none() && process.host.rng.chance(process.loss) => {}
             ProcessStep::Message { from, message } => {
-                let (checker, sender) = (process.checker.clone(), self.nodes[from].id);
+                let checker = process.checker.clone();
+                let sender = self.nodes[from].id;
                 // An honest replica that lags may have less than the client's checkpoint demands.
                 if let Ok(checked) = Checked::new::<P>(&checker, sender, message.clone()) {
                     if !self.nodes[from].byzantine
@@ -353,7 +365,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     process.note_answers(sender, checked.get());
                     process.calls.on_message(now, sender, checked);
                 }
-                let (links, own) = (P::newest_proven(&checker), P::newest_proven(&process.calls.checker()));
+                let links = P::newest_proven(&checker);
+                let own = P::newest_proven(&process.calls.checker());
                 if links != own {
                     let detail =
                         format!("process {pid} knows configuration {own}, but its links know {links}");
@@ -399,8 +412,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for (to, message) in out.messages.into_iter().filter(|(to, _)| process.members.contains(to)) {
             for place in self.places(process.node, to.prev().0 as usize) {
                 for at in self.arrivals(self.place_of_process(process.node, place), place, &message) {
-                    let (incarnation, step) =
-                        (self.nodes[place].incarnation, Step::FromClient(message.clone()));
+                    let incarnation = self.nodes[place].incarnation;
+                    let step = Step::FromClient(message.clone());
                     self.queue.at(at, SimEvent::Node { node: place, incarnation, step });
                 }
             }
@@ -468,8 +481,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.invariants.proposed(CLIENT, proposals);
         for Proposal { id, command, .. } in proposals {
             self.clients.generations.insert(id.incarnation, process.generation);
-            let (request, committed) =
-                (ClientRequest::Command(command.clone()), self.observed.agreement.last());
+            let request = ClientRequest::Command(command.clone());
+            let committed = self.observed.agreement.last();
             self.workload.on_request(process.node, Ticket::Command(*id), &request, committed)?;
             if let Some(caller) = process.callers.get_mut(&id.counter)
                 && let Some(before) = caller.id.replace(*id).filter(|_| !caller.reads)

@@ -74,8 +74,8 @@ impl<'a> Arrow<'a> {
 
 /// The messages among these events, in the order of their first event. A message that arrives twice counts once.
 fn arrows(events: &[Event]) -> Vec<Arrow<'_>> {
-    let (mut arrows, mut known) =
-        (Vec::<Arrow<'_>>::new(), BTreeMap::<(&str, &str, MessageId), usize>::new());
+    let mut arrows = Vec::<Arrow<'_>>::new();
+    let mut known = BTreeMap::<(&str, &str, MessageId), usize>::new();
     for event in events {
         let Some(peer) = event.peer.as_deref() else { continue };
         let (from, to) = match event.kind {

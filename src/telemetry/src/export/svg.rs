@@ -21,14 +21,13 @@ const MAX_ARROWS: usize = 1500;
 /// Draws the events: a lane for each place, an arrow for each message, in the colour of its phase according to `kinds`.
 /// Fails if there are too many messages.
 pub fn svg(events: &[Event], kinds: &[MessageKind]) -> Result<String, String> {
-    let (places, arrows) = (places(events), arrows(events));
+    let places = places(events);
+    let arrows = arrows(events);
     if arrows.len() > MAX_ARROWS {
         return Err(format!("{} messages are too many for a drawing: at most {MAX_ARROWS}", arrows.len()));
     }
-    let (begin, end) = (
-        events.iter().map(|event| event.at_us).min().unwrap_or_default(),
-        events.iter().map(|event| event.at_us).max().unwrap_or_default(),
-    );
+    let begin = events.iter().map(|event| event.at_us).min().unwrap_or_default();
+    let end = events.iter().map(|event| event.at_us).max().unwrap_or_default();
     let x = |at: u64| LABEL + (at - begin) as f64 / (end - begin).max(1) as f64 * (WIDTH - LABEL - RIGHT);
     let lanes: BTreeMap<&str, f64> =
         places.iter().zip(0..).map(|(place, n)| (*place, TOP + LANE * f64::from(n))).collect();
@@ -59,13 +58,15 @@ pub fn svg(events: &[Event], kinds: &[MessageKind]) -> Result<String, String> {
         );
     }
     for ((name, colour), n) in LEGEND_TEXTS.iter().zip(0..) {
-        let (x, y) = (LABEL + 170.0 * f64::from(n), height - 8.0);
+        let x = LABEL + 170.0 * f64::from(n);
+        let y = height - 8.0;
         let _ = writeln!(drawing, "<text x=\"{x}\" y=\"{y}\" fill=\"{colour}\">— {name}</text>");
     }
     for arrow in &arrows {
         let (Some((from, to)), Some(event)) = (arrow.ends(), arrow.event()) else { continue };
         let (Some(from), Some(to)) = (lanes.get(from), lanes.get(to)) else { continue };
-        let (x1, x2) = (x(arrow.sent.unwrap_or(event).at_us), x(arrow.received.unwrap_or(event).at_us));
+        let x1 = x(arrow.sent.unwrap_or(event).at_us);
+        let x2 = x(arrow.received.unwrap_or(event).at_us);
         let (y2, style) = match arrow.received {
             Some(_) => (*to, "marker-end=\"url(#head)\""),
             // It never arrives, or after the end.

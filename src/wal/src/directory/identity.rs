@@ -45,8 +45,8 @@ impl Identity {
             Err(WalError::OtherOwner { path: path.to_owned(), what, found, expected })
         };
         if found.cluster_id != self.cluster_id {
-            let (found, expected) =
-                (format!("{:016x}", found.cluster_id), format!("{:016x}", self.cluster_id));
+            let found = format!("{:016x}", found.cluster_id);
+            let expected = format!("{:016x}", self.cluster_id);
             return differs("cluster", found, expected);
         }
         if found.node != self.node {

@@ -138,7 +138,8 @@ impl DataDir {
     pub fn renew(&mut self, data_id: DataId) -> Result<(), WalError> {
         let data_id = data_id.above(self.last_incarnation);
         write_boots(&*self.disk, &self.path, &self.identity, 1, data_id)?;
-        (self.data_id, self.last_incarnation) = (data_id, data_id.first_incarnation());
+        self.data_id = data_id;
+        self.last_incarnation = data_id.first_incarnation();
         self.incarnation = self.last_incarnation + 1;
         Ok(())
     }
@@ -153,7 +154,8 @@ impl DataDir {
             let names = disk.list(&dir).map_err(cannot("list", &dir))?;
             for name in names.iter().filter(|name| !name.ends_with(SET_ASIDE) && !name.ends_with(UNFINISHED))
             {
-                let (path, kept) = (dir.join(name), format!("{name}.{}{SET_ASIDE}", self.data_id));
+                let path = dir.join(name);
+                let kept = format!("{name}.{}{SET_ASIDE}", self.data_id);
                 // If that name is taken, this is the empty segment of an interrupted call.
                 let done = if names.contains(&kept) {
                     disk.remove(&path)
@@ -278,7 +280,8 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
             return Err(foreign(&name));
         }
     }
-    let (log, snapshots) = (dir.join(LOG), dir.join(SNAPSHOTS));
+    let log = dir.join(LOG);
+    let snapshots = dir.join(SNAPSHOTS);
     if disk.exists(&log).map_err(cannot("access", &log))? && !is_unused(disk, &log)? {
         return Err(foreign("a log with records"));
     }

@@ -108,7 +108,8 @@ fn shuffled(durable: &[u8], pending: &[FileChange], rng: &mut CrashRng) -> Vec<u
     for start in (0..length).step_by(SECTOR_BYTES) {
         let sector = &mut content[start..(start + SECTOR_BYTES).min(length)];
         let torn = if below(rng, 4) == 0 { below(rng, sector.len()) } else { sector.len() };
-        let (before, after) = (below(rng, pending.len() + 1), below(rng, pending.len() + 1));
+        let before = below(rng, pending.len() + 1);
+        let after = below(rng, pending.len() + 1);
         let mut other = sector.to_vec();
         sector_after(durable, &pending[..before], start, sector);
         sector_after(durable, &pending[..after], start, &mut other);
@@ -134,7 +135,8 @@ fn sector_after(durable: &[u8], changes: &[FileChange], start: usize, sector: &m
 
 /// Copies the part of `from`, which is located at `at`, that overlaps with `to`, which is located at `start`.
 fn copy_overlap(from: &[u8], at: usize, start: usize, to: &mut [u8]) {
-    let (low, high) = (at.max(start), (at + from.len()).min(start + to.len()));
+    let low = at.max(start);
+    let high = (at + from.len()).min(start + to.len());
     if low < high {
         to[low - start..high - start].copy_from_slice(&from[low - at..high - at]);
     }

@@ -323,7 +323,9 @@ impl Wal {
         self.buffer.resize((page_end - self.active.end) as usize, 0);
         let written = self.active.file.write_at(self.active.end, &self.buffer);
         self.or_fail(written.map_err(cannot("write", &self.active.path)))?;
-        let (offset, first, count) = (self.active.end, self.next_lsn, records.len() as u32);
+        let offset = self.active.end;
+        let first = self.next_lsn;
+        let count = records.len() as u32;
         let batch = Batch { offset, bytes, sequence: self.next_batch, first, count };
         self.reader.add(self.active.id, self.active.salt, &batch);
         self.active.end += bytes;

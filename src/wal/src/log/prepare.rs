@@ -40,7 +40,8 @@ impl Segment {
         end: u64,
     ) -> Result<Self, WalError> {
         let file = disk.open(path, OpenMode::Write).map_err(cannot("open", path))?;
-        let (id, bytes) = (header.id, header.bytes);
+        let id = header.id;
+        let bytes = header.bytes;
         Ok(Self { id, path: path.to_owned(), file, salt: Salt::of(header), bytes, end })
     }
 }
@@ -117,7 +118,8 @@ impl Preparation {
     /// old batches stay in the file: their checksums are salted with another id.
     fn recycle(&mut self, id: u64) -> Result<Option<Segment>, WalError> {
         let Some(&oldest) = self.retired.front() else { return Ok(None) };
-        let (old, unfinished) = (segment_path(&self.dir, oldest), self.unfinished(id));
+        let old = segment_path(&self.dir, oldest);
+        let unfinished = self.unfinished(id);
         let file = match self.disk.open(&old, OpenMode::Write) {
             Err(error) if error.kind() == ErrorKind::NotFound => return self.drop_oldest().map(|()| None),
             opened => opened.map_err(cannot("open", &old))?,
@@ -158,9 +160,11 @@ impl Preparation {
 
     /// Writes the header, makes the file durable, and renames it to its final name.
     fn finish(&self, id: u64, file: Arc<dyn DiskFile>, recycled: bool) -> Result<Segment, WalError> {
-        let (identity, salt) = (self.identity.clone(), self.options.salt);
+        let identity = self.identity.clone();
+        let salt = self.options.salt;
         let header = SegmentHeader { identity, id, salt, bytes: self.options.segment_bytes, recycled };
-        let (unfinished, path) = (self.unfinished(id), segment_path(&self.dir, id));
+        let unfinished = self.unfinished(id);
+        let path = segment_path(&self.dir, id);
         file.write_at(0, &header.encode()).map_err(cannot("write", &unfinished))?;
         file.sync_data().map_err(cannot("sync", &unfinished))?;
         self.disk.rename(&unfinished, &path).map_err(cannot("rename", &unfinished))?;

@@ -51,10 +51,12 @@ impl LogReader {
         let mut spans = self.spans();
         match spans.back_mut() {
             Some(last) if last.segment == segment && batch.end() - last.bytes.start <= self.span_bytes => {
-                (last.records.end, last.bytes.end) = (batch.next_lsn(), batch.end());
+                last.records.end = batch.next_lsn();
+                last.bytes.end = batch.end();
             }
             _ => {
-                let (records, bytes) = (batch.first..batch.next_lsn(), batch.offset..batch.end());
+                let records = batch.first..batch.next_lsn();
+                let bytes = batch.offset..batch.end();
                 spans.push_back(Span { records, segment, salt, bytes });
             }
         }
@@ -137,12 +139,15 @@ impl LogReader {
         let mut buf = vec![0; (span.bytes.end - span.bytes.start) as usize];
         file.read_at(span.bytes.start, &mut buf).map_err(cannot("read", &path))?;
         let buf = Bytes::from(buf);
-        let (mut records, mut offset, mut next) = (Vec::new(), 0, span.records.start);
+        let mut records = Vec::new();
+        let mut offset = 0;
+        let mut next = span.records.start;
         while next < span.records.end {
             match parse_batch(&buf, offset, span.salt) {
                 Parsed::Valid(batch) if batch.first == next => {
                     records.extend(records_of(&buf, &batch));
-                    (offset, next) = (batch.end(), batch.next_lsn());
+                    offset = batch.end();
+                    next = batch.next_lsn();
                 }
                 _ => {
                     let offset = span.bytes.start + offset;

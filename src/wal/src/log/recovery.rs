@@ -54,9 +54,11 @@ impl Wal {
         assert!(identity.protocol.len() <= 32, "a protocol's name must not exceed 32 bytes");
         remove_unfinished(&**disk, dir)?;
         if segment_ids(&**disk, dir)?.is_empty() {
-            let (disk, retired) = (Arc::clone(disk), VecDeque::new());
-            let (dir, identity) = (dir.to_owned(), identity.clone());
-            Preparation { disk, dir, identity, options, id: None, retired, keep_retired: 0 }.create(1)?;
+            let disk = Arc::clone(disk);
+            let dir = dir.to_owned();
+            let identity = identity.clone();
+            Preparation { disk, dir, identity, options, id: None, retired: VecDeque::new(), keep_retired: 0 }
+                .create(1)?;
         }
         disk.sync_dir(dir).map_err(cannot("sync", dir))
     }

@@ -45,7 +45,8 @@ impl SegmentScan {
         let salt = Salt::of(&header);
         // Nothing after the last nonzero byte needs to be searched, which skips most of a new segment.
         let dirty_end = buf.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1);
-        let (mut batches, mut gaps) = (Vec::new(), Vec::new());
+        let mut batches = Vec::new();
+        let mut gaps = Vec::new();
         let mut end = HEADER_BYTES;
         let torn_head = loop {
             let (is_head, search_from) = match parse_batch(buf, end, salt) {
@@ -180,7 +181,8 @@ fn missing_from<'a>(
     position: usize,
     number: usize,
 ) -> (&'a SegmentScan, u64) {
-    let (last, scan) = (&scans[end.segment], &scans[position]);
+    let last = &scans[end.segment];
+    let scan = &scans[position];
     if number > 0 {
         return (scan, scan.batches[number].offset);
     }

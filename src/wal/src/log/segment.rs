@@ -23,7 +23,8 @@ pub const FORMAT: u32 = 7;
 
 /// Refuses a file with another format.
 pub(crate) fn check_format(path: &Path, found: u32) -> Result<(), WalError> {
-    let (path, known) = (path.to_owned(), FORMAT);
+    let path = path.to_owned();
+    let known = FORMAT;
     match found.cmp(&FORMAT) {
         Ordering::Less => Err(WalError::OlderFormat { path, found, known }),
         Ordering::Equal => Ok(()),
@@ -212,7 +213,8 @@ pub(crate) fn parse_batch(segment: &[u8], offset: u64, salt: Salt) -> Parsed {
     if &header[..4] != BATCH_MAGIC || crc32c(&[&salt.0, &header[8..32]]) != u32_at(header, 32) {
         return Parsed::None;
     }
-    let (payload, count) = (u64::from(u32_at(header, 24)), u32_at(header, 28));
+    let payload = u64::from(u32_at(header, 24));
+    let count = u32_at(header, 28);
     let bytes = (BATCH_HEADER_BYTES + payload).next_multiple_of(8);
     let Some(batch) = rest.get(..bytes as usize) else { return Parsed::None };
     if crc32c(&[&salt.0, &batch[8..]]) != u32_at(header, 4) {

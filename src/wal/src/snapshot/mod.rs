@@ -64,8 +64,15 @@ impl Snapshots {
         if let Some(newest) = &newest {
             remove_older(&*disk, dir, &identity, newest.index)?;
         }
-        let (newest, writers) = (Mutex::new(newest), AtomicU64::new(0));
-        Ok(Self(Arc::new(Shared { disk, dir: dir.to_owned(), identity, newest, bytes, writers })))
+        let newest = Mutex::new(newest);
+        Ok(Self(Arc::new(Shared {
+            disk,
+            dir: dir.to_owned(),
+            identity,
+            newest,
+            bytes,
+            writers: AtomicU64::new(0),
+        })))
     }
 
     /// Metadata of the newest durable snapshot.

@@ -19,7 +19,8 @@ pub(super) fn map_in_order<T: Send, E>(
     }
     thread::scope(|scope| {
         let start = |first: usize| {
-            let ((sender, results), make) = (sync_channel(MAX_WAITING_RESULTS), &make);
+            let (sender, results) = sync_channel(MAX_WAITING_RESULTS);
+            let make = &make;
             let mut numbers = (0..count).skip(first).step_by(threads);
             scope.spawn(move || numbers.all(|number| sender.send(make(number)).is_ok()));
             results

@@ -106,7 +106,9 @@ impl SnapshotReader {
             return Err(damaged());
         }
         let head = piece.slice(..8);
-        let (found, length, crc) = (piece.get_u32_le(), piece.get_u32_le(), piece.get_u32_le());
+        let found = piece.get_u32_le();
+        let length = piece.get_u32_le();
+        let crc = piece.get_u32_le();
         if found != number || length as usize != piece.len() || crc != crc32c(&[&head, &piece]) {
             return Err(damaged());
         }
@@ -141,7 +143,9 @@ impl Frame<'_> {
         if &fixed.split_to(8)[..] != MAGIC {
             return Err(self.damaged("it is not a snapshot"));
         }
-        let (found, crc, length) = (fixed.get_u32_le(), fixed.get_u32_le(), fixed.get_u32_le());
+        let found = fixed.get_u32_le();
+        let crc = fixed.get_u32_le();
+        let length = fixed.get_u32_le();
         check_format(self.path, found)?;
         let body = self.read(FIXED_BYTES, length.into())?;
         if crc32c(&[&body]) != crc {
@@ -153,8 +157,10 @@ impl Frame<'_> {
     /// The offset of each piece, and the offset at which the pieces end.
     fn table(&self, body_crc: u32, pieces: u32) -> Result<(Vec<u64>, u64), WalError> {
         let mut footer = Bytes::from(self.read(self.bytes.saturating_sub(FOOTER_BYTES), FOOTER_BYTES)?);
-        let (end, count, crc, bytes) =
-            (footer.get_u64_le(), footer.get_u32_le(), footer.get_u32_le(), footer.get_u64_le());
+        let end = footer.get_u64_le();
+        let count = footer.get_u32_le();
+        let crc = footer.get_u32_le();
+        let bytes = footer.get_u64_le();
         let table_bytes = u64::from(count) * 8;
         let whole = &footer[..] == END_MAGIC
             && bytes == self.bytes

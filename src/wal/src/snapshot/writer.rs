@@ -45,9 +45,17 @@ impl SnapshotWriter {
         header.put_u32_le(body_crc);
         header.put_u32_le(body.len() as u32);
         header.put_slice(&body);
-        let (table, end) = (Vec::new(), 0);
-        let mut writer =
-            Self { snapshots, file, path, meta, body_crc, table, end, synced: 0, finished: false };
+        let mut writer = Self {
+            snapshots,
+            file,
+            path,
+            meta,
+            body_crc,
+            table: Vec::new(),
+            end: 0,
+            synced: 0,
+            finished: false,
+        };
         writer.append(&header)?;
         Ok(writer)
     }

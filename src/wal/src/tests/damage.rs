@@ -18,7 +18,9 @@ fn a_flipped_bit_is_never_accepted_but_detected_or_cut_with_the_last_batch() {
     let model = log();
     let ids = model.disk.list(Path::new(DIR)).unwrap().len() as u64;
     let last = model.written.len();
-    let (mut found, mut cut, mut harmless) = (0, 0, 0);
+    let mut found = 0;
+    let mut cut = 0;
+    let mut harmless = 0;
     for id in 1..=ids {
         for offset in 0..2048 {
             let disk = model.disk.crash(&Crash::Lose);

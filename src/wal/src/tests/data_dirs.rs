@@ -120,7 +120,9 @@ fn a_directory_of_another_cluster_node_protocol_or_format_is_refused() {
         assert!(matches!(error, WalError::OtherOwner { what, .. } if what == differs), "{error}");
     }
     let path = Path::new(HOME).join("identity");
-    let (newer, older, known) = (FORMAT + 1, FORMAT - 1, FORMAT);
+    let newer = FORMAT + 1;
+    let older = FORMAT - 1;
+    let known = FORMAT;
     let expected = [
         (newer, WalError::NewerFormat { path: path.clone(), found: newer, known }),
         (older, WalError::OlderFormat { path: path.clone(), found: older, known }),

@@ -78,7 +78,8 @@ fn a_full_disk_refuses_only_growth() {
 
 #[test]
 fn switched_faults_fail_and_fill_any_disk() {
-    let (under, faults) = (FaultyDisk::new(), DiskFaults::default());
+    let under = FaultyDisk::new();
+    let faults = DiskFaults::default();
     let disk = faults.wrap(as_disk(&under));
     let file = file(&*disk, "/a");
     file.write_at(0, &[0; 10]).unwrap();
@@ -98,7 +99,8 @@ fn switched_faults_fail_and_fill_any_disk() {
 #[test]
 fn a_stalled_or_slow_sync_wakes_when_the_fault_changes() {
     for fault in [DiskFault::Stall, DiskFault::Slow(Duration::from_hours(1))] {
-        let (under, faults) = (FaultyDisk::new(), DiskFaults::default());
+        let under = FaultyDisk::new();
+        let faults = DiskFaults::default();
         let file = file(&*faults.wrap(as_disk(&under)), "/a");
         faults.set(fault);
         let (done, finished) = mpsc::channel();

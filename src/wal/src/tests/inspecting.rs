@@ -88,7 +88,8 @@ fn data_dir() -> FaultyDisk {
     .unwrap();
     let (mut wal, _) = dir.open_wal().unwrap();
     (0..9).for_each(|_| drop(append(&mut wal, 400)));
-    let (configuration, digest) = (Configuration::without_addresses([NodeId(3)]), Digest([1; 32]));
+    let configuration = Configuration::without_addresses([NodeId(3)]);
+    let digest = Digest([1; 32]);
     let meta = SnapshotMeta { index: Index(4), epoch: Epoch(1), configuration, digest, pieces: 1 };
     let mut writer = dir.open_snapshots().unwrap().begin(meta).unwrap();
     writer.put(0, &[5; 100]).unwrap();

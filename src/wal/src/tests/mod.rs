@@ -127,7 +127,9 @@ impl Model {
         let (wal, opened) = open(&disk)?;
         self.check(&opened);
         self.written.truncate(opened.next_lsn.0 as usize - 1);
-        (self.disk, self.wal, self.run) = (disk, wal, self.run + 1);
+        self.disk = disk;
+        self.wal = wal;
+        self.run = self.run + 1;
         self.durable = self.wal.durable();
         Ok(())
     }

@@ -156,8 +156,8 @@ fn a_truncated_or_foreign_snapshot_is_refused() {
 fn a_snapshot_whose_name_was_not_durable_is_durable_after_the_directory_is_opened() {
     let disk = disk();
     write(&open_snapshots(&disk).unwrap(), 5, 1).unwrap();
-    let (path, elsewhere) =
-        (Path::new(SNAPSHOTS).join("0000000000000005.snap"), Path::new(SNAPSHOTS).join("elsewhere"));
+    let path = Path::new(SNAPSHOTS).join("0000000000000005.snap");
+    let elsewhere = Path::new(SNAPSHOTS).join("elsewhere");
     disk.rename(&path, &elsewhere).unwrap();
     disk.sync_dir(Path::new(SNAPSHOTS)).unwrap();
     disk.rename(&elsewhere, &path).unwrap();

@@ -47,7 +47,8 @@ fn a_batch_takes_one_write_and_one_sync() {
 fn a_probe_waits_for_the_disk_and_changes_nothing() {
     let mut model = Model::new();
     model.batch(&[10; 3]).unwrap();
-    let (counters, before) = (model.wal.counters(), model.disk.counters());
+    let counters = model.wal.counters();
+    let before = model.disk.counters();
     model.wal.probe().unwrap();
     assert_eq!(model.wal.sync().unwrap(), Lsn(3));
     let after = model.disk.counters();

@@ -167,7 +167,8 @@ fn show_batch(
     }));
     let Some(render) = inspection.render else { return };
     for (lsn, record) in records_of(buf, batch) {
-        let (lsn, bytes) = (lsn.0, record.len() as u64);
+        let lsn = lsn.0;
+        let bytes = record.len() as u64;
         visit(Entry::Record(RecordReport { lsn, bytes, text: render(&record) }));
     }
 }

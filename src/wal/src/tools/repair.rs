@@ -79,7 +79,8 @@ pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, 
     let files = || {
         Ok::<_, WalError>((snapshot_indices(disk, &dir.join(SNAPSHOTS))?, segment_ids(disk, &dir.join(LOG))?))
     };
-    let (before, found) = (files()?, read(disk, dir));
+    let before = files()?;
+    let found = read(disk, dir);
     if files()? != before || found.as_ref().is_ok_and(|found| found.damage.is_some()) {
         return Err(WalError::InUse { dir: dir.to_owned() });
     }
@@ -112,7 +113,9 @@ fn read(disk: &dyn Disk, dir: &Path) -> Result<Readable, WalError> {
 type Records = Vec<(Lsn, Bytes)>;
 
 fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, Option<Damage>), WalError> {
-    let (mut scans, mut records, mut unreadable) = (Vec::new(), Vec::new(), None);
+    let mut scans = Vec::new();
+    let mut records = Vec::new();
+    let mut unreadable = None;
     let ids = segment_ids(disk, dir)?;
     for id in &ids {
         let path = segment_path(dir, *id);

@@ -74,7 +74,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ExportArgs) -> CliResu
             "etcd does not have the same data, perhaps because others write to it".to_owned(),
         ));
     }
-    let (keys, leases) = (copy.keys.len() as u64, copy.leases.len() as u64);
+    let keys = copy.keys.len() as u64;
+    let leases = copy.leases.len() as u64;
     let text = format!(
         "exported and compared {} and {}",
         counted(keys, "key", "keys"),
@@ -104,7 +105,8 @@ fn put_of(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
 /// Writes one key at a time in the order of their creation, which decides who holds a lock. Keys with a lease come
 /// last, because a lease's time runs from its grant.
 async fn write(etcd: &Client, contents: &Contents, bar: ProgressBar) -> Result<(), Error> {
-    let (mut keys, mut leases) = (Vec::from_iter(&contents.keys), contents.leases.clone());
+    let mut keys = Vec::from_iter(&contents.keys);
+    let mut leases = contents.leases.clone();
     keys.sort_by_key(|kv| (kv.lease != 0, kv.create_revision));
     for kv in bar.wrap_iter(keys.into_iter()) {
         if let Some((id, ttl)) = leases.remove_entry(&kv.lease) {

@@ -138,7 +138,8 @@ async fn check(context: &mut Context<'_>, connector: Connector, imported: &Conte
         return Err(CliError::failed("the new cluster does not have the same data as etcd")
             .hint("do not use the new cluster, and please report this"));
     }
-    let (keys, leases) = (expected.len() as u64, found.leases.len() as u64);
+    let keys = expected.len() as u64;
+    let leases = found.leases.len() as u64;
     let ended = match ended.len() as u64 {
         0 => String::new(),
         count => format!("; {} ended in the meantime", counted(count, "lease", "leases")),

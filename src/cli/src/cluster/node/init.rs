@@ -40,7 +40,8 @@ impl Origin {
         target: &RestoreTarget,
         first_starts: &FirstStarts,
     ) -> CliResult<Option<DataId>> {
-        let (id, data_dir) = (target.id, &target.data_dir);
+        let id = target.id;
+        let data_dir = &target.data_dir;
         if let Some(backup) = &self.restore {
             self.bump.warning().inspect(|text| context.out.warn(text));
             let origin = restore(
@@ -109,7 +110,8 @@ pub(super) fn run(
     origin: &Origin,
 ) -> CliResult {
     let target = files.locate(context, config, file)?;
-    let (id, dir) = (target.id, &target.data_dir);
+    let id = target.id;
+    let dir = &target.data_dir;
     CredentialSource::new(config, id, &files.certificate_of(file, id)).load()?;
     if origin.restore.is_none() && has_data(dir) {
         read_identity(&RealDisk, dir)?;

@@ -72,7 +72,8 @@ pub(super) fn run(
         .ok()
         .flatten()
         .ok_or_else(|| CliError::failed("the user consensusctl was not created"))?;
-    let (uid, gid) = (user.uid.as_raw(), user.gid.as_raw());
+    let uid = user.uid.as_raw();
+    let gid = user.gid.as_raw();
     let digests = install_files(context, config, file, id, (uid, gid), &record)?;
     if creates {
         let mut init = Command::new(program);
@@ -125,7 +126,8 @@ fn install_files(
     (uid, gid): (u32, u32),
     record: &Path,
 ) -> CliResult<String> {
-    let (last, mut digests) = (fs::read_to_string(record).unwrap_or_default(), Vec::new());
+    let last = fs::read_to_string(record).unwrap_or_default();
+    let mut digests = Vec::new();
     let keys = host_files(config, file, id).into_iter().skip(1).map(|name| {
         // The node replaces only the certificate that the cluster's own CA has issued.
         let is_own = config.pki.is_none() && name == certificate_file(Path::new(""), id);
@@ -138,7 +140,8 @@ fn install_files(
     for (from, to, access) in
         keys.filter(|(from, ..)| from.exists()).chain([(file.into(), CONFIG.into(), PUBLIC)])
     {
-        let (new, old) = (String::from_utf8_lossy(&read(&from)?).into_owned(), read_regular(&to));
+        let new = String::from_utf8_lossy(&read(&from)?).into_owned();
+        let old = read_regular(&to);
         let line =
             |text: &str| format!("{} {}\n", Hasher::new(0).bytes(text.as_bytes()).finish(), to.display());
         digests.push(line(&new));

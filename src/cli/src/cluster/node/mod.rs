@@ -220,7 +220,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
 
 /// The file with the node's private key, if the protocol signs.
 fn key_file(args: &NodeFiles, config: &ClusterConfig, id: u64) -> CliResult<Option<PathBuf>> {
-    let (protocol, signs) = (config.protocol, config.entry().signs);
+    let protocol = config.protocol;
+    let signs = config.entry().signs;
     if !signs {
         return match &args.key {
             Some(_) => Err(CliError::usage(format!("{protocol} does not use keys: remove --key"))),

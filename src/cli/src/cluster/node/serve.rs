@@ -29,8 +29,10 @@ pub(crate) async fn serve(
     (mut signals, log): (Signals, &Log),
     abandoned: impl Future<Output = ()>,
 ) -> CliResult {
-    let (id, data_dir, mut config, had_terminal) =
-        (start.id, start.data_dir.clone(), load()?, has_terminal());
+    let id = start.id;
+    let data_dir = start.data_dir.clone();
+    let mut config = load()?;
+    let had_terminal = has_terminal();
     let node = node_config(&config, start)?;
     let address = config
         .member(id)

@@ -25,7 +25,8 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
             .hint("leave out --data-dir to examine its cluster"));
     }
     let report = verify(&RealDisk, dir)?;
-    let (identity, quoted) = (report.identity.as_ref(), shell_path(dir));
+    let identity = report.identity.as_ref();
+    let quoted = shell_path(dir);
     let entry =
         identity.and_then(|it| registry::find(&it.protocol)).unwrap_or_else(registry::default_protocol);
     let config = file.map_or_else(|| Ok(ClusterConfig::defaults(entry)), ClusterConfig::load)?;
@@ -80,7 +81,8 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
 
 /// Times a few small writes to a file without a name.
 fn time_syncs(dir: &Path) -> std::io::Result<Vec<Duration>> {
-    let (file, clock) = (tempfile::tempfile_in(dir)?, Clock::start());
+    let file = tempfile::tempfile_in(dir)?;
+    let clock = Clock::start();
     let sync = |_| {
         let began = clock.now();
         file.write_all_at(&[0; 512], 0).and_then(|()| file.sync_data()).map(|()| clock.now().since(began))

@@ -20,7 +20,8 @@ fn undo(finding: &Finding, roster: &Roster) -> Option<String> {
     let Some(node) = roster.nodes.iter().find(|node| finding.nodes.contains(&node.id)) else {
         return (finding.kind == Kind::NoQuorum && !roster.healing().is_empty()).then(|| "heal".to_owned());
     };
-    let (id, has_disk_fault) = (node.id, node.disk != DiskFault::Ok);
+    let id = node.id;
+    let has_disk_fault = node.disk != DiskFault::Ok;
     let is_of_links = matches!(
         finding.kind,
         Kind::NodeIsolated

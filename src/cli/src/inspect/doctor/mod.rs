@@ -56,8 +56,9 @@ struct Diagnosis {
 
 pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResult {
     let archive = args.bundle.as_deref().map(|file| NewFile::begin(file, context.out)).transpose()?;
-    let (mut page, width, mut logs) =
-        (Page::default(), context.out.screen().map(|(columns, _)| columns), args.log_file);
+    let mut page = Page::default();
+    let width = context.out.screen().map(|(columns, _)| columns);
+    let mut logs = args.log_file;
     let (health, found, details) = if let Some(dir) = &args.data_dir {
         context.select.refuse(&["--endpoints", "--cacert", "--cert"], "no node is asked")?;
         let (found, report) = directory::examine(dir, context.select.config.as_deref())?;

@@ -161,7 +161,8 @@ fn detailed(status: &ClusterStatus, widths: &Widths) -> Page {
         ];
         Some(cells.iter().map(|cell| Span::plain(cell)).collect())
     };
-    let (mut page, rows) = (render(status, widths), status.nodes.iter().filter_map(row).collect::<Vec<_>>());
+    let mut page = render(status, widths);
+    let rows = status.nodes.iter().filter_map(row).collect::<Vec<_>>();
     if !rows.is_empty() {
         page.gap();
         page.table(&["at", "hears", "round trip", "loss", "fsync", "free disk"], rows, None);
@@ -226,7 +227,8 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
     fn column(title: &'static str, rank: u8, cell: impl Fn(&ObservedNode) -> String + 'static) -> Column {
         Column { title, rank, cell: Box::new(move |node| Span::plain(&cell(node))) }
     }
-    let (vocabulary, show_epoch) = (status.entry().vocabulary, status.entry().show_epoch);
+    let vocabulary = status.entry().vocabulary;
+    let show_epoch = status.entry().show_epoch;
     let mut columns = vec![
         column("id", 0, |node| node.id.to_string()),
         column("address", 5, |node| node.address.clone()),

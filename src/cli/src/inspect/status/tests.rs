@@ -27,7 +27,8 @@ fn stop(nodes: &mut [Known], id: u64) {
 fn lose_leader(nodes: &mut [Known]) {
     for node in nodes.iter_mut().filter(|(_, answer)| answer.is_some()) {
         let report = report(node);
-        (report.replica.leader, report.replica.role) = (None, Role::Follower);
+        report.replica.leader = None;
+        report.replica.role = Role::Follower;
         report.replica.why.push("no leader known for 1.0 s".to_owned());
     }
 }

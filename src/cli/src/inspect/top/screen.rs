@@ -161,7 +161,8 @@ impl Screen {
     }
 
     fn draw_nodes(&self, frame: &mut Frame<'_>, area: Rect) {
-        let (vocabulary, show_epoch) = (self.status.entry().vocabulary, self.status.entry().show_epoch);
+        let vocabulary = self.status.entry().vocabulary;
+        let show_epoch = self.status.entry().show_epoch;
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let row = |(position, node): (usize, &ObservedNode)| {
             let role = node.role().map_or("-", |role| vocabulary.role(role.name()));

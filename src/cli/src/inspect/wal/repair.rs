@@ -36,7 +36,8 @@ pub(crate) struct RepairArgs {
 
 pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResult {
     let id = args.id;
-    let (dir, start_empty) = (data_dir(context, args)?, start_empty(context, args)?);
+    let dir = data_dir(context, args)?;
+    let start_empty = start_empty(context, args)?;
     let spinner = context.out.spinner("reading the log");
     let found = read(&dir, &start_empty)?;
     spinner.finish_and_clear();

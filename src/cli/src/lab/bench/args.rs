@@ -228,7 +228,8 @@ impl Settings {
         let needed =
             clusters.systems.iter().map(nodes).max().unwrap_or(0) * bytes.last().unwrap_or(&0) / 2 * 3;
         if let Some(memory) = usable_memory().filter(|memory| *memory < needed) {
-            let (needed, memory) = (needed >> 20, memory >> 20);
+            let needed = needed >> 20;
+            let memory = memory >> 20;
             return Err(CliError::usage(format!(
                 "--mib: the nodes would need {needed} MiB of memory, and there are {memory}"
             ))
@@ -316,8 +317,10 @@ impl LoadArgs {
             system_calls: self.syscalls,
         };
         let rounds = self.rounds.unwrap_or(if self.is_comparison() { ROUNDS } else { 1 });
-        let (concurrency, plot) = (distinct(self.concurrency.clone()), self.plot.clone());
-        let (keys, history) = (vec![load.keys], self.history.clone());
+        let concurrency = distinct(self.concurrency.clone());
+        let plot = self.plot.clone();
+        let keys = vec![load.keys];
+        let history = self.history.clone();
         Ok(Settings { target: self.target(&load)?, keys, load, concurrency, rounds, plot, history })
     }
 

@@ -271,7 +271,8 @@ fn save(
 ) -> CliResult {
     let Recorded { mut history, is_full } = recorded;
     if is_full {
-        let (calls, mib) = (history.operations.len(), MAX_HISTORY_BYTES >> 20);
+        let calls = history.operations.len();
+        let mib = MAX_HISTORY_BYTES >> 20;
         context
             .out
             .warn(&format!("the measurement ended early: its {calls} calls fill the history's {mib} MiB"));

@@ -201,7 +201,8 @@ impl<'a> BenchResults<'a> {
             });
         }
         if self.interrupted {
-            let (done, planned) = (self.measurements.len(), self.planned);
+            let done = self.measurements.len();
+            let planned = self.planned;
             let last = if self.load.operation == Operation::Growth { "" } else { ", the last one cut short" };
             return Err(CliError::failed(format!(
                 "interrupted: {done} of {planned} measurements{last}; nothing is left running"
@@ -209,8 +210,9 @@ impl<'a> BenchResults<'a> {
         }
         let failed = |one: &&Measurement| one.figures.errors.total() > one.figures.commands;
         if let Some(one) = self.measurements.iter().find(failed) {
-            let (protocol, errors, answered) =
-                (&one.protocol, one.figures.errors.total(), one.figures.commands);
+            let protocol = &one.protocol;
+            let errors = one.figures.errors.total();
+            let answered = one.figures.commands;
             return Err(CliError::failed(format!(
                 "{protocol}: more commands failed ({errors}) than were answered ({answered}), so the results mean little"
             )));

@@ -186,7 +186,8 @@ impl FromStr for Shard {
 
 /// The first seed of a sweep, and the number of seeds.
 fn seeds(args: &SimArgs, options: &RunOptions) -> Result<(u64, u64), CliError> {
-    let (first, is_single) = (options.seed, args.seed.is_some() || options.schedule.is_some());
+    let first = options.seed;
+    let is_single = args.seed.is_some() || options.schedule.is_some();
     let all = args.seeds.unwrap_or(if is_single { 1 } else { DEFAULT_SEEDS });
     let Shard { index, count } = args.shard.unwrap_or(Shard { index: 0, count: 1 });
     if first.checked_add(all - 1).is_none() {
@@ -359,7 +360,8 @@ fn verdict(summary: SweepSummary<'_>, outcome: &SweepReport, require_probes: boo
         return Err(CliError::new(Exit::Violated, violation_message(&failure, outcome)).hint(failure.replay));
     }
     if let Some((seed, why)) = outcome.unknown.first() {
-        let (unknown, all) = (outcome.unknown.len(), counted(outcome.runs, "history", "histories"));
+        let unknown = outcome.unknown.len();
+        let all = counted(outcome.runs, "history", "histories");
         let message = format!("no verdict on {unknown} of {all}; the first is from seed {seed}: {why}");
         return Err(CliError::unknown(message).hint(format!(
             "search longer: repeat this with --seed {seed} --history FILE and without --seeds, then run: consensusctl check --time 10m FILE"
@@ -548,7 +550,8 @@ fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
         return out.document(summary);
     }
     if let Some(failure) = &summary.failure {
-        let (kept, before) = (failure.faults.len(), counted(failure.faults_before as u64, "fault", "faults"));
+        let kept = failure.faults.len();
+        let before = counted(failure.faults_before as u64, "fault", "faults");
         let faults =
             if failure.is_scripted { String::new() } else { format!(", with {kept} of its {before}") };
         out.line(&format!("the last steps of seed {} ({}){faults}:", failure.seed, failure.cast))?;

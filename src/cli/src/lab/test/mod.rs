@@ -235,7 +235,8 @@ fn applicable<'a>(
     scenarios: &'a [Scenario],
     subjects: &'a [Subject],
 ) -> CliResult<Vec<TestCase<'a>>> {
-    let (mut cases, mut refused) = (Vec::new(), Vec::new());
+    let mut cases = Vec::new();
+    let mut refused = Vec::new();
     for (scenario, subject) in
         subjects.iter().flat_map(|subject| scenarios.iter().map(move |it| (it, subject)))
     {
@@ -331,7 +332,8 @@ async fn run_all(
     let bar = context.out.progress(cases.len() as u64, "starting");
     let mut reports: Vec<Report> = Vec::new();
     for (scenario, subject) in cases {
-        let (line, path) = (bar.clone(), format!("{} with {}", scenario.name, subject.name()));
+        let line = bar.clone();
+        let path = format!("{} with {}", scenario.name, subject.name());
         let tell = move |what: &str| line.set_message(format!("{path}: {what}"));
         let ended = Box::pin(scenario::run(scenario, subject, setup, interrupt.subscribe(), tell)).await;
         let ended = match ended {

@@ -8,7 +8,8 @@ const MAX_EXACT: u128 = (1 << 53) - 1;
 /// Turns integers above `MAX_EXACT` into strings. This works on the text, because a `Value` would lose the order of the
 /// fields.
 pub(super) fn quote_large_integers(json: &str) -> String {
-    let (mut quoted, mut rest) = (String::with_capacity(json.len()), json);
+    let mut quoted = String::with_capacity(json.len());
+    let mut rest = json;
     while let Some(start) = rest.find(|c| matches!(c, '"' | '-' | '0'..='9')) {
         let (token, after) = rest[start..].split_at(token_length(&rest[start..]));
         let is_large = token.parse::<i128>().is_ok_and(|number| number.unsigned_abs() > MAX_EXACT);

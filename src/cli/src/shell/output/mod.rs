@@ -68,7 +68,8 @@ struct Capabilities {
 impl Output {
     /// Prints to the process's own streams.
     pub(crate) fn new(format: Format) -> Self {
-        let (term, no_color) = (env::var_os("TERM"), env::var_os("NO_COLOR"));
+        let term = env::var_os("TERM");
+        let no_color = env::var_os("NO_COLOR");
         let capabilities = |terminal| capabilities(terminal, term.as_deref(), no_color.as_deref());
         Self {
             format,
@@ -108,7 +109,8 @@ impl Output {
         match outputs.into_iter().filter(|file| files::is_standard(file.as_ref())).count() {
             0 => {}
             1 => {
-                (self.results, self.terminal) = (Box::new(io::stderr()), io::stderr().is_terminal());
+                self.results = Box::new(io::stderr());
+                self.terminal = io::stderr().is_terminal();
                 self.result_capabilities = self.message_capabilities;
             }
             _ => return Err(CliError::usage("only one file can go to standard output")),
@@ -412,7 +414,8 @@ mod tests {
     }
 
     fn output(format: Format) -> (Output, Shared, Shared) {
-        let (results, messages) = (Shared::default(), Shared::default());
+        let results = Shared::default();
+        let messages = Shared::default();
         (Output::to(format, Box::new(results.clone()), Box::new(messages.clone())), results, messages)
     }
 
@@ -481,7 +484,8 @@ mod tests {
         let on = |terminal, term: &str, no_color: &str| {
             capabilities(terminal, Some(OsStr::new(term)), Some(OsStr::new(no_color)))
         };
-        let (all, none) = (Capabilities { cursor: true, colour: true }, Capabilities::default());
+        let all = Capabilities { cursor: true, colour: true };
+        let none = Capabilities::default();
         assert_eq!(on(true, "xterm", ""), all);
         assert_eq!(capabilities(true, None, None), all);
         assert_eq!(on(true, "xterm", "1"), Capabilities { cursor: true, colour: false });

@@ -160,7 +160,8 @@ impl Page {
 
 /// Wraps text between words. The lines after the first one begin with `indent`.
 fn wrap(text: &str, columns: usize, indent: &str) -> Vec<String> {
-    let (mut lines, mut line) = (Vec::new(), String::new());
+    let mut lines = Vec::new();
+    let mut line = String::new();
     for word in text.split(' ') {
         let full = line.width() + 1 + word.width() > columns;
         if full && !line.trim().is_empty() {

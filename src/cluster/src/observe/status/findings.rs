@@ -225,7 +225,9 @@ fn of_report(report: &NodeStatus) -> Vec<Finding> {
             &format!("its client port cannot be reached from here: {address}"),
         ));
     }
-    let (used, quota, disk) = (report.store_bytes, report.quota_bytes, report.measurements.disk);
+    let used = report.store_bytes;
+    let quota = report.quota_bytes;
+    let disk = report.measurements.disk;
     if report.is_near_quota() && report.alarms.is_empty() {
         findings.push(Finding::new(
             FindingKind::QuotaNear,

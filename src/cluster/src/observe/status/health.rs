@@ -26,7 +26,8 @@ pub enum Health {
 /// The node that a quorum follows, although the node does not confirm that it leads. Perhaps only the caller cannot
 /// reach the node. A faulty primary also keeps its role until a request waits for it, which then succeeds.
 pub(super) fn absent_leader(status: &ClusterStatus) -> Option<u64> {
-    let (entry, voters) = (status.entry(), || status.nodes.iter().filter(|node| node.votes()));
+    let entry = status.entry();
+    let voters = || status.nodes.iter().filter(|node| node.votes());
     let quorum = entry.quorum(voters().count() as u64) as usize;
     let is_followed = |leader: &&ObservedNode| {
         let follows = |node: &&ObservedNode| {
@@ -118,5 +119,6 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     };
     let serves = matches!(status.health, Health::Healthy | Health::Degraded);
     status.tolerates_more = serves.then(|| status.tolerates.min(sound.len().saturating_sub(quorum) as u64));
-    (status.healthy, status.findings) = (status.health == Health::Healthy, found);
+    status.healthy = status.health == Health::Healthy;
+    status.findings = found;
 }

@@ -109,7 +109,8 @@ impl StatusCollector {
         mut answers: StatusReplies,
         with_digest: bool,
     ) -> ClusterStatus {
-        let (goal, limit) = (committed(info, &answers), Instant::now() + REMOTE_TIMEOUT);
+        let goal = committed(info, &answers);
+        let limit = Instant::now() + REMOTE_TIMEOUT;
         let mut late = lagging(info, &answers, goal);
         for _ in 0..HEALTHY_LAG.as_millis() / RETRY_INTERVAL.as_millis() {
             if late.is_empty() || Instant::now() > limit {

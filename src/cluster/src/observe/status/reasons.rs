@@ -112,7 +112,8 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
         .iter()
         .map(|node| reachable.iter().filter(|other| !node.cut_off_from.contains(&other.id)).count());
     if reachable.len() < needed {
-        let (there, all) = (reachable.len(), honest.len());
+        let there = reachable.len();
+        let all = honest.len();
         causes.push(format!("no quorum: {there} of {all} {who} reachable, {needed} needed"));
     } else if status.leader.is_none() && together.max().unwrap_or_default() < needed {
         causes.push(format!("no quorum: no {needed} {who} can reach each other"));

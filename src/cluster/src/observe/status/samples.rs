@@ -56,7 +56,8 @@ pub fn assessed(entry: &Entry, nodes: Vec<Known>, partition: Partition) -> Clust
 
 pub fn in_state(id: u64, state: NodeState, why: Option<&str>) -> Known {
     let (mut info, _) = node(id, None);
-    (info.state, info.why) = (state, why.map(str::to_owned));
+    info.state = state;
+    info.why = why.map(str::to_owned);
     (info, None)
 }
 

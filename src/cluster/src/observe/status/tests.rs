@@ -163,12 +163,14 @@ fn a_node_behind_the_commit_index_of_the_leader_is_neither_converged_nor_healthy
 fn nodes_that_are_equal_but_have_not_caught_up_with_the_log_have_not_converged() {
     let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
     for node in &mut nodes {
-        (report(node).replica.applied, report(node).replica.committed) = (0, 0);
+        report(node).replica.applied = 0;
+        report(node).replica.committed = 0;
     }
     let missing = Condition::Converged.missing(&status_of(nodes.clone())).unwrap();
     assert!(missing.contains("last index is 10, node 1 has applied 0"), "{missing}");
     for node in &mut nodes {
-        (report(node).replica.leader, report(node).replica.last) = (None, 0);
+        report(node).replica.leader = None;
+        report(node).replica.last = 0;
     }
     let missing = Condition::Converged.missing(&status_of(nodes)).unwrap();
     assert!(missing.contains("no leader"), "{missing}");
@@ -195,8 +197,10 @@ fn with_adversaries(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Know
         let lying = &mut nodes[*adversary as usize - 1];
         lying.0.malicious = Some("silent".to_owned());
         let report = report(lying);
-        (report.replica.applied, report.replica.committed, report.replica.last, report.digest) =
-            (3, 3, 3, Some("cd".to_owned()));
+        report.replica.applied = 3;
+        report.replica.committed = 3;
+        report.replica.last = 3;
+        report.digest = Some("cd".to_owned());
     }
     change(&mut nodes);
     assessed(pbft(), nodes, Partition::default())
@@ -234,7 +238,9 @@ fn an_adversary_does_not_make_up_for_an_honest_node() {
 fn the_claim_of_an_adversary_to_lead_is_ignored_without_a_quorum() {
     let claims = |nodes: &mut [Known]| {
         let report = report(&mut nodes[3]);
-        (report.replica.leader, report.replica.epoch, report.replica.role) = (Some(4), 9, Role::Leader);
+        report.replica.leader = Some(4);
+        report.replica.epoch = 9;
+        report.replica.role = Role::Leader;
     };
     assert_eq!(with_adversaries(1, &[4], claims).leader, Some(1));
     assert_eq!(with_adversaries(1, &[], claims).leader, Some(1), "even if nobody knows that it lies");
@@ -245,7 +251,8 @@ fn an_unknown_adversary_cannot_make_the_others_look_bad() {
     for adversary in [1, 4] {
         let status = with_adversaries(1, &[], |nodes| {
             let report = report(&mut nodes[adversary - 1]);
-            (report.replica.applied, report.replica.committed) = (u64::MAX, u64::MAX);
+            report.replica.applied = u64::MAX;
+            report.replica.committed = u64::MAX;
             let alone = consensusctl_core::Configuration::without_addresses([consensusctl_core::NodeId(
                 adversary as u64,
             )]);
@@ -321,7 +328,8 @@ fn accusations_of_honest_nodes_are_combined_and_those_of_adversaries_ignored() {
             let conviction = Conviction { id: accused, pieces: report.id, newest: what.to_owned() };
             // Each holder counts once.
             report.replica.convicted.extend([conviction.clone(), conviction]);
-            let (why, times) = ("it sends nothing".to_owned(), report.id);
+            let why = "it sends nothing".to_owned();
+            let times = report.id;
             for why in [why, "it was not heard from".to_owned()] {
                 report.replica.suspicions.push(Suspicion { id: accused, what: "silent".into(), why, times });
             }
@@ -345,7 +353,8 @@ fn deliberate_silence_is_not_suspicious() {
             if report.id == 2 {
                 continue;
             }
-            let (what, why) = ("silent".into(), "not heard from for 4 s".to_owned());
+            let what = "silent".into();
+            let why = "not heard from for 4 s".to_owned();
             report.replica.suspicions.push(Suspicion { id: 2, what, why, times: 1 });
         }
     };

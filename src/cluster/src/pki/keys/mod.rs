@@ -179,12 +179,14 @@ pub(crate) fn adopt_operator_key(
     dir: &ClusterDir,
 ) -> Result<Option<String>> {
     let id = NodeId::OPERATOR.0;
-    let (from, to) = (file_of(config, file.parent().unwrap_or(file), id), dir.key(id));
+    let from = file_of(config, file.parent().unwrap_or(file), id);
+    let to = dir.key(id);
     if to.exists() {
         return Ok(None);
     }
     if let Err(error) = secret_of(config, id, &from) {
-        let (to, why) = (to.display(), error.message);
+        let to = to.display();
+        let why = error.message;
         return Ok(Some(format!("warning: membership changes need the operator's key in {to}: {why}")));
     }
     to.parent().map_or(Ok(()), create_private)?;

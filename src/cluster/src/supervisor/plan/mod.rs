@@ -110,7 +110,8 @@ impl LaunchOptions {
             return Ok(());
         }
         let replace = format!("consensusctl cluster new --replace-id {}", shell_path(file));
-        let (id, file) = (old.cluster_id, file.display());
+        let id = old.cluster_id;
+        let file = file.display();
         Err(Error::failed(format!(
             "{file} has the cluster_id {id:#018x} of the data that --fresh would delete"
         ))
@@ -143,7 +144,8 @@ impl LaunchOptions {
         }
         let ids =
             |config: &ClusterConfig| config.members.iter().map(|member| member.id).collect::<BTreeSet<_>>();
-        let (has, wants) = (ids(data), ids(wanted));
+        let has = ids(data);
+        let wants = ids(wanted);
         if has.len() != wants.len() {
             return refused(format!("{}, not {}", counted(has.len() as u64, "node", "nodes"), wants.len()));
         }

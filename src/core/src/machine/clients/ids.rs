@@ -118,7 +118,8 @@ impl Ids {
 
     /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
     pub(super) fn decode_section(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
-        let (origin, incarnation) = (NodeId::decode(reader)?, reader.u64()?);
+        let origin = NodeId::decode(reader)?;
+        let incarnation = reader.u64()?;
         let mut window = IdWindow { incarnation, ..IdWindow::default() };
         for _ in 0..reader.u32()? {
             let first = reader.u64()?;

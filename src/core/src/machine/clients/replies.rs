@@ -170,8 +170,10 @@ impl OriginHeader {
 
 impl Decode for OriginHeader {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (id, dropped) = (NodeId::decode(reader)?, Option::decode(reader)?);
-        let (uses, count) = (reader.u64()?, reader.u32()?);
+        let id = NodeId::decode(reader)?;
+        let dropped = Option::decode(reader)?;
+        let uses = reader.u64()?;
+        let count = reader.u32()?;
         let mut incarnations: Vec<(u64, Digest)> = Vec::new();
         for _ in 0..count {
             let incarnation = reader.u64()?;

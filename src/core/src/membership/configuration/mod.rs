@@ -296,7 +296,8 @@ impl Configuration {
     /// Whether every quorum of this configuration has a member in common with every quorum of `other`, because they
     /// share a group of voters. One configuration may then directly follow the other.
     pub fn overlaps(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.groups(), other.groups());
+        let ours = self.groups();
+        let theirs = other.groups();
         ours.iter().any(|group| !group.is_empty() && theirs.contains(group))
     }
 }
@@ -442,7 +443,9 @@ impl Configuration {
     pub fn after(&self, change: &MembershipChange, index: Index) -> Self {
         let member = |(id, MemberSpec { address, votes, key }): (&NodeId, &MemberSpec)| {
             let goal = if *votes { Goal::Voter } else { Goal::Learner };
-            let (address, outgoing, incoming) = (address.clone(), *votes, *votes);
+            let address = address.clone();
+            let outgoing = *votes;
+            let incoming = *votes;
             (*id, Member { address, data: None, key: *key, goal, outgoing, incoming })
         };
         let keys = self.keys.iter().chain(&change.keys).map(|(id, key)| (*id, *key)).collect();

@@ -196,7 +196,8 @@ impl Watches {
     /// Cancels a watch. An unknown id has no effect, as in etcd.
     pub fn cancel(&mut self, id: i64) {
         if self.remove(id) {
-            let (revision, what) = (self.position, WatchResponseKind::Cancelled);
+            let revision = self.position;
+            let what = WatchResponseKind::Cancelled;
             self.responses.push_back(WatchResponse { id, revision, what });
         }
     }
@@ -230,7 +231,8 @@ impl Watches {
             let has_begun = !watch.is_behind && watch.has_begun(self.position);
             if watch.request.progress_notify && is_quiet && has_begun {
                 probe!("a quiet watch is notified of progress");
-                let (id, revision) = (*id, self.position);
+                let id = *id;
+                let revision = self.position;
                 self.responses.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
             }
         }
@@ -248,7 +250,8 @@ impl Watches {
         }
         let id = self.behind.pop_front()?;
         let watch = self.by_id.get(&id)?;
-        (self.is_reading, self.reader) = (true, Some(id));
+        self.is_reading = true;
+        self.reader = Some(id);
         Some(CatchUpRead { keys: watch.request.keys.clone(), from: watch.next })
     }
 
@@ -313,7 +316,9 @@ impl Watches {
     /// Passes on the next changes to the watches that are not behind.
     fn pass_on(&mut self, buffer: &EventBuffer) {
         let mut selected: BTreeMap<i64, Vec<Arc<Change>>> = BTreeMap::new();
-        let (mut bytes, mut compared, mut queued) = (0, 0, 0);
+        let mut bytes = 0;
+        let mut compared = 0;
+        let mut queued = 0;
         let mut through = buffer.through();
         for change in buffer.from(self.position + 1) {
             let is_enough = bytes > self.limits.response_bytes
@@ -397,7 +402,8 @@ impl Watches {
             if changes.is_empty() && self.progress_requested {
                 probe!("a watch that is behind reports progress");
                 // Reading can take a long time, and the client should see progress.
-                let (revision, what) = (through, WatchResponseKind::Progress);
+                let revision = through;
+                let what = WatchResponseKind::Progress;
                 self.responses.push_back(WatchResponse { id, revision, what });
             }
         }

@@ -89,7 +89,8 @@ fn text(change: &Change) -> String {
 
 #[test]
 fn a_new_watch_is_sent_what_happens_after_it_was_created() {
-    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let mut node = Node::default();
+    let mut watches = Watches::default();
     node.put("a", "1");
     watches.create(watch(keys("a", ""), 0), &node.buffer);
     watches.create(watch(keys("a", "c"), 0), &node.buffer);
@@ -110,7 +111,8 @@ fn a_new_watch_is_sent_what_happens_after_it_was_created() {
 
 #[test]
 fn a_watch_from_an_earlier_revision_reads_what_it_lacks_and_then_continues_with_the_others() {
-    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let mut node = Node::default();
+    let mut watches = Watches::default();
     (0..100).for_each(|number| node.put("a", &number.to_string()));
     node.jump();
     watches.create(watch(KeyRange::ALL, 2), &node.buffer);
@@ -122,7 +124,8 @@ fn a_watch_from_an_earlier_revision_reads_what_it_lacks_and_then_continues_with_
 
 #[test]
 fn a_watch_whose_start_was_compacted_ends_with_the_oldest_revision() {
-    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let mut node = Node::default();
+    let mut watches = Watches::default();
     node.put("a", "1");
     node.put("a", "2");
     node.delete("a");
@@ -138,7 +141,8 @@ fn a_watch_whose_start_was_compacted_ends_with_the_oldest_revision() {
 
 #[test]
 fn ids_are_assigned_unless_the_client_chooses_them() {
-    let (node, mut watches) = (Node::default(), Watches::default());
+    let node = Node::default();
+    let mut watches = Watches::default();
     for id in [0, 2, 0, 0, 2] {
         watches.create(WatchRequest { id, ..watch(keys("a", ""), 0) }, &node.buffer);
     }
@@ -151,7 +155,8 @@ fn ids_are_assigned_unless_the_client_chooses_them() {
 
 #[test]
 fn a_new_watch_does_not_get_what_was_read_for_a_cancelled_one_with_the_same_id() {
-    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let mut node = Node::default();
+    let mut watches = Watches::default();
     node.put("a", "1");
     node.put("b", "2");
     watches.create(WatchRequest { id: 7, ..watch(keys("a", ""), 1) }, &node.buffer);
@@ -164,7 +169,8 @@ fn a_new_watch_does_not_get_what_was_read_for_a_cancelled_one_with_the_same_id()
 
 #[test]
 fn progress_is_reported_only_when_everything_was_sent() {
-    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let mut node = Node::default();
+    let mut watches = Watches::default();
     node.put("a", "1");
     watches.create(WatchRequest { progress_notify: true, ..watch(KeyRange::ALL, 1) }, &node.buffer);
     watches.request_progress();
@@ -186,12 +192,14 @@ fn progress_is_reported_only_when_everything_was_sent() {
 #[test]
 fn a_large_revision_is_split_only_if_the_client_accepts_fragments() {
     use crate::{TxnOp, TxnRequest};
-    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let mut node = Node::default();
+    let mut watches = Watches::default();
     for fragment in [true, false] {
         watches.create(WatchRequest { fragment, ..watch(KeyRange::ALL, 0) }, &node.buffer);
     }
     let put = |number: u8| {
-        let (key, value) = (Bytes::from(vec![number]), Bytes::from(vec![0; 1 << 20]));
+        let key = Bytes::from(vec![number]);
+        let value = Bytes::from(vec![0; 1 << 20]);
         TxnOp::Put(PutRequest { key, value, ..PutRequest::default() })
     };
     node.execute(&Op::Txn(TxnRequest { success: (0..3).map(put).collect(), ..TxnRequest::default() }));
@@ -206,7 +214,8 @@ fn a_large_revision_is_split_only_if_the_client_accepts_fragments() {
 #[test]
 fn a_huge_revision_for_many_watches_is_queued_for_only_some_of_them_at_a_time() {
     use crate::{TxnOp, TxnRequest};
-    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let mut node = Node::default();
+    let mut watches = Watches::default();
     let ids: Vec<i64> =
         (0..500).filter_map(|_| watches.create(watch(KeyRange::ALL, 0), &node.buffer)).collect();
     std::iter::from_fn(|| watches.next_response()).for_each(drop);
@@ -229,8 +238,8 @@ fn a_huge_revision_for_many_watches_is_queued_for_only_some_of_them_at_a_time() 
 
 #[test]
 fn a_watch_that_joins_the_others_gets_no_response_above_the_usual_size() {
-    let (mut node, mut watches) =
-        (Node::default(), Watches::new(WatchLimits { response_bytes: 1000, ..WatchLimits::default() }));
+    let mut node = Node::default();
+    let mut watches = Watches::new(WatchLimits { response_bytes: 1000, ..WatchLimits::default() });
     (0..50).for_each(|number| node.put("a", &number.to_string()));
     watches.create(watch(KeyRange::ALL, 2), &node.buffer);
     let responses = node.serve(&mut watches);
@@ -309,7 +318,8 @@ proptest! {
 
 #[test]
 fn a_watch_of_a_future_revision_is_told_of_no_earlier_progress() {
-    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let mut node = Node::default();
+    let mut watches = Watches::default();
     node.put("a", "1");
     let ids = [0, 4, -1].map(|from| watches.create(watch(KeyRange::ALL, from), &node.buffer));
     assert_eq!(ids, [Some(0), Some(1), None]);

@@ -181,8 +181,9 @@ impl<C: Control> Harness for Foreign<C> {
                     view.why.extend((answer.leader == 0).then(|| format!("node {id} has no leader")));
                     let leader = id_of(answer.leader);
                     let role = if leader == Some(id) { Role::Leader } else { Role::Follower };
-                    let (epoch, last, applied) =
-                        (answer.raft_term, answer.raft_index, answer.raft_applied_index);
+                    let epoch = answer.raft_term;
+                    let last = answer.raft_index;
+                    let applied = answer.raft_applied_index;
                     Status { role, epoch, leader, last, applied, ..Status::default() }
                 });
             view.nodes.push(NodeView { id, process: node.process, status });

@@ -51,8 +51,8 @@ pub(super) struct Relay {
 
 impl Relay {
     pub(super) fn new() -> Self {
-        let ((questions, mut asked), (groups, known)) =
-            (mpsc::channel(MAX_QUESTIONS), watch::channel(BTreeMap::new()));
+        let (questions, mut asked) = mpsc::channel(MAX_QUESTIONS);
+        let (groups, known) = watch::channel(BTreeMap::new());
         let mut tasks = JoinSet::new();
         // A search takes milliseconds, and nodes that get no answer dial again. So one search serves all who wait.
         tasks.spawn(async move {
@@ -73,8 +73,10 @@ impl Relay {
         let listener = TcpListener::bind(address)
             .await
             .map_err(|error| Error::io(format!("cannot listen on {address}"), &error))?;
-        let (links, questions, is_used, target) =
-            (self.links.subscribe(), self.questions.clone(), self.is_used.clone(), target.to_owned());
+        let links = self.links.subscribe();
+        let questions = self.questions.clone();
+        let is_used = self.is_used.clone();
+        let target = target.to_owned();
         self.tasks.spawn(async move {
             let mut connections = JoinSet::new();
             loop {
@@ -106,7 +108,8 @@ impl Relay {
     /// Replaces the faults of all links. Fails if the nodes connect to each other directly, so that the faults would
     /// have no effect.
     pub(super) async fn set(&self, links: Links) -> Result<(), Error> {
-        let (mut is_used, has_links) = (self.is_used.subscribe(), self.groups.borrow().len() > 1);
+        let mut is_used = self.is_used.subscribe();
+        let has_links = self.groups.borrow().len() > 1;
         if has_links && timeout(FIRST_CONNECTION, is_used.wait_for(|is_used| *is_used)).await.is_err() {
             return Err(Error::failed(
                 "no node has connected to a relay: the nodes must reach each other at {relay}",
@@ -137,7 +140,8 @@ async fn relay(
     until_connected(&links, from, to).await?;
     let mut far = TcpStream::connect(target).await?;
     near.set_nodelay(true).and(far.set_nodelay(true))?;
-    let ((from_near, to_near), (from_far, to_far)) = (near.split(), far.split());
+    let (from_near, to_near) = near.split();
+    let (from_far, to_far) = far.split();
     tokio::try_join!(pass(from_near, to_far, (from, to), &links), pass(from_far, to_near, (to, from), &links))
         .map(drop)
 }
@@ -166,7 +170,9 @@ fn owners(groups: &BTreeMap<Pid, u64>) -> BTreeMap<(u16, u16), u64> {
         .map(|table| fs::read_to_string(table).unwrap_or_default());
     let socket = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
-        let (local, remote, id) = (fields.nth(1)?, fields.next()?, inodes.get(fields.nth(6)?)?);
+        let local = fields.nth(1)?;
+        let remote = fields.next()?;
+        let id = inodes.get(fields.nth(6)?)?;
         let port = |address: &str| u16::from_str_radix(address.rsplit(':').next()?, 16).ok();
         Some(((port(local)?, port(remote)?), *id))
     };
@@ -189,7 +195,8 @@ async fn pass(
         let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
         // An error ends the stream like its end: after the bytes before it, and only if the link works.
         while let Ok(bytes @ 1..) = source.read_buf(&mut buffer).await {
-            let (mut delay, mut transmission) = (Duration::ZERO, Duration::ZERO);
+            let mut delay = Duration::ZERO;
+            let mut transmission = Duration::ZERO;
             for effect in links.borrow().effects(from, to) {
                 match effect {
                     LinkEffect::Delay { by_ms, jitter_ms } => {

@@ -53,8 +53,8 @@ impl Hooks {
     /// Parses the text of a file with hooks.
     pub fn parse(text: &str) -> Result<Self, Mistake> {
         let hooks: Self = toml::from_str(text).map_err(|error| Mistake::of_toml(text, &error))?;
-        let (node, link) =
-            (&["node", "host", "port"][..], &["node", "host", "port", "to_node", "to_host", "to_port"][..]);
+        let node = &["node", "host", "port"][..];
+        let link = &["node", "host", "port", "to_node", "to_host", "to_port"][..];
         let Self { kill, start, pause, resume, cut, heal } = &hooks;
         for (hook, known) in [
             (kill, &["node", "host", "port", "signal"][..]),
@@ -159,7 +159,8 @@ impl Control for HookControl<'_> {
     }
 
     async fn set_links(&mut self, links: &Links) -> Result<(), Error> {
-        let (Hooks { cut, heal, .. }, ids) = (&self.cluster.hooks, 1..=self.cluster.endpoints.len() as u64);
+        let Hooks { cut, heal, .. } = &self.cluster.hooks;
+        let ids = 1..=self.cluster.endpoints.len() as u64;
         // A hook that fails must not keep the other nodes from being healed.
         let mut result = Ok(());
         for from in ids.clone() {
@@ -244,8 +245,8 @@ async fn delete(
     client: &Client,
     KeyRange { key, range_end }: KeyRange,
 ) -> Result<(), consensusctl_client::Error> {
-    let (request, began) =
-        (DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() }, Instant::now());
+    let request = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
+    let began = Instant::now();
     let mut is_first = true;
     loop {
         let has_time = began.elapsed() < STEP_TIMEOUT / 2;

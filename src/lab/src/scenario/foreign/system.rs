@@ -113,8 +113,8 @@ impl Processes {
         command.args(["-c", WRAPPER, "sh", &self.commands[&id]]).process_group(0).stdin(Stdio::piped());
         let mut child =
             command.stdout(log.try_clone().map_err(failed)?).stderr(log).spawn().map_err(failed)?;
-        let (group, pipe) =
-            (Pid::from_raw(child.id().expect("it was not waited for") as i32), child.stdin.take());
+        let group = Pid::from_raw(child.id().expect("it was not waited for") as i32);
+        let pipe = child.stdin.take();
         self.relay.register(id, group);
         self.running.insert(id, (child, group, pipe));
         Ok(())
@@ -164,7 +164,8 @@ pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended,
     let count = run.scenario.cluster.nodes(consensusctl_core::FaultModel::Crash);
     let ports = free_ports(3 * count as u16)?;
     let addresses: Vec<String> = ports.ports().map(|port| format!("127.0.0.1:{port}")).collect();
-    let (mut relay, mut nodes) = (Relay::new(), Vec::new());
+    let mut relay = Relay::new();
+    let mut nodes = Vec::new();
     for (id, [client, peer, relayed]) in (1..=count).zip(addresses.as_chunks().0.iter().cloned()) {
         let dir = temp.path().join(format!("node-{id}"));
         fs::create_dir(&dir).map_err(|error| Error::at("cannot create", &dir, &error))?;
@@ -217,7 +218,8 @@ async fn drive(
     run: &Run<'_>,
 ) -> Result<Ended, RunError> {
     let start = async {
-        let (Foreign { control, nodes, .. }, began) = (&mut *cluster, Instant::now());
+        let Foreign { control, nodes, .. } = &mut *cluster;
+        let began = Instant::now();
         nodes.keys().try_for_each(|id| control.start(*id))?;
         for (id, node) in nodes {
             loop {

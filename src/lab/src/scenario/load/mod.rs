@@ -145,7 +145,8 @@ impl Clients {
             match kind {
                 ClientKind::Reads if number % 2 == 1 => {
                     // They share an id, since only one call is made at a time.
-                    let (id, mut callers) = (self.new_id(), Vec::new());
+                    let id = self.new_id();
+                    let mut callers = Vec::new();
                     for (node, address) in self.trusted() {
                         callers.push(self.caller_at(id, Some(node), address, BRIEF).await?);
                     }
@@ -285,7 +286,8 @@ impl Clients {
             .flat_map(|id| [*id; PENDING_READS])
             .collect::<Vec<_>>()
         {
-            let (caller, range) = (self.caller_of(id, NO_QUORUM).await?, self.journal.range(""));
+            let caller = self.caller_of(id, NO_QUORUM).await?;
+            let range = self.journal.range("");
             self.tasks.spawn(async move { drop(caller.get(range, Consistency::Linearizable).await) });
         }
         tokio::task::yield_now().await;

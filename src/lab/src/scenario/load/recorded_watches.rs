@@ -42,7 +42,8 @@ impl LoadClient for RecordedWatches {
             no_delete: rng.random_ratio(1, 5),
             ..WatchRequest::default()
         };
-        let (end, mut responses) = (Instant::now() + WATCH_DURATION, Vec::new());
+        let end = Instant::now() + WATCH_DURATION;
+        let mut responses = Vec::new();
         if let Ok(mut watch) = node.watch(&request).await {
             self.revision = watch.created;
             let asks_for_progress = rng.random_ratio(2, 3);

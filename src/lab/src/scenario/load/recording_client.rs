@@ -82,7 +82,8 @@ impl RecordingClient {
     /// Discards the history before a revision.
     pub(crate) async fn compact(&self, revision: i64) -> Result<(), Error> {
         let request = CompactionRequest { revision };
-        let (asked, linearizable) = (self.client.compact(request), check::Consistency::Linearizable);
+        let asked = self.client.compact(request);
+        let linearizable = check::Consistency::Linearizable;
         self.call(Op::Compact(request), linearizable, asked, Response::Compact).await.map(drop)
     }
 

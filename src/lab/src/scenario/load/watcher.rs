@@ -66,7 +66,8 @@ impl StoreCopy {
 
     fn apply(&mut self, changes: Changes) -> Result<(), String> {
         for Change { is_deletion, kv, prev_kv } in changes.changes {
-            let (key, revision) = (kv.key.clone(), kv.mod_revision);
+            let key = kv.key.clone();
+            let revision = kv.mod_revision;
             if ![self.revision, self.revision + 1].contains(&revision) {
                 return Err(format!("a change of revision {revision} came after revision {}", self.revision));
             }

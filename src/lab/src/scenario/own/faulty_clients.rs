@@ -117,7 +117,8 @@ async fn write_pair(
             Err(error) => (Err(error.clone()), Err(error)),
         };
         // The receivers are still there: they are awaited below.
-        let (_, _) = (send_a.send(answer_a), send_b.send(answer_b));
+        let _ = send_a.send(answer_a);
+        let _ = send_b.send(answer_b);
     };
     // The order matters: both calls must be in the history before any request is sent.
     let (result_a, result_b, ()) = tokio::join!(call_a, call_b, asking);

@@ -34,7 +34,8 @@ impl OwnCluster {
         let mut callers = Vec::new();
         for _ in 0..CALLERS {
             // A single long attempt, since there is no other address to try and the gateway itself retries.
-            let (id, options) = (clients.new_id(), Options { attempt_timeout: PATIENT.timeout, ..PATIENT });
+            let id = clients.new_id();
+            let options = Options { attempt_timeout: PATIENT.timeout, ..PATIENT };
             callers.push(clients.caller_at(id, None, address, options).await?);
         }
         write_once(&callers, key, WRITES_PER_CALLER).await

@@ -61,7 +61,8 @@ fn copy_of(dir: &ClusterDir, id: u64) -> PathBuf {
 fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
-        let (entry, to) = (entry?.path(), to.to_owned());
+        let entry = entry?.path();
+        let to = to.to_owned();
         let to = to.join(entry.file_name().unwrap_or_default());
         if entry.is_dir() { copy_dir(&entry, &to)? } else { fs::copy(&entry, &to).map(drop)? }
     }

@@ -64,7 +64,8 @@ pub(super) fn check(protocol: &Entry, scenario: &Scenario, engine: &Engine) -> R
 
 /// Starts a cluster, runs the scenario on it, and takes it down.
 pub(super) async fn run(protocol: &'static Entry, run: &Run<'_>) -> Result<(Ended, Keep), RunError> {
-    let (spec, setup) = (&run.scenario.cluster, run.setup);
+    let spec = &run.scenario.cluster;
+    let setup = run.setup;
     let mut config = ClusterConfig::defaults(protocol);
     config.name = Some(super::run::file_name(run.scenario))
         .filter(|name| is_valid_name(name))
@@ -116,8 +117,8 @@ async fn drive(
     own.routines.end().await;
     let mut diagnostics = None;
     if let Some(failure) = &failure {
-        let (status, trouble) =
-            (own.cluster.status(true).await.ok(), journal.observations().last_error.clone());
+        let status = own.cluster.status(true).await.ok();
+        let trouble = journal.observations().last_error.clone();
         // Nodes that run as tasks log to the supervisor's file.
         diagnostics = Some(Diagnostics::collect([own.cluster.dir().supervisor_log()], status, trouble));
         own.draw(run.scenario, failure).await;
@@ -236,10 +237,8 @@ impl OwnCluster {
             _ => {}
         }
         // On a machine whose disk is busy with other work, a node may not answer for seconds.
-        let (started, needs_answer) = (
-            Instant::now(),
-            !matches!(fault, Fault::Kill { .. } | Fault::Restart { .. } | Fault::Pause { .. }),
-        );
+        let started = Instant::now();
+        let needs_answer = !matches!(fault, Fault::Kill { .. } | Fault::Restart { .. } | Fault::Pause { .. });
         loop {
             match self.cluster.inject(fault.clone()).await {
                 Err(_) if needs_answer && started.elapsed() < STEP_TIMEOUT => sleep(POLL).await,

@@ -71,7 +71,8 @@ pub async fn serve_peers(listener: TcpListener, acceptor: Acceptor, routes: Rout
             tokio::time::sleep(CONNECT_TIMEOUT).await;
             continue;
         };
-        let (acceptor, accepted) = (acceptor.clone(), accepted.clone());
+        let acceptor = acceptor.clone();
+        let accepted = accepted.clone();
         handshakes.spawn(async move {
             if stream.set_nodelay(true).is_ok()
                 && let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await

@@ -151,7 +151,8 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, watched) = (self.0.call(uri), self.1.clone());
+        let connecting = self.0.call(uri);
+        let watched = self.1.clone();
         Box::pin(async move {
             let mut stream = CoalescingWriter::dialed(connecting.await?.into_inner());
             if !watched.is_closed() {

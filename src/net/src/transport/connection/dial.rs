@@ -135,7 +135,8 @@ impl<P: Wire> Dialer<P> {
     /// worked. If one lane fails, all lanes are closed: a partly connected peer is harder to understand than a
     /// disconnected one.
     async fn connect(&self) -> Result<Status, Status> {
-        let (peer, (address, endpoint)) = (self.peer.context().peer, &self.addresses[0]);
+        let peer = self.peer.context().peer;
+        let (address, endpoint) = &self.addresses[0];
         let connector = Connector::new(CONNECT_TIMEOUT);
         let Some((handshake, credentials, sender)) = &self.replica else {
             return Ok(self.run_lanes(&self.open(endpoint, connector).await?).await);
@@ -143,15 +144,16 @@ impl<P: Wire> Dialer<P> {
         let (endpoint, distrusted) =
             credentials.to_node(peer, endpoint.clone()).map_err(|error| Status::internal(explain(&error)))?;
         let socket = connector.statistics();
-        let (channel, host) =
-            (self.open(&endpoint, connector).await?, endpoint.uri().host().unwrap_or(address));
+        let channel = self.open(&endpoint, connector).await?;
+        let host = endpoint.uri().host().unwrap_or(address);
         let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), handshake).await;
         // With TLS 1.3, a caller learns only now that its certificate was refused.
         let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
         // Otherwise, false reports of different peers at different times would add up.
         self.peer.reports_removal.store(false, Ordering::Relaxed);
         self.peer.heartbeats.set_dial_error(None);
-        let (link, socket) = (self.peer.context(), socket.borrow().clone());
+        let link = self.peer.context();
+        let socket = socket.borrow().clone();
         let beating =
             prober.beat(Arc::clone(&self.peer.heartbeats).outgoing(link.clone(), sender.clone(), socket));
         Ok(tokio::select! {
@@ -192,7 +194,9 @@ impl<P: Wire> Dialer<P> {
     /// Logs why a connection ended: as a warning if one end refuses the other, which an operator must fix, and
     /// otherwise for debugging.
     fn report(&mut self, why: &Status) {
-        let (peer, address, reason) = (self.peer.context().peer, &self.addresses[0].0, why.message());
+        let peer = self.peer.context().peer;
+        let address = &self.addresses[0].0;
+        let reason = why.message();
         let problem = match why.code() {
             Code::Unauthenticated => format!("the node at {address} is not trusted: {reason}"),
             Code::FailedPrecondition | Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => {

@@ -53,7 +53,8 @@ impl<P: Wire> Shared<P> {
     }
 
     fn admit<T>(&self, request: &Request<T>, introduction: &Introduction) -> Result<StreamOrigin<P>, Status> {
-        let (me, id) = (self.identity.me, introduction.caller);
+        let me = self.identity.me;
+        let id = introduction.caller;
         let refuse = |why: &str| {
             self.report_refusal(request, id, why);
             refusal(why)

@@ -82,8 +82,17 @@ impl<S, M> Filtered<S, M> {
         let mut rng = ChaCha8Rng::seed_from_u64(context.faults.seed());
         rng.set_stream(choices);
         let fault_state = FaultState { rng, free_at: None };
-        let (delayed, last) = (DelayedMessages::default(), MessageId::default());
-        Self { inner, context, direction, fault_state, delayed, stream, messages: 0, last, paused: None }
+        Self {
+            inner,
+            context,
+            direction,
+            fault_state,
+            delayed: DelayedMessages::default(),
+            stream,
+            messages: 0,
+            last: MessageId::default(),
+            paused: None,
+        }
     }
 
     /// The message that was let through last.
@@ -127,7 +136,8 @@ impl<S, M: Message> Filtered<S, M> {
         match self.direction {
             Direction::Out => {
                 self.context.counters.sent(message.size());
-                let (peer, id) = (self.context.peer, self.last);
+                let peer = self.context.peer;
+                let id = self.last;
                 self.context
                     .recorder
                     .record(|| RawEvent::Sent { message: MessageRecord::of(peer, id, &message), held });

@@ -61,8 +61,12 @@ struct State {
 
 impl Heartbeats {
     pub(crate) fn new() -> Self {
-        let (state, incoming, round_trips) = Default::default();
-        Self { origin: Instant::now(), state, incoming, round_trips }
+        Self {
+            origin: Instant::now(),
+            state: Mutex::default(),
+            incoming: watch::Sender::default(),
+            round_trips: Arc::default(),
+        }
     }
 
     fn lock(&self) -> (MutexGuard<'_, State>, Time) {

@@ -51,7 +51,8 @@ impl SharedHandshake {
         durable: impl Fn() -> Lsn + Send + Sync + 'static,
         on_outdated: impl Fn(NodeId) + Send + Sync + 'static,
     ) -> Self {
-        let (durable, on_outdated) = (Box::new(durable), Box::new(on_outdated));
+        let durable = Box::new(durable);
+        let on_outdated = Box::new(on_outdated);
         Self { handshake: Mutex::new(handshake), started: Instant::now(), durable, on_outdated }
     }
 

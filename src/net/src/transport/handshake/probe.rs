@@ -72,7 +72,8 @@ impl<'a> Prober<'a> {
         S: Stream<Item = Heartbeat> + Send + 'static,
     {
         let (guard, dropped) = tokio::sync::oneshot::channel::<()>();
-        let (mut client, mut request) = (self.client.clone(), Request::new(heartbeats.take_until(dropped)));
+        let mut client = self.client.clone();
+        let mut request = Request::new(heartbeats.take_until(dropped));
         introduce(&self.introduction, request.metadata_mut());
         async move {
             let _guard = guard;
@@ -113,7 +114,8 @@ impl<'a> Prober<'a> {
     }
 
     fn verify(&self, answer: Response<Greeting>) -> Result<(), Status> {
-        let (peer, answer) = (self.introduction.callee, unpack(answer.into_inner()));
+        let peer = self.introduction.callee;
+        let answer = unpack(answer.into_inner());
         self.handshake.with(|it, now| it.verify(peer, self.host, &answer, now)).map_err(|why| {
             if why == Handshake::WAITING { Status::unavailable(why) } else { Status::unauthenticated(why) }
         })
@@ -125,7 +127,8 @@ pub(super) async fn apply_faults(link: &LinkContext, direction: Direction) -> Re
     if link.faults.are_clear() {
         return Ok(());
     }
-    let (info, now) = (MessageInfo { peer: link.peer, direction, kind: "Probe", size: 0 }, Instant::now());
+    let info = MessageInfo { peer: link.peer, direction, kind: "Probe", size: 0 };
+    let now = Instant::now();
     let mut state = FaultState { rng: ChaCha8Rng::seed_from_u64(rand::random()), free_at: None };
     let delivery = link.faults.delivery(info, now, &mut state);
     if delivery.copies == 0 {
@@ -147,7 +150,8 @@ impl<P: Wire> ProbeService<P> {
     }
 
     fn answer(&self, peer: NodeId, request: &Request<Greeting>) -> Result<Response<Greeting>, String> {
-        let (host, greeting) = (host_of(request), unpack(request.get_ref().clone()));
+        let host = host_of(request);
+        let greeting = unpack(request.get_ref().clone());
         let answer = self.0.handshake.with(|it, now| it.answer(peer, &host, &greeting, now))?;
         self.0.peers.add(peer).replace_address(Some(greeting.address));
         Ok(Response::new(pack(answer)))

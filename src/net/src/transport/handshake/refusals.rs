@@ -75,7 +75,8 @@ impl Refusals {
 
     /// The links that are currently refused: one sentence each.
     pub(crate) fn descriptions(&self) -> Vec<String> {
-        let (table, now) = (self.lock(), Instant::now());
+        let table = self.lock();
+        let now = Instant::now();
         let all = table.outgoing.values().chain(table.incoming.values());
         all.filter(|problem| now - problem.last < REFUSAL_LIFETIME)
             .map(|problem| problem.text.clone())
@@ -103,7 +104,8 @@ mod tests {
 
     #[test]
     fn a_problem_is_logged_when_it_is_new_and_repeated_only_after_a_while() {
-        let (mut problems, now) = (BTreeMap::new(), Instant::now());
+        let mut problems = BTreeMap::new();
+        let now = Instant::now();
         let mut should_log = |text: &str, at| record(&mut problems, 1, text.to_owned(), at);
         assert!(should_log("another cluster", now));
         assert!(!should_log("another cluster", now + WARNING_INTERVAL / 2));

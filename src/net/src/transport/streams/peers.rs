@@ -27,8 +27,14 @@ pub(crate) struct Peers<P: Wire> {
 
 impl<P: Wire> Peers<P> {
     pub(crate) fn new(context: LinkContext, checker: P::Checker, inbox: InboxSender<P::Message>) -> Self {
-        let (known, removed, refusals) = (RwLock::default(), RwLock::default(), Arc::default());
-        Self { known, removed, context, refusals, checker, inbox }
+        Self {
+            known: RwLock::default(),
+            removed: RwLock::default(),
+            context,
+            refusals: Arc::default(),
+            checker,
+            inbox,
+        }
     }
 
     pub(crate) fn get(&self, id: NodeId) -> Option<Arc<Peer<P>>> {
@@ -41,7 +47,8 @@ impl<P: Wire> Peers<P> {
         let peer = known.entry(id).or_insert_with(|| {
             let context = LinkContext { peer: id, ..self.context.clone() };
             let lanes = (0..P::LANES.len()).collect();
-            let (checker, inbox) = (self.checker.clone(), self.inbox.clone());
+            let checker = self.checker.clone();
+            let inbox = self.inbox.clone();
             Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)))
         });
         Arc::clone(peer)

@@ -42,7 +42,8 @@ impl Process {
 #[tokio::test]
 async fn a_client_asks_every_replica_and_gets_each_answer() {
     let mut cluster = TestCluster::new(2);
-    let (mut one, mut two) = (cluster.start(1).await, cluster.start(2).await);
+    let mut one = cluster.start(1).await;
+    let mut two = cluster.start(2).await;
     let mut client = Process::start(&cluster, CLIENT);
     client.connected(&[1, 2]).await;
     client.links.send(NodeId(1), ToyMessage::ask(FORBIDDEN));
@@ -65,7 +66,8 @@ async fn a_client_asks_every_replica_and_gets_each_answer() {
 async fn all_processes_that_share_a_key_get_its_messages() {
     let mut cluster = TestCluster::new(1);
     let one = cluster.start(1).await;
-    let (mut first, mut second) = (Process::start(&cluster, CLIENT), Process::start(&cluster, CLIENT));
+    let mut first = Process::start(&cluster, CLIENT);
+    let mut second = Process::start(&cluster, CLIENT);
     first.connected(&[1]).await;
     second.connected(&[1]).await;
     one.send(CLIENT.0, ToyMessage::Answer { number: 5 });
@@ -137,7 +139,8 @@ async fn one_stream_too_many_ends_the_oldest() {
 #[tokio::test]
 async fn partitions_do_not_affect_clients() {
     let mut cluster = TestCluster::new(2);
-    let (mut one, two) = (cluster.start(1).await, cluster.start(2).await);
+    let mut one = cluster.start(1).await;
+    let two = cluster.start(2).await;
     let client = Process::start(&cluster, CLIENT);
     client.connected(&[1, 2]).await;
     one.connected_to(&[2]).await;

@@ -24,7 +24,8 @@ async fn requests_and_responses_arrive_in_order_both_ways() {
     }
     two.send(1, ToyMessage::Tell { number: 1 });
     assert_eq!(one.receive().await, (2, ToyMessage::Tell { number: 1 }));
-    let (sent, received) = (one.links.counters(), two.links.counters());
+    let sent = one.links.counters();
+    let received = two.links.counters();
     assert_eq!((sent.messages_sent, sent.bytes_sent), (100, 900));
     assert_eq!((received.messages_received, received.bytes_received), (100, 900));
 }
@@ -56,7 +57,9 @@ async fn a_peer_that_restarts_on_the_same_port_is_reconnected() {
 #[tokio::test]
 async fn dropping_links_ends_the_streams_that_peers_opened() {
     let mut cluster = TestCluster::new(3);
-    let (one, two, three) = (cluster.start(1).await, cluster.start(2).await, cluster.start(3).await);
+    let one = cluster.start(1).await;
+    let two = cluster.start(2).await;
+    let three = cluster.start(3).await;
     for (replica, peers) in [(&one, [2, 3]), (&two, [1, 3]), (&three, [1, 2])] {
         replica.connected_to(&peers).await;
     }
@@ -121,7 +124,8 @@ async fn a_full_inbox_loses_nothing_that_fits_into_the_backlog() {
         let me = (NodeId(id), cluster.credentials(NodeId(id)), Keys::default());
         Replica::start(me, 7, &peers, listener, 1)
     };
-    let (one, mut two) = (start(1, one), start(2, two));
+    let one = start(1, one);
+    let mut two = start(2, two);
     one.connected_to(&[2]).await;
     for number in 0..5_000 {
         one.send(2, ToyMessage::ask(number));

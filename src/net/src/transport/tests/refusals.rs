@@ -100,7 +100,8 @@ async fn callers_that_reach_the_wrong_node_are_told_why() {
 #[tokio::test]
 async fn no_one_can_connect_under_the_name_of_another() {
     let mut cluster = TestCluster::with_keys(3);
-    let (mut one, mut two) = (cluster.start(1).await, cluster.start(2).await);
+    let mut one = cluster.start(1).await;
+    let mut two = cluster.start(2).await;
     until("connected", || [&one, &two].map(|it| it.links.connected().len()) == [1, 1]).await;
     let as_if = |name: u64, key: NodeId, callee: u64| {
         let keys = cluster.keys(key);
@@ -173,13 +174,15 @@ async fn a_new_stream_of_a_peer_ends_the_old_one() {
 #[tokio::test]
 async fn members_of_two_clusters_do_not_connect() {
     let mut cluster = TestCluster::new(2);
-    let (one, two) = (cluster.start_as(1, 7).await, cluster.start_as(2, 8).await);
+    let one = cluster.start_as(1, 7).await;
+    let two = cluster.start_as(2, 8).await;
     let refused = |replica: &Replica| replica.links.counters().refused;
     until("both refused the other", || refused(&one) > 0 && refused(&two) > 0).await;
     assert!(one.links.connected().is_empty() && two.links.connected().is_empty());
     // Each node reports both: that the other refuses it, and that it refuses the other.
     let address = cluster.address(2);
-    let (ours, theirs) = ("0000000000000007", "0000000000000008");
+    let ours = "0000000000000007";
+    let theirs = "0000000000000008";
     let expected = [
         format!(
             "node 2 at {address} refuses links from this node: this replica belongs to cluster {theirs}, not {ours}"

@@ -150,7 +150,8 @@ impl Replica {
         bound: usize,
     ) -> Self {
         let (sender, inbox) = crate::transport::inbox(bound);
-        let (faults, gate) = (LinkFaults::new(me.0), Gate::default());
+        let faults = LinkFaults::new(me.0);
+        let gate = Gate::default();
         let terms = Terms {
             describe_command: |_| None,
             epoch: Toy::VOCABULARY.epoch,
@@ -238,7 +239,8 @@ pub(crate) fn serve<P: Wire>(links: &Links<P>, listener: TcpListener) -> JoinHan
 /// Starts two replicas and waits until they are connected both ways.
 pub(super) async fn pair() -> (Replica, Replica, TestCluster) {
     let mut cluster = TestCluster::new(2);
-    let (one, two) = (cluster.start(1).await, cluster.start(2).await);
+    let one = cluster.start(1).await;
+    let two = cluster.start(2).await;
     one.connected_to(&[2]).await;
     two.connected_to(&[1]).await;
     (one, two, cluster)

@@ -35,8 +35,10 @@ fn status(view: u64) -> Message {
 
 #[test]
 fn corrupt_signatures_are_refused() {
-    let (checker, digest) = (checker(2), Digest([5; 32]));
-    let (mut refused, mut passed) = (0, 0);
+    let checker = checker(2);
+    let digest = Digest([5; 32]);
+    let mut refused = 0;
+    let mut passed = 0;
     // Leaves out the views in which replica 1 is the primary, because a primary sends no PREPAREs.
     for view in (1..26).filter(|view| view % 4 != 0) {
         let mut byzantine = adversary("corrupt-signature", 4);
@@ -58,7 +60,8 @@ fn corrupt_signatures_are_refused() {
 
 #[test]
 fn signatures_of_others_do_not_fit_what_they_are_used_for() {
-    let (checker, digest) = (checker(2), Digest([5; 32]));
+    let checker = checker(2);
+    let digest = Digest([5; 32]);
     let mut byzantine = adversary("recombine", 4);
     let votes: Vec<_> = (1..200).filter(|view| view % 4 != 2).map(|view| prepare(3, view, digest)).collect();
     let mut sent = Vec::new();
@@ -77,7 +80,8 @@ fn signatures_of_others_do_not_fit_what_they_are_used_for() {
 #[test]
 fn old_messages_are_replayed_unchanged() {
     let mut byzantine = adversary("replay", 4);
-    let (mut arrived, mut sent) = (Vec::new(), Vec::new());
+    let mut arrived = Vec::new();
+    let mut sent = Vec::new();
     for number in 0..2000 {
         let message = prepare(2 + number % 3, number + 1, Digest([5; 32]));
         arrived.push(message.clone());
@@ -109,9 +113,12 @@ fn a_wrong_reply_has_a_valid_signature() {
 
 #[test]
 fn some_mutated_messages_pass_the_check() {
-    let (checker, digest) = (checker(2), Digest([5; 32]));
+    let checker = checker(2);
+    let digest = Digest([5; 32]);
     let mut byzantine = adversary("mutate", 4);
-    let (mut same, mut accepted, mut refused) = (0, 0, 0);
+    let mut same = 0;
+    let mut accepted = 0;
+    let mut refused = 0;
     for view in 1..200 {
         for message in [commit(1, view, digest), checkpoint(1, digest), status(view)] {
             let [left] =
@@ -149,7 +156,9 @@ fn a_state_is_wrong_endless_late_or_gone() {
         number: 1,
         data: Some(Bytes::from_static(b"piece")),
     };
-    let (mut gone, mut endless, mut late) = (0, 0, 0);
+    let mut gone = 0;
+    let mut endless = 0;
+    let mut late = 0;
     for sequence in 1..60 {
         let mut byzantine = adversary("lying-state", 4);
         let sent = tampered(&mut byzantine, vec![to(2, Message::State(honest(sequence)))]);

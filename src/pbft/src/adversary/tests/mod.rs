@@ -188,7 +188,8 @@ fn proposed(sent: &[Outgoing<Message>]) -> BTreeMap<NodeId, (Digest, Digest, usi
         match &outgoing.message {
             Message::PrePrepare { pre_prepare: Signed { body, .. }, batch } => {
                 assert_eq!(batch.digest(), body.digest, "each side gets a batch that matches the digest");
-                (entry.0, entry.2) = (body.digest, batch.0.len());
+                entry.0 = body.digest;
+                entry.2 = batch.0.len();
             }
             Message::Commit(signed) => entry.1 = signed.body.digest,
             other => panic!("{other:?}"),
@@ -234,7 +235,8 @@ fn an_equivocating_backup_sends_different_votes_to_different_replicas() {
 
 #[test]
 fn an_accomplice_votes_for_the_digest_that_the_receiver_votes_for() {
-    let (one, two) = (Digest([1; 32]), Digest([2; 32]));
+    let one = Digest([1; 32]);
+    let two = Digest([2; 32]);
     let mut byzantine = adversary("accomplice", 4);
     // The replica's own vote is withheld.
     assert_eq!(tampered(&mut byzantine, vec![to(3, prepare(1, 1, one))]), []);
@@ -310,13 +312,15 @@ fn delivers(byzantine: &mut Adversary, message: Message) -> bool {
 fn a_censored_client_is_neither_heard_nor_answered() {
     let reply = |counter| {
         let results = vec![(counter, Outcome::Answered(bytes::Bytes::from_static(b"yes")))];
-        let (view, client, incarnation, replica) = (View(0), NodeId(4), 1, NodeId(1));
+        let view = View(0);
+        let client = NodeId(4);
+        let replica = NodeId(1);
         to(
             4,
             Message::Reply(signer(1).sign(crate::message::Reply {
                 view,
                 client,
-                incarnation,
+                incarnation: 1,
                 results,
                 replica,
                 history: Digest::default(),

@@ -44,11 +44,14 @@ impl AttackStrategy for Flood {
 impl Flood {
     fn message(&self, me: &FaultyReplica) -> Message {
         let sequence = Sequence(1 + me.choose(MAX_SEQUENCE, &[SEQUENCE, self.sent]));
-        let (view, replica, digest) = (me.view, me.id(), me.other(Digest([self.sent as u8; 32])));
+        let view = me.view;
+        let replica = me.id();
+        let digest = me.other(Digest([self.sent as u8; 32]));
         match self.sent % 8 {
             0 => {
                 let commands = vec![(self.sent, Bytes::from_static(b"flood"))];
-                let (time, incarnation) = (WallTime(0), INCARNATION);
+                let time = WallTime(0);
+                let incarnation = INCARNATION;
                 Message::Request(me.sign(Request { client: replica, incarnation, time, commands }))
             }
             1 => Message::FetchBatch(FetchBatch { sequence, digest }),

@@ -104,7 +104,8 @@ impl Client {
     /// A client that learns about the members from `configurations`. A replica uses this for its own callers.
     pub(crate) fn within(setup: ClientSetup, options: &Options, configurations: ConfigurationChain) -> Self {
         let ClientSetup { id, incarnation, cluster_id, contacts, keys, retry, request_timeout, .. } = setup;
-        let (signer, checker) = (Signer::new(id, cluster_id, &keys), Checker::new(configurations, options));
+        let signer = Signer::new(id, cluster_id, &keys);
+        let checker = Checker::new(configurations, options);
         Self { contacts, ..Self::start(signer, incarnation, (retry, request_timeout), options, checker) }
     }
 
@@ -180,7 +181,8 @@ impl Client {
         // checked.
         let configurations = self.checker.configurations();
         let (Ok(new), None) = (configurations.check_chain(&successors), self.stopped) else { return };
-        let (trusted, known) = (configurations.trusted(), configurations.latest().configuration.index);
+        let trusted = configurations.trusted();
+        let known = configurations.latest().configuration.index;
         let unknown = successors.into_iter().filter(|next| next.configuration.index > known);
         let is_weak = |members: &VerifiedConfiguration| {
             trusted.admits(&members.checkpoint()).err().filter(|why| matches!(why, Distrust::TooWeak { .. }))
@@ -324,8 +326,8 @@ impl Client {
         }
         let bytes = taken.iter().map(|(_, proposal)| proposal.command.len()).sum();
         self.congestion.on_sent(bytes);
-        let (retry_at, timed_in) =
-            (now + self.congestion.timer(0), self.confirmed_view().filter(|_| !is_private));
+        let retry_at = now + self.congestion.timer(0);
+        let timed_in = self.confirmed_view().filter(|_| !is_private);
         self.retries.insert((retry_at, number));
         self.requests.insert(
             number,
@@ -421,7 +423,8 @@ impl Client {
     /// that the request is waiting.
     fn send_again(&mut self, now: Time, number: u64, out: &mut Out) {
         let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
-        (sent.doublings, sent.is_private) = (sent.doublings.saturating_add(1), false);
+        sent.doublings = sent.doublings.saturating_add(1);
+        sent.is_private = false;
         let request = sent.request.clone();
         self.send_to_all(&request, out);
         self.set_timer(now, number);

@@ -377,9 +377,10 @@ fn large_results_are_counted_but_not_kept() {
     let mut votes = Votes::default();
     let mut vote = |replica, result: Outcome| {
         let results = vec![(1, result.clone())];
-        let (view, client, replica) = (View::ZERO, NodeId(CLIENT), NodeId(replica));
+        let client = NodeId(CLIENT);
+        let replica = NodeId(replica);
         let body = Reply {
-            view,
+            view: View::ZERO,
             client,
             incarnation: 1,
             results,

@@ -33,7 +33,8 @@ impl VotingClient for Client {
     }
 
     fn checkpoint(&self) -> TrustedCheckpoint {
-        let (given, verified) = (self.checker.configurations().trusted(), self.members.checkpoint());
+        let given = self.checker.configurations().trusted();
+        let verified = self.members.checkpoint();
         if verified.index > given.index {
             TrustedCheckpoint { min_faults: given.min_faults, ..verified }
         } else {
@@ -42,7 +43,8 @@ impl VotingClient for Client {
     }
 
     fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>, out: &mut Out) {
-        let (own, configurations) = (self.checkpoint(), self.checker.configurations());
+        let own = self.checkpoint();
+        let configurations = self.checker.configurations();
         let known = configurations.beginning_after(given.index.into()).map(|known| known.checkpoint().digest);
         if given.index <= self.members.configuration.index && known != Some(given.digest) {
             self.stopped = Some(Distrust::Conflict { index: given.index });

@@ -170,7 +170,8 @@ pub(super) fn read(ReadRound { incarnation, number }: ReadRound) -> pb::ReadRequ
 }
 
 pub(super) fn read_report(ReadReport { round, configuration, prepared }: ReadReport) -> pb::ReadResponse {
-    let (configuration, prepared) = (configuration.0, prepared.0);
+    let configuration = configuration.0;
+    let prepared = prepared.0;
     pb::ReadResponse { incarnation: round.incarnation, round: round.number, configuration, prepared }
 }
 

@@ -50,7 +50,9 @@ fn a_client_disputes_only_replies_to_itself() {
     let signers = Signers::new(4);
     let reply = |client| {
         let results = vec![(1, Outcome::Answered(Bytes::from_static(b"a")))];
-        let (view, client, replica) = (View(0), NodeId(client), NodeId(3));
+        let view = View(0);
+        let client = NodeId(client);
+        let replica = NodeId(3);
         signers.signer(3).sign(Reply {
             view,
             client,
@@ -188,7 +190,9 @@ fn replies_statuses_and_fetches() {
     let signers = Signers::new(4);
     let reply = |results: &[u64]| {
         let results = results.iter().map(|counter| (*counter, Outcome::Answered(Bytes::new()))).collect();
-        let (view, client, replica) = (View(0), NodeId(CLIENT), NodeId(2));
+        let view = View(0);
+        let client = NodeId(CLIENT);
+        let replica = NodeId(2);
         let body = Reply { view, client, incarnation: 1, results, replica, history: Digest::default() };
         verdict(2, Message::Reply(signers.signer(2).sign(body)))
     };
@@ -199,9 +203,18 @@ fn replies_statuses_and_fetches() {
     assert_eq!(reply(&many), Err("a REPLY has too many results"));
 
     let status = |from, view| {
-        let (stable, committed, fetching) = (Sequence::ZERO, Sequence(3), Sequence::ZERO);
-        let (view, active, view_changes, replica) = (View(view), true, 0, NodeId(2));
-        let body = Status { view, active, view_changes, stable, committed, fetching, replica };
+        let committed = Sequence(3);
+        let view = View(view);
+        let replica = NodeId(2);
+        let body = Status {
+            view,
+            active: true,
+            view_changes: 0,
+            stable: Sequence::ZERO,
+            committed,
+            fetching: Sequence::ZERO,
+            replica,
+        };
         verdict(from, Message::Status(signers.signer(2).sign(body)))
     };
     assert_eq!(status(2, 0), Ok(()));
@@ -256,7 +269,8 @@ fn only_the_new_signatures_of_a_new_view_are_checked() {
 
     // Seen before: three signatures in the checkpoint's proof, three in each certificate, and three VIEW-CHANGEs. New:
     // O and the NEW-VIEW itself.
-    let (seen, new) = (3 + 3 * SLOTS + 3, SLOTS + 1);
+    let seen = 3 + 3 * SLOTS + 3;
+    let new = SLOTS + 1;
     let fresh = checker(&signers);
     assert!(fresh.check(NodeId(2), new_view.clone()).is_ok());
     assert_eq!(

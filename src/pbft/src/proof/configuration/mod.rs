@@ -55,7 +55,8 @@ impl VerifiedConfiguration {
             configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id).collect();
         let digest = digest_of(&configuration);
         let history = start.as_ref().map_or(earlier, |start| extend_history(earlier, &configuration, start));
-        let (quorum, configuration) = (Quorum::new(&voters), Arc::new(configuration));
+        let quorum = Quorum::new(&voters);
+        let configuration = Arc::new(configuration);
         Self { configuration, quorum, verifier, digest, start, history }
     }
 
@@ -240,7 +241,8 @@ impl ConfigurationChain {
 
     /// Adds the next configuration if the newest one proves it. After an error, this chain must not be used.
     fn check_and_add(&self, next: ConfigurationCertificate) -> Validated<Arc<VerifiedConfiguration>> {
-        let (before, trusted) = (self.latest(), self.trusted());
+        let before = self.latest();
+        let trusted = self.trusted();
         before.proves(&next)?;
         let added = self.add(next);
         let arrives =

@@ -69,7 +69,10 @@ proptest! {
 fn a_signature_is_invalid_for_another_kind_cluster_or_signer() {
     for scheme in [Scheme::Ed25519, Scheme::Tag] {
         let (signer, verifier) = pair(scheme);
-        let (view, sequence, digest, replica) = (View(1), Sequence(2), Digest([3; 32]), NodeId(1));
+        let view = View(1);
+        let sequence = Sequence(2);
+        let digest = Digest([3; 32]);
+        let replica = NodeId(1);
         let prepare = signer.sign(Prepare { view, sequence, digest, replica });
         assert!(verifier.verify(&prepare));
         assert_eq!(prepare, signer.sign(prepare.body), "signing the same again gives the same bytes");
@@ -87,7 +90,8 @@ fn a_signature_is_invalid_for_another_kind_cluster_or_signer() {
 fn valid_signatures_are_verified_only_once() {
     let (signer, verifier) = pair(Scheme::Ed25519);
     let body = Commit { view: View(1), sequence: Sequence(2), digest: Digest::default(), replica: NodeId(1) };
-    let (vote, clone) = (signer.sign(body), verifier.clone());
+    let vote = signer.sign(body);
+    let clone = verifier.clone();
     assert!(verifier.verify_once(&vote) && clone.verify_once(&vote));
     assert_eq!(verifier.checks(), 1);
 
@@ -103,7 +107,8 @@ fn a_digest_covers_the_content_the_order_and_the_signature() {
         let commands = vec![(counter, Bytes::from_static(b"put"))];
         signer.sign(Request { client: NodeId(1), incarnation: 1, time: WallTime(5), commands })
     };
-    let (first, second) = (request(1), request(2));
+    let first = request(1);
+    let second = request(2);
     assert_eq!(first.digest(), request(1).digest());
     assert_ne!(first.digest(), second.digest());
     let mut resigned = first.clone();

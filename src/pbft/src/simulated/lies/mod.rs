@@ -98,7 +98,9 @@ impl Forger<'_> {
     }
 
     fn wrong_signatures<T: Statement + Clone>(&self, signed: &Signed<T>) -> Lies<Signed<T>> {
-        let (cluster_id, keys, id) = (self.setup.cluster_id, self.setup.keys, signed.body.signer());
+        let cluster_id = self.setup.cluster_id;
+        let keys = self.setup.keys;
+        let id = signed.body.signer();
         let by = |cluster_id, owner| Signer::new(id, cluster_id, &keys[&owner]).sign(signed.body.clone());
         let mut flipped = signed.clone();
         flipped.signature.0[63] ^= 1;

@@ -36,7 +36,8 @@ impl Forger<'_> {
 
     /// A valid certificate.
     pub(super) fn certificate(&self, view: View, sequence: Sequence, digest: Digest) -> Prepared {
-        let (quorum, primary) = (&self.members.quorum, self.members.quorum.primary(view));
+        let quorum = &self.members.quorum;
+        let primary = self.members.quorum.primary(view);
         let backups = quorum.members().iter().filter(|id| **id != primary).take(quorum.quorum() - 1);
         Prepared {
             pre_prepare: self.sign(PrePrepare { view, sequence, digest, replica: primary }),

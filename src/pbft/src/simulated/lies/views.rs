@@ -14,7 +14,8 @@ impl Forger<'_> {
 
     fn proofs_in(&self, signed: &Signed<ViewChange>) -> Lies<Signed<ViewChange>> {
         let ViewChange { view, ref stable, .. } = signed.body;
-        let (low, start) = (stable.sequence(), self.members.after());
+        let low = stable.sequence();
+        let start = self.members.after();
         let at = |view, sequence| vec![self.certificate(view, sequence, OTHER)];
         let valid = self.certificate(view.prev(), low.next(), OTHER);
         let mut certificates = nested(self.prepared(&valid), |lie| vec![lie]);

@@ -99,7 +99,8 @@ impl Pace {
         if self.catches_up.is_some() {
             return false;
         }
-        (self.catches_up, self.judges_since) = (Some((settled, until)), None);
+        self.catches_up = Some((settled, until));
+        self.judges_since = None;
         true
     }
 
@@ -186,7 +187,8 @@ impl Pace {
         }
         self.waits.clear();
         self.under_way.clear();
-        (self.last, self.decided) = (Sequence::ZERO, None);
+        self.last = Sequence::ZERO;
+        self.decided = None;
         self.room = None;
     }
 }

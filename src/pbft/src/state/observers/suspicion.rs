@@ -170,7 +170,8 @@ impl Suspicions {
         if now.since(observation.last) >= OBSERVATION_LIFETIME {
             *observation = Observation { since: now, last: now, times: 0 };
         }
-        (observation.last, observation.times) = (now, observation.times.saturating_add(times));
+        observation.last = now;
+        observation.times = observation.times.saturating_add(times);
     }
 
     /// Ends a status interval: notes the peers that sent far more than the others, except for the excused ones. While
@@ -202,7 +203,9 @@ impl Suspicions {
         let mut suspected: Vec<Suspicion> = Vec::new();
         for ((id, what), observation) in &self.observations {
             if observation.times >= what.least() && now.since(observation.last) < OBSERVATION_LIFETIME {
-                let (words, since, last) = (what.words(), ago(observation.since), ago(observation.last));
+                let words = what.words();
+                let since = ago(observation.since);
+                let last = ago(observation.last);
                 let why = format!("{words}; first {since:.1} s ago, last {last:.1} s ago");
                 suspected.push(Suspicion {
                     id: id.0,

@@ -49,7 +49,8 @@ impl Fetches {
         for (sequence, wanted) in &mut self.wanted {
             let due = ctx.now.since(wanted.at) >= ctx.options.status_interval();
             if due && !ctx.disk.is_behind() {
-                (wanted.asked, wanted.at) = (ctx.next_peer(wanted.asked), ctx.now);
+                wanted.asked = ctx.next_peer(wanted.asked);
+                wanted.at = ctx.now;
                 let fetch = FetchBatch { sequence: *sequence, digest: wanted.digest };
                 ctx.send(wanted.asked, Message::FetchBatch(fetch), Lsn::ZERO, out);
             }

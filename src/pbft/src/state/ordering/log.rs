@@ -91,7 +91,8 @@ impl Ordering {
 
     /// A fetched state has replaced this replica's own.
     pub(crate) fn on_installed(&mut self, sequence: Sequence) {
-        (self.executed, self.applied) = (sequence, sequence);
+        self.executed = sequence;
+        self.applied = sequence;
         self.propose_above(sequence);
     }
 

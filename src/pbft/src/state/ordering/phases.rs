@@ -58,7 +58,9 @@ impl Ordering {
         out: &mut Out,
     ) -> Option<Sequence> {
         self.proposed = self.proposed.next();
-        let (view, sequence, digest) = (at.view, self.proposed, batch.digest());
+        let view = at.view;
+        let sequence = self.proposed;
+        let digest = batch.digest();
         let pre_prepare = ctx.signer.sign(PrePrepare { view, sequence, digest, replica: ctx.id });
         self.accept(pre_prepare, batch, at, ctx, out)
     }
@@ -275,7 +277,9 @@ impl Ordering {
 
     /// A slot has prepared: sends this replica's COMMIT once the certificate is durable.
     pub(crate) fn commit(&mut self, prepared: Prepared, ctx: &mut Context, out: &mut Out) {
-        let (view, sequence, digest) = (prepared.view(), prepared.sequence(), prepared.digest());
+        let view = prepared.view();
+        let sequence = prepared.sequence();
+        let digest = prepared.digest();
         let backups = prepared.prepares.iter().map(|prepare| prepare.body.replica);
         let mut voters: Vec<_> = backups.chain([prepared.pre_prepare.body.replica]).collect();
         voters.sort();
@@ -290,7 +294,8 @@ impl Ordering {
         }));
         let lsn = ctx.write(Record::Prepared(prepared.clone()), out);
         let slot = self.slots.entry(sequence).or_default();
-        (slot.prepared, slot.prepared_lsn) = (Some(prepared), lsn);
+        slot.prepared = Some(prepared);
+        slot.prepared_lsn = lsn;
         let commit = ctx.own_commit(view, sequence, digest);
         ctx.broadcast(&Message::Commit(commit), lsn, out);
         ctx.count_once_durable(lsn, OwnVote::Commit(commit));
@@ -314,7 +319,8 @@ impl Ordering {
         at: &Position,
         ctx: &Context,
     ) -> Handled<CommitFaults> {
-        let (body, patience) = (commit.body, ctx.options.request_timer() / 2);
+        let body = commit.body;
+        let patience = ctx.options.request_timer() / 2;
         if ctx.configurations.of_slot(body.sequence).after() != body.view.config_index() {
             return Err("its view is one of former members, who do not order this slot");
         }

@@ -15,7 +15,8 @@ impl Ordering {
     /// Sends this replica's votes about the slots that the sender of `status` has not committed, and the COMMITs that
     /// decided them.
     pub(crate) fn help(&self, status: &Status, slots: usize, at: &Position, ctx: &Context, out: &mut Out) {
-        let (to, same_view) = (status.replica, at.active && status.active && status.view == at.view);
+        let to = status.replica;
+        let same_view = at.active && status.active && status.view == at.view;
         let lacking = self.slots.range(status.committed.next()..).take(slots);
         for (sequence, slot) in lacking {
             if same_view {

@@ -49,7 +49,8 @@ impl Views {
         out: &mut Out,
     ) {
         *self = Self::recover(first, first.0, None, None);
-        let (role, epoch) = (self.role(ctx), self.view.into());
+        let role = self.role(ctx);
+        let epoch = self.view.into();
         out.trace.push(TraceEvent::Became { role, epoch, why });
         out.trace.push(TraceEvent::Follows { leader: ctx.quorum.primary(self.view), epoch });
     }
@@ -256,7 +257,8 @@ impl Views {
         if self.active || ctx.quorum.primary(self.view) != ctx.id || ctx.disk.is_behind() {
             return None;
         }
-        let (view, replica) = (self.view, ctx.id);
+        let view = self.view;
+        let replica = ctx.id;
         let view_changes = self.quorum_of_view_changes(ctx)?;
         out.trace.push(TraceEvent::Quorum(QuorumReached {
             phase: MessagePhase::Election,
@@ -312,14 +314,16 @@ impl Views {
         self.changes.installed(self.view, ctx.now);
         self.lone_view_changes.installed(self.view);
         self.new_view = Some((new_view, lsn));
-        let (role, epoch) = (self.role(ctx), self.view.into());
+        let role = self.role(ctx);
+        let epoch = self.view.into();
         out.trace.push(TraceEvent::Became { role, epoch, why: "the view is installed" });
         out.trace.push(TraceEvent::Follows { leader: ctx.quorum.primary(self.view), epoch });
     }
 
     /// Sends a replica the NEW-VIEW or the VIEW-CHANGEs that it lacks.
     pub(crate) fn help(&self, status: &Status, ctx: &Context, out: &mut Out) {
-        let (to, waits) = (status.replica, status.view == self.view && !status.active);
+        let to = status.replica;
+        let waits = status.view == self.view && !status.active;
         if !waits && status.view >= self.view {
             return;
         }

@@ -71,7 +71,8 @@ impl LoneViewChanges {
         let waited =
             |(id, lone): &(&NodeId, &mut LoneViewChange)| lone.has_waited(now, options) && may_follow(**id);
         let Some((_, lone)) = self.of.iter_mut().find(waited) else { return false };
-        (lone.since, lone.followed) = (None, lone.followed.saturating_add(1));
+        lone.since = None;
+        lone.followed = lone.followed.saturating_add(1);
         true
     }
 }

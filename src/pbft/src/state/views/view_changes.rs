@@ -185,7 +185,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_asked_for_views_far_ahead_still_counts_for_the_next_one() {
-        let (signers, mut changes) = (Signers::new(4), ViewChanges::default());
+        let signers = Signers::new(4);
+        let mut changes = ViewChanges::default();
         for (view, current) in [(1000, 0), (1001, 1), (1002, 2), (4, 3), (1003, 4), (5, 5)] {
             changes.keep(signers.view_change(4, View(view), Stable::default(), Vec::new()), View(current));
             assert!(current < 3 || changes.for_view(View(current.max(4))).count() == 1, "in view {current}");

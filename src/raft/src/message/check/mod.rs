@@ -92,13 +92,15 @@ impl Checker {
 /// Checks that the entries have consecutive indices and non-decreasing terms, and that the commit index is not beyond
 /// them.
 fn check_entries(append: &AppendEntries, message: &Message) -> Result<(), &'static str> {
-    let (mut index, mut term) = (append.prev_index, append.prev_term);
+    let mut index = append.prev_index;
+    let mut term = append.prev_term;
     for entry in &append.entries {
         require(Some(entry.index.0) == index.0.checked_add(1), "its entries are not consecutive")?;
         require(entry.term >= term, "the terms of its entries decrease")?;
         let is_placed = entry.configuration().is_none_or(|configuration| configuration.index == entry.index);
         require(is_placed, "a configuration has another index than its entry")?;
-        (index, term) = (entry.index, entry.term);
+        index = entry.index;
+        term = entry.term;
     }
     require(term <= message.term, "an entry is from a later term")?;
     require(index.0 < u64::MAX, "its indices overflow")?;

@@ -81,7 +81,8 @@ impl Wire for Raft {
     }
 
     fn encode(message: Message, buf: &mut impl BufMut) {
-        let (term, crash_vector) = (message.term.0, pack::crash_vector(&message.crash_vector));
+        let term = message.term.0;
+        let crash_vector = pack::crash_vector(&message.crash_vector);
         let encoded = match message.body {
             Body::RequestVote(body) => pack::request_vote(term, &body, crash_vector).encode(buf),
             Body::RequestVoteResponse(body) => {

@@ -132,7 +132,8 @@ impl Log {
         let Some(position) = self.run_position(index) else {
             return self.slot(index).map_or(self.base_end, |slot| slot.end);
         };
-        let (run, (before, start)) = (&self.runs[position], self.before_run(position));
+        let run = &self.runs[position];
+        let (before, start) = self.before_run(position);
         start + (run.end - start) * (index.0 - before.0) / (run.last.0 - before.0)
     }
 
@@ -181,7 +182,8 @@ impl Log {
     /// The last index up to `up_to` for which `holds` is true, or the base. `holds` must be true for a prefix of the
     /// log.
     fn last_where(&self, up_to: Index, holds: impl Fn(Index) -> bool) -> Index {
-        let (mut low, mut high) = (self.base_index.0, up_to.min(self.last_index()).0);
+        let mut low = self.base_index.0;
+        let mut high = up_to.min(self.last_index()).0;
         while low < high {
             let middle = low + (high - low).div_ceil(2);
             (low, high) = if holds(Index(middle)) { (middle, high) } else { (low, middle - 1) };

@@ -105,7 +105,8 @@ fn evicted() -> Log {
 
 #[test]
 fn evicted_entries_keep_their_terms_sizes_and_records() {
-    let (log, each) = (evicted(), entry(1, 1).size());
+    let log = evicted();
+    let each = entry(1, 1).size();
     assert_eq!((log.evicted_index(), log.last_index(), log.bytes()), (Index(6), Index(7), each));
     assert_eq!((log.term_at(Index(4)), log.term_at(Index(5))), (Some(Epoch(1)), Some(Epoch(2))));
     assert_eq!(log.last_not_above(Index(7), Epoch(1)).0, Index(4));
@@ -116,7 +117,8 @@ fn evicted_entries_keep_their_terms_sizes_and_records() {
 
 #[test]
 fn a_log_is_compacted_within_a_run() {
-    let (mut log, each) = (evicted(), entry(1, 1).size());
+    let mut log = evicted();
+    let each = entry(1, 1).size();
     log.compact_to(Index(5));
     assert_eq!((log.term_at(Index(4)), log.base_term(), log.first_lsn()), (None, Epoch(2), Some(Lsn(14))));
     assert_eq!((log.last_index(), log.bytes_between(Index(5), Index(7))), (Index(7), 2 * each));

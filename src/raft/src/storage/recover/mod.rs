@@ -115,7 +115,8 @@ pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,
 ) -> Vec<Result<Salvaged, RecoverError>> {
-    let (mut logs, mut voters) = (Vec::new(), Vec::new());
+    let mut logs = Vec::new();
+    let mut voters = Vec::new();
     for Remains { id, intact, snapshot, records, .. } in remains {
         logs.push(entries_after(snapshot.as_ref(), records).map(|slots| {
             let base = snapshot.as_ref().map_or((Term::ZERO, Index::ZERO), |meta| (meta.epoch, meta.index));
@@ -182,7 +183,8 @@ impl Replay {
         let applied = match record {
             _ if lsn <= last_lsn => Err(format!("it follows record {last_lsn}")),
             Record::HardState { term, voted_for, crash_vector } => {
-                (self.crash_vector, self.hard_state_lsn) = (crash_vector, lsn);
+                self.crash_vector = crash_vector;
+                self.hard_state_lsn = lsn;
                 self.apply_hard_state(term, voted_for)
             }
             Record::Entry(entry) => self.apply_entry(lsn, entry),
@@ -218,7 +220,8 @@ impl Replay {
         // If it replaces entries that were cut, none of the entries read so far are valid.
         self.log.take_if(|log| index <= log.base_index() && !self.is_reset);
         let log = self.log.get_or_insert_with(|| Log::new(index.prev(), Term::ZERO, Lsn::ZERO));
-        let (base, last) = (log.base_index(), log.last_index());
+        let base = log.base_index();
+        let last = log.last_index();
         if index <= base || (index > last.next() && last == base) {
             return Err(format!("entry {index} follows a log that was reset to {base}"));
         }
@@ -242,7 +245,8 @@ impl Replay {
         if self.executed > self.snapshot.0.max(index) {
             return Err(format!("the log is reset to {index}, but entry {} was committed", self.executed));
         }
-        (self.log, self.is_reset) = (Some(Log::new(index, term, Lsn::ZERO)), true);
+        self.log = Some(Log::new(index, term, Lsn::ZERO));
+        self.is_reset = true;
         self.configurations.clear();
         self.committed = Index::ZERO;
         Ok(())
@@ -294,7 +298,8 @@ impl Replay {
 
     /// Runs the checks that need all records.
     fn check(&self) -> Result<(), RecoverError> {
-        let (base, snapshot) = (self.log.as_ref().map_or(Index::ZERO, Log::base_index), self.snapshot.0);
+        let base = self.log.as_ref().map_or(Index::ZERO, Log::base_index);
+        let snapshot = self.snapshot.0;
         if base > snapshot {
             let why = format!(
                 "the log begins after index {base}, but the newest snapshot ends at {snapshot}: the entries between \
@@ -304,7 +309,8 @@ impl Replay {
         }
         match self.entries() {
             Some(log) if self.hard_state.is_none_or(|(term, _)| log.last_term() > term) => {
-                let (index, term) = (log.last_index(), log.last_term());
+                let index = log.last_index();
+                let term = log.last_term();
                 let why = format!("entry {index} is of term {term}, but there is no term record for it");
                 Err(RecoverError { lsn: log.lsn_at(index), why })
             }

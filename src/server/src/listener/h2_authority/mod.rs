@@ -303,13 +303,19 @@ fn replace_huffman(string: &mut [u8]) -> Option<()> {
 
 /// The number of characters in a Huffman-coded string; `None` if the code is not valid.
 fn huffman_length(string: &[u8]) -> Option<usize> {
-    let (mut count, mut code, mut first, mut length) = (0, 0_u32, 0_u32, 0);
+    let mut count = 0;
+    let mut code = 0_u32;
+    let mut first = 0_u32;
+    let mut length = 0;
     for bit in string.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1)) {
         code = code << 1 | u32::from(bit);
         length += 1;
         let codes = *CODES_BY_LENGTH.get(length)?;
         if code - first < codes {
-            (count, code, first, length) = (count + 1, 0, 0, 0);
+            count = count + 1;
+            code = 0;
+            first = 0;
+            length = 0;
         } else {
             first = (first + codes) << 1;
         }

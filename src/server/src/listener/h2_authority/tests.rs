@@ -18,12 +18,14 @@ const EXAMPLES: [(&str, &str); 7] = [
 /// Decodes a Huffman-coded string that consists of the replacement letters; `None` if it has others.
 fn letters(text: &[u8]) -> Option<String> {
     let bits: Vec<u8> = text.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1)).collect();
-    let (mut at, mut read) = (0, String::new());
+    let mut at = 0;
+    let mut read = String::new();
     'letters: while bits.len() - at >= SHORTEST_CODE {
         for (more, letter) in "abjX".chars().enumerate() {
             let code = bits.get(at..at + SHORTEST_CODE + more)?.iter().fold(0, |code, bit| code << 1 | bit);
             if code == LETTERS[more] {
-                (at, read) = (at + SHORTEST_CODE + more, read + &letter.to_string());
+                at = at + SHORTEST_CODE + more;
+                read = read + &letter.to_string();
                 continue 'letters;
             }
         }

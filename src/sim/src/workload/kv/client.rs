@@ -175,21 +175,26 @@ impl<P: Simulated> World<P, Kv> {
     fn attempt(&mut self, c: usize) {
         let client = &mut self.workload.clients[c];
         let Some(current) = &client.current else { return };
-        let (command, consistency) = (current.command.clone(), current.consistency);
+        let command = current.command.clone();
+        let consistency = current.consistency;
         let times_out = micros(current.attempts.times_out(time(self.now)));
-        (client.attempt, client.reading) = (client.attempt + 1, None);
-        let (node, attempt, user, delay) = (client.node, client.attempt, client.user, client.delay());
+        client.attempt = client.attempt + 1;
+        client.reading = None;
+        let node = client.node;
+        let attempt = client.attempt;
+        let user = client.user;
+        let delay = client.delay();
         // A few reads are sent as commands, as some clients do.
-        let (is_ordered, mut abuse) =
-            (client.rng.chance(50), client.rng.chance(100).then(|| Rng::new(client.rng.any(), 0)));
+        let is_ordered = client.rng.chance(50);
+        let mut abuse = client.rng.chance(100).then(|| Rng::new(client.rng.any(), 0));
         if self.trace.is_on() {
             let text = format!("→ n{} {}", node + 1, Requests::describe(&command.op, command.session));
             self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
         }
         let caller = ReplyTo::Client { client: c, attempt };
         if let Some(process) = self.workload.clients[c].process {
-            let (credential, reads) =
-                (self.credential_for(CLIENT, node, user, abuse.as_mut()), command.op.is_read_only());
+            let credential = self.credential_for(CLIENT, node, user, abuse.as_mut());
+            let reads = command.op.is_read_only();
             let deadline = times_out.saturating_sub(1000);
             let is_plain = process == ProcessKind::Gateway && abuse.is_none();
             let command =
@@ -215,7 +220,8 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Handles an answer, or `None` if there was none in time. Answers to earlier attempts are ignored.
     pub(super) fn on_answer(&mut self, c: usize, attempt: u64, answer: Option<AttemptResult<Reply>>) {
-        let (now, endpoints) = (self.now, self.endpoints());
+        let now = self.now;
+        let endpoints = self.endpoints();
         let client = &mut self.workload.clients[c];
         let Some(current) = client.current.as_mut().filter(|_| client.attempt == attempt) else { return };
         client.attempt += 1;

@@ -87,7 +87,9 @@ impl Eavesdropper {
 
     /// Notes that the eavesdropper's node has started, and which index was committed then.
     pub(super) fn on_start(&mut self, committed: Index) {
-        (self.started, self.first, self.attempt) = (committed, None, None);
+        self.started = committed;
+        self.first = None;
+        self.attempt = None;
     }
 
     /// Begins an attempt. Returns whether it needs a read point.
@@ -160,7 +162,8 @@ impl Eavesdropper {
                 is_allowed
             }
             Stage::Admitted(check) => {
-                let (mut watches, mut access) = (Watches::default(), WatchAccess::new(events));
+                let mut watches = Watches::default();
+                let mut access = WatchAccess::new(events);
                 access.on_created(check);
                 watches.create(last_request(keys), events);
                 *stage = Stage::Watching(watches, access);
@@ -253,7 +256,8 @@ impl<P: Simulated> World<P, Kv> {
             && is_idle
             && programs.eavesdropper.begin(self.observed.agreement.last())
         {
-            let (caller, op) = (programs.ask(n, Asker::Eavesdropper), Op::Auth(AuthOp::Status));
+            let caller = programs.ask(n, Asker::Eavesdropper);
+            let op = Op::Auth(AuthOp::Status);
             let command = Command { session: None, op };
             self.request(
                 n,

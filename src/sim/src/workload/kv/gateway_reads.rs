@@ -39,7 +39,8 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Handles the answer to a client's command, which may be a barrier.
     pub(super) fn on_reply(&mut self, c: usize, attempt: u64, answer: AttemptResult<Reply>) {
-        let (members, client) = (self.clients.members_of_gateway(), &mut self.workload.clients[c]);
+        let members = self.clients.members_of_gateway();
+        let client = &mut self.workload.clients[c];
         let reading = client.reading.as_mut().filter(|_| client.attempt == attempt);
         let (Some(read), AttemptResult::Reply(reply)) = (reading, &answer) else {
             return self.on_answer(c, attempt, Some(answer));
@@ -64,7 +65,8 @@ impl<P: Simulated> World<P, Kv> {
         limit: usize,
         answer: AttemptResult<Reply>,
     ) {
-        let (node, client) = (&self.nodes[n], &mut self.workload.clients[c]);
+        let node = &self.nodes[n];
+        let client = &mut self.workload.clients[c];
         let reading = client.reading.as_mut().filter(|_| client.attempt == attempt);
         let Some((agreement, voters)) = reading.and_then(|read| read.agreement.as_mut()) else { return };
         let Some(position) = voters.iter().position(|id| *id == node.id) else { return };
@@ -84,7 +86,8 @@ impl<P: Simulated> World<P, Kv> {
 
     fn continue_read(&mut self, c: usize, step: ReadStep) {
         let client = &mut self.workload.clients[c];
-        let (attempt, user) = (client.attempt, client.user);
+        let attempt = client.attempt;
+        let user = client.user;
         match step {
             ReadStep::Ask(asked, limit) => {
                 let Some((agreement, voters)) = client.reading.as_ref().and_then(|it| it.agreement.clone())
@@ -96,8 +99,8 @@ impl<P: Simulated> World<P, Kv> {
                         credential: self.credential(node, user, None),
                         op: Op::Range(agreement.request().clone()),
                     };
-                    let (caller, request) =
-                        (ReplyTo::Summary { client: c, attempt, limit }, ClientRequest::Linearizable(read));
+                    let caller = ReplyTo::Summary { client: c, attempt, limit };
+                    let request = ClientRequest::Linearizable(read);
                     let at = self.now + self.workload.clients[c].delay();
                     self.queue.at(at, SimEvent::Request { node, caller, request });
                 }

@@ -74,8 +74,10 @@ impl<P: Simulated> World<P, Kv> {
     /// no report from it.
     fn send_report(&mut self, n: usize) -> Option<bool> {
         let members = self.clients.members_of_gateway()?;
-        let (node, watch) = (&self.nodes[n], &mut self.workload.gateway_watch);
-        let (from, max_bytes) = (watch.next_revision(), self.workload.settings.buffer_bytes);
+        let node = &self.nodes[n];
+        let watch = &mut self.workload.gateway_watch;
+        let from = watch.next_revision();
+        let max_bytes = self.workload.settings.buffer_bytes;
         watch.current.take_if(|current| current.members != members);
         let ReplicaWatches { agreement, next, has_honest_end, .. } =
             watch.current.get_or_insert_with(|| ReplicaWatches {
@@ -85,7 +87,8 @@ impl<P: Simulated> World<P, Kv> {
                 has_honest_end: false,
             });
         let position = members.0.iter().position(|id| *id == node.id).filter(|it| agreement.listens_to(*it));
-        let (position, replica) = (position?, node.replica.as_ref()?);
+        let position = position?;
+        let replica = node.replica.as_ref()?;
         let read = replica.executor.state().changes(&KeyRange::ALL, next[position], REPORT_BYTES);
         let mut report = read.map_err(|Compacted { revision }| ReportEnd::Compacted(revision));
         if node.is_lying() {
@@ -128,8 +131,8 @@ impl<P: Simulated> World<P, Kv> {
         }
         let (members, votes) = self.clients.members_of_gateway()?;
         let missing = members.iter().filter(|id| nodes.iter().all(|n| self.nodes[*n].id != **id)).count();
-        let (next, revision) =
-            (self.workload.gateway_watch.next_revision(), self.store(*nodes.first()?).revision());
+        let next = self.workload.gateway_watch.next_revision();
+        let revision = self.store(*nodes.first()?).revision();
         let detail = format!("the gateway's watch waits for revision {next}, but the store is at {revision}");
         (missing < votes && next <= revision).then(|| Violation::new("convergence", detail))
     }

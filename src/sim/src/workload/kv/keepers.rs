@@ -80,8 +80,9 @@ impl Keepers {
 
     /// What a member has failed to do, if its maintainer has nothing to propose.
     fn omission(&self, id: NodeId, store: &Store, now: Time, wall: WallTime) -> Option<&'static str> {
-        let (vote, seconds, history) =
-            (store.vote_of(id), wall.0 / 1000, self.limits.history.overridden_by(store.settings()));
+        let vote = store.vote_of(id);
+        let seconds = wall.0 / 1000;
+        let history = self.limits.history.overridden_by(store.settings());
         let before = |end: Time, by| self.revisions.iter().rposition(|(at, _)| *at + by <= end);
         // The maintainer notes the revision only now and then, and a repair may have lowered it in the meantime.
         let by_time = |kept| {
@@ -137,7 +138,8 @@ impl<P: Simulated> World<P, Kv> {
     }
 
     fn check_leases(&mut self, n: usize) -> CheckResult {
-        let (now, leadership) = (self.nodes[n].clock.at(self.now), self.leadership(n));
+        let now = self.nodes[n].clock.at(self.now);
+        let leadership = self.leadership(n);
         let leases = self.store(n).leases().clone();
         let keepers = &mut self.workload.programs[n].keepers;
         keepers.times.follow(leadership.leaderless, P::FAULT_MODEL == FaultModel::Crash && !leadership.leads);
@@ -153,9 +155,11 @@ impl<P: Simulated> World<P, Kv> {
     }
 
     fn check_maintenance(&mut self, n: usize) -> CheckResult {
-        let (now, wall, leadership) =
-            (self.nodes[n].clock.at(self.now), self.wall_time(n), self.leadership(n));
-        let (node, keepers) = (&self.nodes[n], &mut self.workload.programs[n].keepers);
+        let now = self.nodes[n].clock.at(self.now);
+        let wall = self.wall_time(n);
+        let leadership = self.leadership(n);
+        let node = &self.nodes[n];
+        let keepers = &mut self.workload.programs[n].keepers;
         let store = node.replica.as_ref().expect("steps reach only running nodes").executor.state();
         keepers.had_other_time |= store.settings().contains_key(&Setting::KeepMinutes);
         keepers.revisions.extend((!keepers.is_maintaining).then_some((now, store.revision())));
@@ -166,13 +170,16 @@ impl<P: Simulated> World<P, Kv> {
         };
         keepers.is_maintaining = true;
         if !keepers.is_justified(&vote, store, now, wall) {
-            let (name, revision, limits) = (node.name(), store.revision(), keepers.limits);
+            let name = node.name();
+            let revision = store.revision();
+            let limits = keepers.limits;
             let detail = format!("{name} votes {vote:?} at revision {revision}, with {limits:?}");
             return Err(Violation::new("votes-follow-settings", detail));
         }
         if let Maintenance::Compact(revision) = vote {
             // It explains why reads are refused later.
-            let (client, op) = (FIRST_MEMBER_ID + n as u64, Op::Compact(CompactionRequest { revision }));
+            let client = FIRST_MEMBER_ID + n as u64;
+            let op = Op::Compact(CompactionRequest { revision });
             let call = Call { client, session: None, op, consistency: Consistency::Linearizable };
             let _ = self.workload.recorder.invoke(self.now, call);
         }
@@ -207,7 +214,8 @@ impl<P: Simulated> World<P, Kv> {
 
     /// What these nodes, whose states are equal, still have to do. Nobody keeps leases alive at the end of a run.
     pub(super) fn unfinished_maintenance(&self, nodes: &[usize]) -> Option<Violation> {
-        let (store, settings) = (self.store(*nodes.first()?), &self.workload.settings);
+        let store = self.store(*nodes.first()?);
+        let settings = &self.workload.settings;
         if !store.leases().is_empty() {
             return Some(Violation::new("leases-end", "there are leases that nobody keeps alive"));
         }

@@ -70,13 +70,14 @@ impl LeaseHolder {
     /// Writes a key that is deleted with the lease. Half of the time, the write succeeds only if the key is free, as
     /// for a lock.
     fn attach(&mut self) -> Op {
-        let (key, lease) = (Bytes::from_static(self.rng.pick(&KEYS).as_bytes()), self.lease());
+        let key = Bytes::from_static(self.rng.pick(&KEYS).as_bytes());
+        let lease = self.lease();
         let put = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
         if self.rng.chance(500) {
             return Op::Put(put);
         }
-        let (target, range_end) = (CompareTarget::Create(0), Bytes::new());
-        let is_free = Compare { result: CompareResult::Equal, target, key, range_end };
+        let target = CompareTarget::Create(0);
+        let is_free = Compare { result: CompareResult::Equal, target, key, range_end: Bytes::new() };
         Op::Txn(TxnRequest { compare: vec![is_free], success: vec![TxnOp::Put(put)], failure: Vec::new() })
     }
 }
@@ -94,7 +95,9 @@ impl<P: Simulated> World<P, Kv> {
         let leases = self.store(n).leases().clone();
         let Some(op) = self.workload.programs[n].holder.next(self.now, &leases) else { return };
         if !matches!(op, Op::Lease(_)) {
-            let (client, op, consistency) = (HOLDERS + n as u64, op.clone(), Consistency::Linearizable);
+            let client = HOLDERS + n as u64;
+            let op = op.clone();
+            let consistency = Consistency::Linearizable;
             let _ = self.workload.recorder.invoke(self.now, Call { client, session: None, op, consistency });
         }
         let request = Self::request_for(self.credential(n, ROOT, None), Command { session: None, op }, None);
@@ -143,7 +146,8 @@ impl LeaseTimes {
     /// Time without a leader postpones the end of all leases that the keeper has seen.
     pub(crate) fn follow(&mut self, leaderless: Duration, abstains: bool) {
         let outage = leaderless.saturating_sub(self.leaderless);
-        (self.leaderless, self.abstains) = (leaderless, abstains);
+        self.leaderless = leaderless;
+        self.abstains = abstains;
         for (vote, deadline) in &mut self.deadlines {
             *deadline = *deadline + outage;
             self.executed.entry(*vote).and_modify(|executed| *executed = self.since.max(*executed) + outage);
@@ -164,7 +168,8 @@ impl LeaseTimes {
         }
         self.deadlines.retain(|vote, _| leases.renewed_after(0).any(|renewal| expiry_vote(renewal) == *vote));
         for renewal in leases.renewed_after(0) {
-            let (vote, ttl) = (expiry_vote(renewal), Duration::from_secs(renewal.ttl.unsigned_abs()));
+            let vote = expiry_vote(renewal);
+            let ttl = Duration::from_secs(renewal.ttl.unsigned_abs());
             if !self.deadlines.contains_key(&vote) {
                 self.executed.entry(vote).and_modify(|executed| *executed = now.min(*executed));
             }
@@ -174,9 +179,11 @@ impl LeaseTimes {
                 *deadline = (*deadline).max(now + REVOTE_INTERVAL);
             }
             let executed = self.executed.get(&vote).map_or(now, |executed| self.since.max(*executed));
-            let (left, minimum) = (keeper.remaining(renewal, now), (executed + ttl).since(now).min(ttl));
+            let left = keeper.remaining(renewal, now);
+            let minimum = (executed + ttl).since(now).min(ttl);
             if (votes.is_none() && *deadline <= now) || !(minimum..=deadline.since(now)).contains(&left) {
-                let (lease, passed) = (renewal.lease, now.since(executed));
+                let lease = renewal.lease;
+                let passed = now.since(executed);
                 let detail = format!(
                     "lease {lease} lasts {ttl:?}, but has {left:?} left after {passed:?}, and no vote"
                 );
@@ -198,8 +205,8 @@ impl LeaseTimes {
         for renewal in leases.renewed_after(0) {
             let expiry_vote = expiry_vote(renewal);
             let Some(executed) = self.executed.get(&expiry_vote) else { continue };
-            let (passed, ttl) =
-                (now.since(self.since.max(*executed)), Duration::from_secs(renewal.ttl.unsigned_abs()));
+            let passed = now.since(self.since.max(*executed));
+            let ttl = Duration::from_secs(renewal.ttl.unsigned_abs());
             if expiry_votes.contains(&expiry_vote) && passed < ttl {
                 let detail = format!("lease {} is over after {passed:?}, but lasts {ttl:?}", renewal.lease);
                 return Err(Violation::new("leases-last", detail));

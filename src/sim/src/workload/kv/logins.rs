@@ -81,7 +81,8 @@ impl Logins {
 /// Flips a bit of a valid delegation, or copies a few of its bytes, such as its origin or its epoch, into another
 /// delegation.
 fn alter(valid: &Delegation, other: &Delegation, rng: &mut Rng) -> Credential {
-    let (valid, mut bytes) = (valid.to_bytes(), other.to_bytes().to_vec());
+    let valid = valid.to_bytes();
+    let mut bytes = other.to_bytes().to_vec();
     let at = rng.below(valid.len() as u64) as usize;
     if rng.chance(500) {
         bytes = valid.to_vec();

@@ -145,7 +145,8 @@ impl<P: Simulated> World<P, Kv> {
         user: &'static str,
         abuse: Option<&mut Rng>,
     ) -> Credential {
-        let (node, now) = (&self.nodes[n], self.wall_time(n));
+        let node = &self.nodes[n];
+        let now = self.wall_time(n);
         let Some(replica) = node.replica.as_ref().filter(|_| self.workload.settings.has_users) else {
             return Credential::Anonymous;
         };
@@ -369,10 +370,12 @@ impl Workload for Kv {
         if !compares {
             return Ok(());
         }
-        let (id, most, store) =
-            (world.nodes[node].id, world.workload.settings.store.max_sessions, world.store(node));
-        let (applied, summary, sessions) =
-            (store.applied(), (store.revision(), store.memory()), store.sessions());
+        let id = world.nodes[node].id;
+        let most = world.workload.settings.store.max_sessions;
+        let store = world.store(node);
+        let applied = store.applied();
+        let summary = (store.revision(), store.memory());
+        let sessions = store.sessions();
         world.workload.summaries.compare(id, applied, summary)?;
         if sessions > most {
             let detail = format!("node {id} keeps {sessions} sessions, but at most {most} are allowed");

@@ -219,7 +219,8 @@ impl<P: Simulated> World<P, Kv> {
         };
         self.workload.logins.all().for_each(|(delegation, signer)| oracle.model.learn(delegation, *signer));
         oracle.model.reconfigure(&bootstrap, P::FAULT_MODEL);
-        let ((mut store, order), mut measured) = (self.first_state(), -1);
+        let (mut store, order) = self.first_state();
+        let mut measured = -1;
         if store.applied > Index::ZERO {
             let mut former = self.empty_state();
             self.workload
@@ -243,7 +244,8 @@ impl<P: Simulated> World<P, Kv> {
                 && (store.compacted() > measured || slot.index == self.observed.agreement.last())
             {
                 measured = store.compacted();
-                let (found, expected) = ((store.bytes(), store.memory()), oracle.model.size());
+                let found = (store.bytes(), store.memory());
+                let expected = oracle.model.size();
                 if found != expected {
                     let detail = format!(
                         "at index {}, bytes and memory are {found:?}, but should be {expected:?}",

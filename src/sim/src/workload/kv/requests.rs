@@ -46,7 +46,8 @@ impl Requests {
         let of_admin =
             |is_used: bool, admin, others| u32::from(is_used) * if client == 0 { admin } else { others };
         let is_large = settings.keys.len() > BULK;
-        let (users, alarms) = (of_admin(settings.has_users, 80, 8), of_admin(settings.has_alarms, 6, 0));
+        let users = of_admin(settings.has_users, 80, 8);
+        let alarms = of_admin(settings.has_alarms, 6, 0);
         let weights =
             [44, 20, 10, 16, 90, 3 * u32::from(is_large), 1, 6, users, alarms, of_admin(true, 8, 0), 1];
         let mut requests = Self { client, generator, weights, planned: Vec::new(), written: 0, seen: None };
@@ -137,7 +138,8 @@ impl Requests {
         let op = self.generator.lease_op(rng);
         if let LeaseOp::Grant { id, .. } = op {
             let leases = self.generator.leases.last().copied().into_iter().chain([id]).collect();
-            (self.generator.leases, self.generator.new_leases) = (leases, vec![id + 1]);
+            self.generator.leases = leases;
+            self.generator.new_leases = vec![id + 1];
         }
         op
     }

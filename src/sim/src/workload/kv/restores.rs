@@ -50,7 +50,8 @@ impl FormerCluster {
 impl<P: Simulated> World<P, Kv> {
     /// Runs the former cluster, and returns the state with which the new one starts.
     pub(super) fn run_former_cluster(&mut self, rng: &mut Rng) -> State<Store> {
-        let (mut state, clients) = (self.empty_state(), self.workload.clients.len() as u64);
+        let mut state = self.empty_state();
+        let clients = self.workload.clients.len() as u64;
         let origins = self.plan.participants.bootstrap();
         for _ in 0..rng.between(1, 200) {
             let origin = *rng.pick(&origins);
@@ -65,7 +66,8 @@ impl<P: Simulated> World<P, Kv> {
                 self.call_former(&mut state, origin, rng.below(clients) as usize);
             }
         }
-        let (backup, covered) = (state.machine.clone(), self.workload.former.order.len());
+        let backup = state.machine.clone();
+        let covered = self.workload.former.order.len();
         // This session is lost with the cluster.
         self.workload.sessions.pop_first();
         for c in 0..clients as usize {

@@ -54,7 +54,8 @@ impl Settings {
             Some(4) => Generator::colliding_keys().to_vec(),
             _ => numbered(3000),
         };
-        let (store, watches) = (StoreConfig::default(), WatchLimits::default());
+        let store = StoreConfig::default();
+        let watches = WatchLimits::default();
         // A write that cannot be undone must fit, also one of many keys.
         let small_result = if keys.len() > BULK { 4 << 10 } else { 1 << 10 };
         let history = HistoryLimits {
@@ -101,8 +102,10 @@ impl Settings {
 
     /// Leaves out whatever would refuse the writes and locks that the steps of a scenario wait for.
     pub(super) fn fit(&mut self, scenario: &Scenario) {
-        (self.has_users, self.has_alarms, self.misconfigured, self.usual.quota) =
-            (false, false, None, u64::MAX);
+        self.has_users = false;
+        self.has_alarms = false;
+        self.misconfigured = None;
+        self.usual.quota = u64::MAX;
         self.store.max_leases = StoreConfig::default().max_leases;
         self.has_locks |= scenario.may_start(ClientKind::Locks) || scenario.may_start(ClientKind::Leases);
     }

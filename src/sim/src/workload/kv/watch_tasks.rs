@@ -66,9 +66,10 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Serves a node's stream of watches, as the task in production does each time that it wakes up.
     pub(super) fn serve_watches(&mut self, n: usize) -> CheckResult {
-        let (is_calm, response_bytes) =
-            (self.progress.calm.is_some(), self.workload.settings.watches.response_bytes);
-        let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
+        let is_calm = self.progress.calm.is_some();
+        let response_bytes = self.workload.settings.watches.response_bytes;
+        let node = &mut self.nodes[n];
+        let programs = &mut self.workload.programs[n];
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let Some(stream) = &mut programs.stream else { return Ok(()) };
         stream.is_due = false;
@@ -130,7 +131,8 @@ impl<P: Simulated> World<P, Kv> {
     pub(crate) fn uninformed(&mut self, nodes: &[usize]) -> Option<usize> {
         let mut first = None;
         for n in nodes.iter().copied() {
-            let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
+            let node = &mut self.nodes[n];
+            let programs = &mut self.workload.programs[n];
             let Some(replica) = &mut node.replica else { continue };
             let Some(stream) = &mut programs.stream else { continue };
             if !programs.watcher.has_seen(replica.executor.state().revision()) {

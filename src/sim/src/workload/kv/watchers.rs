@@ -39,7 +39,8 @@ pub(crate) struct WatchStream {
 
 impl WatchStream {
     pub(super) fn new(settings: &Settings) -> Self {
-        let (buffer, watches) = (EventBuffer::new(settings.buffer_bytes), Watches::new(settings.watches));
+        let buffer = EventBuffer::new(settings.buffer_bytes);
+        let watches = Watches::new(settings.watches);
         Self { buffer, watches, past: None, is_due: false, careless: CarelessClient::new(settings.watches) }
     }
 }
@@ -276,7 +277,8 @@ impl Expected {
         part: &WatchSpan,
         is_compacted: impl Fn(i64) -> bool,
     ) -> Result<(), String> {
-        let (mut wanted, mut found) = (self.select(request, part), part.changes.iter().map(Arc::as_ref));
+        let mut wanted = self.select(request, part);
+        let mut found = part.changes.iter().map(Arc::as_ref);
         let without_prev = |change: &Change| Change { prev_kv: None, ..change.clone() };
         loop {
             match (wanted.next(), found.next()) {

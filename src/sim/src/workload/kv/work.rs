@@ -58,7 +58,8 @@ fn keys_between(key: &Bytes, range_end: &Bytes, store: &Store) -> u64 {
     if range_end.is_empty() {
         return 1;
     }
-    let (key, range_end) = (key.clone(), range_end.clone());
+    let key = key.clone();
+    let range_end = range_end.clone();
     let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
     store.range(&count).map_or(0, |range| range.count as u64)
 }

@@ -62,7 +62,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let earliest = replica.apply.busy_until.max(since);
             let delay = self.now.saturating_sub(earliest);
             if delay > MAX_DELAY && !node.byzantine {
-                let (id, ms) = (node.id, delay / 1000);
+                let id = node.id;
+                let ms = delay / 1000;
                 let detail = format!(
                     "the apply thread of node {id} begins to execute slots {ms} ms after it was done with everything before them"
                 );
@@ -140,7 +141,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Reports to the core in the same order as in production.
     fn report_executed(&mut self, n: usize, done: &mut Executed<W::Machine>) -> CheckResult {
-        let (id, byzantine) = (self.nodes[n].id, self.nodes[n].byzantine);
+        let id = self.nodes[n].id;
+        let byzantine = self.nodes[n].byzantine;
         if let Some(installed) = done.installed.take() {
             self.observed.stats.installs += 1;
             self.report(n, Event::Installed(installed));
@@ -168,7 +170,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The query thread serves reads one after the other, each from the state that it was given.
     fn begin_query(&mut self, n: usize, query: &Query<W::Machine>) {
         let reply = query.answer();
-        let (now, cost) = (self.now, self.costs.of_read(W::work_of_read(&reply), true));
+        let now = self.now;
+        let cost = self.costs.of_read(W::work_of_read(&reply), true);
         let replica = self.replica(n);
         replica.apply.listings.remove(&query.id);
         replica.apply.queries_busy_until = replica.apply.queries_busy_until.max(now) + cost;
@@ -200,7 +203,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// as through a channel.
     pub(super) fn report(&mut self, n: usize, event: impl Into<Event<P::Message>>) {
         let delay = if self.handover.chance(700) { 0 } else { self.handover.between(1, 300) };
-        let (now, incarnation) = (self.now, self.nodes[n].incarnation);
+        let now = self.now;
+        let incarnation = self.nodes[n].incarnation;
         let replica = self.replica(n);
         let event = SimEvent::Node { node: n, incarnation, step: Step::Core(event.into()) };
         if delay == 0 && replica.core.reports_at < now {

@@ -24,12 +24,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The
     /// messages of one sender are checked one after another.
     pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> CheckResult {
-        let (from, client) = (sent.by, P::client_of(&message));
+        let from = sent.by;
+        let client = P::client_of(&message);
         // Adversaries stop with the other clients. Under load, a replica with a slow disk is always behind the others.
         if self.progress.quiet.is_some() && self.nodes[from].byzantine && client.is_some() {
             return Ok(());
         }
-        let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
+        let sender = self.nodes[from].id;
+        let receiver = self.nodes[to].id;
         let verified = self.plan.keys[&receiver].uses().verifications;
         let are_honest = !self.nodes[from].byzantine && !self.nodes[to].byzantine;
         let varied =
@@ -92,7 +94,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Check-quorum: a leader that does not hear from a quorum resigns after a few heartbeats.
     fn leads_a_quorum(&mut self, n: usize) -> CheckResult {
-        let (now, id) = (self.nodes[n].clock.at(self.now), self.nodes[n].id);
+        let now = self.nodes[n].clock.at(self.now);
+        let id = self.nodes[n].id;
         let replica = self.replica(n);
         let heard = &replica.core.contact.heard;
         let is_heard = |peer| heard.get(&peer).is_some_and(|heard| now <= *heard + HEARD_RECENTLY);
@@ -133,16 +136,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     pub(super) fn wake(&mut self, n: usize) -> CheckResult {
-        let (time, committed) = (self.wall_time(n), self.observed.agreement.last());
+        let time = self.wall_time(n);
+        let committed = self.observed.agreement.last();
         let node = &mut self.nodes[n];
-        let (id, core) = (node.id, &mut node.replica.as_mut().expect("steps reach only running nodes").core);
+        let id = node.id;
+        let core = &mut node.replica.as_mut().expect("steps reach only running nodes").core;
         core.waking = false;
-        let (mut proposals, mut reads, mut work, mut tickets) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut proposals = Vec::new();
+        let mut reads = Vec::new();
+        let mut work = Vec::new();
+        let mut tickets = Vec::new();
         for (caller, request) in std::mem::take(&mut core.requests) {
             let is_command = matches!(request, ClientRequest::Command(_));
-            (core.commands, core.reads) =
-                (core.commands + u64::from(is_command), core.reads + u64::from(!is_command));
+            core.commands = core.commands + u64::from(is_command);
+            core.reads = core.reads + u64::from(!is_command);
             let request_id = RequestId { origin: id, incarnation: core.incarnation, counter: core.commands };
             let read_id = ReadId(core.reads);
             let ticket = if is_command { Ticket::Command(request_id) } else { Ticket::Read(read_id) };
@@ -189,7 +196,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The timer that was set for `at` expires. An outdated timer is ignored: if it set a new timer, the timers would
     /// multiply.
     pub(super) fn on_timer(&mut self, n: usize, at: u64) -> CheckResult {
-        let (clock, now) = (self.nodes[n].clock, self.now);
+        let clock = self.nodes[n].clock;
+        let now = self.now;
         let replica = self.replica(n);
         if replica.core.timer_at != Some(at) {
             return Ok(());
@@ -226,7 +234,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let node = &mut self.nodes[n];
         let now = node.clock.at(self.now);
-        let (id, incarnation) = (node.id, node.incarnation);
+        let id = node.id;
+        let incarnation = node.incarnation;
         let replica = self.nodes[n].replica.as_mut().expect("steps reach only running nodes");
         let mut effects = std::mem::take(&mut replica.core.effects);
         let cause = coverage::cause(&event);
@@ -303,7 +312,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 replica.log.old_segments = 0;
             }
         }
-        let (id, waiting) = (node.id, replica.log.undurable_bytes);
+        let id = node.id;
+        let waiting = replica.log.undurable_bytes;
         let protocol = replica.sequencer.protocol();
         let most = protocol
             .most_undurable(&self.plan.settings, self.plan.participants.nodes)
@@ -385,8 +395,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.count_leaders(n, event);
         }
         effects.trace.clear();
-        let (pending, most) =
-            (self.replica(n).core.pending.len(), P::most_pending(&self.plan.settings).unwrap_or(usize::MAX));
+        let pending = self.replica(n).core.pending.len();
+        let most = P::most_pending(&self.plan.settings).unwrap_or(usize::MAX);
         if pending > most && !self.nodes[n].byzantine {
             let detail = format!(
                 "{pending} commands of its clients wait at node {id}, but at most {most} are allowed"
@@ -413,7 +423,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     pub(super) fn check_work(&mut self, n: usize, work: &ExecutorWork<W::Machine>) -> CheckResult {
-        let (node, byzantine) = (self.nodes[n].id, self.nodes[n].byzantine);
+        let node = self.nodes[n].id;
+        let byzantine = self.nodes[n].byzantine;
         match work {
             ExecutorWork::Commit(_) if byzantine => Ok(()),
             // The protocol's own checks come first, because they describe violations better.

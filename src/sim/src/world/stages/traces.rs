@@ -68,7 +68,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Delivery::At(_) => (None, ""),
             Delivery::Twice(..) => (None, ", twice"),
         };
-        let (name, lies) = (self.nodes[to].name().to_owned(), self.nodes[to].is_lying());
+        let name = self.nodes[to].name().to_owned();
+        let lies = self.nodes[to].is_lying();
         let text = format!("→ {} {}{end}", marked(&name, lies), P::describe(message));
         let event =
             self.event_at(from, EventKind::Send, text).with_message(message.kind(), &message.outline());
@@ -95,7 +96,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let ExecutorWork::Commit(slots) = work else { return };
         let (Some(first), Some(last)) = (slots.first(), slots.last()) else { return };
         if self.trace.is_on() {
-            let (first, last) = (first.index, last.index);
+            let first = first.index;
+            let last = last.index;
             let commands =
                 slots.iter().flat_map(|slot| &slot.proposals).map(|proposal| proposal.id.to_string());
             let commands: Vec<String> = commands.collect();

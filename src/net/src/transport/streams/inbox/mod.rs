@@ -143,7 +143,8 @@ impl<M: Message> InboxSender<M> {
             return Err(Closed);
         }
         let Some(message) = received.take() else { return Ok(None) };
-        let (from, size) = (message.from, message.message.get().size());
+        let from = message.from;
+        let size = message.message.get().size();
         let queue = state.queues.entry(from).or_default();
         let full = queue.waiting.len() >= self.0.messages || queue.bytes + size > SENDER_BYTES;
         if full && !queue.waiting.is_empty() {
@@ -200,7 +201,8 @@ impl<M: Message> Inbox<M> {
         let mut state = self.0.lock();
         let State { queues, round_robin, .. } = &mut *state;
         let mut taken: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let (before, mut passed) = (into.len(), 0);
+        let before = into.len();
+        let mut passed = 0;
         while into.len() - before < limit && passed < round_robin.len() {
             let Some(from) = round_robin.pop_front() else { break };
             let Some(queue) = queues.get_mut(&from) else { continue };

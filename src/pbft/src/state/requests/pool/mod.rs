@@ -147,7 +147,8 @@ impl Pool {
         let is_new = self.executed.is_before(&request.body);
         let ids: Vec<RequestId> = request.body.ids().collect();
         let (count, bytes) = self.clients.entry(request.body.client).or_default();
-        (*count, *bytes) = (*count + 1, *bytes + footprint(&request));
+        *count = *count + 1;
+        *bytes = *bytes + footprint(&request);
         self.bytes += footprint(&request);
         for id in &ids {
             self.by_id.entry(*id).or_default().insert(name);
@@ -156,10 +157,13 @@ impl Pool {
         let asked = if is_new { BTreeSet::new() } else { open.clone() };
         let results = Results::new();
         let tag = self.fair_queue.next(request.body.client, request.size());
-        let (ticket, since, relayed, room) = (None, now, (0, now), self.room);
+        let since = now;
+        let relayed = (0, now);
+        let room = self.room;
         let certainty =
             if is_new && self.executed.has_gap() { Certainty::Likely } else { Certainty::Certain };
-        let waiting = Waiting { request, open, asked, results, ticket, tag, since, room, relayed, certainty };
+        let waiting =
+            Waiting { request, open, asked, results, ticket: None, tag, since, room, relayed, certainty };
         self.waiting.insert(name, waiting);
         if is_new {
             self.make_ready(&name, now);
@@ -188,7 +192,8 @@ impl Pool {
             waiting.certainty = Certainty::Certain; // It has been waiting all the time.
             ticket
         } else {
-            (waiting.since, waiting.room) = (now, self.room);
+            waiting.since = now;
+            waiting.room = self.room;
             self.tickets += 1;
             self.tickets
         };
@@ -234,8 +239,10 @@ impl Pool {
         if !waiting.asked.is_empty() || was_ready && !waiting.open.is_empty() {
             return None;
         }
-        let (client, incarnation) = (waiting.request.body.client, waiting.request.body.incarnation);
-        let (results, waits) = (std::mem::take(&mut waiting.results), !waiting.open.is_empty());
+        let client = waiting.request.body.client;
+        let incarnation = waiting.request.body.incarnation;
+        let results = std::mem::take(&mut waiting.results);
+        let waits = !waiting.open.is_empty();
         if waits {
             self.make_ready(&name, now);
         } else {
@@ -274,7 +281,8 @@ impl Pool {
         }
         let client = waiting.request.body.client;
         if let Some((count, bytes)) = self.clients.get_mut(&client) {
-            (*count, *bytes) = (*count - 1, *bytes - footprint(&waiting.request));
+            *count = *count - 1;
+            *bytes = *bytes - footprint(&waiting.request);
             if *count == 0 {
                 self.clients.remove(&client);
             }
@@ -309,7 +317,8 @@ impl Pool {
         else {
             return Vec::new();
         };
-        (waiting.ticket, waiting.certainty) = (None, Certainty::Checking { ticket });
+        waiting.ticket = None;
+        waiting.certainty = Certainty::Checking { ticket };
         waiting.asked.clone_from(&waiting.open);
         self.timed.remove(&ticket);
         self.unordered.remove(&waiting.tag);

@@ -18,7 +18,9 @@ impl Pool {
     /// fair by bytes, so that a client with a thousand requests does not keep the others waiting for all of them. The
     /// limits apply unless a single request exceeds them.
     pub(crate) fn next_batch(&self, options: &Options) -> Batch {
-        let (mut batch, mut commands, mut bytes) = (Batch::default(), 0, 0);
+        let mut batch = Batch::default();
+        let mut commands = 0;
+        let mut bytes = 0;
         for name in self.unordered.values() {
             let Some(waiting) = self.waiting.get(name) else { continue };
             let body = &waiting.request.body;
@@ -105,7 +107,9 @@ impl Pool {
         self.ordered.clear();
         self.unordered.clear();
         for (name, waiting) in &mut self.waiting {
-            (waiting.since, waiting.room, waiting.relayed) = (now, self.room, (0, now));
+            waiting.since = now;
+            waiting.room = self.room;
+            waiting.relayed = (0, now);
             if waiting.ticket.is_some() {
                 self.unordered.insert(waiting.tag, *name);
             }
@@ -122,7 +126,8 @@ impl Pool {
         (self.timed, self.unordered) = Default::default();
         self.asking.clear();
         for waiting in self.waiting.values_mut() {
-            (waiting.ticket, waiting.certainty) = (None, Certainty::Certain);
+            waiting.ticket = None;
+            waiting.certainty = Certainty::Certain;
             waiting.asked.extend(&waiting.open);
             self.asking.extend(waiting.request.body.ids().filter(|id| waiting.asked.contains(&id.counter)));
         }

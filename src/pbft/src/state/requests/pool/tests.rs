@@ -222,7 +222,8 @@ fn the_store_is_asked_before_a_primary_is_blamed_for_a_request_that_only_looks_n
     for counter in [2, 3] {
         pool.admit(signers.request([counter + REQUEST_SPAN]), Time::ZERO, &options);
     }
-    let (first, second) = (id(2 + REQUEST_SPAN), id(3 + REQUEST_SPAN));
+    let first = id(2 + REQUEST_SPAN);
+    let second = id(3 + REQUEST_SPAN);
     let later = Time::ZERO + Duration::from_millis(7);
     assert_eq!(pool.doubt_oldest(), [first]);
     assert!(!pool.on_request_status(first, Some(&Outcome::Forgotten), later)[0].waits);
@@ -236,7 +237,8 @@ fn the_store_is_asked_before_a_primary_is_blamed_for_a_request_that_only_looks_n
 #[test]
 fn a_request_that_the_store_was_asked_about_is_still_the_oldest() {
     let (mut pool, signers) = pool();
-    let (options, later) = (Options::default(), Time::ZERO + Duration::from_millis(7));
+    let options = Options::default();
+    let later = Time::ZERO + Duration::from_millis(7);
     pool.on_installed(Sequence(9));
     pool.on_executed(id(1));
     pool.on_executed(id(1 + REQUEST_SPAN));
@@ -256,7 +258,8 @@ fn a_view_that_starts_while_the_store_is_asked_restarts_the_timer() {
     pool.on_executed(id(1));
     pool.on_executed(id(1 + REQUEST_SPAN));
     pool.admit(signers.request([2 + REQUEST_SPAN]), Time::ZERO, &Options::default());
-    let (doubted, later) = (pool.doubt_oldest(), Time::ZERO + Duration::from_millis(7));
+    let doubted = pool.doubt_oldest();
+    let later = Time::ZERO + Duration::from_millis(7);
     pool.restart(later);
     assert!(pool.on_request_status(doubted[0], None, later)[0].waits);
     assert_eq!(pool.oldest(), Some(later));

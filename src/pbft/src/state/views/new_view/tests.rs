@@ -78,7 +78,8 @@ fn a_view_change_has_certificates_of_earlier_views_within_its_window() {
         let change = signers.view_change(1, View(view), stable.clone(), prepared(&signers, slots));
         change.body.check(&signers.configurations().latest(), WINDOW)
     };
-    let (none, at_8) = (Stable::default(), signers.stable(Sequence(8), digest(88)));
+    let none = Stable::default();
+    let at_8 = signers.stable(Sequence(8), digest(88));
     assert_eq!(verdict(2, &none, &[(0, 1, 1), (1, 16, 2)]), Ok(()));
     assert_eq!(verdict(2, &at_8, &[(0, 9, 1), (1, 24, 2)]), Ok(()));
     let ascend = Err("a VIEW-CHANGE's certificates are not in ascending order above its checkpoint");
