@@ -72,7 +72,9 @@ impl EtcdFlags {
         let mut config = self.settings()?;
         let (id, create) = match read_identity(&RealDisk, &data_dir)? {
             Some(identity) => {
-                config.members = self.earlier_members(&file, &data_dir, &identity)?;
+                let earlier = self.earlier_config(&file, &data_dir, &identity)?;
+                config.members = earlier.members;
+                config.created_ms = earlier.created_ms;
                 config.cluster_id = identity.cluster_id;
                 (identity.node.0, None)
             }
@@ -125,15 +127,10 @@ impl EtcdFlags {
         })
     }
 
-    /// The members of a node that has run before. If the node's configuration is lost, the flags must still name them.
-    fn earlier_members(
-        &self,
-        file: &Path,
-        data_dir: &Path,
-        identity: &Identity,
-    ) -> Result<Vec<MemberConfig>> {
+    /// The configuration of a node that has run before. If the file is lost, the flags must still name the members.
+    fn earlier_config(&self, file: &Path, data_dir: &Path, identity: &Identity) -> Result<ClusterConfig> {
         let error = match ClusterConfig::load(file) {
-            Ok(config) if config.cluster_id == identity.cluster_id => return Ok(config.members),
+            Ok(config) if config.cluster_id == identity.cluster_id => return Ok(config),
             Ok(_) => {
                 Error::usage(format!("{} is not the configuration of this node's cluster", file.display()))
             }
@@ -148,7 +145,7 @@ impl EtcdFlags {
             config.cluster_id == identity.cluster_id
         };
         if is_same_cluster && id == identity.node.0 {
-            return Ok(config.members);
+            return Ok(config);
         }
         Err(error.hint("pass the --name, --initial-cluster and --initial-cluster-token of the first start"))
     }
