@@ -61,7 +61,7 @@ fn calls() -> Vec<Call> {
         Call("Lease/LeaseTimeToLive", "lease/timetolive", json!({"ID": 7}), lease(LeaseOp::Show { id: 7, keys: true })),
         Call("Lease/LeaseLeases", "lease/leases", json!({}), lease(LeaseOp::List)),
         Call("Lock/Lock", "lock/lock", json!({"name": lock, "lease": 7}), None),
-        Call("Lock/Unlock", "lock/unlock", json!({"key": key}), None),
+        Call("Lock/Unlock", "lock/unlock", json!({"key": text("a/unlocked")}), None),
         Call("Election/Campaign", "election/campaign", json!({"name": election, "lease": 7}), None),
         Call("Election/Proclaim", "election/proclaim", leader.clone(), None),
         Call("Election/Leader", "election/leader", json!({"name": election}), None),
