@@ -195,7 +195,7 @@ mod tests {
                 let is_last = writers.iter().all(std::thread::ScopedJoinHandle::is_finished);
                 let Recorded { events, next, skipped: now } = recorder.read(from, 1000);
                 from = next;
-                skipped = skipped + now;
+                skipped += now;
                 assert!(events.iter().all(|event| seen.insert(event.slots)), "an event was repeated");
                 if is_last {
                     break;

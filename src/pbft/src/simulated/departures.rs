@@ -329,7 +329,7 @@ fn may_follow(state: &mut NodeState, view: View, replica: &Replica) -> bool {
     }
     let Some((since, followed)) = state.lone_view_changes.values_mut().find(has_waited) else { return false };
     *since = None;
-    *followed = *followed + 1;
+    *followed += 1;
     true
 }
 

@@ -203,8 +203,8 @@ impl Leading<'_> {
                 number: sending.asked,
                 shared: Bytes::new(),
             });
-            sending.asked = sending.asked + 1;
-            sending.reading = sending.reading + 1;
+            sending.asked += 1;
+            sending.reading += 1;
         }
     }
 

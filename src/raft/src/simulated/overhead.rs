@@ -157,7 +157,7 @@ impl LinkState {
     fn append(&mut self, append: &AppendEntries, step: u64) -> Option<(&'static str, String)> {
         let prev = append.prev_index;
         if prev < self.assumed && step != self.last_step {
-            self.steps = self.steps + 1;
+            self.steps += 1;
             self.last_step = step;
         }
         self.assumed = prev;
@@ -167,7 +167,7 @@ impl LinkState {
         }
         let last = append.entries.last()?.index;
         if prev < self.sent && prev <= self.began && !self.full && step != self.last_repeat {
-            self.repeats = self.repeats + 1;
+            self.repeats += 1;
             self.last_repeat = step;
         }
         self.began = prev;

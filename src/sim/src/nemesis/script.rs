@@ -337,7 +337,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.plan.participants.corrupt::<P>(node.id, &attack.attack_kind);
         }
         node.is_dormant = attack.is_none();
-        node.attack = attack.clone();
+        node.attack.clone_from(&attack);
         let Some(replica) = &mut node.replica else { return Ok(()) };
         let refused = |why| Violation::new("scenario", Failure::new("the attack begins", why).to_string());
         replica.sequencer.set_attack(attack).map_err(refused)?;

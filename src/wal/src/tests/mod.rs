@@ -129,7 +129,7 @@ impl Model {
         self.written.truncate(opened.next_lsn.0 as usize - 1);
         self.disk = disk;
         self.wal = wal;
-        self.run = self.run + 1;
+        self.run += 1;
         self.durable = self.wal.durable();
         Ok(())
     }

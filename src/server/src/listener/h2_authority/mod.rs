@@ -312,7 +312,7 @@ fn huffman_length(string: &[u8]) -> Option<usize> {
         length += 1;
         let codes = *CODES_BY_LENGTH.get(length)?;
         if code - first < codes {
-            count = count + 1;
+            count += 1;
             code = 0;
             first = 0;
             length = 0;

@@ -25,7 +25,7 @@ fn letters(text: &[u8]) -> Option<String> {
             let code = bits.get(at..at + SHORTEST_CODE + more)?.iter().fold(0, |code, bit| code << 1 | bit);
             if code == LETTERS[more] {
                 at = at + SHORTEST_CODE + more;
-                read = read + &letter.to_string();
+                read += &letter.to_string();
                 continue 'letters;
             }
         }

@@ -178,7 +178,7 @@ impl<P: Simulated> World<P, Kv> {
         let command = current.command.clone();
         let consistency = current.consistency;
         let times_out = micros(current.attempts.times_out(time(self.now)));
-        client.attempt = client.attempt + 1;
+        client.attempt += 1;
         client.reading = None;
         let node = client.node;
         let attempt = client.attempt;

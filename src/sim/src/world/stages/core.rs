@@ -148,8 +148,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let mut tickets = Vec::new();
         for (caller, request) in std::mem::take(&mut core.requests) {
             let is_command = matches!(request, ClientRequest::Command(_));
-            core.commands = core.commands + u64::from(is_command);
-            core.reads = core.reads + u64::from(!is_command);
+            core.commands += u64::from(is_command);
+            core.reads += u64::from(!is_command);
             let request_id = RequestId { origin: id, incarnation: core.incarnation, counter: core.commands };
             let read_id = ReadId(core.reads);
             let ticket = if is_command { Ticket::Command(request_id) } else { Ticket::Read(read_id) };

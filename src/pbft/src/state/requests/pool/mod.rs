@@ -147,8 +147,8 @@ impl Pool {
         let is_new = self.executed.is_before(&request.body);
         let ids: Vec<RequestId> = request.body.ids().collect();
         let (count, bytes) = self.clients.entry(request.body.client).or_default();
-        *count = *count + 1;
-        *bytes = *bytes + footprint(&request);
+        *count += 1;
+        *bytes += footprint(&request);
         self.bytes += footprint(&request);
         for id in &ids {
             self.by_id.entry(*id).or_default().insert(name);
@@ -281,8 +281,8 @@ impl Pool {
         }
         let client = waiting.request.body.client;
         if let Some((count, bytes)) = self.clients.get_mut(&client) {
-            *count = *count - 1;
-            *bytes = *bytes - footprint(&waiting.request);
+            *count -= 1;
+            *bytes -= footprint(&waiting.request);
             if *count == 0 {
                 self.clients.remove(&client);
             }
