@@ -120,8 +120,10 @@ impl Watch {
     }
 }
 
-/// Sends the changes of `keys` from revision `from` on, as reported by one node after another, until the receiver is
-/// dropped or a node refuses. Leaves a node that stays behind the revision `seen`.
+/// Sends the changes of `keys` to `reports`, beginning with revision `from`.
+///
+/// Turns to the next node if a node fails, or stays below the revision `seen`. Ends when the receiver is dropped, or when
+/// a node refuses the watch.
 pub(crate) async fn follow(
     endpoints: impl Iterator<Item = Endpoint>,
     keys: KeyRange,

@@ -34,8 +34,8 @@ use crate::tasks::rollback_markers::SharedCommits;
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
 const MAX_BATCH: usize = 1024;
 
-/// How many requests of one pass are recorded. Under load, this shows the whole path of a few requests instead of only
-/// the start of many.
+/// How many requests are traced in each pass of the core's loop. Under load, the trace then shows the whole path of a
+/// few requests instead of only the start of many.
 const MAX_RECORDED: usize = 2;
 
 /// The time between two samples of the counters, for the web UI's charts.

@@ -176,8 +176,9 @@ impl Cluster {
         Ok(nodes.map(|node| (NodeId(node.id), (node.address, node.public_key))).collect())
     }
 
-    /// The operator as a client, and the private key with which the operator signs changes. No other client's key
-    /// delivers the changes, because a thief of that key could prevent the very change that replaces the key.
+    /// The operator as a client, and the private key with which the operator signs changes.
+    ///
+    /// Changes are also submitted under the operator's key. With a client's key, a thief could block that key's replacement.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
         let (config, dir) = self.config()?;
         let id = NodeId::OPERATOR.0;

@@ -221,7 +221,7 @@ impl Supervisor {
     }
 }
 
-/// Whether a data directory is intact, but must not be used with this key.
+/// Whether a data directory is intact, but has lost records of what `key` signed, as after `wal repair`.
 fn is_repaired(dir: &Path, owner: &Identity, key: &PublicKey) -> bool {
     is_spent(&RealDisk, dir, key).unwrap_or(false)
         && verify_as(&RealDisk, dir, Some(owner)).is_ok_and(|report| report.problems.is_empty())

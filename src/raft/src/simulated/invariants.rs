@@ -13,7 +13,7 @@ use crate::message::{Body, Message};
 use crate::server::Raft;
 use crate::storage::record::{Entry, Term};
 
-/// An entry as the first node wrote it.
+/// The first entry that was seen with a given index and term. Later copies must match that entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KnownEntry {
     term: Term,

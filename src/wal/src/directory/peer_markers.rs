@@ -30,7 +30,7 @@ pub struct PeerMarkers {
     /// The node's own durable position, if the node has no marker outside the directory. A log that ends before this
     /// position has lost records, and was not just torn by a crash.
     pub reached: Option<RollbackMarker>,
-    /// The incarnations of this directory, against which the node checks what its peers remember.
+    /// The incarnations that have written this log. A peer's marker that fits none of them exposes an older copy.
     pub runs: Lineage,
     /// The id of this directory, if a peer has shown that it is an older copy.
     pub old_copy: Option<DataId>,

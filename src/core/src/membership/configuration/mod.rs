@@ -302,8 +302,7 @@ impl Configuration {
     }
 }
 
-/// How many of `voters` the member `id` need not ask. The unasked voters must be unable to form a majority, even
-/// together with `id` if it votes.
+/// The largest number of other `voters` that cannot form a majority, even together with `id` if that member votes.
 fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
     (voters.len() / 2).saturating_sub(usize::from(voters.contains(&id)))
 }

@@ -78,7 +78,7 @@ struct Node {
     address: String,
     client: NodeClient,
     process: Process,
-    /// Whether the node may be paused. A paused node stays paused if a kill fails.
+    /// Whether the node is possibly still paused. A paused node stays paused if a kill fails.
     may_be_paused: bool,
     /// The node's member id in its own cluster, once the node has reported that id.
     member: Option<u64>,

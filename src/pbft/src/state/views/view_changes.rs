@@ -84,7 +84,8 @@ impl ViewChanges {
         self.progress.get_or_insert(sequence);
     }
 
-    /// Notes since when the oldest request has been waiting. Only the time in the installed view counts.
+    /// Records the smallest backoff that covers the wait of the oldest request, which began at `since`.
+    /// Only the time in the installed view counts.
     pub(super) fn note_wait(&mut self, since: Time, now: Time, options: &Options) {
         let waited = now.since(since.max(self.installed.unwrap_or(since)));
         let suffices = |backoff: &u32| {
