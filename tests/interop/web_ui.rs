@@ -342,8 +342,10 @@ async fn members_are_changed_and_a_backup_is_saved_in_the_browser() {
 /// A script that draws all events, and reads the arrows back: the lanes from where they begin, and the rest from their
 /// descriptions.
 const DRAWN_ARROWS: &str = "
-    picture.diagram.isCausal = false;
-    picture.showView({ events: picture.timeline.events });
+    const axis = document.getElementById('axis');
+    axis.value = 'time';
+    axis.dispatchEvent(new Event('change'));
+    app.showSelection({ events: app.timeline.events });
     const lanes = new Map([...document.querySelectorAll('.names text:not(.note)')].map((name) => [name.getAttribute('y'), name.textContent]));
     return [...document.querySelectorAll('.arrow:not(.lost)')].map((arrow) => {
         const [, sent, to, received] = arrow.dataset.arrow.split(' ');
