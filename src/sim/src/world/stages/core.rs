@@ -66,11 +66,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Err(_) if client.is_some_and(|client| self.observed.members.rekeyed.contains(&client)) => Ok(()),
             // The sender may not have the configurations up to the receiver's checkpoint yet.
             Err(_) if known < self.operator.checkpoint.index => Ok(()),
+            // A twin also gets the answers to the other twin, which may already know a client's new key.
+            Err(_) if self.nodes[to].byzantine && self.may_know_newer_keys(from, known) => Ok(()),
             Err(refused) => Err(Violation::new(
                 "honest-messages-pass",
                 format!("node {} refuses a message of node {sender}: {refused}", self.nodes[to].id),
             )),
         }
+    }
+
+    /// Whether a key has been replaced, and the node `n` has a later configuration than the configuration at `known`.
+    fn may_know_newer_keys(&self, n: usize, known: Index) -> bool {
+        let Some(replica) = &self.nodes[n].replica else { return false };
+        let is_ahead = replica.sequencer.protocol().configuration().index > known;
+        is_ahead && !self.observed.members.rekeyed.is_empty()
     }
 
     /// Passes a checked message to the core.
