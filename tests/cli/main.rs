@@ -6,6 +6,7 @@ mod bench;
 mod check;
 mod first_steps;
 mod hints;
+mod layers;
 mod learn;
 mod machine;
 mod mistakes;
