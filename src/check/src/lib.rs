@@ -67,6 +67,8 @@
 //! - How long a lease lasts is not checked: it may end at any time after a key was attached to it, but only once.
 //! - Histories must begin with an empty store, or be [renumbered](History::rebase) as if they did.
 
+mod classify;
+mod evidence;
 mod explain;
 mod history;
 mod limits;
@@ -77,16 +79,16 @@ mod search;
 #[cfg(test)]
 mod tests;
 
+use classify::leases::LeaseEnds;
+use classify::run::Run;
 use consensusctl_kv::Response;
 pub use explain::{Explanation, Rule, Summary, Verdict};
 pub use history::format::FormatError;
 pub use history::record::{Call, Recorder, Ticket};
 pub use history::{CallOutcome, Consistency, Fact, Header, History, Notification, Operation, WatchRecord};
 pub use limits::Limits;
-use passes::leases::LeaseEnds;
 use passes::watches::Watches;
 use passes::{compaction, order, register};
-use search::run::Run;
 pub use search::witness::Witness;
 
 /// Decides whether a history is linearizable, within the limits.

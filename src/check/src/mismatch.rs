@@ -6,11 +6,11 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use consensusctl_kv::{KeyValue, Op, RangeRequest, RangeResponse, Reply, Response, Store};
 
+use crate::classify::knowledge::Knowledge;
+use crate::classify::run::{Place, PlacedOp, Run};
+use crate::evidence::{Footprint, Observations, WriteEffect};
 use crate::explain::{Explanation, Rule, key_value, name, response, show};
 use crate::passes::watches::Difference;
-use crate::search::evidence::{Footprint, Observations, WriteEffect};
-use crate::search::knowledge::Knowledge;
-use crate::search::run::{Place, PlacedOp, Run};
 
 /// Why the replay reached a dead end.
 #[derive(Clone, Debug)]

@@ -21,11 +21,12 @@
 //! assert!(Cli::try_parse_from(["consensusctl", "kill"]).is_err());
 //! ```
 //!
-//! The subcommands are grouped in `cluster`, `fault`, `inspect`, `kv`, `lab` and `security`; `shell` has what they
-//! share.
+//! The subcommands are grouped in `cluster`, `fault`, `inspect`, `kv`, `lab` and `security`. Below these folders,
+//! `shell` has what all subcommands share. Above them, `grammar` lists the subcommands.
 
 mod cluster;
 mod fault;
+mod grammar;
 mod inspect;
 mod kv;
 mod lab;
@@ -44,19 +45,20 @@ use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
 use consensusctl_sim::Simulator;
 use fault::{byzantine, link};
+pub use grammar::args::Cli;
+use grammar::args::Command;
+use grammar::{help, usage};
 use inspect::{doctor, evidence, logs, status, top, trace, ui, wal};
 use lab::{bench, check, learn, sim, test};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use security::{keys, users};
-pub use shell::args::Cli;
-use shell::args::Command;
 use shell::context::Context;
 use shell::error::{CliError, CliResult};
 use shell::exit::Exit;
 use shell::output::{Format, Output, Page, Span, Tone};
 use shell::signals::{Interrupt, interrupted};
-use shell::{complete, help, logging, man, usage};
+use shell::{complete, logging, man};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 

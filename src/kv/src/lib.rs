@@ -106,6 +106,7 @@ mod apply;
 mod auth;
 mod codec;
 mod config;
+mod hash;
 mod machine;
 mod maintenance;
 mod model;
@@ -118,16 +119,10 @@ mod types;
 mod watch;
 
 pub use auth::authorize::SystemPrincipal;
-pub use auth::request::{
-    Access, Action, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, Password, Permission, ROOT,
-    Validity,
-};
-pub use auth::token::{Delegation, TOKEN_LIFETIME, Token};
 pub use codec::MAX_TXN_DEPTH;
 pub use config::{COMPACTION_STEP, StoreConfig};
 pub use maintenance::auto_compaction::HistoryLimits;
 pub use maintenance::expiry::Expiry;
-pub use maintenance::settings::{Setting, SettingChange, Settings};
 pub use maintenance::space::DiskSpace;
 pub use maintenance::voter::{MaintenanceVoter, WantedQuota};
 pub use maintenance::votes::Vote;
@@ -137,12 +132,18 @@ pub use mvcc::lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
 pub use pages::Pages;
 pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 pub use store::Store;
+pub use types::auth::{
+    Access, Action, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, Password, Permission, ROOT,
+    Validity,
+};
 pub use types::changes::{Change, Changes, Compacted};
 pub use types::error::{ErrorClass, KvError};
 pub use types::interval::KeyRange;
 pub use types::payload::{Credential, Maintenance, Payload, Read};
 pub use types::request::*;
 pub use types::response::*;
+pub use types::settings::{Setting, SettingChange, Settings};
+pub use types::token::{Delegation, TOKEN_LIFETIME, Token};
 pub use types::validate::{Limits, validate};
 pub use watch::event_buffer::{EventBuffer, Update};
 pub use watch::feed::ChangeFeed;

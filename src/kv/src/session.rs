@@ -10,7 +10,7 @@ use consensusctl_core::machine::{Lookup, ReplyCache, ReplyLimits};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, probe};
 use imbl::OrdMap;
 
-use crate::mvcc::hash::{Domain, Hasher};
+use crate::hash::{Domain, Hasher};
 use crate::{KvError, Reply, SessionTag, StoreConfig};
 
 /// How many sessions are usually [kept](crate::StoreConfig::max_sessions).

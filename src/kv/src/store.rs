@@ -10,16 +10,16 @@ use crate::apply;
 use crate::apply::txn;
 use crate::auth::Auth;
 use crate::auth::authorize::authorize;
-use crate::auth::token::DelegationVerifier;
+use crate::hash::{Domain, Hasher, digest_of_sections};
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::quota::{Quota, exceeds};
 use crate::maintenance::votes::{Vote, Votes};
-use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
 use crate::mvcc::{Mvcc, Sweep};
 use crate::session::{Admission, Sessions};
 use crate::snapshot::StoreSnapshot;
 use crate::types::interval::{Interval, KeyRange};
 use crate::types::response::Budget;
+use crate::types::token::DelegationVerifier;
 use crate::types::validate::check;
 use crate::{
     Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, AuthStatus, Changes, Command,

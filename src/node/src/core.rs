@@ -28,7 +28,7 @@ use crate::messages::{Call, Proposer, QuietProgress, Request, ToApply, ToLog, To
 use crate::reply::Responder;
 use crate::runtime::clock::{Clock, unix_micros};
 use crate::runtime::counters::Counters;
-use crate::tasks::quarantine::Quarantine;
+use crate::runtime::quarantine::Quarantine;
 use crate::tasks::rollback_markers::SharedCommits;
 
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.

@@ -30,7 +30,7 @@ use crate::messages::{Call, Progress, Proposer, Request, ToApply};
 use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
 use crate::runtime::clock::Clock;
 use crate::runtime::counters::{Counters, Timings, free_bytes, total_bytes};
-use crate::tasks::quarantine::Quarantine;
+use crate::runtime::quarantine::Quarantine;
 
 /// How many requests a node may have in progress. Further requests are refused immediately instead of queued.
 pub(crate) const MAX_REQUESTS: usize = 16_384;

@@ -85,10 +85,10 @@ pub use handle::Handle;
 pub use reply::{NodeError, NodeReply};
 pub use runtime::clock::{Clock, unix_micros, wall_time};
 pub use runtime::counters::{Timings, free_bytes};
+pub use runtime::quarantine::storage_fault;
 pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, StartError};
 pub use tasks::membership::MembershipRequestError;
-pub use tasks::quarantine::storage_fault;
 
 #[cfg(test)]
 mod tests;

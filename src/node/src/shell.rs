@@ -27,9 +27,9 @@ use crate::handle::{Handle, Parts};
 use crate::messages::{Progress, Proposer, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::Counters;
+use crate::runtime::quarantine::Quarantine;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
-use crate::tasks::quarantine::Quarantine;
 use crate::tasks::rollback_markers::{MarkerFiles, ToMarkers, watch_incarnation};
 
 /// How many messages of each peer and client may wait for the core. At this limit, the sender's links are not read.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{Index, Shortage};
 
-use crate::directory::identity::Identity;
+use crate::identity::Identity;
 
 /// The error number for too many open files in the system. Like `EMFILE`, its counterpart for a process, the number has
 /// no [`io::ErrorKind`] and is the same on every Unix.

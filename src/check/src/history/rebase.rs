@@ -8,7 +8,7 @@ use consensusctl_kv::{
 };
 
 use super::{CallOutcome, History, Notification};
-use crate::search::evidence::wrote;
+use crate::evidence::wrote;
 
 /// What a revision means where it appears.
 #[derive(Clone, Copy, PartialEq, Eq)]

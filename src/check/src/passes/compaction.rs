@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 use consensusctl_kv::{KvError, Op};
 
 use super::order::LatestCall;
+use crate::classify::run::{Place, Run};
+use crate::evidence::Footprint;
 use crate::explain::{Explanation, Rule, Verdict, name};
 use crate::history::CallOutcome;
-use crate::search::evidence::Footprint;
-use crate::search::run::{Place, Run};
 
 /// A compaction that succeeded.
 #[derive(Debug)]

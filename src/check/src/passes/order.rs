@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use consensusctl_core::text::counted;
 use consensusctl_kv::Op;
 
+use crate::classify::knowledge::Knowledge;
+use crate::classify::run::{Place, Run};
 use crate::explain::{Explanation, Rule, Verdict, name, seconds};
 use crate::mismatch::Mismatch;
-use crate::search::knowledge::Knowledge;
-use crate::search::run::{Place, Run};
 
 /// The latest call among the operations that come earlier in the order.
 #[derive(Clone, Debug, Default)]

@@ -13,10 +13,10 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use consensusctl_kv::{Change, KeyRange, KeyValue, Op, Store};
 
+use crate::classify::run::{Place, Run};
+use crate::evidence::Footprint;
 use crate::explain::{Explanation, Rule, key_value, keys, name, show};
 use crate::history::{History, Notification, Operation, WatchRecord};
-use crate::search::evidence::Footprint;
-use crate::search::run::{Place, Run};
 
 /// The watches of a history.
 pub(crate) struct Watches<'a> {

@@ -9,9 +9,9 @@ use std::fmt::Write as _;
 use consensusctl_kv::{Op, Response};
 
 use super::{Clock, Kind, MAX_CONFLICTING, WIDTH, escape, shortened};
+use crate::evidence::Footprint;
 use crate::explain::{self, describe, show};
 use crate::passes::register::{RegisterOp, compare_and_set};
-use crate::search::evidence::Footprint;
 use crate::{CallOutcome, Explanation, History, Operation};
 
 /// The left margin of a timeline, in pixels.

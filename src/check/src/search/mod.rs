@@ -15,9 +15,6 @@
 //! If the events of a watch differ from the model's and no gap can be the cause, the watch is wrong in every order. That is
 //! noted, and the replay goes on without the watch. So one replay usually judges all watches.
 
-pub(crate) mod evidence;
-pub(crate) mod knowledge;
-pub(crate) mod run;
 mod window;
 pub(crate) mod witness;
 
@@ -26,14 +23,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_core::text::counted;
 use consensusctl_kv::{KeyRange, Op, Response, Store};
-use knowledge::Knowledge;
-use run::Run;
 use window::{ErrorWindow, windows};
 use witness::Witness;
 
+use crate::classify::knowledge::Knowledge;
+use crate::classify::leases;
+use crate::classify::run::Run;
 use crate::explain::{Explanation, Rule, Verdict};
 use crate::mismatch::{Mismatch, concerned, get};
-use crate::passes::leases;
 use crate::passes::watches::{Difference, Watches};
 use crate::{Limits, Summary};
 

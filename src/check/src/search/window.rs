@@ -2,7 +2,7 @@
 
 use consensusctl_kv::KvError;
 
-use super::run::{Place, Run};
+use crate::classify::run::{Place, Run};
 use crate::history::{CallOutcome, Consistency};
 
 /// The range of revisions at one of which the store must have returned the error.

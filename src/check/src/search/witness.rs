@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_kv::{Change, DeleteRangeRequest, Op, PutRequest, Response};
 
-use super::evidence::wrote;
-use super::knowledge::Knowledge;
-use super::run::Run;
+use crate::classify::knowledge::Knowledge;
+use crate::classify::leases::end_of;
+use crate::classify::run::Run;
+use crate::evidence::wrote;
 use crate::history::{History, Notification};
-use crate::passes::leases::end_of;
 
 /// For each revision, the operation that is said to have created it.
 #[derive(Clone, Debug, Default)]

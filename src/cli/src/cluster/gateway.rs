@@ -14,9 +14,9 @@ use serde_json::json;
 
 use super::node::warn_beyond_loopback;
 use crate::kv::connect::{to_endpoints, with_key};
-use crate::security::password::log_in_as;
 use crate::shell::logging;
 use crate::shell::parse::positive_duration;
+use crate::shell::password::log_in_as;
 use crate::shell::select::Selection;
 use crate::{CliError, CliResult, Context, interrupted};
 

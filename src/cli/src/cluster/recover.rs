@@ -14,8 +14,8 @@ use consensusctl_kv::Store;
 use consensusctl_wal::{RealDisk, directory_owner, in_use};
 
 use super::launch::{NewClusterArgs, write_new, write_temporary};
-use super::node::default_data_dir;
 use crate::shell::files::NewFile;
+use crate::shell::select::default_data_dir;
 use crate::{CliError, CliResult, Context};
 
 const EXAMPLES: &str = "\

@@ -9,7 +9,7 @@ use consensusctl_cluster::{Access, Connector, keys};
 use consensusctl_server::registry;
 use tokio::task::JoinSet;
 
-use crate::security::password::log_in_as;
+use crate::shell::password::log_in_as;
 use crate::shell::select::Selection;
 use crate::{CliError, CliResult, Context};
 

@@ -2,6 +2,5 @@
 
 mod certificates;
 pub(crate) mod keys;
-pub(crate) mod password;
 mod rekey;
 pub(crate) mod users;

@@ -10,11 +10,11 @@ use consensusctl_core::text::one_line;
 use consensusctl_kv::{Access, AuthOp, AuthResult, AuthStatus, KeyRange, KvError, Permission, ROOT};
 use serde_json::json;
 
-use super::password::new_password;
 use crate::kv::connect::ConnectArgs;
 use crate::kv::failure::{KvFailure, explained};
 use crate::kv::span::span;
 use crate::shell::parse::positive_duration;
+use crate::shell::password::new_password;
 use crate::{CliResult, Context, Output};
 
 /// The options that these commands share, and the subcommand of one of them.

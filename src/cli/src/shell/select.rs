@@ -288,3 +288,12 @@ impl Context<'_> {
         Ok(())
     }
 }
+
+/// The default data directory of a node of this configuration.
+pub(crate) fn default_data_dir(context: &Context<'_>, config: &ClusterConfig, id: u64) -> CliResult<PathBuf> {
+    let name = context.select.cluster.as_deref().unwrap_or(&config.name);
+    Ok(match &config.data_dir {
+        Some(dir) => dir.join(format!("node-{id}")),
+        None => context.state()?.cluster(name)?.node_dir(id),
+    })
+}

@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use super::Auth;
-use super::request::{Access, Action, AuthOp, BACKUP_ROLE, ROOT};
+use crate::types::auth::{Access, Action, AuthOp, BACKUP_ROLE, ROOT};
 use crate::types::interval::{Interval, KeySet};
 use crate::{
     AlarmOp, DeleteRangeRequest, KvError, LeaseOp, Leases, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,

@@ -4,20 +4,18 @@
 //! checks every command when it is executed, so a revoked permission ends at the same log index on every replica.
 
 pub(crate) mod authorize;
-pub(crate) mod request;
-pub(crate) mod token;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode, Index};
-use request::{
+
+use crate::hash::{Domain, Hasher};
+use crate::mvcc::lease::Grantee;
+use crate::types::auth::{
     Access, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, MAX_AUTH_BYTES, Password, Permission,
     ROOT, Validity,
 };
-
-use crate::mvcc::hash::{Domain, Hasher};
-use crate::mvcc::lease::Grantee;
 use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange, KeySet};
 

@@ -4,7 +4,6 @@ pub(crate) mod alarm;
 pub(crate) mod auto_compaction;
 pub(crate) mod expiry;
 pub(crate) mod quota;
-pub(crate) mod settings;
 pub(crate) mod space;
 pub(crate) mod voter;
 pub(crate) mod votes;

@@ -24,7 +24,7 @@ use keys::{KeySpace, ModelLease};
 use sessions::Sessions;
 use users::{Users, require};
 
-use crate::mvcc::hash::{Domain, EMPTY, Hasher};
+use crate::hash::{Domain, EMPTY, Hasher};
 use crate::session::Owner;
 use crate::{
     Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthResponse, AuthResult, Change, Command, CompactionResponse,

@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 
 use consensusctl_core::Digest;
 
-use super::hash::{Domain, EMPTY, Hasher};
 use super::history::{Compaction, History, Size};
 use super::version::{Content, Moment, Version};
+use crate::hash::{Domain, EMPTY, Hasher};
 use crate::types::key::Key;
 
 /// How many histories of a bucket are hashed together. A snapshot transfers such a block as a whole, unless it is too

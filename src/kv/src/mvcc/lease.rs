@@ -15,10 +15,10 @@ use bytes::{BufMut, BytesMut};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader, probe};
 use imbl::{OrdMap, Vector};
 
-use super::hash::{Domain, Hasher};
 use super::index::KeyIndex;
 use super::leaf::{Entry, Leaf};
 use crate::codec::invalid;
+use crate::hash::{Domain, Hasher};
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
 use crate::{ExpiryVote, KvError};

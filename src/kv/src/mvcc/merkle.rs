@@ -9,10 +9,10 @@ use std::sync::{Arc, OnceLock};
 use consensusctl_core::{Digest, probe};
 
 use super::bucket::{Bucket, BucketSlot, HashPrefix, Reclaimed};
-use super::hash::{Domain, EMPTY, Hasher};
 use super::history::{History, Size};
 use super::leaf::Deleted;
 use super::version::{Content, Version};
+use crate::hash::{Domain, EMPTY, Hasher};
 use crate::types::key::Key;
 
 /// The number of children of the root and of each group. With a million keys, a bucket holds 250 keys. This is few

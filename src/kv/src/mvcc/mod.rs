@@ -1,7 +1,6 @@
 //! The keys with their revisions: etcd's `mvcc` package, but without disk and locks.
 
 pub(crate) mod bucket;
-pub(crate) mod hash;
 pub(crate) mod history;
 mod index;
 mod leaf;

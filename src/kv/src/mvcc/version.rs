@@ -4,8 +4,8 @@ use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode};
 use triomphe::ThinArc;
 
-use super::hash::{Domain, Hasher};
 use crate::codec::own;
+use crate::hash::{Domain, Hasher};
 use crate::types::key::Key;
 use crate::types::response::KeyValue;
 

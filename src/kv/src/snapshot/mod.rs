@@ -52,11 +52,11 @@ use layout::Layout;
 
 use crate::auth::Auth;
 use crate::codec::invalid;
+use crate::hash::EMPTY;
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::quota::Quota;
 use crate::maintenance::votes::Votes;
 use crate::mvcc::Sweep;
-use crate::mvcc::hash::EMPTY;
 use crate::mvcc::merkle::{BUCKETS, digest_from_buckets};
 use crate::store::{StateSummary, Store};
 use crate::{Alarm, Settings, Validity};

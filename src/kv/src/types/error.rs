@@ -3,9 +3,9 @@
 use consensusctl_core::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::auth::MAX_AUTH_BYTES;
 use super::request::MAX_LEASES;
 use super::response::MAX_RESULT_BYTES;
-use crate::auth::request::MAX_AUTH_BYTES;
 
 /// Why a command is refused. If etcd has the same error, the text is exactly etcd's, because clients compare it.
 ///

@@ -3,6 +3,7 @@
 //! `request`, `response`, `error` and `json` import each other: an error names the limit that was exceeded, and the
 //! JSON helpers serve the types of both directions.
 
+pub(crate) mod auth;
 pub(crate) mod changes;
 mod display;
 pub(crate) mod error;
@@ -12,4 +13,6 @@ pub(crate) mod key;
 pub(crate) mod payload;
 pub(crate) mod request;
 pub(crate) mod response;
+pub(crate) mod settings;
+pub(crate) mod token;
 pub(crate) mod validate;

@@ -19,7 +19,7 @@ use bytes::{BufMut, BytesMut};
 use consensusctl_core::{Decode, DecodeError, Encode, MembershipChange, Reader};
 
 use super::request::{Alarm, Command, ExpiryVote, Op, SessionTag};
-use crate::auth::token::Delegation;
+use super::token::Delegation;
 use crate::codec::invalid;
 
 /// What is proposed, ordered and logged.

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use consensusctl_core::{Decode, Encode, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::auth::{Action, AuthOp};
 use super::interval::KeyRange;
 use super::json::{is_default, text};
 use crate::SettingChange;
-use crate::auth::request::{Action, AuthOp};
 
 /// The command of a client. It is ordered as part of a [`Payload`](crate::Payload).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode, probe};
 use serde::{Deserialize, Serialize};
 
+use super::auth::AuthResult;
 use super::error::KvError;
 use super::json::{is_default, text};
 use super::request::Alarm;
-use crate::auth::request::AuthResult;
 
 /// The maximum size of a result in bytes. A result must fit into a message, including the fields around it, or no
 /// client could ever receive it.

@@ -13,13 +13,13 @@ use tonic::transport::ClientTlsConfig;
 
 use super::connection::acceptor::Acceptor;
 use super::connection::dial::{BadAddress, Dialer, Dialing};
+use super::connection::probe::ProbeService;
 use super::connection::server::{PeerServer, Shared};
 use super::faults::LinkFaults;
 use super::faults::filter::LinkContext;
 use super::faults::gate::Gate;
 use super::handshake::SharedHandshake;
 use super::handshake::heartbeats::Sender;
-use super::handshake::probe::ProbeService;
 use super::streams::clients::Clients;
 use super::streams::inbox::InboxSender;
 use super::streams::peers::Peers;

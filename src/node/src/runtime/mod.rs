@@ -1,7 +1,8 @@
-//! The threads of a node, its clock and counters, and the runtime that serves clients.
+//! The threads of a node, its clock, counters and quarantine, and the runtime that serves clients.
 
 pub(crate) mod clock;
 pub(crate) mod counters;
+pub(crate) mod quarantine;
 pub(crate) mod spawn;
 pub(crate) mod threads;
 

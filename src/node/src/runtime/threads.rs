@@ -29,11 +29,11 @@ use tokio::sync::watch;
 
 use super::clock::Clock;
 use super::counters::{Counters, free_bytes};
+use super::quarantine::Quarantine;
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
 use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
 use crate::reply::{NodeReply, Responder};
-use crate::tasks::quarantine::Quarantine;
 
 /// How long to wait before trying a full disk again. Only background work waits for this, not clients' writes.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(500);

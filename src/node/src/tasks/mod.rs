@@ -1,5 +1,4 @@
 //! Background work: membership changes, the removal of former members, and rollback markers.
 
 pub(crate) mod membership;
-pub(crate) mod quarantine;
 pub(crate) mod rollback_markers;

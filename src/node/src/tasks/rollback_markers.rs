@@ -13,11 +13,11 @@ use consensusctl_telemetry::StorageFault;
 use consensusctl_wal::{GuardedDisk, PeerMarkers, RealDisk, RollbackMarker, Run, WalError, restored_from};
 use tokio::sync::watch;
 
-use super::quarantine::{Quarantine, storage_fault};
 use crate::config::NodeConfig;
 use crate::failure::NodeFailure;
 use crate::handle::Handle;
 use crate::runtime::counters::Counters;
+use crate::runtime::quarantine::{Quarantine, storage_fault};
 
 /// How often to write the rollback markers. An older copy is noticed if it lacks records from before the last write.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);

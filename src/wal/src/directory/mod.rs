@@ -1,9 +1,7 @@
 //! A node's data directory: its owner, its lock, and how many times it was opened.
 
-pub(crate) mod identity;
 pub(crate) mod inventory;
 pub(crate) mod peer_markers;
-pub(crate) mod restoring;
 pub(crate) mod rollback_marker;
 pub(crate) mod small_file;
 pub(crate) mod spent_key;
@@ -15,17 +13,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use consensusctl_core::{DataId, WallTime};
-use identity::Identity;
 use small_file::{ChecksummedFile, replace_checksummed};
 
 use crate::disk::{Disk, DiskLock};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::log::Wal;
 use crate::log::recovery::{Opened, is_unused};
-use crate::log::segment::{FORMAT, UNFINISHED, check_format};
+use crate::log::segment::{FORMAT, UNFINISHED, check_format, segment_id};
 use crate::options::WalOptions;
-use crate::snapshot::Snapshots;
-use crate::tools::clean::holds_data;
+use crate::snapshot::{Snapshots, snapshot_index};
 
 /// The name of the lock file in a data directory.
 pub(crate) const LOCK: &str = "lock";
@@ -339,4 +336,22 @@ fn count_boot(
         write_boots(disk, dir, owner, boots, data_id)?;
     }
     Ok((first + last, first + boots, data_id))
+}
+
+/// Whether a directory has any file of a node, apart from the lock. A directory that cannot be read counts as holding
+/// data.
+pub fn holds_data(disk: &dyn Disk, dir: &Path) -> bool {
+    let has = |dir: &Path, is: fn(&str) -> bool| match disk.list(dir) {
+        Ok(names) => names.iter().any(|name| is(name)),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    };
+    has(dir, |name| is_known(name) && ![LOCK, LOG, SNAPSHOTS].contains(&name))
+        || [LOG, SNAPSHOTS].iter().any(|part| has(&dir.join(part), is_data))
+}
+
+/// Whether the log or the snapshot directory may contain a file with this name.
+pub(crate) fn is_data(name: &str) -> bool {
+    segment_id(name).is_some()
+        || snapshot_index(name).is_some()
+        || [UNFINISHED, SET_ASIDE].iter().any(|end| name.ends_with(end))
 }

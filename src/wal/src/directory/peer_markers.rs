@@ -7,11 +7,11 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use consensusctl_core::{CommitPoint, DataId, Epoch, Index, Lsn, NodeId, Signature};
 
 use super::PEERS;
-use super::identity::Identity;
 use super::rollback_marker::{Lineage, RollbackMarker};
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
 use crate::error::WalError;
+use crate::identity::Identity;
 
 /// A rollback marker that a node has reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,10 +9,10 @@ use std::path::Path;
 use consensusctl_core::{DataId, Lsn};
 
 use super::DataDir;
-use super::identity::Identity;
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
 use crate::error::WalError;
+use crate::identity::Identity;
 
 /// A node's durable position at some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_core::NodeId;
 
-use super::identity::Identity;
 use crate::disk::{Disk, read_file, write_file};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::log::segment::{UNFINISHED, crc32c};
 
 /// Durably replaces a file, so that a crash leaves either the old or the new content: writes and syncs a temporary

@@ -9,10 +9,10 @@ use std::path::Path;
 use consensusctl_core::PublicKey;
 
 use super::SPENT_KEY;
-use super::identity::Identity;
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
 use crate::error::WalError;
+use crate::identity::Identity;
 
 /// Durably marks a key as spent in a data directory.
 pub fn mark_spent(disk: &dyn Disk, dir: &Path, owner: &Identity, key: &PublicKey) -> Result<(), WalError> {

@@ -7,12 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::directory::identity::Identity;
 use crate::directory::inventory::FILE_KEY;
 use crate::directory::small_file::checksummed;
 use crate::directory::{LOCK, LOG, SMALL_FILES, SNAPSHOTS};
 use crate::disk::{Disk, DiskFile, DiskLock, OpenMode, RealDisk, read_file};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::log::segment::segment_id;
 use crate::snapshot::snapshot_index;
 

@@ -18,9 +18,9 @@ use reader::LogReader;
 use segment::{BATCH_HEADER_BYTES, Batch, HEADER_BYTES, RECORD_HEADER_BYTES, batch_bytes, encode_batch};
 use serde::Serialize;
 
-use crate::directory::identity::Identity;
 use crate::disk::Disk;
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::options::WalOptions;
 
 /// A segment that is full but still needed.

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::segment::{HEADER_BYTES, Salt, SegmentHeader, UNFINISHED, segment_path};
-use crate::directory::identity::Identity;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::options::WalOptions;
 
 /// How many segments one job removes at most, because the log may be waiting for the segment that it prepares.

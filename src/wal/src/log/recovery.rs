@@ -13,9 +13,9 @@ use super::reader::LogReader;
 use super::scan::{LogEnd, SegmentScan, find_end, segment_ids};
 use super::segment::{Salt, UNFINISHED, segment_path};
 use super::{Counters, FullSegment, Wal};
-use crate::directory::identity::Identity;
 use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::options::WalOptions;
 
 /// The contents of a log that was opened.

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::{Lsn, NodeId, Reader};
 
-use crate::directory::identity::Identity;
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 
 /// The size of a segment's header, in bytes. The header fills its own sector, so that a torn first batch cannot damage
 /// it.

@@ -19,9 +19,9 @@ use consensusctl_core::{Index, SnapshotMeta, SnapshotSize};
 pub use reader::SnapshotReader;
 pub use writer::SnapshotWriter;
 
-use crate::directory::identity::Identity;
 use crate::disk::Disk;
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::log::recovery::remove_unfinished;
 use crate::log::segment::UNFINISHED;
 

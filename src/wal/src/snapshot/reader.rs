@@ -10,9 +10,9 @@ use consensusctl_core::{Decode, DecodeError, NodeId, Reader, SnapshotMeta};
 
 use super::parallel::map_in_order;
 use super::{END_MAGIC, FIXED_BYTES, FOOTER_BYTES, MAGIC, PIECE_HEADER_BYTES, snapshot_index};
-use crate::directory::identity::Identity;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::log::segment::{check_format, crc32c};
 
 /// The number of bytes of a snapshot for each thread that reads it, as long as there is a core for each thread.

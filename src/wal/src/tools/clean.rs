@@ -5,12 +5,10 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use crate::directory::identity::Identity;
-use crate::directory::{IDENTITY, LOCK, LOG, SET_ASIDE, SNAPSHOTS, is_known, lock, read_identity};
+use crate::directory::{IDENTITY, LOCK, LOG, SNAPSHOTS, is_data, is_known, lock, read_identity};
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
-use crate::log::segment::{UNFINISHED, segment_id};
-use crate::snapshot::snapshot_index;
+use crate::identity::Identity;
 
 /// The contents of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -45,17 +43,6 @@ pub fn in_use(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
         Err(WalError::InUse { .. }) => Ok(true),
         Err(error) => Err(error),
     }
-}
-
-/// Whether a directory has any file of a node, apart from the lock. A directory that cannot be read counts as holding
-/// data.
-pub fn holds_data(disk: &dyn Disk, dir: &Path) -> bool {
-    let has = |dir: &Path, is: fn(&str) -> bool| match disk.list(dir) {
-        Ok(names) => names.iter().any(|name| is(name)),
-        Err(error) => error.kind() != NotFound,
-    };
-    has(dir, |name| is_known(name) && ![LOCK, LOG, SNAPSHOTS].contains(&name))
-        || [LOG, SNAPSHOTS].iter().any(|part| has(&dir.join(part), is_data))
 }
 
 /// Lists the files that [`clean`] would remove. Returns an error if the directory contains anything that no node puts
@@ -111,13 +98,6 @@ pub fn clean(disk: &dyn Disk, dir: &Path) -> Result<DataDirContents, WalError> {
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     disk.sync_dir(parent).map_err(cannot("sync", parent))?;
     Ok(contents)
-}
-
-/// Whether the log or the snapshot directory may contain a file with this name.
-fn is_data(name: &str) -> bool {
-    segment_id(name).is_some()
-        || snapshot_index(name).is_some()
-        || [UNFINISHED, SET_ASIDE].iter().any(|end| name.ends_with(end))
 }
 
 /// Adds the files of a directory, all of which must have known names.

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::directory::identity::Identity;
 use crate::directory::small_file::ChecksummedFile;
 use crate::directory::{LOG, SMALL_FILES, SNAPSHOTS, read_identity};
 use crate::disk::Disk;
 use crate::error::WalError;
+use crate::identity::Identity;
 use crate::log::segment::SegmentHeader;
 use crate::snapshot::SnapshotReader;
 

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use consensusctl_core::{DataId, Lsn};
 
 use super::owners::directory_owner;
-use crate::directory::identity::Identity;
 use crate::directory::rollback_marker::RollbackMarker;
 use crate::directory::{
     LOCK, LOG, SNAPSHOTS, check_files, inventory, lock, read_boots, read_identity, write_boots,
 };
 use crate::disk::{Disk, OpenMode, read_file, write_file};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
 use crate::log::segment::{records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};

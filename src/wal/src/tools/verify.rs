@@ -6,10 +6,10 @@ use serde::Serialize;
 
 use super::inspect::log_dir;
 use super::owners::directory_owner;
-use crate::directory::identity::Identity;
 use crate::directory::{IDENTITY, SNAPSHOTS, check_files, read_boots, read_identity};
 use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
+use crate::identity::Identity;
 use crate::log::recovery::{TornTail, torn_tail};
 use crate::log::scan::{SegmentScan, find_end, segment_ids};
 use crate::log::segment::segment_path;

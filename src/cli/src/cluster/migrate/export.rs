@@ -11,7 +11,7 @@ use indicatif::ProgressBar;
 
 use super::{Contents, Side};
 use crate::kv::connect::ConnectArgs;
-use crate::security::password::log_in_as;
+use crate::shell::password::log_in_as;
 use crate::{CliError, CliResult, Context};
 
 const EXAMPLES: &str = "\

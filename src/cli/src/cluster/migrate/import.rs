@@ -13,8 +13,8 @@ use consensusctl_server::registry;
 
 use super::{Contents, Side};
 use crate::cluster::launch::{NewClusterArgs, write_new, write_temporary};
-use crate::security::password::log_in_as;
 use crate::shell::files::NewFile;
+use crate::shell::password::log_in_as;
 use crate::{CliError, CliResult, Context};
 
 const EXAMPLES: &str = "\

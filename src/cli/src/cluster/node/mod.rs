@@ -17,6 +17,7 @@ use consensusctl_core::text::joined;
 use init::Origin;
 pub(crate) use serve::serve;
 
+use crate::shell::select::default_data_dir;
 use crate::shell::signals::Signals;
 use crate::shell::{logging, parse};
 use crate::{CliError, CliResult, Context};
@@ -253,15 +254,6 @@ fn attack(args: &NodeArgs, config: &ClusterConfig, id: u64) -> CliResult<Option<
         return Ok(Some(attack));
     }
     Err(CliError::usage("--malicious requires --laboratory, which allows faults on a node"))
-}
-
-/// The default data directory of a node of this configuration.
-pub(crate) fn default_data_dir(context: &Context<'_>, config: &ClusterConfig, id: u64) -> CliResult<PathBuf> {
-    let name = context.select.cluster.as_deref().unwrap_or(&config.name);
-    Ok(match &config.data_dir {
-        Some(dir) => dir.join(format!("node-{id}")),
-        None => context.state()?.cluster(name)?.node_dir(id),
-    })
 }
 
 /// Warns if other hosts can reach `address`; `what` says what that means.

@@ -14,7 +14,7 @@ use consensusctl_wal::{
 };
 use serde::Serialize;
 
-use crate::cluster::node::default_data_dir;
+use crate::shell::select::default_data_dir;
 use crate::{CliError, CliResult, Context, Output};
 
 mod render;

@@ -15,7 +15,7 @@ use consensusctl_wal::{
 use serde_json::json;
 
 use super::render::renderer;
-use crate::cluster::node::default_data_dir;
+use crate::shell::select::default_data_dir;
 use crate::{CliError, CliResult, Context};
 
 /// How many characters of a record are shown. `wal inspect --records` shows all of them.

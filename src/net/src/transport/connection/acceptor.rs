@@ -12,9 +12,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use super::endpoint::{CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, MAX_MEMBER_CALLS, STREAM_WINDOW_BYTES};
 use crate::log_throttle::RepeatedWarning;
 use crate::tls::{self, HANDSHAKE_TIMEOUT, Roles, ServerStream, ServerTls};
+use crate::transport::endpoint::{
+    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, MAX_MEMBER_CALLS, STREAM_WINDOW_BYTES,
+};
 
 /// Accepts connections to a port, with or without TLS.
 #[derive(Clone, Debug)]

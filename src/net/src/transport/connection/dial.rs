@@ -18,13 +18,13 @@ use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::coalescing::Connector;
-use super::endpoint::{self, CONNECT_TIMEOUT};
+use super::probe::Prober;
 use crate::framing::Undecoded;
 use crate::tls::{self, ClientTls, Credentials};
 use crate::transport::codec::LaneCodec;
+use crate::transport::endpoint::{self, CONNECT_TIMEOUT};
 use crate::transport::handshake::heartbeats::Sender;
 use crate::transport::handshake::metadata::{is_removal, write_stream_number};
-use crate::transport::handshake::probe::Prober;
 use crate::transport::handshake::{SharedHandshake, introduce};
 use crate::transport::streams::peer::Peer;
 

@@ -1,11 +1,8 @@
-//! Connections between replicas: dialling, accepting, and their settings. `dial` and `server` use the sibling folders,
-//! which in turn use `endpoint` and `run_state`. The handshake also needs the server's state, because it is a second
-//! service on the same port that admits the same callers.
+//! Connections between replicas: dialling, accepting and probing.
 
 pub(crate) mod acceptor;
 pub(crate) mod coalescing;
 pub(crate) mod dial;
-pub(crate) mod endpoint;
-pub(crate) mod run_state;
+pub(crate) mod probe;
 mod secure;
 pub(crate) mod server;

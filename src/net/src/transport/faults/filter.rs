@@ -15,8 +15,8 @@ use tokio_stream::Stream;
 use tonic::Status;
 
 use super::gate::Gate;
+use super::run_state::RunState;
 use super::{Direction, FaultState, LinkFaults, MessageInfo};
-use crate::transport::connection::run_state::RunState;
 use crate::transport::counters::Counters;
 
 /// How many delayed messages a stream holds. A full stream takes no more until a message is due, and the queue before

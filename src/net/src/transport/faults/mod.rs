@@ -2,6 +2,8 @@
 
 pub(crate) mod filter;
 pub(crate) mod gate;
+pub(crate) mod probes;
+pub(crate) mod run_state;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 
 use super::pb;
-use super::probe::apply_faults;
 use crate::socket::SocketStatistics;
 use crate::transport::faults::filter::LinkContext;
+use crate::transport::faults::probes::apply_faults;
 use crate::transport::{Direction, is_valid_address};
 
 /// The time between two heartbeats: a loss of 10 % shows within a few seconds.

@@ -1,9 +1,8 @@
-//! The [`Handshake`] on real links: its messages, and the calls that carry them.
+//! The [`Handshake`] on real links: its messages and metadata, and the heartbeats that follow it.
 
 pub(crate) mod heartbeats;
 pub(crate) mod metadata;
-mod pb;
-pub(crate) mod probe;
+pub(crate) mod pb;
 pub(crate) mod refusals;
 
 use std::sync::{Mutex, PoisonError};
@@ -69,7 +68,7 @@ impl SharedHandshake {
     }
 }
 
-fn pack(greeting: Greeting) -> pb::Greeting {
+pub(super) fn pack(greeting: Greeting) -> pb::Greeting {
     pb::Greeting {
         oldest_version: greeting.versions.oldest,
         newest_version: greeting.versions.newest,
@@ -89,7 +88,7 @@ fn pack(greeting: Greeting) -> pb::Greeting {
     }
 }
 
-fn unpack(packed: pb::Greeting) -> Greeting {
+pub(super) fn unpack(packed: pb::Greeting) -> Greeting {
     Greeting {
         versions: WireVersions { oldest: packed.oldest_version, newest: packed.newest_version },
         instance: packed.instance,

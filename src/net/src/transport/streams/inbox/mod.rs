@@ -11,7 +11,7 @@ use consensusctl_core::{Checked, Message, NodeId};
 use consensusctl_telemetry::MessageId;
 use tokio::sync::Notify;
 
-use crate::transport::connection::endpoint::MAX_MESSAGE_BYTES;
+use crate::transport::endpoint::MAX_MESSAGE_BYTES;
 
 /// How many bytes one sender may have waiting, unless a single message is larger. Equals the limit of the sender's
 /// queue at the other end.

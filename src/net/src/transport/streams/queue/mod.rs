@@ -9,8 +9,8 @@ use consensusctl_core::Message;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use crate::transport::connection::endpoint::MAX_MESSAGE_BYTES;
 use crate::transport::counters::Counters;
+use crate::transport::endpoint::MAX_MESSAGE_BYTES;
 
 /// The limits of a queue whose receiver is connected but reads slowly or not at all. A single message may exceed the
 /// limit in bytes, as long as it can be received.

@@ -9,13 +9,13 @@ use std::path::Path;
 
 use consensusctl_core::Digest;
 
-use super::identity::Identity;
-use super::small_file::{ChecksummedFile, replace_checksummed};
-use super::{RESTORED, RESTORING, create_with_parents};
+use super::clean::clean;
+use super::owners::file_owners;
+use crate::directory::small_file::{ChecksummedFile, replace_checksummed};
+use crate::directory::{RESTORED, RESTORING, create_with_parents};
 use crate::disk::Disk;
 use crate::error::{WalError, cannot};
-use crate::tools::clean::clean;
-use crate::tools::owners::file_owners;
+use crate::identity::Identity;
 
 /// Runs `fill`, which creates a data directory in `dir` from the backup of the state with this digest. What an
 /// [interrupted](is_partly_restored) call for the same owner has left is removed first.

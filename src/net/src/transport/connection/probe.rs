@@ -10,21 +10,20 @@ use consensusctl_coordination::Handshake;
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Introduction, Wire};
 use futures_util::{Stream, StreamExt as _};
-use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::metadata::refusal;
-use super::pb::link_service_client::LinkServiceClient;
-use super::pb::link_service_server::{LinkService, LinkServiceServer};
-use super::pb::{BeatResponse, Greeting, Heartbeat};
-use super::{SharedHandshake, UNVERSIONED, introduce, pack, unpack};
+use super::server::{Shared, host_of};
 use crate::tls::PeerIdentity;
-use crate::transport::connection::server::{Shared, host_of};
+use crate::transport::faults::Direction;
 use crate::transport::faults::filter::LinkContext;
-use crate::transport::faults::{Direction, FaultState, MessageInfo};
+use crate::transport::faults::probes::apply_faults;
+use crate::transport::handshake::metadata::refusal;
+use crate::transport::handshake::pb::link_service_client::LinkServiceClient;
+use crate::transport::handshake::pb::link_service_server::{LinkService, LinkServiceServer};
+use crate::transport::handshake::pb::{BeatResponse, Greeting, Heartbeat};
+use crate::transport::handshake::{SharedHandshake, UNVERSIONED, introduce, pack, unpack};
 
 /// The pause before each probe.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -120,25 +119,6 @@ impl<'a> Prober<'a> {
             if why == Handshake::WAITING { Status::unavailable(why) } else { Status::unauthenticated(why) }
         })
     }
-}
-
-/// Waits as long as injected faults delay a probe, and fails if they lose it.
-pub(super) async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), Status> {
-    if link.faults.are_clear() {
-        return Ok(());
-    }
-    let info = MessageInfo { peer: link.peer, direction, kind: "Probe", size: 0 };
-    let now = Instant::now();
-    let mut state = FaultState { rng: ChaCha8Rng::seed_from_u64(rand::random()), free_at: None };
-    let delivery = link.faults.delivery(info, now, &mut state);
-    if delivery.copies == 0 {
-        return Err(Status::unavailable("lost because of an injected fault"));
-    }
-    // Timers round up to a millisecond, which is more than many round trips take.
-    if delivery.at > now {
-        sleep_until(delivery.at).await;
-    }
-    Ok(())
 }
 
 /// Answers the handshake messages of peers.

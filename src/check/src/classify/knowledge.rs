@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_kv::KeyRange;
 
-use super::evidence::{Footprint, Observation, Observations};
 use super::run::{Place, Run};
+use crate::evidence::{Footprint, Observation, Observations};
 
 /// A key that a reply shows with a revision whose writer is not known.
 #[derive(Clone, Debug)]

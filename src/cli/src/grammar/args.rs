@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 use consensusctl_cluster::{Boot, SupervisedNode};
 
-use super::context::GlobalArgs;
-use super::{complete, parse};
 use crate::cluster::migrate::{export, import};
 use crate::cluster::{backup, gateway, member, node};
 use crate::fault::{byzantine, link};
 use crate::inspect::{doctor, evidence, logs, status, top, trace, ui, wal};
 use crate::lab::{bench, check, learn, sim, test};
 use crate::security::{keys, users};
+use crate::shell::context::GlobalArgs;
+use crate::shell::{candidates, complete, parse};
 use crate::{cluster, fault, kv};
 
 const TOUR: &str = "\
@@ -109,13 +109,13 @@ pub(crate) enum Command {
     /// Show the logs of nodes
     Logs(logs::LogsArgs),
     /// Kill nodes and leave them down
-    #[command(mut_args = super::candidates::of_faults)]
+    #[command(mut_args = candidates::of_faults)]
     Kill(fault::KillArgs),
     /// Freeze nodes; `resume` lets them continue
-    #[command(mut_args = super::candidates::of_faults)]
+    #[command(mut_args = candidates::of_faults)]
     Pause(fault::TargetArgs),
     /// Resume paused nodes
-    #[command(mut_args = super::candidates::of_faults)]
+    #[command(mut_args = candidates::of_faults)]
     Resume(fault::TargetArgs),
     /// Split the network between nodes
     Partition(fault::PartitionArgs),
@@ -123,7 +123,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Link(link::LinkCommand),
     /// Make the disks of nodes slow, stuck, faulty or full
-    #[command(mut_args = super::candidates::of_faults)]
+    #[command(mut_args = candidates::of_faults)]
     Disk(fault::DiskArgs),
     /// Make replicas Byzantine, or honest again
     #[command(subcommand)]

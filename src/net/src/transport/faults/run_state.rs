@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::transport::faults::gate::Gate;
+use super::gate::Gate;
 
 /// A node's gate, and whether its links were stopped. A node that is killed while it is paused must close its
 /// connections, although its gate never opens again.

@@ -17,8 +17,8 @@ use std::time::Duration;
 use consensusctl_telemetry::{StorageFault, StorageFaultKind};
 use consensusctl_wal::{GuardedDisk, Scrubber, WalError};
 
+use super::clock::Clock;
 use crate::failure::NodeFailure;
-use crate::runtime::clock::Clock;
 
 /// The pause between two checks of the files.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

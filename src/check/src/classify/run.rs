@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use consensusctl_kv::{Op, Response, SessionTag};
 
-use super::evidence::wrote;
+use super::leases::LeaseEnds;
+use crate::evidence::wrote;
 use crate::explain::{Explanation, Rule, Verdict, name};
 use crate::history::{CallOutcome, Consistency, History, Operation};
-use crate::passes::leases::LeaseEnds;
 
 /// The place of an operation in the order of revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

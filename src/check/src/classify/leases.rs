@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_kv::{KeyRange, LeaseOp, Op, PutRequest, Reply, Response, Store, TxnOp, TxnRequest};
 
+use crate::evidence::{Footprint, WriteEffect};
 use crate::history::{CallOutcome, Consistency, History, Operation};
-use crate::search::evidence::{Footprint, WriteEffect};
 
 /// The ends of all leases in a history.
 #[derive(Debug, Default)]

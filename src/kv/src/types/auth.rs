@@ -2,8 +2,8 @@
 
 use consensusctl_core::{Decode, Encode, Index, SecretKey};
 
-use crate::mvcc::hash::{Domain, Hasher};
-use crate::types::interval::KeyRange;
+use super::interval::KeyRange;
+use crate::hash::{Domain, Hasher};
 
 /// The user and the role that may do everything; the same as in etcd.
 pub const ROOT: &str = "root";

@@ -29,8 +29,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use consensusctl_core::{Decode, Digest, Encode, NodeId, PublicKey, Scheme, SecretKey, Signature};
 
-use super::request::Validity;
-use crate::mvcc::hash::{Domain, Hasher};
+use super::auth::Validity;
+use crate::hash::{Domain, Hasher};
 
 /// How long a token is valid by default, in seconds.
 pub const TOKEN_LIFETIME: u64 = 24 * 60 * 60;
