@@ -15,7 +15,8 @@ POD = {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": 
 POD["spec"]["terminationGracePeriodSeconds"] = 0
 # The API servers have a cache for the first resource, and pass watches of the second on to the store. Unlike most
 # resources, both answer a deletion with its revision.
-CACHED, UNCACHED = "serviceaccounts", "podtemplates"
+CACHED = "serviceaccounts"
+UNCACHED = "podtemplates"
 
 Event = collections.namedtuple("Event", "revision type name labels")
 
@@ -36,15 +37,20 @@ class Watch:
     """Follows objects as an informer does: with a streaming list, and with another if its revision has expired."""
 
     def __init__(self, server, path):
-        self.server, self.path = server, path
-        self.events, self.objects, self.revision, self.listing = [], {}, 0, True
+        self.server = server
+        self.path = path
+        self.events = []
+        self.objects = {}
+        self.revision = 0
+        self.listing = True
         # The ranges of revisions for which it got a list instead of events.
         self.lists = []
 
     def follow(self):
         start = f"resourceVersion={self.revision}"
         if self.listing:
-            self.objects, start = {}, "sendInitialEvents=true&resourceVersionMatch=NotOlderThan"
+            self.objects = {}
+            start = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan"
         with self.server.open("GET", f"{self.path}&watch=1&allowWatchBookmarks=true&{start}") as stream:
             for line in stream:
                 self.on_event(**json.loads(line))
@@ -56,7 +62,8 @@ class Watch:
         if type == "BOOKMARK":
             if "k8s.io/initial-events-end" in object["metadata"].get("annotations", {}):
                 self.lists.append(range(self.revision + 1, revision(object) + 1))
-                self.revision, self.listing = revision(object), False
+                self.revision = revision(object)
+                self.listing = False
             return
         self.objects[object["metadata"]["name"]] = revision(object)
         if type == "DELETED":
@@ -71,9 +78,14 @@ class Load:
     """Each server has a watch and a writer, which looks for each of its writes in a list from the other server."""
 
     def __init__(self, box, servers, resource):
-        self.box, self.servers, self.resource, self.path = box, servers, resource, f"{DEFAULT}/{resource}"
+        self.box = box
+        self.servers = servers
+        self.resource = resource
+        self.path = f"{DEFAULT}/{resource}"
         self.all = f"{self.path}?labelSelector=name"
-        self.acknowledged, self.unknown, self.lists = [], set(), collections.Counter()
+        self.acknowledged = []
+        self.unknown = set()
+        self.lists = collections.Counter()
         self.writing = self.watching = True
         first = self.write(servers[0], "ADDED", "first")
         self.watches = [Watch(server, self.all) for server in servers]

@@ -36,7 +36,9 @@ QUOTA = 4 << 30
 UNREACHABLE = (OSError, http.client.HTTPException)
 # The address that kubeadm is told, because it replaces a loopback address. Nothing listens there.
 ADVERTISED = "192.0.2.1"
-CA, CERT, KEY = "pki/etcd/ca.crt", "pki/apiserver-etcd-client.crt", "pki/apiserver-etcd-client.key"
+CA = "pki/etcd/ca.crt"
+CERT = "pki/apiserver-etcd-client.crt"
+KEY = "pki/apiserver-etcd-client.key"
 PKI = f"""
 [pki.members]
 ca = "{CA}"
@@ -61,8 +63,13 @@ class Sandbox:
         require_binary(binary)
         if not shutil.which("kube-apiserver", path=PATH):
             sys.exit("Kubernetes is not installed: run tests/kubernetes/install")
-        self.name, self.binary, self.began = name, binary, time.monotonic()
-        self.ports, self.processes, self.errors, self.token = iter(free_ports(40)), {}, [], secrets.token_hex()
+        self.name = name
+        self.binary = binary
+        self.began = time.monotonic()
+        self.ports = iter(free_ports(40))
+        self.processes = {}
+        self.errors = []
+        self.token = secrets.token_hex()
 
     def __enter__(self):
         interrupt_on_signals()
@@ -186,7 +193,10 @@ class Http:
     """A client of a port on this machine, with a connection for each thread."""
 
     def __init__(self, port, tls=None, token=None):
-        self.port, self.tls, self.token, self.local = port, tls, token, threading.local()
+        self.port = port
+        self.tls = tls
+        self.token = token
+        self.local = threading.local()
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{port}"
 
     @contextlib.contextmanager
@@ -228,7 +238,8 @@ class Store:
     """
 
     def __init__(self, box, protocol, size, api_servers=1, liar=None):
-        self.box, self.liar = box, liar
+        self.box = box
+        self.liar = liar
         self.nodes = {id: Http(next(box.ports), box.tls) for id in range(1, size + 1)}
         self.gateways = {1002 + n: Http(next(box.ports), box.tls) for n in range(api_servers) if protocol == "pbft"}
         # What each API server connects to.
@@ -292,7 +303,8 @@ class Store:
 class ApiServer(Http):
     def __init__(self, box, endpoints, *more):
         super().__init__(next(box.ports), ssl.create_default_context(cafile=box.directory / "pki/ca.crt"), box.token)
-        self.box, self.name = box, f"kube-apiserver-{self.port}"
+        self.box = box
+        self.name = f"kube-apiserver-{self.port}"
         flags = f"""--etcd-servers={",".join(endpoint.url for endpoint in endpoints)}
             --bind-address=127.0.0.1 --secure-port={self.port} --advertise-address={ADVERTISED}
             --tls-cert-file=pki/apiserver.crt --tls-private-key-file=pki/apiserver.key --endpoint-reconciler-type=none

@@ -17,8 +17,10 @@ class Capture:
         self.network = network
         # As nodes send it to each other, and as clients send it in JSON.
         self.forms = [text.encode(), base64.b64encode(text.encode())]
-        self.packets, self.readable = 0, 0
-        self.stopping, self.ready = threading.Event(), threading.Event()
+        self.packets = 0
+        self.readable = 0
+        self.stopping = threading.Event()
+        self.ready = threading.Event()
         self.thread = threading.Thread(target=self.run)
 
     def start(self):

@@ -20,7 +20,9 @@ class Cluster:
     """The nodes, and their operator, who shares a host with the clients."""
 
     def __init__(self, binary, protocol, directory, hosts=None):
-        self.binary, self.protocol, self.directory = binary, protocol, directory
+        self.binary = binary
+        self.protocol = protocol
+        self.directory = directory
         size, self.tolerated = SIZES[protocol]
         self.ids = range(1, (hosts or size) + 1)
         self.network = Network([*(f"node-{id}" for id in self.ids), "client"])
@@ -62,7 +64,8 @@ class Cluster:
         return clock(id)
 
     def run_node(self, id):
-        home, command = self.home(id), [self.binary, "node"]
+        home = self.home(id)
+        command = [self.binary, "node"]
         with open(self.log(id), "a") as log:
             self.processes[id] = subprocess.Popen(
                 self.host(id).command(*command),

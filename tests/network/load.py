@@ -36,14 +36,17 @@ class Load:
     """Clients in threads, until `stop`."""
 
     def __init__(self, host, addresses, authority, history, protocol):
-        self.host, self.addresses = host, addresses
+        self.host = host
+        self.addresses = addresses
         # Also checks that the node has a certificate for its address.
         self.tls = ssl.create_default_context(cafile=authority)
         self.began = time.monotonic()
         self.lock = threading.Lock()
         self.writes = []
-        # Why a thread has ended, and the last error of a connection or a call.
-        self.failure, self.last_error = None, None
+        # Why a thread has ended.
+        self.failure = None
+        # The last error of a connection or a call.
+        self.last_error = None
         self.stopping = threading.Event()
         self.history = open(history, "w")
         self.write({"history": "consensusctl", "version": 1, "protocol": protocol, "source": "tests/network/run"})
@@ -90,9 +93,11 @@ class Client:
     """One client, which makes one call at a time and uses another node after every failure."""
 
     def __init__(self, load, number):
-        self.load, self.number = load, number
+        self.load = load
+        self.number = number
         self.random = random.Random(number)
-        self.connection, self.node = None, None
+        self.connection = None
+        self.node = None
         self.count = 0
         # The revision at which this client last saw each key change.
         self.seen = dict.fromkeys(KEYS, 0)
@@ -129,7 +134,9 @@ class Client:
 
     def swap(self, key):
         """Replaces a value if it is still the one that this client saw last, and otherwise reads the new one."""
-        seen, (_, put, recorded_put), (_, get, recorded_get) = self.seen[key], self.put(key), self.range(key)
+        seen = self.seen[key]
+        _, put, recorded_put = self.put(key)
+        _, get, recorded_get = self.range(key)
         compare = {"key": encode(key), "target": "MOD", "result": "EQUAL", "mod_revision": str(seen)}
         body = {"compare": [compare], "success": [{"request_put": put}], "failure": [{"request_range": get}]}
         compare = {"key": key, "result": "equal", "target": {"mod": seen}}
@@ -142,13 +149,16 @@ class Client:
         return (value + FILLER * LARGE)[:LARGE] if self.count % 10 == 0 else value
 
     def call(self, path, body, op):
-        invoked, reply, why = self.load.now(), None, None
+        invoked = self.load.now()
+        reply = None
+        why = None
         try:
             self.connection.request("POST", f"/v3/kv/{path}", json.dumps(body), HEADERS)
             response = self.connection.getresponse()
             reply = json.loads(response.read())
             if response.status != 200:
-                reply, why = None, reply["message"]
+                why = reply["message"]
+                reply = None
         except (OSError, http.client.HTTPException, ValueError) as error:
             why = f"{type(error).__name__}: {error}"
         completed = self.load.now()
@@ -179,7 +189,8 @@ class Client:
         return {kind: result}
 
     def pair(self, pair):
-        key, mod = decode(pair["key"]), int(pair["mod_revision"])
+        key = decode(pair["key"])
+        mod = int(pair["mod_revision"])
         self.seen[key] = mod
         result = {"key": key, "value": decode(pair["value"]), "mod": mod}
         return result | {"create": int(pair["create_revision"]), "version": int(pair["version"])}

@@ -41,7 +41,9 @@ class Machine:
     """`home` is root's directory on it, and `volume` is mounted at /var/lib/consensusctl."""
 
     def __init__(self, host, directory):
-        self.home, self.volume, self.cgroup = directory / "home", directory / "volume", cgroups() / host.namespace
+        self.home = directory / "home"
+        self.volume = directory / "volume"
+        self.cgroup = cgroups() / host.namespace
         for path in [self.home, self.volume, directory / "root", directory / "local", self.cgroup]:
             path.mkdir(parents=True)
         enter = ["sh", "-ec", 'echo $$ >"$0/cgroup.procs"; exec "$@"', self.cgroup]

@@ -28,7 +28,8 @@ class Host:
     """A namespace with one interface, `eth0`, which is connected to the port `name` of the switch."""
 
     def __init__(self, network, name, address):
-        self.name, self.address = name, address
+        self.name = name
+        self.address = address
         self.namespace = f"{network}-{name}"
 
     def ip(self, *arguments):

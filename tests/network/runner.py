@@ -44,12 +44,14 @@ def hold(cluster):
 
 def passes(create, protocol, keep):
     """Runs the test that `create` returns: a `Cluster` with a method `run`."""
-    began, directory = time.monotonic(), pathlib.Path(tempfile.mkdtemp(prefix=f"consensusctl-{protocol}-"))
+    began = time.monotonic()
+    directory = pathlib.Path(tempfile.mkdtemp(prefix=f"consensusctl-{protocol}-"))
 
     def say(text):
         report(protocol, text)
 
-    test, failed = create(protocol, directory), False
+    test = create(protocol, directory)
+    failed = False
     try:
         test.run(say)
         if keep:

@@ -32,7 +32,9 @@ class Cluster:
     """What every client can find out about a cluster."""
 
     def __init__(self, protocol, cluster_id, nodes):
-        self.protocol, self.id, self.nodes = protocol, cluster_id, nodes
+        self.protocol = protocol
+        self.id = cluster_id
+        self.nodes = nodes
 
 
 def make_certificates(binary, directory):
@@ -53,7 +55,8 @@ async def record(cluster, keys, epoch, directory):
     for node, address in cluster.nodes.items():
         caller = next(other for other in cluster.nodes if other != node)
         rpc, fields = ("TimeoutNow", {1: epoch}) if cluster.protocol == "raft" else ("FetchState", {1: 1})
-        path, headers = f"/{SERVICES[cluster.protocol][0]}/{rpc}", metadata(cluster, caller, node)
+        path = f"/{SERVICES[cluster.protocol][0]}/{rpc}"
+        headers = metadata(cluster, caller, node)
         context = tls_context(keys / f"node-{caller}.pem")
         async with TlsConnection(address, collections.Counter(), context) as connection:
             await connection.send(settings() + call(1, path, headers=headers) + data(1, message(proto(fields))))
@@ -81,7 +84,8 @@ async def attack(cluster, files, strangers, seconds, names):
 
 
 async def _stranger(world, name, number, tallies, end):
-    nodes, tally = list(world.nodes), tallies[name]
+    nodes = list(world.nodes)
+    tally = tallies[name]
     while (left := end - time.monotonic()) > 0:
         number += 1
         begin = time.monotonic()

@@ -8,16 +8,21 @@ import frames as h2
 from connection import Connection, TlsConnection, client_hello, tls_context
 from peers import call_all
 
-RANGE, PUT, WATCH = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"
+RANGE = "/etcdserverpb.KV/Range"
+PUT = "/etcdserverpb.KV/Put"
+WATCH = "/etcdserverpb.Watch/Watch"
 
 # The key that strangers read without taking the answers, and the size of its value.
-LARGE_KEY, LARGE_BYTES = b"strangers/large", 256 << 10
+LARGE_KEY = b"strangers/large"
+LARGE_BYTES = 256 << 10
 
 # A request for a key that does not exist.
 READ = h2.proto({1: b"strangers/none"})
 
-# A certificate from another authority, and a chain of thousands of them.
-FOREIGN, ENDLESS = "foreign.pem", "endless.pem"
+# A certificate from another authority.
+FOREIGN = "foreign.pem"
+# A chain of thousands of foreign certificates.
+ENDLESS = "endless.pem"
 
 # How many frames a flood sends at once.
 FLOOD = 2000
@@ -38,7 +43,9 @@ class Visit:
     """A stranger's way to a node."""
 
     def __init__(self, world, node, tally):
-        self.world, self.node, self.tally = world, node, tally
+        self.world = world
+        self.node = node
+        self.tally = tally
 
     def connect(self):
         return Connection(self.world.nodes[self.node], self.tally)
@@ -51,7 +58,8 @@ class World:
     """What all strangers know: the cluster, apart from its keys, and payloads that take time to make."""
 
     def __init__(self, cluster, files):
-        self.cluster, self.nodes = cluster, cluster.nodes
+        self.cluster = cluster
+        self.nodes = cluster.nodes
         self.hello = client_hello()
         self.bomb = gzip.compress(bytes(64 << 20))
         self.anonymous = tls_context()
@@ -74,7 +82,8 @@ def _calls(path, body, count=CALLS, after=b"", headers=()):
 async def _greet(connection, window=None):
     """Begins HTTP/2, and waits until the node has said how much it accepts."""
     await connection.send(h2.settings(window))
-    room, rest = 0, b""
+    room = 0
+    rest = b""
     while not room and (received := await connection.receive()):
         room, rest = _more_room(rest + received)
     return h2.INITIAL_ROOM + room, rest
@@ -92,11 +101,13 @@ def _more_room(received):
 
 async def _call_repeatedly(connection, path, body, flags=0, headers=()):
     """Makes one call after the other, as soon as the node accepts more data."""
-    (room, rest), stream = await _greet(connection), 1
+    room, rest = await _greet(connection)
+    stream = 1
     while True:
         while room >= len(body):
             await connection.send(h2.call(stream, path, headers=headers) + h2.data(stream, body, flags))
-            room, stream = room - len(body), stream + 2
+            room = room - len(body)
+            stream = stream + 2
         if not (received := await connection.receive()):
             return
         more, rest = _more_room(rest + received)

@@ -10,7 +10,8 @@ class Connection:
     """A TCP connection. `tally` counts what it sends."""
 
     def __init__(self, address, tally):
-        self.address, self.tally = address, tally
+        self.address = address
+        self.tally = tally
         self.socket = socket.socket()
         self.socket.setblocking(False)
 
@@ -50,7 +51,8 @@ class TlsConnection(Connection):
 
     def __init__(self, address, tally, context):
         super().__init__(address, tally)
-        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self.incoming, self.outgoing)
         self.recording = bytearray()
 
@@ -95,7 +97,8 @@ class TlsConnection(Connection):
 def tls_context(certificate=None):
     """Settings that trust every node, with a certificate of one's own or without."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     if certificate:
         context.load_cert_chain(certificate)

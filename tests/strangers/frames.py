@@ -4,8 +4,16 @@ import functools
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 4, 6, 8, 9
-END_STREAM, ACK, END_HEADERS = 1, 1, 4
+DATA = 0
+HEADERS = 1
+RST_STREAM = 3
+SETTINGS = 4
+PING = 6
+WINDOW_UPDATE = 8
+CONTINUATION = 9
+END_STREAM = 1
+ACK = 1
+END_HEADERS = 4
 INITIAL_WINDOW_SIZE = 4
 
 # How many bytes of data the other end accepts before it says anything.
@@ -32,7 +40,8 @@ def _integer(value, prefix):
     limit = (1 << prefix) - 1
     if value < limit:
         return bytes([value])
-    encoded, value = bytearray([limit]), value - limit
+    encoded = bytearray([limit])
+    value = value - limit
     while value >= 128:
         encoded.append(value % 128 + 128)
         value //= 128
@@ -94,7 +103,8 @@ def proto(fields):
 
 def split(received):
     """The complete frames in `received`, as (kind, flags, stream, payload), and the bytes after them."""
-    frames, at = [], 0
+    frames = []
+    at = 0
     while len(received) - at >= 9:
         end = at + 9 + int.from_bytes(received[at : at + 3], "big")
         if end > len(received):

@@ -20,7 +20,9 @@ class LocalCluster:
 
     def __init__(self, binary, directory, protocol):
         self.environment = {**os.environ, "CONSENSUSCTL_STATE_DIR": str(directory)}
-        self.binary, self.directory, self.protocol = binary, directory / "strangers", protocol
+        self.binary = binary
+        self.directory = directory / "strangers"
+        self.protocol = protocol
 
     def __enter__(self):
         count = SIZES[self.protocol]
@@ -56,7 +58,8 @@ class LocalCluster:
         except CommandFailed:
             return Latencies(math.inf, math.inf, math.inf, concurrency)
         measured = result["measurements"][0]
-        latency, errors = measured["latency_ms"], measured["errors"]
+        latency = measured["latency_ms"]
+        errors = measured["errors"]
         return Latencies(
             latency["p50"],
             latency["p99"],
@@ -69,7 +72,8 @@ class Processes:
     """The memory, descriptors and processor time of some processes."""
 
     def __init__(self, pids):
-        self.pids, self.peak = pids, dict.fromkeys(pids, 0)
+        self.pids = pids
+        self.peak = dict.fromkeys(pids, 0)
 
     def memory(self, pid):
         """In MiB."""

@@ -6,7 +6,8 @@ from frames import END_STREAM, HEADERS, call, data, message, proto, settings, sp
 
 # A term, view or sequence number that would win every comparison.
 HIGH = 1 << 40
-DIGEST, SIGNATURE = bytes(32), bytes(64)
+DIGEST = bytes(32)
+SIGNATURE = bytes(64)
 
 _commit = {1: HIGH, 2: HIGH, 3: DIGEST, 4: 1, 5: SIGNATURE}
 _checkpoint = {1: HIGH, 2: DIGEST, 3: 1, 4: SIGNATURE}
@@ -62,7 +63,8 @@ def metadata(cluster, caller, receiver):
 async def call_all(connection, cluster, caller, receiver):
     """Opens every stream of the protocol, and sends a message on it. Returns the names of those that were accepted."""
     service, messages = SERVICES[cluster.protocol]
-    headers, streams = metadata(cluster, caller, receiver), {}
+    headers = metadata(cluster, caller, receiver)
+    streams = {}
     calls = [settings()]
     for number, (name, fields) in enumerate(messages.items()):
         stream = 2 * number + 1
@@ -70,7 +72,8 @@ async def call_all(connection, cluster, caller, receiver):
         calls.append(call(stream, f"/{service}/{name}", headers=headers))
         calls.append(data(stream, message(proto(fields))))
     await connection.send(b"".join(calls))
-    accepted, rest = [], b""
+    accepted = []
+    rest = b""
     while streams and (received := await connection.receive()):
         frames, rest = split(rest + received)
         for kind, flags, stream, _ in frames:
