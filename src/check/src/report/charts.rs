@@ -2,21 +2,15 @@
 
 use std::fmt::Write as _;
 
-use super::{Clock, Kind, WIDTH, escape, shortened};
+use consensusctl_chart::{Annotation, Axis, Chart, Drawing, Tick};
+
+use super::{Clock, Kind, WIDTH, shortened};
 use crate::{Fact, History};
 
-/// The position of a plot's left edge, in pixels.
-const LEFT: f64 = 70.0;
-/// The position of a plot's right edge, in pixels.
-const RIGHT: f64 = WIDTH - 32.0;
 /// The height of a plot, in pixels.
 const HEIGHT: f64 = 170.0;
-/// The maximum number of rows for the labels of facts above a plot.
-const MAX_ROWS: usize = 4;
-/// The height of a row of labels, in pixels.
-const ROW_HEIGHT: f64 = 17.0;
-/// The width of a character in a label, in pixels.
-const CHARACTER_WIDTH: f64 = 6.4;
+/// The share of its interval that a bar covers.
+const BAR_SHARE: f64 = 0.84;
 /// The maximum number of intervals in a chart, each a few pixels wide.
 const MAX_INTERVALS: u64 = 160;
 
@@ -68,45 +62,36 @@ pub(super) fn draw(out: &mut String, history: &History, facts: &[&Fact], clock: 
 
 impl Charts<'_> {
     fn latency(&self, out: &mut String) {
+        let mut chart = self.chart(self.latency_axis());
+        for (class, percent) in [("p99", 99), ("median", 50)] {
+            let points = self.intervals.iter().enumerate().map(|(index, interval)| {
+                let latencies = &interval.latencies[Kind::Ok as usize];
+                let rank = (latencies.len() * percent).div_ceil(100).checked_sub(1)?;
+                Some((self.middle(index), latencies[rank] as f64))
+            });
+            chart.name_series(class, class);
+            chart.line(class, points);
+        }
+        for (kind, class, name) in
+            [(Kind::Error, "error", "slowest error"), (Kind::Unknown, "unknown", "slowest unknown outcome")]
+        {
+            chart.name_series(class, name);
+            for (index, interval) in self.intervals.iter().enumerate() {
+                if let Some(&slowest) = interval.latencies[kind as usize].last() {
+                    chart.dot(class, self.middle(index), slowest as f64);
+                }
+            }
+        }
+        self.write_figure(out, "Latency", "by the time of the call, on a logarithmic scale", chart);
+    }
+
+    /// An axis of whole powers of ten that covers the latencies of all operations that returned.
+    fn latency_axis(&self) -> Axis {
         let all = self.intervals.iter().flat_map(|it| &it.latencies).flatten().filter(|it| **it < u64::MAX);
         let low = all.clone().min().map_or(0, |least| least.ilog10());
-        let high = all.max().map_or(0, |most| most.ilog10()).max(low) + 1;
-        let y = |latency: u64| {
-            HEIGHT * (1.0 - ((latency as f64).log10() - f64::from(low)) / f64::from(high - low)).max(0.0)
-        };
-        let ticks =
-            (low..=high).map(|power| 10_u64.saturating_pow(power)).map(|it| (y(it), self.clock.span(it)));
-        let legend = [
-            ("median", "median"),
-            ("p99", "p99"),
-            ("error", "slowest error"),
-            ("unknown", "slowest unknown outcome"),
-        ];
-        self.begin(out, "Latency", "by the time of the call, on a logarithmic scale", &legend, ticks);
-        for (class, percent) in [("p99", 99), ("median", 50)] {
-            let mut path = String::new();
-            let mut is_connected = false;
-            for (index, interval) in self.intervals.iter().enumerate() {
-                let latencies = &interval.latencies[Kind::Ok as usize];
-                if let Some(rank) = (latencies.len() * percent).div_ceil(100).checked_sub(1) {
-                    let command = if is_connected { 'L' } else { 'M' };
-                    // The segment without a length makes a single point visible.
-                    let _ = write!(path, "{command}{:.1} {:.1}h0", self.middle(index), y(latencies[rank]));
-                }
-                is_connected = !latencies.is_empty();
-            }
-            let _ = writeln!(out, "<path class='curve {class}' d='{path}'/>");
-        }
-        for (index, interval) in self.intervals.iter().enumerate() {
-            for (class, kind) in [("error", Kind::Error), ("unknown", Kind::Unknown)] {
-                if let Some(&slowest) = interval.latencies[kind as usize].last() {
-                    let x = self.middle(index);
-                    let y = y(slowest);
-                    let _ = writeln!(out, "<circle class='{class}' cx='{x:.1}' cy='{y:.1}' r='3'/>");
-                }
-            }
-        }
-        out.push_str("</svg></figure>\n");
+        let high = all.max().map_or(0, |most| most.ilog10()) + 1;
+        let ticks = (low..=high).map(|power| self.time_tick(10_u64.saturating_pow(power)));
+        Axis::logarithmic(10_f64.powi(low as i32)..10_f64.powi(high as i32), ticks.collect())
     }
 
     fn throughput(&self, out: &mut String) {
@@ -115,119 +100,69 @@ impl Charts<'_> {
             Clock::Lines => ("operations per 100 lines", 100.0),
         };
         let rate = |count: u64| count as f64 * per / self.step as f64;
-        let most = rate(self.intervals.iter().map(|it| it.ended.iter().sum()).max().unwrap_or(1));
-        let tick = round_up((most / 4.0).ceil() as u64) as f64;
-        let count = (most / tick).ceil().max(1.0);
-        let ticks = (0..=count as u32)
-            .map(f64::from)
-            .map(|it| (HEIGHT * (1.0 - it / count), (it * tick).to_string()));
-        let note = format!("{unit}, in intervals of {}", self.clock.span(self.step));
-        let legend = [("ok", "succeeded"), ("error", "error"), ("unknown", "unknown outcome")];
-        self.begin(out, "Throughput", &note, &legend, ticks);
-        let width = 0.84 * (RIGHT - LEFT) / self.intervals.len() as f64;
+        let highest = rate(self.intervals.iter().map(|it| it.ended.iter().sum()).max().unwrap_or(1));
+        let mut chart = self.chart(rate_axis(highest));
+        let series = [("ok", "succeeded"), ("error", "error"), ("unknown", "unknown outcome")];
+        for (class, name) in series {
+            chart.name_series(class, name);
+        }
+        let half_width = BAR_SHARE * self.step as f64 / 2.0;
         for (index, interval) in self.intervals.iter().enumerate() {
-            let x = self.middle(index) - width / 2.0;
-            let mut y = HEIGHT;
-            for ((class, _), ended) in legend.into_iter().zip(interval.ended).filter(|(_, ended)| *ended > 0)
-            {
-                // A single error among thousands of operations must still be visible.
-                let height = (HEIGHT * rate(ended) / (count * tick)).max(2.0);
-                y -= height;
-                let _ = writeln!(
-                    out,
-                    "<rect class='{class}' x='{x:.1}' y='{y:.1}' width='{width:.1}' height='{height:.1}'/>"
-                );
-            }
+            let middle = self.middle(index);
+            let parts =
+                series.into_iter().zip(interval.ended).map(|((class, _), ended)| (class, rate(ended)));
+            chart.bar(middle - half_width..middle + half_width, parts);
         }
-        out.push_str("</svg></figure>\n");
+        let note = format!("{unit}, in intervals of {}", self.clock.span(self.step));
+        self.write_figure(out, "Throughput", &note, chart);
     }
 
-    fn x(&self, time: u64) -> f64 {
-        LEFT + (RIGHT - LEFT) * time as f64 / self.step as f64 / self.intervals.len() as f64
-    }
-
+    /// The time in the middle of an interval.
     fn middle(&self, interval: usize) -> f64 {
-        LEFT + (RIGHT - LEFT) * (interval as f64 + 0.5) / self.intervals.len() as f64
+        (interval as f64 + 0.5) * self.step as f64
     }
 
-    /// Opens a figure, and draws its facts and axes. The top of the plot is at 0.
-    fn begin(
-        &self,
-        out: &mut String,
-        title: &str,
-        note: &str,
-        legend: &[(&str, &str)],
-        ticks: impl Iterator<Item = (f64, String)>,
-    ) {
-        let _ = write!(out, "<h2>{title} <small>{note}</small></h2>\n<p class='legend'>");
-        let fault = self.facts.iter().any(|fact| fact.until.is_some()).then_some(&("fault", "fault"));
-        for (class, name) in legend.iter().chain(fault) {
-            let _ = write!(out, "<span><i class='{class}'></i>{name}</span> ");
+    fn time_tick(&self, time: u64) -> Tick {
+        Tick { value: time as f64, label: self.clock.span(time) }
+    }
+
+    /// An empty chart over the time of the history.
+    fn chart(&self, vertical: Axis) -> Chart {
+        let end = self.step.saturating_mul(self.intervals.len() as u64);
+        let distance = round_up(end / 10);
+        let ticks = (0..=end / distance).map(|number| self.time_tick(number * distance));
+        Chart::new(WIDTH, HEIGHT, Axis::linear(end as f64, ticks.collect()), vertical)
+    }
+
+    /// Adds the facts to a chart, and writes the chart under a heading.
+    fn write_figure(&self, out: &mut String, title: &str, note: &str, mut chart: Chart) {
+        for fact in self.facts {
+            chart.annotate(&Annotation {
+                from: fact.at as f64,
+                until: fact.until.map(|until| until as f64),
+                label: &shortened(&fact.what, 40),
+                tooltip: &shortened(&fact.what, 200),
+            });
         }
-        let (facts, rows) = self.facts();
-        let top = 10.0 + rows as f64 * ROW_HEIGHT;
+        if self.facts.iter().any(|fact| fact.until.is_some()) {
+            chart.name_series("fault", "fault");
+        }
+        let Drawing { markup, height } = chart.finish();
         let _ = writeln!(
             out,
-            "</p>\n<figure><svg role='img' aria-label='{title}' viewBox='0 -{top} {WIDTH} {}'>\n{facts}",
-            top + HEIGHT + 26.0
+            "<h2>{title} <small>{note}</small></h2>\n\
+             <figure><svg role='img' aria-label='{title}' viewBox='0 0 {WIDTH} {height}'>\n{markup}</svg></figure>"
         );
-        for (y, label) in ticks {
-            let _ = writeln!(
-                out,
-                "<path class='grid' d='M{LEFT} {y:.1}H{RIGHT}'/><text class='end' x='{}' y='{:.1}'>{label}</text>",
-                LEFT - 8.0,
-                y + 4.0
-            );
-        }
-        let end = self.step.saturating_mul(self.intervals.len() as u64);
-        let tick = round_up(end / 10);
-        for time in (0..=end / tick).map(|number| number * tick) {
-            let x = self.x(time);
-            let label = self.clock.span(time);
-            let _ = writeln!(
-                out,
-                "<path class='axis' d='M{x:.1} {HEIGHT}v5'/><text class='middle' x='{x:.1}' y='{}'>{label}</text>",
-                HEIGHT + 19.0
-            );
-        }
-        let _ = writeln!(out, "<path class='axis' d='M{LEFT} {HEIGHT}H{RIGHT}'/>");
     }
+}
 
-    /// Draws the facts. Each label takes the lowest row that has room, if any. Also returns the number of rows.
-    fn facts(&self) -> (String, usize) {
-        let mut out = String::new();
-        let mut taken = Vec::<(usize, f64, f64)>::new();
-        for fact in self.facts {
-            let from = self.x(fact.at);
-            let until = self.x(fact.until.unwrap_or(fact.at));
-            let label = shortened(&fact.what, 40);
-            let length = CHARACTER_WIDTH * label.chars().count() as f64 + 8.0;
-            let left = from.min(WIDTH - length);
-            let right = until.max(left + length);
-            let is_free = |row: &usize| taken.iter().all(|it| it.0 != *row || it.2 <= left || right <= it.1);
-            let row = (0..MAX_ROWS).find(is_free);
-            let top = row.map_or(0.0, |row| -ROW_HEIGHT * (row + 1) as f64 - 4.0);
-            let _ = write!(out, "<g><title>{}</title>", escape(&shortened(&fact.what, 200)));
-            let _ = if fact.until.is_some() {
-                let width = (until - from).max(1.5);
-                let height = HEIGHT - top;
-                write!(
-                    out,
-                    "<rect class='fault' x='{from:.1}' y='{top}' width='{width:.1}' height='{height}'/>"
-                )
-            } else {
-                write!(out, "<path class='moment' d='M{from:.1} {top}V{HEIGHT}'/>")
-            };
-            if let Some(row) = row {
-                taken.push((row, left, right));
-                let x = left + 4.0;
-                let y = top + 13.0;
-                let _ = write!(out, "<text class='fact' x='{x:.1}' y='{y}'>{}</text>", escape(&label));
-            }
-            out.push_str("</g>\n");
-        }
-        (out, taken.iter().map(|(row, ..)| row + 1).max().unwrap_or(0))
-    }
+/// An axis that reaches the highest rate in at most four round steps.
+fn rate_axis(highest: f64) -> Axis {
+    let distance = round_up((highest / 4.0).ceil() as u64) as f64;
+    let steps = (highest / distance).ceil().max(1.0);
+    let values = (0..=steps as u32).map(|step| f64::from(step) * distance);
+    let ticks = values.map(|value| Tick { value, label: value.to_string() });
+    Axis::linear(steps * distance, ticks.collect())
 }
 
 /// Rounds a number up to the next of 1, 2, 5, 10, 20, and so on.

@@ -8,7 +8,7 @@ mod timeline;
 
 use std::fmt::Write as _;
 
-use consensusctl_core::text::{counted, is_hidden};
+use consensusctl_core::text::counted;
 
 use crate::{CallOutcome, Explanation, Fact, History, Verdict};
 
@@ -192,15 +192,7 @@ impl Clock {
 
 /// Makes a text safe in an element or an attribute, and limits its length.
 fn escape(text: &str) -> String {
-    let mut escaped = String::new();
-    for c in shortened(text, MAX_TEXT).chars() {
-        match c {
-            '&' | '<' | '>' | '"' | '\'' => escaped.extend(format!("&#{};", c as u32).chars()),
-            c if is_hidden(c) => escaped.push(' '),
-            c => escaped.push(c),
-        }
-    }
-    escaped
+    consensusctl_chart::escape(&shortened(text, MAX_TEXT))
 }
 
 fn shortened(text: &str, most: usize) -> String {

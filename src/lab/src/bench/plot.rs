@@ -1,23 +1,23 @@
 //! Draws the results as an SVG figure: commands per second on the left and latency on the right, both over the number
 //! of callers, or for `growth` the rate and the disk's work over the size of the store. Bars reach from the worst to the best round. Results with a node down are pale.
 
-use plotters::coord::Shift;
-use plotters::prelude::*;
+use std::ops::Range;
 
-use super::{Fault, Load, Operation, Summary};
+use consensusctl_chart::{Axis, Chart, Drawing, Tick, escape};
 
-/// The size of the figure, in pixels.
-const SIZE: (u32, u32) = (960, 400);
-const FONT: &str = "sans-serif";
-/// One colour for each protocol. The colours can also be distinguished by colour-blind readers and in print.
-const COLOURS: [RGBColor; 4] =
-    [RGBColor(0, 90, 160), RGBColor(200, 80, 0), RGBColor(0, 130, 90), RGBColor(130, 60, 130)];
+use super::{Fault, Load, Operation, Spread, Summary};
 
-type Panel<'a> = DrawingArea<SVGBackend<'a>, Shift>;
-type DrawResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
+/// The width of each of the two panels, in pixels.
+const PANEL_WIDTH: f64 = 480.0;
+/// The length of a panel's vertical axis, in pixels.
+const PLOT_HEIGHT: f64 = 270.0;
+/// The room above the panels for the title and the headings, in pixels.
+const HEADER_HEIGHT: f64 = 64.0;
+/// The number of colours that `plot.css` has for protocols.
+const COLOURS: usize = 4;
 
-/// What a panel shows of a summary: the value, and the lowest and highest of the rounds.
-type Values = fn(&Summary) -> (f64, f64, f64);
+/// What a panel shows of a summary.
+type Values = fn(&Summary) -> Spread;
 
 /// The horizontal axis.
 #[derive(Clone, Copy)]
@@ -43,13 +43,6 @@ impl Over {
     }
 }
 
-/// Whether a panel has a legend. Only the left one does.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Legend {
-    Shown,
-    Hidden,
-}
-
 /// Draws the summaries of a load under a title.
 ///
 /// # Errors
@@ -60,91 +53,77 @@ pub fn svg(title: &str, load: &Load, summaries: &[Summary]) -> Result<String, St
 }
 
 fn figure(title: &str, over: Over, summaries: &[Summary]) -> Result<String, String> {
-    if summaries.iter().all(|summary| summary.commands == 0) {
+    let answered: Vec<&Summary> = summaries.iter().filter(|summary| summary.commands > 0).collect();
+    if answered.is_empty() {
         return Err("no command was answered, so there is nothing to draw".to_owned());
     }
-    let mut text = String::new();
-    draw(&mut text, title, over, summaries).map_err(|error| format!("cannot draw: {error}"))?;
-    Ok(text)
-}
-
-fn draw(text: &mut String, title: &str, over: Over, summaries: &[Summary]) -> DrawResult {
-    let root = SVGBackend::with_string(text, SIZE).into_drawing_area();
-    root.fill(&WHITE)?;
-    let root = root.titled(title, (FONT, 18))?;
-    let (left, right) = root.split_horizontally(SIZE.0 / 2);
-    panel(&left, ("commands per second", over), summaries, Legend::Shown, |summary| {
-        let spread = summary.per_second;
-        (spread.median, spread.min, spread.max)
-    })?;
-    let (what, values): (_, Values) = match over {
-        Over::Stored(_) if summaries.iter().all(|summary| summary.footprint.is_some()) => {
-            ("disk bytes per byte put", |summary| [summary.footprint.unwrap_or_default().disk; 3].into())
-        }
-        _ => ("median latency, ms", |summary| [summary.latency_ms.p50; 3].into()),
+    let left = panel("commands per second", over, &answered, |summary| summary.per_second);
+    let has_footprints = summaries.iter().all(|summary| summary.footprint.is_some());
+    let right = if matches!(over, Over::Stored(_)) && has_footprints {
+        let disk: Values = |summary| without_spread(summary.footprint.unwrap_or_default().disk);
+        panel("disk bytes per byte put", over, &answered, disk)
+    } else {
+        panel("median latency, ms", over, &answered, |summary| without_spread(summary.latency_ms.p50))
     };
-    panel(&right, (what, over), summaries, Legend::Hidden, values)?;
-    root.present()?;
-    Ok(())
+    Ok(format!(
+        "<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{height}' viewBox='0 0 {width} {height}'>\n\
+         <style>\n{style}</style>\n\
+         <rect width='100%' height='100%' fill='white'/>\n\
+         <text class='title middle' x='{PANEL_WIDTH}' y='26'>{title}</text>\n\
+         <g transform='translate(0 {HEADER_HEIGHT})'>\n{left}</g>\n\
+         <g transform='translate({PANEL_WIDTH} {HEADER_HEIGHT})'>\n{right}</g>\n\
+         </svg>\n",
+        width = 2.0 * PANEL_WIDTH,
+        height = HEADER_HEIGHT + left.height.max(right.height),
+        style = include_str!("plot.css"),
+        title = escape(title),
+        left = left.markup,
+        right = right.markup,
+    ))
 }
 
-/// Draws one panel. Both axes are logarithmic.
-fn panel(
-    area: &Panel<'_>,
-    (what, over): (&str, Over),
-    summaries: &[Summary],
-    legend: Legend,
-    values: Values,
-) -> DrawResult {
-    let summaries: Vec<&Summary> = summaries.iter().filter(|summary| summary.commands > 0).collect();
+fn without_spread(value: f64) -> Spread {
+    Spread { min: value, median: value, max: value }
+}
+
+/// Draws one panel, with its heading above the origin. Both axes are logarithmic.
+fn panel(quantity: &str, over: Over, summaries: &[&Summary], values: Values) -> Drawing {
+    let horizontal = horizontal_axis(over, summaries);
+    let mut chart = Chart::new(PANEL_WIDTH, PLOT_HEIGHT, horizontal, vertical_axis(summaries, values));
+    for (name, fault) in lines(summaries) {
+        let class = class_of(summaries, &name, fault);
+        let label = if fault == Fault::None { name.clone() } else { format!("{name}, one node down") };
+        chart.name_series(&class, &label);
+        let series = summaries.iter().filter(|one| one.protocol == name && one.fault == fault);
+        let points = series.map(|one| (over.of(one), values(one)));
+        chart.line(&class, points.clone().map(|(x, spread)| Some((x, spread.median))));
+        for (x, spread) in points {
+            chart.dot(&class, x, spread.median);
+            chart.line(&format!("{class} spread"), [Some((x, spread.min)), Some((x, spread.max))]);
+        }
+    }
+    let Drawing { markup, height } = chart.finish();
+    let middle = PANEL_WIDTH / 2.0;
+    let heading =
+        format!("<text class='heading middle' x='{middle}' y='-6'>{quantity}, by {}</text>\n", over.name());
+    Drawing { markup: heading + &markup, height }
+}
+
+/// An axis on which only the measured numbers of callers, or sizes of the store, have a label.
+fn horizontal_axis(over: Over, summaries: &[&Summary]) -> Axis {
     let mut measured: Vec<f64> = summaries.iter().map(|summary| over.of(summary)).collect();
     measured.sort_by(f64::total_cmp);
     measured.dedup();
-    let ends = summaries.iter().flat_map(|summary| {
-        let (_, low, high) = values(summary);
-        [low, high]
-    });
-    let x = span(measured.iter().copied());
-    let y = span(ends);
-    let mut chart =
-        ChartBuilder::on(area).margin(12).x_label_area_size(36).y_label_area_size(60).build_cartesian_2d(
-            // Only the values that were measured get a label.
-            (x.0..x.1).log_scale().with_key_points(measured),
-            (y.0..y.1).log_scale().with_key_points(ticks(y.0, y.1)),
-        )?;
-    chart
-        .configure_mesh()
-        .light_line_style(WHITE)
-        .x_desc(over.name())
-        .y_desc(what)
-        .label_style((FONT, 12))
-        .x_label_formatter(&|x| format!("{x:.0}"))
-        .y_label_formatter(&|value| plain(*value))
-        .draw()?;
-    for (name, fault) in lines(&summaries) {
-        let colour = colour(&summaries, &name, fault);
-        let line = summaries.iter().filter(|one| one.protocol == name && one.fault == fault);
-        let points = line.map(|one| (over.of(one), values(one)));
-        let label = if fault == Fault::None { name.clone() } else { format!("{name}, one node down") };
-        chart
-            .draw_series(LineSeries::new(points.clone().map(|(x, (y, ..))| (x, y)), colour.stroke_width(2)))?
-            .label(label)
-            .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
-        chart.draw_series(points.clone().map(|(x, (y, ..))| Circle::new((x, y), 3, colour.filled())))?;
-        chart.draw_series(
-            points.map(|(x, (_, low, high))| PathElement::new([(x, low), (x, high)], colour.stroke_width(1))),
-        )?;
-    }
-    if legend == Legend::Hidden {
-        return Ok(());
-    }
-    chart
-        .configure_series_labels()
-        .position(SeriesLabelPosition::LowerRight)
-        .label_font((FONT, 12))
-        .background_style(WHITE.mix(0.8))
-        .draw()?;
-    Ok(())
+    let ticks = measured.iter().map(|&value| Tick { value, label: format!("{value:.0}") });
+    Axis::logarithmic(span(measured.iter().copied()), ticks.collect())
+}
+
+/// An axis with round labels that covers the values of all rounds.
+fn vertical_axis(summaries: &[&Summary], values: Values) -> Axis {
+    let spreads = summaries.iter().copied().map(values);
+    let range = span(spreads.flat_map(|spread| [spread.min, spread.max]));
+    let ticks = ticks(range.start, range.end).into_iter().map(|value| Tick { value, label: plain(value) });
+    Axis::logarithmic(range, ticks.collect())
 }
 
 /// The lines to draw: one for each protocol and fault, in the order of the summaries.
@@ -159,21 +138,25 @@ fn lines(summaries: &[&Summary]) -> Vec<(String, Fault)> {
     lines
 }
 
-/// The colour of a line. It is pale under a fault.
-fn colour(summaries: &[&Summary], name: &str, fault: Fault) -> RGBAColor {
+/// The CSS classes of a line: its protocol's colour, which is pale under a fault.
+fn class_of(summaries: &[&Summary], name: &str, fault: Fault) -> String {
     let mut names: Vec<&str> = summaries.iter().map(|one| one.protocol.as_str()).collect();
     names.sort_unstable();
     names.dedup();
     let place = names.iter().position(|known| *known == name).unwrap_or_default();
-    COLOURS[place % COLOURS.len()].mix(if fault == Fault::None { 1.0 } else { 0.45 })
+    let colour = place % COLOURS;
+    match fault {
+        Fault::None => format!("colour-{colour}"),
+        Fault::One => format!("colour-{colour} degraded"),
+    }
 }
 
 /// The range of an axis. It starts below the smallest value and ends above the largest, so that no point lies on the
 /// frame.
-fn span(values: impl Iterator<Item = f64> + Clone) -> (f64, f64) {
+fn span(values: impl Iterator<Item = f64> + Clone) -> Range<f64> {
     let least = values.clone().fold(f64::INFINITY, f64::min).max(1e-3);
     let greatest = values.fold(0.0, f64::max).max(least);
-    (least / 1.5, greatest * 1.5)
+    least / 1.5..greatest * 1.5
 }
 
 /// Round values for a logarithmic axis: 1, 2, 5, 10 and so on. If the range has only a few of these, all values with
@@ -226,7 +209,7 @@ mod tests {
             one
         };
         let svg = figure("put", Over::Callers, &summarize(&[of(3), of(48), of(48)])).unwrap();
-        let labels: Vec<&str> = svg.lines().map(str::trim).collect();
+        let labels: Vec<&str> = svg.split(['<', '>']).collect();
         for callers in ["3", "48"] {
             assert_eq!(labels.iter().filter(|label| **label == callers).count(), 2, "{callers} in {svg}");
         }
