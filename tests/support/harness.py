@@ -31,13 +31,12 @@ OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 # --- Options
 
 
-def argument_parser(description, binary_aliases=()):
+def argument_parser(description):
     """A parser with the option `--binary`, whose value becomes an absolute path."""
     release = ROOT / (os.environ.get("CARGO_TARGET_DIR") or "target") / "release/consensusctl"
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--binary",
-        *binary_aliases,
         type=_find_program,
         default=os.environ.get("CONSENSUSCTL") or str(release),
         help="the consensusctl to run [default: $CONSENSUSCTL, or the release build]",

@@ -1,7 +1,7 @@
 //! Measures what a large store costs: memory, the time for a restart, and how long work on all keys holds up a writer.
 //!
 //! ```text
-//! cargo bench --profile dist --bench growth [-- KEYS [NODES]]
+//! cargo bench --profile dist --bench many_keys [-- KEYS [NODES]]
 //! ```
 //!
 //! The defaults are a million keys and three nodes. Values have 256 bytes. The command fails if an answer is wrong, or if
@@ -226,7 +226,7 @@ async fn main() -> ExitCode {
         [] => run(MILLION, 3).await,
         [keys @ (1..)] => run(keys, 3).await,
         [keys @ (1..), nodes @ (1..)] => run(keys, nodes).await,
-        _ => Err("usage: cargo bench --bench growth [-- KEYS [NODES]]".into()),
+        _ => Err("usage: cargo bench --bench many_keys [-- KEYS [NODES]]".into()),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
