@@ -76,6 +76,7 @@
 
 mod admin;
 mod admission;
+mod api;
 mod backend;
 mod etcd;
 #[doc(hidden)]
@@ -87,12 +88,12 @@ pub mod registry;
 #[cfg(test)]
 mod tests;
 
-pub use admin::exposition::Metrics;
 pub use admission::connection_slots::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
+pub use api::settings::ApiSettings;
+pub use api::version::VERSION as ETCD_VERSION;
 pub use backend::gateway::GatewayConfig;
-pub use etcd::settings::ApiSettings;
-pub use etcd::version::VERSION as ETCD_VERSION;
 pub use listener::{Listeners, ServeError, serve, serve_gateway};
 pub use node::{Handle, LocalSettings, Node, StoreLimits, version};
 pub use observe::activity::DEFAULT_SLOW_REQUEST;
+pub use observe::exposition::Metrics;
 pub use observe::{AUDIT, REQUESTS};

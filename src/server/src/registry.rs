@@ -25,7 +25,7 @@ use consensusctl_node::{NodeConfig, StartError};
 use consensusctl_telemetry::{Event, EventKind};
 use consensusctl_wal::{RealDisk, WalError, WalOptions};
 
-use crate::{Node, StoreLimits};
+use crate::node::{Node, StoreLimits};
 
 /// A protocol, as the rest of the program sees it.
 #[derive(Debug)]

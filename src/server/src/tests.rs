@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use crate::admission::authenticator::Authenticator;
 use crate::admission::fair_queue::{FairQueue, Flow};
 use crate::backend::upstream::Upstream;
-use crate::{Node, StoreLimits};
+use crate::node::{Node, StoreLimits};
 
 /// How long any step may take on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(10);

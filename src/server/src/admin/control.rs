@@ -18,11 +18,11 @@ use consensusctl_wal::{RealDisk, replace_file};
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
-use super::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
-use crate::Handle;
-use crate::etcd::errors::node_error;
-use crate::etcd::membership::change_members;
+use crate::api::errors::node_error;
+use crate::node::Handle;
+use crate::node::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
 use crate::node::lease_time::measure_leases;
+use crate::node::membership::change_members;
 use crate::observe::audit;
 
 /// The maximum number of events in one response. A full response fits into a message of the default size.

@@ -26,13 +26,13 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::exposition::Metrics;
 use super::metrics::{add_node, add_port, add_requests};
 use crate::admission::availability::AvailabilityMonitor;
+use crate::api::version::{CLUSTER_VERSION, VERSION};
 use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
 use crate::etcd::json_gateway::document;
-use crate::etcd::version::{CLUSTER_VERSION, VERSION};
+use crate::observe::exposition::Metrics;
 use crate::observe::sampler::{Sample, Sampler};
 
 /// How long the read of a health check may take. This is less than health checkers usually wait.

@@ -10,11 +10,11 @@ use consensusctl_node::{NodeError, Timings};
 use consensusctl_telemetry::{AlarmReport, Histogram, LinkReport, NodeStatus};
 use tonic::Code;
 
-use super::exposition::{Labels, Metrics};
-use crate::Handle;
-use crate::etcd::version::VERSION;
+use crate::api::version::VERSION;
+use crate::node::Handle;
 use crate::observe::activity::Activity;
 use crate::observe::calls::MethodCounters;
+use crate::observe::exposition::{Labels, Metrics};
 
 /// Adds the metrics of a node.
 pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(), NodeError> {

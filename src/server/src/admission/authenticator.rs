@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::fair_queue::{FairQueue, Flow, Permit};
+use crate::api::errors::{ExecuteResult, mismatch, stopped, store_error, store_error_of};
 use crate::backend::identity::{UserClaim, UserIdentity};
 use crate::backend::read_points::{RECHECK, ReadPoints};
 use crate::backend::upstream::Upstream;
-use crate::etcd::errors::{ExecuteResult, mismatch, stopped, store_error, store_error_of};
 
 /// How many passwords or tokens a port works on at the same time. A password takes 19 MiB of memory and a processor for
 /// a while.

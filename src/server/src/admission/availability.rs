@@ -14,9 +14,9 @@ use futures_util::stream::{StreamExt as _, unfold};
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
+use crate::api::errors::{no_connection, no_leader, not_keeping_up, stopped, with_unknown_outcome};
 use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
-use crate::etcd::errors::{no_connection, no_leader, not_keeping_up, stopped, with_unknown_outcome};
 use crate::node::fanout::Subscriber;
 use crate::observe::sampler::{Sample, Sampler};
 

@@ -12,7 +12,7 @@ use tokio::runtime::{self, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::etcd::errors::stopped;
+use crate::api::errors::stopped;
 
 /// The thread for TLS handshakes, including those of members. All ports of this process share the thread.
 pub(crate) static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| thread("handshakes"));

@@ -14,7 +14,7 @@ use tonic::metadata::MetadataMap;
 use super::Backend;
 use super::deadline::Deadline;
 use super::upstream::Upstream;
-use crate::etcd::errors::{ExecuteResult, malformed, store_error, too_large};
+use crate::api::errors::{ExecuteResult, malformed, store_error, too_large};
 
 impl Backend {
     /// Checks and proposes a write, and waits for its execution.

@@ -12,7 +12,7 @@ use tonic::metadata::MetadataMap;
 
 use super::Backend;
 use super::upstream::Upstream;
-use crate::etcd::errors::deadline_exceeded;
+use crate::api::errors::deadline_exceeded;
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
 pub(crate) const TIMEOUT: &str = "grpc-timeout";

@@ -26,8 +26,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::gateway_feed::Feed;
-use crate::ApiSettings;
-use crate::etcd::errors::{ExecuteResult, client_error, store_error, too_many_requests};
+use crate::api::errors::{ExecuteResult, client_error, store_error, too_many_requests};
+use crate::api::settings::ApiSettings;
 
 /// The limit of concurrent calls, in units of [`UNIT_BYTES`]. A short call takes one unit. The limit is several times
 /// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.

@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use crate::etcd::errors::deadline_exceeded;
+use crate::api::errors::deadline_exceeded;
 use crate::node::fanout::{Fanout, Subscriber};
 
 /// How long a gateway waits to receive what the cluster has executed.

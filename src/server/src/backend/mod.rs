@@ -42,12 +42,12 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 use upstream::Upstream;
 
-use crate::ApiSettings;
 use crate::admission::authenticator::Authenticator;
 use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots, HeldMemory};
 use crate::admission::fair_queue::{FairQueue, Flow, Permit};
 use crate::admission::result_queue::capacity_for_results;
-use crate::etcd::errors::{ExecuteResult, store_error, store_error_of};
+use crate::api::errors::{ExecuteResult, store_error, store_error_of};
+use crate::api::settings::ApiSettings;
 use crate::listener::connection::ConnectionInfo;
 use crate::observe::activity::Activity;
 use crate::observe::{audit, printable};

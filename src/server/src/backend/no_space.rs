@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::identity::UserIdentity;
 use super::upstream::Upstream;
-use crate::etcd::errors::{store_error, store_error_of};
+use crate::api::errors::{store_error, store_error_of};
 
 /// The size in bytes from which a gateway checks the alarm before a write. Under BFT, the check itself is written to
 /// the log.

@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::identity::UserIdentity;
 use super::upstream::Upstream;
-use crate::etcd::errors::{mismatch, node_error, stopped};
+use crate::api::errors::{mismatch, node_error, stopped};
 
 /// The minimum time between the starts of two shared reads.
 const INTERVAL: Duration = Duration::from_millis(10);

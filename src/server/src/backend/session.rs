@@ -22,7 +22,7 @@ use super::deadline::Deadline;
 use super::upstream::Upstream;
 use crate::admission::cpu_offload::DIGESTS;
 use crate::admission::memory::hold_for_batch;
-use crate::etcd::errors::{malformed, stopped, store_error, store_error_of, too_large};
+use crate::api::errors::{malformed, stopped, store_error, store_error_of, too_large};
 use crate::listener::connection::ConnectionInfo;
 
 /// The size limit for the replies of a batch, in bytes. Beyond the limit, replies to reads are left out. Otherwise, a

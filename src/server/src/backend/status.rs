@@ -15,11 +15,9 @@ use tonic::{Code, Status};
 use super::Backend;
 use super::gateway::Gateway;
 use super::upstream::Upstream;
-use crate::Handle;
-use crate::etcd::errors::{client_error, no_leader, node_error, store_error_of};
-use crate::etcd::membership;
-use crate::etcd::version::{CLUSTER_VERSION, VERSION};
-use crate::node::alarm_report;
+use crate::api::errors::{client_error, no_leader, node_error, store_error_of};
+use crate::api::version::{CLUSTER_VERSION, VERSION};
+use crate::node::{Handle, alarm_report, membership};
 
 /// How long a gateway waits for the cluster, and again for the store's sizes. Both waits together are shorter than
 /// etcd's tools wait for a status.

@@ -6,7 +6,7 @@ use tonic::Status;
 use super::Backend;
 use super::gateway_feed::{PastChanges, Synced};
 use super::upstream::Upstream;
-use crate::etcd::errors::{node_error, stopped};
+use crate::api::errors::{node_error, stopped};
 use crate::node::fanout::Subscriber;
 
 /// Follows the changes of a node's store, or those of the cluster behind a gateway.

@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use super::gateway::Gateway;
 use super::identity::UserIdentity;
-use crate::Handle;
 use crate::admission::fair_queue::Permit;
-use crate::etcd::errors::{ExecuteResult, node_error, store_error};
+use crate::api::errors::{ExecuteResult, node_error, store_error};
+use crate::node::Handle;
 
 /// The pause before a command is proposed again to a cluster that is overloaded.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);

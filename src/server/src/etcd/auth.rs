@@ -10,7 +10,7 @@ use consensusctl_kv::{
 };
 use tonic::{Request, Response, Status};
 
-use super::errors::{mismatch, store_error};
+use crate::api::errors::{mismatch, store_error};
 use crate::backend::Backend;
 
 /// Serves etcd's `Auth`.

@@ -16,10 +16,10 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::errors::too_many_streams;
 use super::wait_queue::{acquire, lease_for, read, run};
 use crate::admission::fair_queue::Principal;
 use crate::admission::stream_limit::{StreamHolder, StreamLimit};
+use crate::api::errors::too_many_streams;
 use crate::backend::Backend;
 use crate::backend::subscription::Subscription;
 

@@ -43,8 +43,8 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::errors::{stopped, too_large};
 use crate::admission::fair_queue::{FairQueue, Flow};
+use crate::api::errors::{stopped, too_large};
 use crate::backend::deadline::{TIMEOUT, latest_response};
 use crate::listener::connection::ConnectionInfo;
 

@@ -23,8 +23,8 @@ use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::errors::{ExecuteResult, deadline_exceeded, malformed, mismatch};
 use super::large_reads::{LargeRead, needs_pages, read_txn};
+use crate::api::errors::{ExecuteResult, deadline_exceeded, malformed, mismatch};
 use crate::backend::Backend;
 use crate::backend::deadline::Deadline;
 

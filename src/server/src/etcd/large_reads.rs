@@ -19,8 +19,8 @@ use prost::Message as _;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::errors::{ExecuteResult, malformed, mismatch, store_error, store_error_of};
 use crate::admission::connection_slots::HeldMemory;
+use crate::api::errors::{ExecuteResult, malformed, mismatch, store_error, store_error_of};
 use crate::backend::Backend;
 
 /// The largest message that gRPC libraries and etcd accept, in bytes.

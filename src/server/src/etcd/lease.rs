@@ -15,9 +15,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::errors::{mismatch, stopped, store_error_of, too_many_streams};
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{StreamHolder, StreamLimit};
+use crate::api::errors::{mismatch, stopped, store_error_of, too_many_streams};
 use crate::backend::Backend;
 use crate::listener::connection::ConnectionInfo;
 

@@ -14,14 +14,16 @@ use futures_util::stream::BoxStream;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
-use super::errors::{malformed, mismatch, node_error, stopped, store_error, too_many_streams};
-use super::{membership, snapshot};
-use crate::Handle;
-use crate::admin::leadership::{TransferError, transfer};
+use super::snapshot;
 use crate::admission::fair_queue::{FairQueue, Flow};
 use crate::admission::stream_limit::{StreamHolder, StreamLimit};
+use crate::api::errors::{
+    malformed, mismatch, node_error, stopped, store_error, too_large, too_many_streams,
+};
 use crate::backend::upstream::Upstream;
 use crate::backend::{Backend, WITHOUT_QUORUM};
+use crate::node::leadership::{TransferError, transfer};
+use crate::node::{Handle, membership};
 use crate::observe::audit;
 
 /// How many snapshots a port sends at the same time. Each snapshot keeps an old state in memory.
@@ -356,5 +358,5 @@ impl Cluster for MaintenanceService {
 /// counted for its message.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     const MAX_URLS: usize = 16;
-    if urls.len() > MAX_URLS { Err(super::errors::too_large()) } else { Ok(()) }
+    if urls.len() > MAX_URLS { Err(too_large()) } else { Ok(()) }
 }

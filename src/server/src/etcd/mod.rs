@@ -2,16 +2,12 @@
 
 pub(crate) mod auth;
 pub(crate) mod election;
-pub(crate) mod errors;
 pub(crate) mod json_gateway;
 pub(crate) mod kv;
 pub(crate) mod large_reads;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
-pub(crate) mod membership;
-pub(crate) mod settings;
 mod snapshot;
-pub(crate) mod version;
 mod wait_queue;
 pub(crate) mod watch;

@@ -17,10 +17,11 @@ use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::errors::{client_error, node_error};
-use super::version::CLUSTER_VERSION;
 use crate::admission::stream_limit::Share;
-use crate::{Handle, registry};
+use crate::api::errors::{client_error, node_error};
+use crate::api::version::CLUSTER_VERSION;
+use crate::node::Handle;
+use crate::registry;
 
 /// How long a client may take to read a piece of a snapshot. The old state stays in memory until the client has read
 /// everything.

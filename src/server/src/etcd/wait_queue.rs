@@ -10,7 +10,7 @@ use consensusctl_kv::{
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::errors::{mismatch, stopped, store_error, too_large};
+use crate::api::errors::{mismatch, stopped, store_error, too_large};
 use crate::backend::Backend;
 use crate::backend::subscription::Subscription;
 

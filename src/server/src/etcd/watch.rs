@@ -27,9 +27,9 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::errors::{stopped, store_error_of, too_many_streams};
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{Share, StreamHolder, StreamLimit};
+use crate::api::errors::{stopped, store_error_of, too_many_streams};
 use crate::backend::Backend;
 use crate::backend::gateway_feed::PastChanges;
 use crate::backend::subscription::Subscription;

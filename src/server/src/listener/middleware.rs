@@ -28,8 +28,8 @@ use super::fast_path::failure;
 use crate::admission::availability::{AvailabilityMonitor, needs_of};
 use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_backlog, count_link, count_request, count_response};
+use crate::api::errors::{invalid_message, other_cluster};
 use crate::backend::Backend;
-use crate::etcd::errors::{invalid_message, other_cluster};
 use crate::etcd::json_gateway::{is_json, metadata_of};
 use crate::observe::calls::{CountedCall, UNARY};
 

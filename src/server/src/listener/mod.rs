@@ -46,16 +46,14 @@ use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::Node;
 use crate::admin::control::Control;
-use crate::admin::corruption_check::check_for_corruption;
 use crate::admin::reflection::with_reflection;
 use crate::admission::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::admission::cpu_offload::HANDSHAKES;
 use crate::admission::members::MemberAccounts;
+use crate::backend::Backend;
 use crate::backend::gateway::{Gateway, GatewayConfig};
 use crate::backend::session::SessionHandler;
-use crate::backend::{Backend, upstream};
 use crate::etcd::auth::AuthService;
 use crate::etcd::election::ElectionService;
 use crate::etcd::kv::KvService;
@@ -63,6 +61,8 @@ use crate::etcd::lease::LeaseService;
 use crate::etcd::lock::LockService;
 use crate::etcd::maintenance::MaintenanceService;
 use crate::etcd::watch::WatchService;
+use crate::node::Node;
+use crate::node::corruption_check::check_for_corruption;
 
 /// How long calls in progress may continue when a node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);

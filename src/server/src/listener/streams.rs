@@ -20,7 +20,7 @@ use super::connection::ConnectionInfo;
 use super::fast_path::failure;
 use super::middleware::is_for_peers;
 use crate::admission::stream_limit::{StreamHolder, StreamLimit};
-use crate::etcd::errors::too_many_streams;
+use crate::api::errors::too_many_streams;
 
 /// The maximum number of streams of one method on a port. Addresses share the limit fairly.
 const MAX_STREAMS: usize = 4096;

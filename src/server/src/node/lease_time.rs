@@ -24,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Handle;
 use crate::admission::fair_queue::{FairQueue, Flow};
-use crate::etcd::errors::{deadline_exceeded, node_error, stopped};
+use crate::api::errors::{deadline_exceeded, node_error, stopped};
 
 /// How long to wait for the remaining peers once enough peers have answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);

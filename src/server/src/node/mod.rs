@@ -6,10 +6,14 @@
 //! The tasks use [`Handle`], and [`Node`] starts them, so their files and this one import each other.
 
 mod changes;
+pub(crate) mod corruption_check;
 pub(crate) mod fanout;
+pub(crate) mod leadership;
 pub(crate) mod lease_time;
 mod leases;
 mod maintenance;
+pub(crate) mod membership;
+mod problem_log;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -34,11 +38,11 @@ use leases::RemainingTime;
 use maintenance::LogGrowth;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::ApiSettings;
 use crate::admission::fair_queue::Flow;
+use crate::api::settings::ApiSettings;
 use crate::backend::calls::span_name;
 use crate::observe::activity::{Activity, DEFAULT_SLOW_REQUEST};
-use crate::observe::{audit, problem_log};
+use crate::observe::audit;
 
 /// How large the store may become, and how much of its history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +144,7 @@ impl Node {
         CLIENT_THREADS.spawn(changes::run_hub(updates, publisher));
         tokio::spawn(leases::run_leases(handle.clone(), questions));
         tokio::spawn(maintenance::run_maintenance(handle.clone(), log_has_grown));
-        tokio::spawn(crate::admin::leadership::hand_over_if_unreachable(handle.clone()));
+        tokio::spawn(leadership::hand_over_if_unreachable(handle.clone()));
         tokio::spawn(problem_log::log_problems(handle.clone()));
         Ok(Self { replica, handle })
     }
@@ -382,7 +386,7 @@ impl Handle {
     /// Prepares a stop: the node is no longer ready, and hands its leadership over if another voter can take it.
     pub async fn retire(&self) {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
-        crate::admin::leadership::hand_over(self).await;
+        leadership::hand_over(self).await;
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -6,7 +6,7 @@
 pub(crate) mod activity;
 pub(crate) mod audit;
 pub(crate) mod calls;
-pub(crate) mod problem_log;
+pub(crate) mod exposition;
 pub(crate) mod sampler;
 
 use consensusctl_core::text::one_line;
@@ -16,7 +16,7 @@ pub const REQUESTS: &str = "consensusctl::requests";
 /// The log target for failed logins and administrative changes.
 pub const AUDIT: &str = "consensusctl::audit";
 /// The log target for problems that begin and end.
-const HEALTH: &str = "consensusctl::health";
+pub(crate) const HEALTH: &str = "consensusctl::health";
 
 /// A key or name from outside, fit for a log line.
 pub(crate) fn printable(text: &[u8]) -> String {

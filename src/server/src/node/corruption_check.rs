@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::transport::Endpoint;
 
-use crate::Handle;
+use super::Handle;
 
 /// How long after its election a leader compares the data. By then, clients have found the new leader.
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(10);

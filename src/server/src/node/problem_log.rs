@@ -8,8 +8,8 @@ use consensusctl_core::text::joined;
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, SILENCE};
 
-use super::HEALTH;
-use crate::Handle;
+use super::Handle;
+use crate::observe::HEALTH;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How long a problem must be absent before it counts as ended. This time doubles whenever the problem returns within

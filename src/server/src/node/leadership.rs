@@ -7,7 +7,7 @@ use consensusctl_kv::{AuthOp, Credential, Op, Read};
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::SILENCE;
 
-use crate::Handle;
+use super::Handle;
 
 /// How long a leadership transfer may take. If the successor can be reached, it catches up and is elected well within a
 /// second.

@@ -14,8 +14,8 @@ use consensusctl_node::{Member, MembershipRequestError};
 use consensusctl_telemetry::Advertised;
 use tonic::{Code, Status};
 
-use super::errors::node_error;
-use crate::Handle;
+use super::Handle;
+use crate::api::errors::node_error;
 
 /// Why a static cluster keeps its members, and what to do instead.
 const STATIC_MEMBERS: &str = "members cannot be added or removed under etcd's flags; nothing was changed. To replace a \
