@@ -26,15 +26,32 @@
 //! # Ok(()) }
 //! ```
 //!
+//! # Layers
+//!
+//! Each module imports only modules from the rows below its own.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `assembly` | [`serve`] and [`serve_gateway`]: the only code that decides between node and gateway |
+//! | `listener` | ports, connections, TLS, middleware and routing |
+//! | `admin` | the services for operators: control, health, metrics and reflection |
+//! | `etcd` | the services for clients, which convert between messages and the store's requests |
+//! | `service` | `SharedService`, which authenticates and admits the requests of each `Caller` |
+//! | `upstream` | the trait `Upstream`: the way to the store, through a node's replica or a gateway's client |
+//! | [`registry`] | the protocols that a program offers |
+//! | `node` | a running [`Node`] of the store, with its background tasks |
+//! | `admission` | all queues of calls, and the limits on connections, memory and streams |
+//! | `api`, `observe` | errors, settings, and the facts about a call; logs and counters |
+//!
 //! # The path of a put
 //!
 //! 1. `listener/mod.rs` accepts the connection and does the TLS handshake.
 //! 2. `listener/router.rs` checks the port's policy for clients. A small put then takes `listener/fast_path.rs`; others
 //!    go through `listener/middleware.rs` and the gRPC library. Both paths reach `KvCall::execute` in `etcd/kv.rs`.
-//! 3. `backend/calls.rs` applies the size limit and the deadline, and calls `Backend::execute` in `backend/mod.rs`.
-//! 4. There the put is **authenticated**: `Authenticator::identify` in `admission/authenticator.rs` turns the caller's
-//!    token or certificate into a credential. The put is then validated, and waits in the fair queue.
-//! 5. `backend/upstream.rs` proposes it with that credential, and [`consensusctl_node`] has it ordered and logged.
+//! 3. `service/calls.rs` applies the size limit and the deadline, and calls `execute` in `service/requests.rs`.
+//! 4. There the put is **authenticated**: `Authenticator::identify` in `service/authenticator.rs` turns the caller's
+//!    token or certificate into a credential. The put is then validated, and waits in `admission/queues.rs`.
+//! 5. `upstream/node/mod.rs` proposes the put with that credential. [`consensusctl_node`] has it ordered and logged.
 //! 6. Each replica **authorizes** it when it applies it: `Store::authenticate_and_authorize` in `src/kv/src/store.rs` verifies the
 //!    credential again, and calls `authorize` in `src/kv/src/auth/authorize.rs`. The reply returns the same way.
 //!
@@ -77,7 +94,7 @@
 mod admin;
 mod admission;
 mod api;
-mod backend;
+mod assembly;
 mod etcd;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -85,15 +102,18 @@ mod listener;
 mod node;
 mod observe;
 pub mod registry;
+mod service;
 #[cfg(test)]
 mod tests;
+mod upstream;
 
 pub use admission::connection_slots::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
 pub use api::settings::ApiSettings;
 pub use api::version::VERSION as ETCD_VERSION;
-pub use backend::gateway::GatewayConfig;
-pub use listener::{Listeners, ServeError, serve, serve_gateway};
+pub use assembly::{Listeners, serve, serve_gateway};
+pub use listener::ServeError;
 pub use node::{Handle, LocalSettings, Node, StoreLimits, version};
 pub use observe::activity::DEFAULT_SLOW_REQUEST;
 pub use observe::exposition::Metrics;
 pub use observe::{AUDIT, REQUESTS};
+pub use upstream::gateway::forwarder::GatewayConfig;

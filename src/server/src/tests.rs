@@ -1,5 +1,6 @@
 //! Admission control in front of a real node. `tests/cluster/port` tests what callers see.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_kv::{Command, Op, PutRequest};
@@ -11,10 +12,11 @@ use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use crate::admission::authenticator::Authenticator;
-use crate::admission::fair_queue::{FairQueue, Flow};
-use crate::backend::upstream::Upstream;
+use crate::admission::queues::{AnsweredBy, Queues};
+use crate::api::flow::Flow;
 use crate::node::{Node, StoreLimits};
+use crate::upstream::node::NodeUpstream;
+use crate::upstream::{Ticket, Upstream};
 
 /// How long any step may take on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,10 +36,10 @@ async fn start() -> (Node, TempDir) {
 #[tokio::test]
 async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
     let (node, _data) = start().await;
-    let authenticator = Authenticator::new(Upstream::Node(node.handle.clone()));
+    let upstream: &dyn Upstream = &NodeUpstream::start(node.handle.clone(), Arc::new(Queues::new(1)));
     let began = Instant::now();
     for _ in 0..11 {
-        let reads = join_all((0..1000).map(|_| authenticator.read_points.next()));
+        let reads = join_all((0..1000).map(|_| upstream.read_points().next()));
         assert!(timeout(TIMEOUT, reads).await.unwrap().iter().all(Result::is_ok));
     }
     assert!(began.elapsed() >= Duration::from_millis(100), "eleven reads took {:?}", began.elapsed());
@@ -46,14 +48,13 @@ async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
 /// Argon2 cannot be cancelled, so it keeps its memory.
 #[tokio::test]
 async fn an_abandoned_login_counts_until_its_work_has_ended() {
-    let (node, _data) = start().await;
-    let authenticator = Authenticator::new(Upstream::Node(node.handle.clone()));
+    let logins = Queues::new(1).logins;
     let abandoned = [(); 2].map(|()| {
         let (end, ended) = oneshot::channel::<()>();
-        assert!(authenticator.throttled(None, ended, |_| None).now_or_never().is_none());
+        assert!(logins.run(None, ended, |_| None).now_or_never().is_none());
         end
     });
-    let third = || authenticator.throttled(None, async {}, |()| None);
+    let third = || logins.run(None, async {}, |()| None);
     assert!(timeout(Duration::from_millis(100), third()).await.is_err(), "there was a third permit");
     drop(abandoned);
     timeout(TIMEOUT, third()).await.unwrap().unwrap();
@@ -62,15 +63,16 @@ async fn an_abandoned_login_counts_until_its_work_has_ended() {
 #[tokio::test]
 async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     let (node, _data) = start().await;
-    let queue = FairQueue::new(1);
+    let queues = Arc::new(Queues::new(1));
     let flow = Flow::default();
-    let handle = node.handle.clone();
+    let admit = || queues.admit(&flow, 0, AnsweredBy::Cluster);
+    let upstream = NodeUpstream::start(node.handle.clone(), Arc::clone(&queues));
     node.replica.pause();
     let command =
-        Command { session: None, op: Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() }) }
-            .into();
-    assert!(handle.holding(queue.acquire(&flow).await).execute(&command).now_or_never().is_none());
-    assert!(queue.acquire(&flow).now_or_never().is_none());
+        Command { session: None, op: Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() }) };
+    let ticket = Ticket { permit: Some(admit().await), ..Ticket::default() };
+    assert!(upstream.execute(command, ticket).now_or_never().is_none());
+    assert!(admit().now_or_never().is_none());
     node.replica.resume();
-    timeout(TIMEOUT, queue.acquire(&flow)).await.unwrap();
+    timeout(TIMEOUT, admit()).await.unwrap();
 }

@@ -313,7 +313,7 @@ impl ControlService for Control {
             id => Some(self.member(NodeId(id))?),
         };
         let leader = transfer(&self.node, to).await.map_err(|error| self.transfer_error(error))?;
-        Ok(Response::new(pb::TransferLeadershipResponse { leader }))
+        Ok(Response::new(pb::TransferLeadershipResponse { leader: leader.0 }))
     }
 }
 

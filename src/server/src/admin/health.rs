@@ -1,7 +1,7 @@
 //! Health checks for load balancers and supervisors: `/health`, `/livez` and `/readyz` in the formats of etcd 3.6, and gRPC's
 //! standard health service.
 //!
-//! A node is *live* if it can read its own state. A node is *ready* if it also [keeps up](Availability) with the
+//! A node is *live* if it can read its own state. A node is *ready* if it also keeps up with the
 //! cluster, reads linearizably, and counts towards a quorum, so that a rollout may stop the next node. A ready node is
 //! *healthy* if there is no alarm.
 //!
@@ -9,15 +9,12 @@
 
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::get;
-use consensusctl_coordination::{Availability, Obstacle};
-use consensusctl_telemetry::{NodeStatus, ProblemKind};
 use futures_util::stream::{BoxStream, StreamExt as _, repeat, unfold};
 use serde_json::json;
 use tonic::codec::CompressionEncoding;
@@ -26,42 +23,12 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::metrics::{add_node, add_port, add_requests};
-use crate::admission::availability::AvailabilityMonitor;
+use super::checks::{Check, ReplicaChecks, ReplicaHealth, obstacle_to, shared, timely};
+use super::metrics::metrics_of;
 use crate::api::version::{CLUSTER_VERSION, VERSION};
-use crate::backend::Backend;
-use crate::backend::upstream::Upstream;
 use crate::etcd::json_gateway::document;
-use crate::observe::exposition::Metrics;
-use crate::observe::sampler::{Sample, Sampler};
-
-/// How long the read of a health check may take. This is less than health checkers usually wait.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the callers of health checks share one measurement.
-const INTERVAL: Duration = Duration::from_secs(1);
-
-/// A condition for being live or ready. The first four are etcd's.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Check {
-    SerializableRead,
-    LinearizableRead,
-    DataCorruption,
-    NonLearner,
-    Disk,
-    Certificate,
-    Shutdown,
-}
-
-impl Check {
-    /// The check that an obstacle makes fail.
-    fn failed_by(obstacle: Obstacle) -> Self {
-        match obstacle {
-            Obstacle::Corrupt => Self::DataCorruption,
-            Obstacle::FullDisk | Obstacle::StalledDisk | Obstacle::Quarantined => Self::Disk,
-            Obstacle::Behind | Obstacle::NoLeader | Obstacle::StalledFeed => Self::LinearizableRead,
-        }
-    }
-}
+use crate::observe::sampler::Sampler;
+use crate::service::SharedService;
 
 const READY: &[(&str, Check)] = &[
     ("serializable_read", Check::SerializableRead),
@@ -87,45 +54,16 @@ fn is_excluded(query: &str, name: &str) -> bool {
     values(query, "exclude").any(|excluded| excluded == name)
 }
 
-/// Runs a step of a check, with the time limit [`READ_TIMEOUT`].
-async fn timely<T, E: ToString>(step: impl Future<Output = Result<T, E>>) -> Result<T, String> {
-    let result = tokio::time::timeout(READ_TIMEOUT, step).await;
-    result
-        .map_err(|_| format!("no successful read within {READ_TIMEOUT:?}"))?
-        .map_err(|error| error.to_string())
-}
-
-/// The status of a node that has just read its own state, or the reason why it could not. A gateway has no status.
-type OwnStatus = Result<Option<Arc<NodeStatus>>, String>;
-
-async fn own_status(backend: &Backend) -> OwnStatus {
-    let Upstream::Node(node) = backend.upstream() else { return Ok(None) };
-    timely(node.inspect(|_| ())).await?;
-    Ok(Some(Arc::new(timely(node.status(false)).await?)))
-}
-
-fn shared<T>(value: T) -> Sample<T> {
-    Sample { value, valid_for: INTERVAL, continues: false }
-}
-
 /// Checks whether a port serves requests.
 #[derive(Clone)]
 pub(crate) struct HealthService {
-    backend: Backend,
-    monitor: Arc<AvailabilityMonitor>,
-    status: Arc<Sampler<OwnStatus>>,
+    pub(crate) service: Arc<SharedService>,
+    pub(crate) replica: Arc<dyn ReplicaChecks>,
 }
 
 impl HealthService {
-    /// Creates the health service of a port. Must be called within a tokio runtime.
-    pub(crate) fn new(backend: Backend, monitor: Arc<AvailabilityMonitor>) -> Self {
-        let samples =
-            repeat(backend.clone()).then(|backend| async move { shared(own_status(&backend).await) });
-        Self { backend, monitor, status: Arc::new(Sampler::start(samples.boxed(), false)) }
-    }
-
     /// gRPC's standard health service.
-    pub(crate) fn service(&self) -> HealthServer<GrpcHealth> {
+    pub(crate) fn grpc(&self) -> HealthServer<GrpcHealth> {
         let samples = repeat(self.clone()).then(|health| async move { shared(health.serving().await) });
         let service = GrpcHealth(Sampler::start(samples.boxed(), false));
         let gzip = CompressionEncoding::Gzip;
@@ -144,19 +82,19 @@ impl HealthService {
                 router = router.route(&path, get(probe));
             }
         }
-        let backend = self.backend.clone();
+        let service = Arc::clone(&self.service);
         router
             .route(
                 "/health",
                 get(async move |RawQuery(query): RawQuery| self.health(&query.unwrap_or_default()).await),
             )
             .route("/version", get(async || document(StatusCode::OK, version().to_string())))
-            .route("/metrics", get(async move |headers: HeaderMap| metrics_of(&backend, &headers).await))
+            .route("/metrics", get(async move |headers: HeaderMap| metrics_of(&service, &headers).await))
     }
 
     async fn probe(&self, checks: &[(&str, Check)], query: &str) -> (StatusCode, String) {
-        let status = match self.status.get().await {
-            Ok(status) => status,
+        let health = match self.replica.read_state().await {
+            Ok(health) => health,
             Err(why) => {
                 return (StatusCode::SERVICE_UNAVAILABLE, format!("[-]{} failed: {why}\n", checks[0].0));
             }
@@ -165,7 +103,7 @@ impl HealthService {
         let mut is_ok = true;
         for (name, check) in checks {
             if !is_excluded(query, name) {
-                let _ = match self.run(*check, status.as_deref()).await.inspect_err(|_| is_ok = false) {
+                let _ = match self.run(*check, &health).await.inspect_err(|_| is_ok = false) {
                     Ok(()) => writeln!(lines, "[+]{name} ok"),
                     Err(why) => writeln!(lines, "[-]{name} failed: {why}"),
                 };
@@ -192,61 +130,54 @@ impl HealthService {
     /// a restart would not cure.
     async fn check_health(&self, query: &str) -> Result<(), String> {
         let is_local = values(query, "serializable").next() == Some("true");
-        let status = self.status.get().await?;
-        if let Some(NodeStatus { id, alarms, .. }) = status.as_deref() {
-            // Unlike in etcd, the alarm of another member does not affect this one.
-            if let Some(alarm) = alarms
-                .iter()
-                .find(|it| it.member.is_none_or(|member| member == *id) && !is_excluded(query, &it.name))
-            {
-                return Err(format!("ALARM {}", alarm.name));
-            }
-            if !is_local && self.monitor.current().await.obstacles().contains(&Obstacle::NoLeader) {
-                return Err("RAFT NO LEADER".to_owned());
-            }
+        let health = self.replica.read_state().await?;
+        if let Some(alarm) = health.alarms.iter().find(|alarm| !is_excluded(query, alarm)) {
+            return Err(format!("ALARM {alarm}"));
+        }
+        if !is_local && self.replica.lacks_leader().await {
+            return Err("RAFT NO LEADER".to_owned());
         }
         for (name, check) in if is_local { LIVE } else { READY } {
             if !matches!(check, Check::DataCorruption | Check::NonLearner) && !is_excluded(query, name) {
-                let prefix = if name.ends_with("_read") { "RANGE ERROR:" } else { "" };
-                self.run(*check, status.as_deref()).await.map_err(|why| format!("{prefix}{why}"))?;
+                let is_read = matches!(check, Check::SerializableRead | Check::LinearizableRead);
+                let prefix = if is_read { "RANGE ERROR:" } else { "" };
+                self.run(*check, &health).await.map_err(|why| format!("{prefix}{why}"))?;
             }
         }
         Ok(())
     }
 
-    async fn run(&self, check: Check, status: Option<&NodeStatus>) -> Result<(), String> {
-        if check == Check::LinearizableRead {
-            return timely(self.read_cluster()).await;
-        }
-        let (Upstream::Node(node), Some(status)) = (self.backend.upstream(), status) else { return Ok(()) };
-        let failure = match check {
-            // A node that has a status has read its own state.
-            Check::SerializableRead | Check::LinearizableRead => None,
-            Check::DataCorruption => {
-                let is_corruption = |kind| matches!(kind, ProblemKind::Corrupt | ProblemKind::DataDiffers);
-                status
-                    .problems()
-                    .iter()
-                    .any(|it| is_corruption(it.kind))
-                    .then(|| "alarm activated: CORRUPT".to_owned())
-            }
-            Check::NonLearner => status.replica.abstains.then(|| "this node does not vote".to_owned()),
-            Check::Disk => obstacle_to(check, &self.monitor.current().await),
+    async fn run(&self, check: Check, health: &ReplicaHealth) -> Result<(), String> {
+        let fail_if = |fails: bool, reason: &str| if fails { Err(reason.to_owned()) } else { Ok(()) };
+        match check {
+            // A replica whose health is known has read its own state.
+            Check::SerializableRead => Ok(()),
+            Check::LinearizableRead => timely(self.read_cluster()).await,
+            Check::DataCorruption => fail_if(health.is_corrupt, "alarm activated: CORRUPT"),
+            Check::NonLearner => fail_if(health.abstains, "this node does not vote"),
+            Check::Disk => self.replica.check_disk().await,
             Check::Certificate => {
-                node.credentials().time_left().0.is_zero().then(|| "its certificate has expired".to_owned())
+                fail_if(self.replica.has_expired_certificate(), "its certificate has expired")
             }
-            Check::Shutdown => node.is_stopping().then(|| "this node is stopping".to_owned()),
-        };
-        failure.map_or(Ok(()), Err)
+            Check::Shutdown => fail_if(self.replica.is_stopping(), "this node is stopping"),
+        }
     }
 
     /// Checks that the server keeps up, and can read linearizably. A replica can often read although it does not keep
     /// up, for example while it is alone in a view change.
     async fn read_cluster(&self) -> Result<(), String> {
-        if let Some(obstacle) = obstacle_to(Check::LinearizableRead, &self.monitor.current().await) {
+        if let Some(obstacle) =
+            obstacle_to(Check::LinearizableRead, &self.service.availability.current().await)
+        {
             return Err(obstacle);
         }
-        self.backend.recent_read_point().await.map(drop).map_err(|error| error.message().to_owned())
+        self.service
+            .upstream
+            .read_points()
+            .recent()
+            .await
+            .map(drop)
+            .map_err(|error| error.message().to_owned())
     }
 
     async fn serving(&self) -> ServingStatus {
@@ -256,25 +187,6 @@ impl HealthService {
             ServingStatus::NotServing
         }
     }
-}
-
-/// The text of the first obstacle that makes a check fail.
-fn obstacle_to(check: Check, availability: &Availability) -> Option<String> {
-    availability.obstacles().iter().find(|it| Check::failed_by(**it) == check).map(Obstacle::to_string)
-}
-
-async fn metrics_of(backend: &Backend, headers: &HeaderMap) -> Response {
-    let mut metrics = Metrics::for_request(headers);
-    add_port(&mut metrics, backend.has_leader().await, &backend.activity);
-    match backend.upstream() {
-        Upstream::Node(node) => {
-            if let Err(error) = add_node(&mut metrics, node).await {
-                return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response();
-            }
-        }
-        Upstream::Gateway(gateway) => add_requests(&mut metrics, gateway.requests()),
-    }
-    metrics.into_response()
 }
 
 fn version() -> serde_json::Value {

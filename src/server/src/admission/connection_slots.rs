@@ -25,10 +25,10 @@ use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::fair_queue::{Flow, Principal};
 use super::members::MemberAccount;
 use super::result_queue::{ConnectionResults, POLL, ResultQueue, Room};
 use super::throttle::{CpuBudget, Throttle};
+use crate::api::flow::{Flow, Principal};
 
 /// The minimum number of file descriptors that stay free for logs, snapshots, links and everything else. Applies only
 /// if the process may have many descriptors.

@@ -6,42 +6,11 @@
 //! about those who no longer wait.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::oneshot;
 
-/// Who asks for a resource: a principal, on one of its connections. The default is this process itself. Cheap to clone.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Flow {
-    pub(crate) principal: Principal,
-    connection: u64,
-}
-
-/// The unit of fairness: each principal gets an equal share of a resource.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Principal {
-    #[default]
-    Local,
-    Address(IpAddr),
-    User(Arc<str>),
-}
-
-impl Flow {
-    /// The flow of a connection from this address. With IPv6, one host usually has a whole /64.
-    pub(crate) fn new(address: IpAddr, connection: u64) -> Self {
-        let address = match address.to_canonical() {
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address @ IpAddr::V4(_) => address,
-        };
-        Self { principal: Principal::Address(address), connection }
-    }
-
-    /// The same connection, used by this user. The name must be authenticated: each name gets a share of its own.
-    pub(crate) fn as_user(&self, name: &str) -> Self {
-        Self { principal: Principal::User(name.into()), connection: self.connection }
-    }
-}
+use crate::api::flow::{Flow, Principal};
 
 /// A semaphore with a fixed number of units, whose waiters are served in round robin. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -72,11 +41,11 @@ pub(crate) struct Permit {
     /// The permit's place in the queue, until [`FairQueue::acquire`] returns.
     place: Option<(Flow, u64)>,
     /// A permit of another queue, which is held for as long as this permit.
-    pub(crate) attached: Option<Box<Self>>,
+    pub(super) attached: Option<Box<Self>>,
 }
 
 impl FairQueue {
-    pub(crate) fn new(capacity: usize) -> Self {
+    pub(super) fn new(capacity: usize) -> Self {
         Self(Arc::new(Mutex::new(QueueState {
             free: capacity as isize,
             next_ticket: 0,

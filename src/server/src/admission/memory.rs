@@ -24,9 +24,9 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use super::connection_info::ConnectionInfo;
 use super::connection_slots::{ConnectionMemory, HeldMemory};
 use super::throttle::Throttle;
-use crate::listener::connection::ConnectionInfo;
 
 /// The length of the prefix of a gRPC message: a flag and the length of the rest.
 pub(crate) const PREFIX: usize = 5;

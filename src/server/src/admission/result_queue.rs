@@ -18,7 +18,8 @@ use consensusctl_net::log_throttle::RepeatedWarning;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::fair_queue::{FairQueue, Flow, Permit};
+use super::fair_queue::{FairQueue, Permit};
+use crate::api::flow::Flow;
 
 /// How fast a connection must take its results while others wait, in bytes per second.
 const SLOWEST_RATE: u32 = 2 << 20;

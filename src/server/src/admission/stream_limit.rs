@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use super::fair_queue::{Flow, Principal};
+use crate::api::flow::{Flow, Principal};
 
 /// A number of units that the streams of a port share. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub(crate) struct Share {
 }
 
 impl StreamLimit {
-    pub(crate) fn new(units: usize) -> Self {
+    pub(super) fn new(units: usize) -> Self {
         Self(Arc::new(Mutex::new(Holdings { free: units, ..Holdings::default() })))
     }
 

@@ -15,7 +15,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::fair_queue::{FairQueue, Flow};
+use super::fair_queue::FairQueue;
+use crate::api::flow::Flow;
 
 /// How many times more slowly than real time the budget refills. The budget grows by 1/50 of a core, up to
 /// [`FULL_BUDGET`].

@@ -10,6 +10,10 @@ use consensusctl_kv::{ErrorClass, KvError, Response};
 use consensusctl_node::NodeError;
 use tonic::{Code, Status};
 
+/// The advice for a caller whose snapshot is refused for lack of a quorum.
+pub(crate) const WITHOUT_QUORUM: &str =
+    "if the quorum is lost for good, save this node's data with `consensusctl cluster recover`";
+
 /// The store's response and its header, or the error for the caller.
 pub(crate) type ExecuteResult = Result<(Response, Header), Status>;
 
@@ -134,6 +138,11 @@ pub(crate) fn no_leader() -> Status {
 pub(crate) fn too_many_streams(kind: &str, limit: usize) -> Status {
     let text = format!("this port already serves {limit} {kind} streams, which is the limit");
     never_executed(Code::ResourceExhausted, text)
+}
+
+/// The status for a leadership transfer to a node that does not vote.
+pub(crate) fn bad_transferee() -> Status {
+    Status::failed_precondition("etcdserver: bad leader transferee")
 }
 
 /// The status for a request above the size limit.

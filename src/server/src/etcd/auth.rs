@@ -2,6 +2,8 @@
 //!
 //! Passwords stay on this side: the store gets only a public key that is derived from them.
 
+use std::sync::Arc;
+
 use consensusctl_client::User;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::auth_server::Auth;
@@ -11,12 +13,12 @@ use consensusctl_kv::{
 use tonic::{Request, Response, Status};
 
 use crate::api::errors::{mismatch, store_error};
-use crate::backend::Backend;
+use crate::service::SharedService;
 
 /// Serves etcd's `Auth`.
 #[derive(Clone)]
 pub(crate) struct AuthService {
-    pub(crate) backend: Backend,
+    pub(crate) service: Arc<SharedService>,
 }
 
 impl AuthService {
@@ -26,13 +28,13 @@ impl AuthService {
         request: &Request<T>,
         op: AuthOp,
     ) -> Result<(Option<pb::ResponseHeader>, AuthResult), Status> {
-        let backend = self.backend.on_behalf_of(request);
+        let caller = self.service.caller_of(request);
         let op = Op::Auth(op);
         let metadata = request.metadata();
         let answer = if op.is_read_only() {
-            backend.query(op, 0, false, metadata).await?
+            self.service.query(&caller, op, 0, false, metadata).await?
         } else {
-            backend.propose(op, 0, metadata).await?
+            self.service.propose(&caller, op, 0, metadata).await?
         };
         match answer {
             (kv::Response::Auth(AuthResponse { revision, result }), header) => {
@@ -54,7 +56,8 @@ impl AuthService {
                 "hashedPassword is not supported: send the password itself",
             ));
         }
-        self.backend.on_behalf_of(request).hash_password(password).await
+        let caller = self.service.caller_of(request);
+        self.service.hash_password(&caller, password).await
     }
 }
 
@@ -96,9 +99,9 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let (token, header) = backend.log_in(User { name, password }).await?;
+        let (token, header) = self.service.log_in(&caller, User { name, password }).await?;
         Ok(Response::new(pb::AuthenticateResponse { header: Some(header), token }))
     }
 

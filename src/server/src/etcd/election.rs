@@ -17,26 +17,22 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::wait_queue::{acquire, lease_for, read, run};
-use crate::admission::fair_queue::Principal;
-use crate::admission::stream_limit::{StreamHolder, StreamLimit};
-use crate::api::errors::too_many_streams;
-use crate::backend::Backend;
-use crate::backend::subscription::Subscription;
-
-/// The maximum number of observers' streams on a port.
-const MAX_STREAMS: usize = 4096;
+use crate::admission::stream_limit::StreamHolder;
+use crate::api::flow::Principal;
+use crate::service::SharedService;
+use crate::service::caller::Caller;
+use crate::service::subscription::Subscription;
 
 /// Serves etcd's `Election`.
 #[derive(Clone)]
 pub(crate) struct ElectionService {
-    backend: Backend,
-    streams: StreamLimit,
+    service: Arc<SharedService>,
     turns: KeyTurns,
 }
 
 impl ElectionService {
-    pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend, streams: StreamLimit::new(MAX_STREAMS), turns: KeyTurns::default() }
+    pub(crate) fn new(service: Arc<SharedService>) -> Self {
+        Self { service, turns: KeyTurns::default() }
     }
 }
 
@@ -57,8 +53,8 @@ struct Turn {
 }
 
 impl KeyTurns {
-    async fn take(&self, backend: &Backend, key: &Bytes) -> Result<Turn, Status> {
-        let writer = (backend.flow().await?.principal, key.clone());
+    async fn take(&self, service: &SharedService, caller: &Caller, key: &Bytes) -> Result<Turn, Status> {
+        let writer = (service.flow(caller).await?.principal, key.clone());
         let mut turn = Turn { turns: self.clone(), writer: writer.clone(), guard: None };
         let lock =
             Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(writer).or_default());
@@ -83,10 +79,10 @@ impl Election for ElectionService {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = lease_for(&backend, lease).await?;
-        let (won, header) = acquire(&backend, &name, lease, value).await?;
+        let lease = lease_for(&self.service, &caller, lease).await?;
+        let (won, header) = acquire(&self.service, &caller, &name, lease, value).await?;
         let leader = LeaderKey { name, key: won.key, rev: won.create_revision, lease };
         Ok(Response::new(CampaignResponse { header: Some(header), leader: Some(leader) }))
     }
@@ -95,11 +91,11 @@ impl Election for ElectionService {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, .. } = leader.ok_or_else(no_key)?;
-        let _turn = self.turns.take(&backend, &key).await?;
-        let (replaced, header) = run(&backend, QueueCall::proclaim(key, rev, value)).await?;
+        let _turn = self.turns.take(&self.service, &caller, &key).await?;
+        let (replaced, header) = run(&self.service, &caller, QueueCall::proclaim(key, rev, value)).await?;
         if !replaced.succeeded {
             return Err(not_leader());
         }
@@ -107,9 +103,10 @@ impl Election for ElectionService {
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let queue = WaitQueue::new(&request.into_inner().name);
-        let (RangeResponse { kvs, revision, .. }, header) = read(&backend, queue.first()).await?;
+        let (RangeResponse { kvs, revision, .. }, header) =
+            read(&self.service, &caller, queue.first()).await?;
         // The code and the text are those of etcd.
         let kv = kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.into()) }))
@@ -121,16 +118,16 @@ impl Election for ElectionService {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
-        let holder = StreamHolder::new(backend.flow().await?);
-        let permit =
-            self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("observer", MAX_STREAMS))?;
+        let caller = self.service.caller_of(&request);
+        let holder = StreamHolder::new(self.service.flow(&caller).await?);
+        let permit = self.service.queues.streams.observers.take(&holder)?;
         let queue = WaitQueue::new(&request.into_inner().name);
-        let subscription = Subscription::start(&self.backend).await?;
+        let subscription = Subscription::start(&self.service.upstream).await?;
         let (responses, stream) = mpsc::channel(1);
+        let service = Arc::clone(&self.service);
         tokio::spawn(async move {
             tokio::select! {
-                Err(status) = observe(&backend, &queue, subscription, &responses) => {
+                Err(status) = observe(&service, &caller, &queue, subscription, &responses) => {
                     // The client may be gone.
                     let _ = responses.send(Err(status)).await;
                 }
@@ -142,24 +139,25 @@ impl Election for ElectionService {
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
-        let _turn = self.turns.take(&backend, &key).await?;
-        let (_, header) = run(&backend, QueueCall::resign(key, rev)).await?;
+        let _turn = self.turns.take(&self.service, &caller, &key).await?;
+        let (_, header) = run(&self.service, &caller, QueueCall::resign(key, rev)).await?;
         Ok(Response::new(ResignResponse { header: Some(header) }))
     }
 }
 
 /// Reports each leader and its values until an error occurs. If leaders or values change quickly, some may be left out.
 async fn observe(
-    backend: &Backend,
+    service: &SharedService,
+    caller: &Caller,
     queue: &WaitQueue,
     mut subscription: Subscription,
     responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
     let mut reported = 0;
     loop {
-        let (RangeResponse { kvs, revision, .. }, header) = read(backend, queue.first()).await?;
+        let (RangeResponse { kvs, revision, .. }, header) = read(service, caller, queue.first()).await?;
         if let Some(kv) = kvs.first().filter(|kv| kv.mod_revision != reported) {
             reported = kv.mod_revision;
             let response = LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.clone().into()) };

@@ -43,10 +43,11 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use crate::admission::fair_queue::{FairQueue, Flow};
+use crate::admission::connection_info::ConnectionInfo;
+use crate::admission::fair_queue::FairQueue;
+use crate::api::deadline::{TIMEOUT, latest_response};
 use crate::api::errors::{stopped, too_large};
-use crate::backend::deadline::{TIMEOUT, latest_response};
-use crate::listener::connection::ConnectionInfo;
+use crate::api::flow::Flow;
 
 /// How long a body may take to arrive. Otherwise, a caller could keep its connection forever with a byte now and then.
 const BODY_TIMEOUT: Duration = Duration::from_mins(1);
@@ -129,11 +130,10 @@ pub(crate) fn methods() -> impl Iterator<Item = (&'static str, MethodDescriptor)
 }
 
 /// Adds a path for each method of the services for clients.
-pub(crate) fn with_json(services: &Router, max_message_bytes: usize) -> Router {
+pub(crate) fn with_json(services: &Router, max_message_bytes: usize, translations: &FairQueue) -> Router {
     // Base64 takes four characters for three bytes, and the rest is small.
     let max_body_bytes = max_message_bytes / 3 * 4;
     let mut router = services.clone();
-    let translations = FairQueue::new(1);
     for (path, descriptor) in methods() {
         let method = Method {
             descriptor,

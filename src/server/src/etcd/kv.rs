@@ -9,9 +9,10 @@
 //!
 //! Other calls, JSON calls and `Compact` go through the gRPC library to `KvService`. Both paths end in
 //! [`KvCall::execute`], so code that must see every `Put` call belongs there. Puts in a batch of the
-//! [session service](crate::backend::session) use neither: they join at [`Backend::propose_command`].
+//! [session service](super::session) use neither: they join at [`SharedService::propose_command`].
 
 use std::pin::pin;
+use std::sync::Arc;
 
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
@@ -25,23 +26,24 @@ use tonic::{Request, Response, Status};
 
 use super::large_reads::{LargeRead, needs_pages, read_txn};
 use crate::api::errors::{ExecuteResult, deadline_exceeded, malformed, mismatch};
-use crate::backend::Backend;
-use crate::backend::deadline::Deadline;
+use crate::service::SharedService;
+use crate::service::caller::Caller;
 
 /// Serves etcd's `KV`.
 #[derive(Clone)]
 pub(crate) struct KvService {
-    pub(crate) backend: Backend,
+    pub(crate) service: Arc<SharedService>,
 }
 
 /// A request that reads or writes keys.
 pub(crate) trait KvCall: Message + Clone + Default + 'static {
     type Response: Message;
 
-    /// Executes the request with the backend of its caller.
+    /// Executes the request for a caller.
     fn execute(
         self,
-        backend: &Backend,
+        service: &Arc<SharedService>,
+        caller: &Caller,
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
@@ -55,11 +57,16 @@ pub(crate) trait KvCall: Message + Clone + Default + 'static {
 impl KvCall for pb::RangeRequest {
     type Response = pb::RangeResponse;
 
-    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+    async fn execute(
+        self,
+        service: &Arc<SharedService>,
+        caller: &Caller,
+        metadata: &MetadataMap,
+    ) -> Result<Self::Response, Status> {
         let serializable = self.serializable;
         let bytes = self.encoded_len();
         let op = Op::Range(self.try_into().map_err(malformed)?);
-        match backend.query(op, bytes, serializable, metadata).await? {
+        match service.query(caller, op, bytes, serializable, metadata).await? {
             (kv::Response::Range(range), header) => Ok(header.range(range)),
             (other, _) => Err(mismatch(&other)),
         }
@@ -73,10 +80,15 @@ impl KvCall for pb::RangeRequest {
 impl KvCall for pb::PutRequest {
     type Response = pb::PutResponse;
 
-    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+    async fn execute(
+        self,
+        service: &Arc<SharedService>,
+        caller: &Caller,
+        metadata: &MetadataMap,
+    ) -> Result<Self::Response, Status> {
         let bytes = self.encoded_len();
         let op = Op::Put(self.try_into().map_err(malformed)?);
-        match backend.propose(op, bytes, metadata).await? {
+        match service.propose(caller, op, bytes, metadata).await? {
             (kv::Response::Put(put), header) => Ok(header.put(put)),
             (other, _) => Err(mismatch(&other)),
         }
@@ -86,9 +98,14 @@ impl KvCall for pb::PutRequest {
 impl KvCall for pb::DeleteRangeRequest {
     type Response = pb::DeleteRangeResponse;
 
-    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+    async fn execute(
+        self,
+        service: &Arc<SharedService>,
+        caller: &Caller,
+        metadata: &MetadataMap,
+    ) -> Result<Self::Response, Status> {
         let bytes = self.encoded_len();
-        match backend.propose(Op::DeleteRange(self.into()), bytes, metadata).await? {
+        match service.propose(caller, Op::DeleteRange(self.into()), bytes, metadata).await? {
             (kv::Response::DeleteRange(delete), header) => Ok(header.delete(delete)),
             (other, _) => Err(mismatch(&other)),
         }
@@ -98,19 +115,24 @@ impl KvCall for pb::DeleteRangeRequest {
 impl KvCall for pb::TxnRequest {
     type Response = pb::TxnResponse;
 
-    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+    async fn execute(
+        self,
+        service: &Arc<SharedService>,
+        caller: &Caller,
+        metadata: &MetadataMap,
+    ) -> Result<Self::Response, Status> {
         let serializable = is_serializable(&self);
         let bytes = self.encoded_len();
         let txn: kv::TxnRequest = self.try_into().map_err(malformed)?;
         let answer = if txn.is_read_only() {
-            match backend.query(Op::Txn(txn.clone()), bytes, serializable, metadata).await {
+            match service.query(caller, Op::Txn(txn.clone()), bytes, serializable, metadata).await {
                 Err(status) if needs_pages(&status, metadata) => {
-                    Box::pin(read_txn(txn, bytes, serializable, backend, metadata)).await?
+                    Box::pin(read_txn(txn, bytes, serializable, service, caller, metadata)).await?
                 }
                 answer => answer?,
             }
         } else {
-            backend.propose(Op::Txn(txn), bytes, metadata).await?
+            service.propose(caller, Op::Txn(txn), bytes, metadata).await?
         };
         match answer {
             (kv::Response::Txn(txn), header) => Ok(header.txn(txn)),
@@ -122,11 +144,11 @@ impl KvCall for pb::TxnRequest {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, range) = request.into_parts();
-        let response = match range.clone().execute(&backend, &metadata).await {
+        let response = match range.clone().execute(&self.service, &caller, &metadata).await {
             Err(status) if needs_pages(&status, &metadata) => {
-                LargeRead::new(range, &backend, &metadata)?.whole().await
+                LargeRead::new(range, &self.service, &caller, &metadata)?.whole().await
             }
             response => response,
         };
@@ -139,9 +161,9 @@ impl Kv for KvService {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, range) = request.into_parts();
-        LargeRead::new(range, &backend, &metadata)?.stream().map(Response::new)
+        LargeRead::new(range, &self.service, &caller, &metadata)?.stream().map(Response::new)
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
@@ -163,14 +185,14 @@ impl Kv for KvService {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, message) = request.into_parts();
         let physical = message.physical;
         let bytes = message.encoded_len();
-        let mut answer = backend.propose(Op::Compact(message.into()), bytes, &metadata).await?;
+        let mut answer = self.service.propose(&caller, Op::Compact(message.into()), bytes, &metadata).await?;
         if physical {
-            let complete = pin!(complete(&backend, answer));
-            answer = Deadline::of(&metadata).enforce(&self.backend, true, complete).await?;
+            let complete = pin!(complete(&self.service, &caller, answer));
+            answer = self.service.until_deadline(&metadata, true, complete).await?;
         }
         match answer {
             (kv::Response::Compact(compaction), header) => Ok(Response::new(header.compact(compaction))),
@@ -181,18 +203,22 @@ impl Kv for KvService {
 
 impl KvService {
     async fn serve<C: KvCall>(&self, request: Request<C>) -> Result<Response<C::Response>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, call) = request.into_parts();
-        call.execute(&backend, &metadata).await.map(Response::new)
+        call.execute(&self.service, &caller, &metadata).await.map(Response::new)
     }
 }
 
 /// Continues a compaction until all old versions are gone, and returns its last answer.
-async fn complete(backend: &Backend, mut answer: (kv::Response, Header)) -> ExecuteResult {
+async fn complete(
+    service: &SharedService,
+    caller: &Caller,
+    mut answer: (kv::Response, Header),
+) -> ExecuteResult {
     while let (kv::Response::Compact(CompactionResponse { pending: true, .. }), _) = answer {
         let next = Command { session: None, op: Op::ContinueCompaction };
         // The compaction has already taken effect.
-        answer = backend.execute(next, 0).await.map_err(|_| deadline_exceeded(false, true))?;
+        answer = service.execute(caller, next, 0).await.map_err(|_| deadline_exceeded(false, true))?;
     }
     Ok(answer)
 }

@@ -7,6 +7,8 @@
 //! | `Range` in the order of keys, on the fast path | a page, and more only while there is plenty |
 //! | any other `Range`, and a `Txn` that only reads | the whole result: at most half of [the memory for calls](crate::limit_call_memory) |
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::{Header, ONE_PAGE};
@@ -21,7 +23,8 @@ use tonic::metadata::MetadataMap;
 
 use crate::admission::connection_slots::HeldMemory;
 use crate::api::errors::{ExecuteResult, malformed, mismatch, store_error, store_error_of};
-use crate::backend::Backend;
+use crate::service::SharedService;
+use crate::service::caller::Caller;
 
 /// The largest message that gRPC libraries and etcd accept, in bytes.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
@@ -38,7 +41,8 @@ pub(crate) fn needs_pages(status: &Status, metadata: &MetadataMap) -> bool {
 /// A read in pages, for a caller.
 #[derive(Clone)]
 pub(crate) struct LargeRead {
-    backend: Backend,
+    service: Arc<SharedService>,
+    caller: Caller,
     metadata: MetadataMap,
     serializable: bool,
     /// Whether the caller has named no revision.
@@ -51,18 +55,26 @@ pub(crate) struct LargeRead {
 impl LargeRead {
     pub(crate) fn new(
         request: pb::RangeRequest,
-        backend: &Backend,
+        service: &Arc<SharedService>,
+        caller: &Caller,
         metadata: &MetadataMap,
     ) -> Result<Self, Status> {
         let serializable = request.serializable;
-        Ok(Self::of(request.try_into().map_err(malformed)?, serializable, backend, metadata))
+        Ok(Self::of(request.try_into().map_err(malformed)?, serializable, service, caller, metadata))
     }
 
-    fn of(request: RangeRequest, serializable: bool, backend: &Backend, metadata: &MetadataMap) -> Self {
-        let backend = backend.clone();
+    fn of(
+        request: RangeRequest,
+        serializable: bool,
+        service: &Arc<SharedService>,
+        caller: &Caller,
+        metadata: &MetadataMap,
+    ) -> Self {
+        let service = Arc::clone(service);
+        let caller = caller.clone();
         let metadata = metadata.clone();
         let is_current = request.revision <= 0;
-        Self { backend, metadata, serializable, is_current, pages: Pages::new(request), header: None }
+        Self { service, caller, metadata, serializable, is_current, pages: Pages::new(request), header: None }
     }
 
     /// Reads the next page. Returns `false` if there was none left.
@@ -70,7 +82,8 @@ impl LargeRead {
         // Once the revision is fixed, any state that has reached it will do.
         let mut is_local = self.serializable || self.header.is_some();
         while let Some(request) = self.pages.request() {
-            match self.backend.query(Op::Range(request.clone()), 0, is_local, &self.metadata).await {
+            let op = Op::Range(request.clone());
+            match self.service.query(&self.caller, op, 0, is_local, &self.metadata).await {
                 Ok((kv::Response::Range(page), header)) => {
                     self.header.get_or_insert(header);
                     self.pages.add(page);
@@ -120,7 +133,7 @@ impl LargeRead {
 
     /// The whole result.
     pub(crate) async fn whole(mut self) -> Result<pb::RangeResponse, Status> {
-        let mut held = self.backend.hold_nothing()?;
+        let mut held = self.caller.hold_nothing()?;
         self.collect(&mut held).await?;
         let (range, header) = self.finish();
         Ok(header.range(range))
@@ -165,7 +178,7 @@ impl LargeRead {
         // The first page is always kept, because it determines the revision.
         while self.advance().await? {
             let bytes = encoded(part(self.pages.take()));
-            let mut held = self.backend.hold_nothing()?;
+            let mut held = self.caller.hold_nothing()?;
             length += bytes.len();
             held.set(bytes.len());
             let has_room = held.is_plentiful();
@@ -198,16 +211,17 @@ pub(crate) async fn read_txn(
     txn: TxnRequest,
     bytes: usize,
     serializable: bool,
-    backend: &Backend,
+    service: &Arc<SharedService>,
+    caller: &Caller,
     metadata: &MetadataMap,
 ) -> ExecuteResult {
     let (mut response, header) =
-        match backend.query(Op::Txn(counting(txn.clone())), bytes, serializable, metadata).await? {
+        match service.query(caller, Op::Txn(counting(txn.clone())), bytes, serializable, metadata).await? {
             (kv::Response::Txn(response), header) => (response, header),
             (other, _) => return Err(mismatch(&other)),
         };
     let revision = response.revision;
-    let mut held = backend.hold_nothing()?;
+    let mut held = caller.hold_nothing()?;
     let mut scanned = 0;
     for (mut request, counted) in ranges(txn, &mut response) {
         let is_current = request.revision <= 0;
@@ -216,7 +230,8 @@ pub(crate) async fn read_txn(
         if scanned > MAX_RESPONSE_BYTES {
             return Err(store_error(KvError::TooManyOps));
         }
-        let mut read = LargeRead { is_current, ..LargeRead::of(request, serializable, backend, metadata) };
+        let mut read =
+            LargeRead { is_current, ..LargeRead::of(request, serializable, service, caller, metadata) };
         read.collect(&mut held).await?;
         scanned += read.pages.scanned();
         let (range, _) = read.finish();

@@ -15,14 +15,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::admission::connection_slots::HeldMemory;
-use crate::admission::stream_limit::{StreamHolder, StreamLimit};
-use crate::api::errors::{mismatch, stopped, store_error_of, too_many_streams};
-use crate::backend::Backend;
-use crate::listener::connection::ConnectionInfo;
-
-/// The maximum number of streams of keep-alives on a port.
-const MAX_STREAMS: usize = 16_384;
+use crate::admission::stream_limit::StreamHolder;
+use crate::api::errors::{mismatch, stopped, store_error_of};
+use crate::service::SharedService;
+use crate::service::caller::Caller;
 
 /// How many keep-alives of a stream may be waiting for their responses. While there are more, the stream is not read.
 const MAX_WAITING: usize = 1024;
@@ -36,16 +32,14 @@ const MAX_BATCH: usize = 4096;
 /// Serves etcd's `Lease`.
 #[derive(Clone)]
 pub(crate) struct LeaseService {
-    backend: Backend,
-    streams: StreamLimit,
+    service: Arc<SharedService>,
     keep_alives: mpsc::Sender<KeepAlive>,
 }
 
 /// A request to keep a lease alive.
 struct KeepAlive {
     id: i64,
-    /// Acts on behalf of the caller.
-    backend: Arc<Backend>,
+    caller: Arc<Caller>,
     reply: oneshot::Sender<KeptAlive>,
 }
 
@@ -53,40 +47,41 @@ struct KeepAlive {
 type KeptAlive = Result<pb::LeaseKeepAliveResponse, Status>;
 
 impl LeaseService {
-    /// Serves requests with `backend`. Must be called within a tokio runtime.
-    pub(crate) fn new(backend: Backend) -> Self {
+    /// Serves requests with `service`. Must be called within a tokio runtime.
+    pub(crate) fn new(service: Arc<SharedService>) -> Self {
         let (keep_alives, waiting) = mpsc::channel(MAX_BATCH);
-        tokio::spawn(keep_alive(waiting));
-        Self { backend, streams: StreamLimit::new(MAX_STREAMS), keep_alives }
+        tokio::spawn(keep_alive(Arc::clone(&service), waiting));
+        Self { service, keep_alives }
     }
 }
 
 /// Proposes keep-alives. Waiting keep-alives with the same token or certificate share one command.
-async fn keep_alive(mut waiting: mpsc::Receiver<KeepAlive>) {
+async fn keep_alive(service: Arc<SharedService>, mut waiting: mpsc::Receiver<KeepAlive>) {
     let mut batch = Vec::new();
     while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let mut groups: BTreeMap<_, Vec<KeepAlive>> = BTreeMap::new();
         for request in batch.drain(..) {
-            groups.entry(request.backend.claim().clone()).or_default().push(request);
+            groups.entry(request.caller.claim.clone()).or_default().push(request);
         }
-        join_all(groups.into_values().map(renew_together)).await;
+        join_all(groups.into_values().map(|group| renew_together(&service, group))).await;
     }
 }
 
-async fn renew_together(requests: Vec<KeepAlive>) {
+async fn renew_together(service: &Arc<SharedService>, requests: Vec<KeepAlive>) {
     let ids = requests.iter().map(|request| request.id).collect();
-    let answer = renew(&requests[0].backend.without_flow(), ids).await;
+    let answer = renew(service, &requests[0].caller.without_flow(), ids).await;
     // A lease that the user may not renew must not end their other streams.
     let is_denied = answer.as_ref().err().and_then(store_error_of) == Some(KvError::PermissionDenied);
-    for (number, KeepAlive { id, backend, mut reply }) in requests.into_iter().enumerate() {
+    for (number, KeepAlive { id, caller, mut reply }) in requests.into_iter().enumerate() {
         if !is_denied {
             // The client may be gone.
             let _ = reply.send(kept_alive(&answer, number, id));
             continue;
         }
+        let service = Arc::clone(service);
         tokio::spawn(async move {
             tokio::select! {
-                answer = renew(&backend, vec![id]) => drop(reply.send(kept_alive(&answer, 0, id))),
+                answer = renew(&service, &caller, vec![id]) => drop(reply.send(kept_alive(&answer, 0, id))),
                 () = reply.closed() => {}
             }
         });
@@ -96,10 +91,10 @@ async fn renew_together(requests: Vec<KeepAlive>) {
 /// The header and the time to live of each lease.
 type Renewed = Result<(pb::ResponseHeader, Vec<i64>), Status>;
 
-async fn renew(backend: &Backend, ids: Vec<i64>) -> Renewed {
+async fn renew(service: &SharedService, caller: &Caller, ids: Vec<i64>) -> Renewed {
     let bytes = ids.len() * size_of::<i64>();
     let command = Command { session: None, op: Op::Lease(LeaseOp::KeepAlive(ids)) };
-    match lease_answer(backend.execute(command, bytes).await?)? {
+    match lease_answer(service.execute(caller, command, bytes).await?)? {
         (LeaseResponse { revision, result: LeaseResult::KeptAlive(ttls) }, header) => {
             Ok((header.at(revision), ttls))
         }
@@ -120,10 +115,11 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, pb::LeaseGrantRequest { id, ttl }) = request.into_parts();
         let id = if id == 0 { rand::random_range(1..=i64::MAX) } else { id };
-        let answer = backend.propose(Op::Lease(LeaseOp::Grant { id, ttl }), 0, &metadata).await?;
+        let answer =
+            self.service.propose(&caller, Op::Lease(LeaseOp::Grant { id, ttl }), 0, &metadata).await?;
         match lease_answer(answer)? {
             (LeaseResponse { revision, result: LeaseResult::Granted { id, ttl } }, header) => {
                 let header = Some(header.at(revision));
@@ -137,9 +133,9 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, pb::LeaseRevokeRequest { id }) = request.into_parts();
-        let answer = backend.propose(Op::Lease(LeaseOp::Revoke(id)), 0, &metadata).await?;
+        let answer = self.service.propose(&caller, Op::Lease(LeaseOp::Revoke(id)), 0, &metadata).await?;
         let (response, header) = lease_answer(answer)?;
         Ok(Response::new(pb::LeaseRevokeResponse { header: Some(header.at(response.revision)) }))
     }
@@ -150,16 +146,15 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let backend = Arc::new(self.backend.on_behalf_of(&request));
-        let holder = StreamHolder::new(backend.flow().await?);
-        let permit =
-            self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("keep-alive", MAX_STREAMS))?;
-        let held = request.extensions().get::<ConnectionInfo>().map(|connection| connection.memory.hold(0));
+        let caller = Arc::new(self.service.caller_of(&request));
+        let holder = StreamHolder::new(self.service.flow(&caller).await?);
+        let permit = self.service.queues.streams.keep_alives.take(&holder)?;
+        let service = Arc::clone(&self.service);
         let (responses, stream) = mpsc::channel(1);
         let keep_alives = self.keep_alives.clone();
         tokio::spawn(async move {
             if let Err(status) =
-                serve_stream(request.into_inner(), backend, &keep_alives, &responses, held).await
+                serve_stream(request.into_inner(), &service, caller, &keep_alives, &responses).await
             {
                 // The client may be gone.
                 let _ = responses.send(Err(status)).await;
@@ -173,9 +168,10 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, pb::LeaseTimeToLiveRequest { id, keys }) = request.into_parts();
-        let answer = backend.query(Op::Lease(LeaseOp::Show { id, keys }), 0, false, &metadata).await?;
+        let answer =
+            self.service.query(&caller, Op::Lease(LeaseOp::Show { id, keys }), 0, false, &metadata).await?;
         let (LeaseResponse { revision, result }, header) = lease_answer(answer)?;
         let header = Some(header.at(revision));
         let LeaseResult::Shown(Some(LeaseInfo { ttl, renewal, keys })) = result else {
@@ -183,7 +179,9 @@ impl Lease for LeaseService {
             let unknown = pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
             return Ok(Response::new(unknown));
         };
-        let remaining = backend.remaining_time(Renewal { number: renewal, lease: id, ttl }).await?;
+        let renewal = Renewal { number: renewal, lease: id, ttl };
+        let remaining =
+            self.service.upstream.remaining_time(&self.service.access_of(&caller), renewal).await?;
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
             header,
             id,
@@ -197,8 +195,9 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
-        let answer = backend.query(Op::Lease(LeaseOp::List), 0, false, request.metadata()).await?;
+        let caller = self.service.caller_of(&request);
+        let answer =
+            self.service.query(&caller, Op::Lease(LeaseOp::List), 0, false, request.metadata()).await?;
         match lease_answer(answer)? {
             (LeaseResponse { revision, result: LeaseResult::Listed(ids) }, header) => {
                 let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
@@ -212,11 +211,12 @@ impl Lease for LeaseService {
 /// Responds to the keep-alives of a stream, in their order, until the client is gone.
 async fn serve_stream(
     mut requests: Streaming<pb::LeaseKeepAliveRequest>,
-    backend: Arc<Backend>,
+    service: &SharedService,
+    caller: Arc<Caller>,
     keep_alives: &mpsc::Sender<KeepAlive>,
     responses: &mpsc::Sender<KeptAlive>,
-    mut held: Option<HeldMemory>,
 ) -> Result<(), Status> {
+    let mut held = caller.hold(0);
     let mut waiting = VecDeque::new();
     let mut ended = false;
     while !ended || !waiting.is_empty() {
@@ -227,9 +227,9 @@ async fn serve_stream(
             request = requests.message(), if !ended && waiting.len() < MAX_WAITING => match request? {
                 Some(request) => {
                     // If this takes time, the stream waits for it, and not everyone's next command.
-                    backend.identify().await?;
+                    service.identify(&caller).await?;
                     let (reply, response) = oneshot::channel();
-                    let request = KeepAlive { id: request.id, backend: Arc::clone(&backend), reply };
+                    let request = KeepAlive { id: request.id, caller: Arc::clone(&caller), reply };
                     keep_alives.send(request).await.map_err(|_| stopped())?;
                     waiting.push_back(response);
                 }

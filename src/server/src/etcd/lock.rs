@@ -1,6 +1,7 @@
 //! etcd's `Lock` service.
 
 use std::pin::pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::v3lockpb::lock_server::Lock;
@@ -9,30 +10,29 @@ use consensusctl_coordination::QueueCall;
 use tonic::{Request, Response, Status};
 
 use super::wait_queue::{acquire, lease_for, run};
-use crate::backend::Backend;
-use crate::backend::deadline::Deadline;
+use crate::service::SharedService;
 
 /// Serves etcd's `Lock`.
 #[derive(Clone)]
 pub(crate) struct LockService {
-    pub(crate) backend: Backend,
+    pub(crate) service: Arc<SharedService>,
 }
 
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let LockRequest { name, lease } = request.into_inner();
-        let lease = lease_for(&backend, lease).await?;
-        let (held, header) = acquire(&backend, &name, lease, Bytes::new()).await?;
+        let lease = lease_for(&self.service, &caller, lease).await?;
+        let (held, header) = acquire(&self.service, &caller, &name, lease, Bytes::new()).await?;
         Ok(Response::new(LockResponse { header: Some(header), key: held.key }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, UnlockRequest { key }) = request.into_parts();
-        let unlock = pin!(run(&backend, QueueCall::unlock(key)));
-        let (_, header) = Deadline::of(&metadata).enforce(&backend, true, unlock).await?;
+        let unlock = pin!(run(&self.service, &caller, QueueCall::unlock(key)));
+        let (_, header) = self.service.until_deadline(&metadata, true, unlock).await?;
         Ok(Response::new(UnlockResponse { header: Some(header) }))
     }
 }

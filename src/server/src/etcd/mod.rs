@@ -1,4 +1,6 @@
-//! etcd's v3 services.
+//! The services for clients: etcd's v3 API, over gRPC and as JSON, and our own [`session`] service.
+//!
+//! A service converts messages, and has the [shared service](crate::service) execute the requests.
 
 pub(crate) mod auth;
 pub(crate) mod election;
@@ -8,6 +10,6 @@ pub(crate) mod large_reads;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
-mod snapshot;
+pub(crate) mod session;
 mod wait_queue;
 pub(crate) mod watch;

@@ -28,22 +28,13 @@ use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::connection_slots::HeldMemory;
-use crate::admission::stream_limit::{Share, StreamHolder, StreamLimit};
-use crate::api::errors::{stopped, store_error_of, too_many_streams};
-use crate::backend::Backend;
-use crate::backend::gateway_feed::PastChanges;
-use crate::backend::subscription::Subscription;
-
-/// The maximum number of watch streams on a port. For a client that does not read, up to one watch response stays in
-/// memory, so this limits all such responses to 512 MiB.
-const MAX_STREAMS: usize = 4096;
-
-/// How much memory the keys of all watches of a port may take, in units of [`MEMORY_UNIT`]: 256 MiB.
-const MAX_MEMORY: usize = 512 * 1024;
-
-/// The size of a unit of the memory for watches, in bytes. A watch takes one unit, and one more for each unit that its
-/// keys fill.
-const MEMORY_UNIT: usize = 512;
+use crate::admission::stream_limit::{Share, StreamHolder};
+use crate::admission::streams::WATCH_UNIT_BYTES;
+use crate::api::errors::{stopped, store_error_of};
+use crate::service::SharedService;
+use crate::service::caller::Caller;
+use crate::service::subscription::Subscription;
+use crate::upstream::PastChanges;
 
 /// How long a caller without a login has to send the request that is then refused.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,19 +42,9 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Serves etcd's `Watch`.
 #[derive(Clone)]
 pub(crate) struct WatchService {
-    backend: Backend,
-    streams: StreamLimit,
-    memory: StreamLimit,
+    pub(crate) service: Arc<SharedService>,
     /// Turns true when the port is closed.
-    stopped: watch::Receiver<bool>,
-}
-
-impl WatchService {
-    /// Serves the changes of `backend` until `stopped` turns true. Must be called within a tokio runtime.
-    pub(crate) fn new(backend: Backend, stopped: watch::Receiver<bool>) -> Self {
-        let [streams, memory] = [MAX_STREAMS, MAX_MEMORY].map(StreamLimit::new);
-        Self { backend, streams, memory, stopped }
-    }
+    pub(crate) stopped: watch::Receiver<bool>,
 }
 
 #[tonic::async_trait]
@@ -74,33 +55,32 @@ impl pb::watch_server::Watch for WatchService {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let requests = request.into_inner();
-        if let Err(status) = backend.check(WatchAccess::FRESHNESS, Action::LogIn).await {
+        if let Err(status) = self.service.authorize_at(&caller, WatchAccess::FRESHNESS, Action::LogIn).await {
             let why = store_error_of(&status).ok_or(status)?;
-            return Ok(Response::new(
-                once(refuse(requests, self.backend.stream_header().await?, why)).chain(linger()).boxed(),
-            ));
+            let header = self.service.upstream.stream_header().await?;
+            return Ok(Response::new(once(refuse(requests, header, why)).chain(linger()).boxed()));
         }
-        let holder = StreamHolder::new(backend.flow().await?);
-        let permit = self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("watch", MAX_STREAMS))?;
-        let mut subscription = Subscription::start(&self.backend).await?;
+        let holder = StreamHolder::new(self.service.flow(&caller).await?);
+        let permit = self.service.queues.streams.watches.take(&holder)?;
+        let mut subscription = Subscription::start(&self.service.upstream).await?;
         let session = WatchSession {
             access: WatchAccess::new(&subscription.events()),
-            header: self.backend.stream_header().await?,
+            header: self.service.upstream.stream_header().await?,
             subscription,
             watches: Watches::default(),
-            memory: self.memory.clone(),
             holder: holder.clone(),
             permits: BTreeMap::new(),
             requests: select_all([requests]),
             signals: signals(
-                backend.settings.watch_progress(),
+                self.service.settings.watch_progress(),
                 self.stopped.clone(),
-                backend.end_of_streams().await?,
+                self.service.end_of_streams(&caller).await?,
             ),
             past: JoinSet::new(),
-            backend,
+            service: Arc::clone(&self.service),
+            caller,
             waiting: None,
             is_settled: false,
             _permit: permit,
@@ -142,8 +122,6 @@ struct WatchSession {
     header: Header,
     subscription: Subscription,
     watches: Watches,
-    /// The memory that all watches of the port may take.
-    memory: StreamLimit,
     /// What each watch of this stream holds of the port's memory, by watch id.
     permits: BTreeMap<i64, (Share, Option<HeldMemory>, Arc<()>)>,
     holder: StreamHolder,
@@ -153,8 +131,8 @@ struct WatchSession {
     signals: SelectAll<BoxStream<'static, Signal>>,
     /// Reads changes for a watch, even while the client does not read.
     past: JoinSet<<PastChanges as Future>::Output>,
-    /// Asks the store what the client may read.
-    backend: Backend,
+    service: Arc<SharedService>,
+    caller: Caller,
     access: WatchAccess,
     /// A request that waits for its check. The check finds out whether the client may read the keys, and waits for all
     /// changes that the client may know about.
@@ -184,7 +162,8 @@ impl WatchSession {
                 return Err(stopped());
             }
             if let Some(check) = self.access.before_advancing(&self.watches, &events) {
-                Box::pin(self.backend.check_own(check.action.clone())).await.map_err(|why| {
+                let verdict = Box::pin(self.service.authorize(&self.caller, check.action.clone())).await;
+                verdict.map_err(|why| {
                     Status::unavailable(format!(
                         "permissions have changed, so watch again: {}",
                         why.message()
@@ -244,12 +223,13 @@ impl WatchSession {
         let check = WatchAccess::before_creating(watch_request(create).keys, &events);
         let has_arrived = (1..=events.through()).contains(&create.start_revision);
         let synced = (!has_arrived).then(|| self.subscription.sync());
-        let backend = self.backend.clone();
+        let service = Arc::clone(&self.service);
+        let caller = self.caller.clone();
         let admission = async move {
             if let Some(synced) = synced {
                 synced.await?;
             }
-            match backend.check_own(check.action.clone()).await {
+            match service.authorize(&caller, check.action.clone()).await {
                 Ok(()) => Ok(Ok(check)),
                 Err(status) => store_error_of(&status).map(Err).ok_or(status),
             }
@@ -270,13 +250,13 @@ impl WatchSession {
 
     fn create(&mut self, request: WatchRequest) {
         let events = self.subscription.events();
-        let units = 1 + (request.keys.key.len() + request.keys.range_end.len()) / MEMORY_UNIT;
-        let Some(permit) = self.memory.take(&self.holder, units) else {
+        let units = 1 + (request.keys.key.len() + request.keys.range_end.len()) / WATCH_UNIT_BYTES;
+        let Some(permit) = self.service.queues.streams.watch_memory.take(&self.holder, units) else {
             return self.watches.refuse(WatchError::NoMemory, &events);
         };
         if let Some(id) = self.watches.create(request, &events) {
-            let held = self.backend.hold_if_member(units * MEMORY_UNIT);
-            self.permits.insert(id, (permit, held, Arc::clone(&self.backend.activity.watches)));
+            let held = self.caller.hold_if_member(units * WATCH_UNIT_BYTES);
+            self.permits.insert(id, (permit, held, Arc::clone(&self.service.activity.watches)));
         }
     }
 }

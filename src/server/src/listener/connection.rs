@@ -2,12 +2,11 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use consensusctl_core::transport::Subject;
-use consensusctl_net::tls::{PeerIdentity, ServerStream};
+use consensusctl_net::tls::ServerStream;
 use consensusctl_net::transport::{CoalescingWriter, Gate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
@@ -15,9 +14,8 @@ use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
 use super::h2_authority::AuthorityRewriter;
-use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlot, HeldMemory};
-use crate::admission::fair_queue::Flow;
-use crate::admission::throttle::Throttle;
+use crate::admission::connection_info::ConnectionInfo;
+use crate::admission::connection_slots::{ConnectionSlot, HeldMemory};
 
 /// How long a connection may be idle before it becomes HTTP/2. After that, HTTP/2's own pings find out whether the
 /// other end is still there.
@@ -279,30 +277,6 @@ impl Connected for Connection {
         let flow = self.slot.flow().clone();
         let throttle = Arc::clone(self.slot.throttle());
         ConnectionInfo { caller, memory, flow, throttle, kept_open }
-    }
-}
-
-/// What the services know about the connection of a call: an extension of its request.
-#[derive(Clone)]
-pub(crate) struct ConnectionInfo {
-    pub(crate) caller: PeerIdentity,
-    pub(crate) memory: ConnectionMemory,
-    pub(crate) flow: Flow,
-    pub(crate) throttle: Arc<Throttle>,
-    kept_open: Weak<()>,
-}
-
-impl ConnectionInfo {
-    /// The connection's flow, unless the caller is the operator. A member that uses the services for clients is a
-    /// client.
-    pub(crate) fn client_flow(&self) -> Option<Flow> {
-        (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
-    }
-
-    /// Keeps the connection open while the result exists, even if nothing is sent. `None` if the connection is closed
-    /// already.
-    pub(crate) fn keep_open(&self) -> Option<Arc<()>> {
-        self.kept_open.upgrade()
     }
 }
 

@@ -16,9 +16,9 @@ use http_body_util::StreamBody;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::connection::ConnectionInfo;
 use super::fast_path::RequestBody;
 use super::middleware::is_grpc;
+use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::memory::hold_for_call;
 
 /// The longest time that an error waits for the end of its request. Data that arrives meanwhile is discarded.

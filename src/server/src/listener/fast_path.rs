@@ -18,7 +18,7 @@ use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message;
 use tonic::Status;
 
-use super::connection::ConnectionInfo;
+use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response, holding};
 use crate::admission::result_queue::{Room, Transfer};

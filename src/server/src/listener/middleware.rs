@@ -23,15 +23,16 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::connection::ConnectionInfo;
 use super::fast_path::failure;
-use crate::admission::availability::{AvailabilityMonitor, needs_of};
+use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_backlog, count_link, count_request, count_response};
 use crate::api::errors::{invalid_message, other_cluster};
-use crate::backend::Backend;
+use crate::api::is_for_peers;
 use crate::etcd::json_gateway::{is_json, metadata_of};
 use crate::observe::calls::{CountedCall, UNARY};
+use crate::service::SharedService;
+use crate::service::availability::needs_of;
 
 /// The header that names the compression of a request's messages.
 const ENCODING: &str = "grpc-encoding";
@@ -106,7 +107,7 @@ impl PortPolicy {
 /// Counts the memory that a request and its response take, and tells the service which connection it came from. The
 /// path says how the body will be read; the caller's content type does not.
 pub(crate) async fn serve_admitted<F>(
-    backend: Backend,
+    service: Arc<SharedService>,
     mut request: Request,
     serve: impl FnOnce(Request) -> F,
 ) -> Response
@@ -121,7 +122,7 @@ where
     request.extensions_mut().insert(connection.caller.clone());
     let is_json = is_json(request.uri().path());
     let is_for_peers = is_for_peers(request.uri().path());
-    let max_bytes = backend.settings.max_message_bytes();
+    let max_bytes = service.settings.max_message_bytes();
     // The transport limits the backlog of its lanes.
     let is_lane = is_for_peers && !request.uri().path().starts_with(LINK_SERVICE);
     if !is_lane {
@@ -132,10 +133,11 @@ where
     }
     let headers = request.headers();
     let metadata = if is_json { metadata_of(headers) } else { MetadataMap::from_headers(headers.clone()) };
-    let backend = backend.for_caller(&metadata, request.extensions());
+    let caller = service.caller_with(&metadata, Some(&connection));
     // A PBFT client proves its key before its stream is read.
     let is_known = is_for_peers || connection.caller.is(Subject::Operator);
-    let authenticated = async move { if is_known { Ok(()) } else { backend.identify().await.map(drop) } };
+    let authenticated =
+        async move { if is_known { Ok(()) } else { service.identify(&caller).await.map(drop) } };
     let (request, call) = count_request(request, !is_json, max_bytes, &connection.memory, authenticated);
     if is_compressed(&request) {
         connection.throttle.on_compressed_call();
@@ -146,12 +148,6 @@ where
         connection.throttle.on_answer();
     }
     response.map(|body| count_response(body, call, &connection))
-}
-
-/// Whether a path is that of a service of the transport, which has its own checks and limits.
-pub(super) fn is_for_peers(path: &str) -> bool {
-    let service = path.strip_prefix("/consensusctl.");
-    service.is_some_and(|service| !service.starts_with("session.") && !service.starts_with("control."))
 }
 
 /// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds
@@ -187,11 +183,12 @@ fn is_from_here(headers: &HeaderMap) -> bool {
 /// Follows a client's call to its end, for the metrics. Refuses or ends the call if the server does not keep up.
 pub(crate) async fn supervise<F: Future<Output = Response>>(
     call: Option<CountedCall>,
-    monitor: Arc<AvailabilityMonitor>,
+    service: Arc<SharedService>,
     request: Request,
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
     let Some(call) = call else { return serve(request).await };
+    let monitor = &service.availability;
     let needs = needs_of(request.uri().path(), request.headers());
     let (parts, body) = request.into_parts();
     if let Err(refusal) = monitor.admit(needs, &parts.headers).await {

@@ -1,10 +1,10 @@
-//! Serves a port: a node's port, for peers, clients and control, or a gateway's, for clients.
+//! Serves ports: accepts connections, does their TLS handshakes, and routes their requests to the services.
 
-pub(crate) mod connection;
+mod connection;
 mod early_response;
 mod fast_path;
 pub(crate) mod h2_authority;
-mod middleware;
+pub(crate) mod middleware;
 mod router;
 mod streams;
 
@@ -16,20 +16,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use connection::Connection;
-use consensusctl_client::proto::pb::control::control_service_server::ControlServiceServer;
-use consensusctl_client::proto::pb::etcdserverpb::auth_server::AuthServer;
-use consensusctl_client::proto::pb::etcdserverpb::cluster_server::ClusterServer;
-use consensusctl_client::proto::pb::etcdserverpb::kv_server::KvServer;
-use consensusctl_client::proto::pb::etcdserverpb::lease_server::LeaseServer;
-use consensusctl_client::proto::pb::etcdserverpb::maintenance_server::MaintenanceServer;
-use consensusctl_client::proto::pb::etcdserverpb::watch_server::WatchServer;
-use consensusctl_client::proto::pb::session::session_service_server::SessionServiceServer;
-use consensusctl_client::proto::pb::v3electionpb::election_server::ElectionServer;
-use consensusctl_client::proto::pb::v3lockpb::lock_server::LockServer;
-use consensusctl_core::FaultModel;
 use consensusctl_core::transport::Subject;
 use consensusctl_net::log_throttle::RepeatedWarning;
-use consensusctl_net::tls::{ClientPolicy, Roles, ServerStream, ServerTls};
+use consensusctl_net::tls::{ClientPolicy, ServerStream};
 use consensusctl_net::transport::{Acceptor, Gate, MAX_MEMBER_CALLS};
 use consensusctl_node::CLIENT_THREADS;
 use futures_util::future::{BoxFuture, select_all};
@@ -42,30 +31,15 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::admin::control::Control;
-use crate::admin::reflection::with_reflection;
+use crate::admin::checks::ReplicaChecks;
+use crate::admin::health::HealthService;
 use crate::admission::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::admission::cpu_offload::HANDSHAKES;
 use crate::admission::members::MemberAccounts;
-use crate::backend::Backend;
-use crate::backend::gateway::{Gateway, GatewayConfig};
-use crate::backend::session::SessionHandler;
-use crate::etcd::auth::AuthService;
-use crate::etcd::election::ElectionService;
-use crate::etcd::kv::KvService;
-use crate::etcd::lease::LeaseService;
-use crate::etcd::lock::LockService;
-use crate::etcd::maintenance::MaintenanceService;
-use crate::etcd::watch::WatchService;
-use crate::node::Node;
-use crate::node::corruption_check::check_for_corruption;
-
-/// How long calls in progress may continue when a node stops.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);
+use crate::service::SharedService;
 
 /// How long a closing port must have no call in progress before it counts as drained. In this time, clients learn that
 /// the port closes, and responses leave. Streams are not waited for, because most never end by themselves.
@@ -114,138 +88,35 @@ const BACKLOG: i32 = 4096;
 #[error("cannot serve: {0}")]
 pub struct ServeError(#[from] tonic::transport::Error);
 
-/// The ports of a node.
-#[derive(Debug)]
-pub struct Listeners {
-    /// The listeners at the member's address; at least one. If clients have a port of their own, these listeners refuse
-    /// clients. The exception is BFT, where clients take part in the protocol.
-    pub member: Vec<TcpListener>,
-    /// The listeners that are only for clients and the operator.
-    pub clients: Vec<TcpListener>,
-    /// The listeners for the metrics and the health checks, without TLS.
-    pub metrics: Vec<TcpListener>,
+/// What the ports of a server serve.
+pub(crate) struct ServerParts {
+    pub(crate) service: Arc<SharedService>,
+    /// The gRPC services, apart from the health service.
+    pub(crate) routes: Routes,
+    /// The health checks of the server's own replica.
+    pub(crate) replica: Arc<dyn ReplicaChecks>,
+    /// The tasks that end when the ports close.
+    pub(crate) tasks: JoinSet<()>,
+    /// Set to `true` when the ports begin to close.
+    pub(crate) stop: watch::Sender<bool>,
 }
 
-impl From<TcpListener> for Listeners {
-    fn from(member: TcpListener) -> Self {
-        Self { member: vec![member], clients: Vec::new(), metrics: Vec::new() }
-    }
-}
-
-/// Serves peers, clients and control until `shutdown`. Calls in progress then have a moment to finish. If
-/// the future is dropped instead, all connections break immediately. The future does not borrow the node, which may be
-/// stopped or killed in the meantime.
-pub fn serve(
-    node: &Node,
-    clients: ClientPolicy,
-    listeners: impl Into<Listeners>,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> BoxFuture<'static, Result<(), ServeError>> {
-    let handle = node.handle.clone();
-    let listeners = listeners.into();
-    let is_bft = handle.fault_model() == FaultModel::Byzantine;
-    let is_shared = listeners.clients.is_empty() || is_bft;
-    let accounts = MemberAccounts::default();
-    let port = |listener, offers| {
-        let is_client_url = offers == Offers::Clients && handle.is_static();
-        let roles = if is_client_url { Roles::WithoutMembers } else { Roles::All };
-        let acceptor = (offers != Offers::Metrics).then(|| node.replica.acceptor().recognising(roles));
-        Port { listener, acceptor, offers, clients, accounts: accounts.clone(), gate: node.replica.gate() }
-    };
-    let kinds = [
-        (listeners.member, if is_shared { Offers::All } else { Offers::Peers }),
-        (listeners.clients, Offers::Clients),
-        (listeners.metrics, Offers::Metrics),
-    ];
-    let ports =
-        kinds.into_iter().flat_map(|(all, offers)| all.into_iter().map(move |it| port(it, offers))).collect();
-    let backend = Backend::new(upstream::Upstream::Node(handle.clone()));
-    let tasks = JoinSet::from_iter([check_for_corruption(handle.clone())]);
-    let stop = watch::Sender::new(false);
-    let routes = with_clients(node.replica.peer_routes(), &backend, &stop)
-        .add_service(ControlServiceServer::new(Control { node: handle }));
-    serve_routes(routes, backend, tasks, ports, stop, Box::pin(shutdown), DRAIN_TIMEOUT)
-}
-
-/// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS
-/// if `tls` is given.
-pub async fn serve_gateway(
-    config: GatewayConfig,
-    tls: Option<ServerTls>,
-    listener: TcpListener,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-    grace: Duration,
-) -> Result<(), ServeError> {
-    let gateway = Gateway::new(config);
-    let _following = JoinSet::from_iter([gateway.clone().follow_members()]);
-    let backend = Backend::new(upstream::Upstream::Gateway(gateway));
-    let stop = watch::Sender::new(false);
-    let routes = with_clients(Routes::default(), &backend, &stop);
-    let clients = if tls.as_ref().is_some_and(ServerTls::checks_callers) {
-        ClientPolicy::Certificate
-    } else {
-        ClientPolicy::default()
-    };
-    let acceptor = tls.map(Acceptor::new);
-    let ports = vec![Port {
-        listener,
-        acceptor,
-        offers: Offers::All,
-        clients,
-        accounts: MemberAccounts::default(),
-        gate: Gate::default(),
-    }];
-    serve_routes(routes, backend, JoinSet::new(), ports, stop, Box::pin(shutdown), grace).await
-}
-
-/// Adds services with etcd's limit for requests, and with gzip for clients that use it.
-macro_rules! with_services {
-    ($routes:expr, $max_bytes:expr, $($server:ident($service:expr)),+ $(,)?) => {
-        $routes$(.add_service(
-            $server::new($service)
-                .max_decoding_message_size($max_bytes)
-                .accept_compressed(CompressionEncoding::Gzip)
-                .send_compressed(CompressionEncoding::Gzip)
-        ))+
-    };
-}
-
-/// Adds the services for clients. Streams of watches end when `stop` turns true.
-fn with_clients(routes: Routes, backend: &Backend, stop: &watch::Sender<bool>) -> Routes {
-    let maintenance = MaintenanceService::new(backend.clone());
-    let routes = with_services!(
-        routes,
-        backend.settings.max_message_bytes(),
-        KvServer(KvService { backend: backend.clone() }),
-        AuthServer(AuthService { backend: backend.clone() }),
-        LeaseServer(LeaseService::new(backend.clone())),
-        LockServer(LockService { backend: backend.clone() }),
-        ElectionServer(ElectionService::new(backend.clone())),
-        WatchServer(WatchService::new(backend.clone(), stop.subscribe())),
-        SessionServiceServer(SessionHandler { backend: backend.clone() }),
-        MaintenanceServer(maintenance.clone()),
-        ClusterServer(maintenance),
-    );
-    with_reflection(routes)
-}
-
-/// Serves the ports, and ends `tasks` when the ports close.
+/// Serves the ports until `shutdown`. Calls in progress then have `grace` to finish.
 ///
 /// Neither generic nor `async`, so that the HTTP/2 server is compiled once, and with this crate's optimisation level.
-fn serve_routes(
-    routes: Routes,
-    backend: Backend,
-    tasks: JoinSet<()>,
+pub(crate) fn serve_ports(
+    parts: ServerParts,
     ports: Vec<Port>,
-    stop: watch::Sender<bool>,
     shutdown: BoxFuture<'static, ()>,
     grace: Duration,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
+    let ServerParts { service, routes, replica, tasks, stop } = parts;
     Box::pin(async move {
-        let policy =
-            PortPolicy { cluster_id: backend.cluster_id(), clients: ports[0].clients, offers: Offers::All };
-        let activity = Arc::clone(&backend.activity);
-        let port_router = PortRouter::new(policy, routes, backend);
+        let cluster_id = service.upstream.cluster_id();
+        let policy = PortPolicy { cluster_id, clients: ports[0].clients, offers: Offers::All };
+        let activity = Arc::clone(&service.activity);
+        let health = HealthService { service: Arc::clone(&service), replica };
+        let port_router = PortRouter::new(policy, routes, health, service);
         // Dropped at the end of this function, or with its future, which closes all connections.
         let (disconnect, disconnected) = watch::channel(false);
         let serve_each = |port: &Port,
@@ -329,14 +200,14 @@ struct AcceptQueues {
 }
 
 /// A listening port, with the settings for its connections.
-struct Port {
-    listener: TcpListener,
+pub(crate) struct Port {
+    pub(crate) listener: TcpListener,
     /// Performs TLS handshakes; `None` if connections cannot use TLS.
-    acceptor: Option<Acceptor>,
-    offers: Offers,
-    clients: ClientPolicy,
-    accounts: MemberAccounts,
-    gate: Gate,
+    pub(crate) acceptor: Option<Acceptor>,
+    pub(crate) offers: Offers,
+    pub(crate) clients: ClientPolicy,
+    pub(crate) accounts: MemberAccounts,
+    pub(crate) gate: Gate,
 }
 
 impl Port {

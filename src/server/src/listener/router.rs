@@ -21,22 +21,22 @@ use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-use super::connection::ConnectionInfo;
 use super::early_response::{may_be_discarded, serve_to_the_end};
 use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
 use super::middleware::{
     Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted, supervise,
 };
-use super::streams::{StreamLimits, limit_streams};
+use super::streams::limit_streams;
 use crate::admin::health::HealthService;
 use crate::admin::reflection::MAX_QUERY_BYTES;
-use crate::admission::availability::{AvailabilityMonitor, needs_of};
+use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::memory::hold_for_call;
 use crate::admission::result_queue::Room;
-use crate::backend::Backend;
 use crate::etcd::json_gateway::with_json;
 use crate::etcd::kv::KvCall;
 use crate::etcd::large_reads::{LargeRead, needs_pages};
+use crate::service::SharedService;
+use crate::service::availability::needs_of;
 
 type Responding = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
@@ -47,30 +47,32 @@ pub(crate) struct PortRouter(Arc<Services>);
 #[derive(Clone)]
 struct Services {
     policy: PortPolicy,
-    backend: Backend,
+    service: Arc<SharedService>,
     router: Router,
-    monitor: Arc<AvailabilityMonitor>,
 }
 
 impl PortRouter {
-    /// Serves `services`, the health checks, and etcd's API over plain HTTP.
-    pub(crate) fn new(policy: PortPolicy, services: Routes, backend: Backend) -> Self {
-        let monitor = Arc::new(AvailabilityMonitor::start(backend.clone()));
-        let health = HealthService::new(backend.clone(), Arc::clone(&monitor));
-        let activity = Arc::clone(&backend.activity);
-        let for_calls = Arc::clone(&monitor);
+    /// Serves `routes`, the health checks, and etcd's API over plain HTTP.
+    pub(crate) fn new(
+        policy: PortPolicy,
+        routes: Routes,
+        health: HealthService,
+        service: Arc<SharedService>,
+    ) -> Self {
+        let for_calls = Arc::clone(&service);
         let answer = move |request: Request<Body>, next: Next| {
-            let call = activity.calls.begin(request.uri().path());
+            let call = for_calls.activity.calls.begin(request.uri().path());
             supervise(call, Arc::clone(&for_calls), request, |request| {
                 as_in_etcd(request, |request| next.run(request))
             })
         };
-        let streams = from_fn_with_state(StreamLimits::new(), limit_streams);
-        let services = services.add_service(health.service().max_decoding_message_size(MAX_QUERY_BYTES));
-        let services = services.into_axum_router().layer(streams).layer(from_fn(answer));
-        let router =
-            health.with_http(with_json(&services, backend.settings.max_message_bytes())).fallback(not_served);
-        Self(Arc::new(Services { policy, backend, router, monitor }))
+        let streams = from_fn_with_state(Arc::clone(&service.queues), limit_streams);
+        let routes = routes.add_service(health.grpc().max_decoding_message_size(MAX_QUERY_BYTES));
+        let grpc = routes.into_axum_router().layer(streams).layer(from_fn(answer));
+        let grpc_and_json =
+            with_json(&grpc, service.settings.max_message_bytes(), &service.queues.translations);
+        let router = health.with_http(grpc_and_json).fallback(not_served);
+        Self(Arc::new(Services { policy, service, router }))
     }
 
     /// A copy of this router for a port that serves what `offers` says.
@@ -103,7 +105,7 @@ impl PortRouter {
     fn route(&self, request: Request<RequestBody>) -> Responding {
         let mut router = self.0.router.clone();
         let serve = move |request: Request<Body>| router.call(request).map(|Ok(response)| response);
-        Box::pin(serve_admitted(self.0.backend.clone(), request.map(Body::new), serve).map(Ok))
+        Box::pin(serve_admitted(Arc::clone(&self.0.service), request.map(Body::new), serve).map(Ok))
     }
 
     /// Takes the [fast path](super::fast_path) if the call allows it.
@@ -120,21 +122,21 @@ impl PortRouter {
                 return self.route(Request::from_parts(parts, body)).await;
             }
         };
-        let counted =
-            self.0.backend.activity.calls.begin(parts.uri.path()).expect("the methods of KV are counted");
+        let service = &self.0.service;
+        let counted = service.activity.calls.begin(parts.uri.path()).expect("the methods of KV are counted");
         counted.method.received_bytes.fetch_add(call.encoded_len() as u64, Relaxed);
         let needs = needs_of(parts.uri.path(), &parts.headers);
-        if !self.0.monitor.is_open_to(needs)
-            && let Err(refusal) = Box::pin(self.0.monitor.admit(needs, &parts.headers)).await
+        if !service.availability.is_open_to(needs)
+            && let Err(refusal) = Box::pin(service.availability.admit(needs, &parts.headers)).await
         {
             counted.end(refusal.code());
             return Ok(refuse(refusal, connection));
         }
         let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
-        let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
+        let caller = service.caller_with(&metadata, Some(connection));
         let again = call.as_range().is_some().then(|| call.clone());
         let permit = if again.is_some() { connection.throttle.begin_range().await } else { None };
-        let mut answer = call.execute(&backend, &metadata).await;
+        let mut answer = call.execute(service, &caller, &metadata).await;
         let mut room = None::<Room>;
         while let Some(again) = &again
             && let Ok(bytes @ LARGE_RESULT..) = answer.as_ref().map(Message::encoded_len)
@@ -149,7 +151,7 @@ impl PortRouter {
                 // It would take memory while it waits.
                 drop(answer);
                 let reserved = reserving.await;
-                answer = Box::pin(again.clone().execute(&backend, &metadata)).await;
+                answer = Box::pin(again.clone().execute(service, &caller, &metadata)).await;
                 reserved
             };
             room = Some(reserved);
@@ -160,9 +162,10 @@ impl PortRouter {
             }
             (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
                 drop(room);
-                let encoded =
-                    Box::pin(async { LargeRead::new(range.clone(), &backend, &metadata)?.encode().await })
-                        .await;
+                let encoded = Box::pin(async {
+                    LargeRead::new(range.clone(), service, &caller, &metadata)?.encode().await
+                })
+                .await;
                 encoded.map(|(length, parts)| {
                     (length, respond_in_parts(length, parts, (held, permit), connection))
                 })

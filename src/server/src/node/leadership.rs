@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub(crate) enum TransferError {
     /// The node is not the leader. The value is the leader's id, if the node knows a leader.
-    NotLeader(Option<u64>),
+    NotLeader(Option<NodeId>),
     /// No other node became the leader in time. The node may still lead.
     NoSuccessor,
     /// The node could not respond.
@@ -37,20 +37,20 @@ impl From<NodeError> for TransferError {
 }
 
 /// Transfers leadership from `node` to another member, or to one of the node's choice. Returns the new leader.
-pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<u64, TransferError> {
+pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<NodeId, TransferError> {
     let me = node.id();
     let status = node.status(false).await?.replica;
     if status.role != Role::Leader {
-        return Err(TransferError::NotLeader(status.leader));
+        return Err(TransferError::NotLeader(status.leader.map(NodeId)));
     }
     if to == Some(me) {
-        return Ok(me.0);
+        return Ok(me);
     }
     node.transfer_leadership(to)?;
     let transferred = async {
         loop {
             let status = node.status(false).await?.replica;
-            if let Some(leader) = status.leader.filter(|&leader| leader != me.0) {
+            if let Some(leader) = status.leader.map(NodeId).filter(|&leader| leader != me) {
                 return Ok(leader);
             }
             tokio::time::sleep(POLL_INTERVAL).await;

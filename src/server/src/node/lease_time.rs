@@ -23,7 +23,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Handle;
-use crate::admission::fair_queue::{FairQueue, Flow};
+use crate::admission::queues::LEASE_QUESTIONS_PER_ROUND;
 use crate::api::errors::{deadline_exceeded, node_error, stopped};
 
 /// How long to wait for the remaining peers once enough peers have answered.
@@ -32,11 +32,8 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// The least time between two calls to a peer. Even with two addresses, that is below the rate that members may have.
 const CALL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The maximum number of questions about leases in one round of calls.
-const MAX_BATCH: usize = 512;
-
 /// The size limit for an answer, which has one number for each question.
-const MAX_ANSWER_BYTES: usize = 16 * MAX_BATCH;
+const MAX_ANSWER_BYTES: usize = 16 * LEASE_QUESTIONS_PER_ROUND;
 
 /// A member, and one of its addresses.
 type Peer = (NodeId, String);
@@ -45,8 +42,6 @@ type Peer = (NodeId, String);
 #[derive(Debug)]
 pub(super) struct LeaseClocks {
     questions: mpsc::Sender<Question>,
-    /// Shares the places in the current round and in the next round among the callers.
-    places: FairQueue,
 }
 
 struct Question {
@@ -58,19 +53,13 @@ struct Question {
 impl LeaseClocks {
     /// Starts the task that asks the peers. Must be called within a tokio runtime.
     pub(super) fn start() -> Self {
-        let (questions, waiting) = mpsc::channel(MAX_BATCH);
+        let (questions, waiting) = mpsc::channel(LEASE_QUESTIONS_PER_ROUND);
         tokio::spawn(Peers::default().answer(waiting));
-        Self { questions, places: FairQueue::new(2 * MAX_BATCH) }
+        Self { questions }
     }
 
     /// How much of a renewal's time is left.
-    pub(super) async fn remaining_time(
-        &self,
-        node: &Handle,
-        flow: &Flow,
-        renewal: Renewal,
-    ) -> Result<Duration, Status> {
-        let _place = self.places.acquire(flow).await;
+    pub(super) async fn remaining_time(&self, node: &Handle, renewal: Renewal) -> Result<Duration, Status> {
         let (reply, remaining) = oneshot::channel();
         self.questions.send(Question { node: node.clone(), renewal, reply }).await.map_err(|_| stopped())?;
         remaining.await.map_err(|_| deadline_exceeded(false, false))
@@ -82,8 +71,10 @@ pub(crate) async fn measure_leases(
     node: &Handle,
     request: &GetLeaseTimeRequest,
 ) -> Result<GetLeaseTimeResponse, Status> {
-    if request.renewals.len() > MAX_BATCH {
-        return Err(Status::invalid_argument(format!("a request may name at most {MAX_BATCH} leases")));
+    if request.renewals.len() > LEASE_QUESTIONS_PER_ROUND {
+        return Err(Status::invalid_argument(format!(
+            "a request may name at most {LEASE_QUESTIONS_PER_ROUND} leases"
+        )));
     }
     let mut remaining_ms = Vec::new();
     for &LeaseRenewal { lease, renewal, ttl } in &request.renewals {
@@ -108,7 +99,7 @@ impl Peers {
     /// Runs one round after another. A question that gets too few answers is dropped.
     async fn answer(self, mut waiting: mpsc::Receiver<Question>) {
         let mut batch = Vec::new();
-        while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {
+        while waiting.recv_many(&mut batch, LEASE_QUESTIONS_PER_ROUND).await > 0 {
             let next_call = Instant::now() + CALL_INTERVAL;
             let node = batch[0].node.clone();
             let polls = self.poll(&node, &batch).await;

@@ -55,12 +55,24 @@ fn refuse_if_static(node: &Handle) -> Result<(), Status> {
 }
 
 /// Begins a membership change of etcd's API. Returns the id of the member.
-pub(crate) async fn change(node: &Handle, request: &MemberRequest) -> Result<u64, Status> {
+pub(crate) async fn change(node: &Handle, request: &MemberRequest) -> Result<NodeId, Status> {
     match request {
-        MemberRequest::Add(it) => add(node, &it.peer_ur_ls, it.is_learner).await.map(|id| id.0),
-        MemberRequest::Remove(it) => remove(node, NodeId(it.id)).await.map(|()| it.id),
-        MemberRequest::Update(it) => update(node, NodeId(it.id), &it.peer_ur_ls).await.map(|()| it.id),
-        MemberRequest::Promote(it) => promote(node, NodeId(it.id)).await.map(|()| it.id),
+        MemberRequest::Add(new) => add(node, &new.peer_ur_ls, new.is_learner).await,
+        MemberRequest::Remove(member) => {
+            let id = NodeId(member.id);
+            remove(node, id).await?;
+            Ok(id)
+        }
+        MemberRequest::Update(member) => {
+            let id = NodeId(member.id);
+            update(node, id, &member.peer_ur_ls).await?;
+            Ok(id)
+        }
+        MemberRequest::Promote(member) => {
+            let id = NodeId(member.id);
+            promote(node, id).await?;
+            Ok(id)
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! A [node] whose state machine is the key-value store, with the tasks that the store needs.
 //!
 //! One task passes the store's [changes] on to watches, one ends expired leases, and one votes on compactions,
-//! the quota, disk space and the time.
+//! the quota, disk space and the time. Further tasks log problems, hand over the [leadership] of a node that cannot be
+//! reached, and [compare](corruption_check) the data of the nodes.
 //!
 //! The tasks use [`Handle`], and [`Node`] starts them, so their files and this one import each other.
 
@@ -38,11 +39,9 @@ use leases::RemainingTime;
 use maintenance::LogGrowth;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::admission::fair_queue::Flow;
 use crate::api::settings::ApiSettings;
-use crate::backend::calls::span_name;
 use crate::observe::activity::{Activity, DEFAULT_SLOW_REQUEST};
-use crate::observe::audit;
+use crate::observe::{audit, operation_name};
 
 /// How large the store may become, and how much of its history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,7 +191,7 @@ impl Observer<Store> for StoreObserver {
         if proposal.id.origin >= NodeId::FIRST_CLIENT && self.leads.load(Ordering::Relaxed) {
             self.activity.record(Duration::ZERO, || match Payload::from_bytes(proposal.command.clone()) {
                 Ok(Payload::Client(_, command)) => Some((
-                    span_name(&command.op),
+                    operation_name(&command.op),
                     command.op.first_key().cloned(),
                     audit::name_of(proposal.id.origin),
                 )),
@@ -262,11 +261,6 @@ impl Deref for Handle {
 }
 
 impl Handle {
-    /// See [`node::Handle::holding`].
-    pub(crate) fn holding(&self, permit: impl std::fmt::Debug + Send + Sync + 'static) -> Self {
-        Self { node: self.node.holding(permit), shared: Arc::clone(&self.shared) }
-    }
-
     /// Proposes a maintenance command on behalf of this node.
     pub(crate) async fn maintain(&self, maintenance: Maintenance) -> Result<NodeReply<Reply>, NodeError> {
         self.execute(&Payload::Maintenance(maintenance)).await
@@ -307,12 +301,8 @@ impl Handle {
     }
 
     /// How much of a renewal's time is left, as measured by the nodes that will end the lease.
-    pub(crate) async fn remaining_time(
-        &self,
-        flow: &Flow,
-        renewal: Renewal,
-    ) -> Result<Duration, tonic::Status> {
-        self.shared.lease_clocks.remaining_time(self, flow, renewal).await
+    pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, tonic::Status> {
+        self.shared.lease_clocks.remaining_time(self, renewal).await
     }
 
     /// How much of a renewal's time is left, as this node measures it.

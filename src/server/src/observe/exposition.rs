@@ -50,6 +50,11 @@ impl Metrics {
         self.registry.register(name, help, ConstHistogram::new(histogram));
     }
 
+    /// Adds the histogram of how long the cluster took to answer requests.
+    pub(crate) fn request_durations(&mut self, requests: &Histogram) {
+        self.histogram("consensusctl_request_duration_seconds", "The latency of answered requests", requests);
+    }
+
     /// Adds a gauge for each value of a label.
     pub fn gauges(&mut self, name: &str, help: &str, label: &'static str, values: &[(&str, u64)]) {
         let series = values

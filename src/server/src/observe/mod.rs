@@ -1,4 +1,4 @@
-//! What a server logs and counts: the requests of its clients, administrative changes, and the problems of its node.
+//! What a server logs and counts: the requests of its clients, administrative changes, and metrics.
 //!
 //! Only the targets [`REQUESTS`] and [`AUDIT`] name keys or users, and none has values or secrets. Whatever a caller can cause
 //! without changing anything is rate-limited.
@@ -10,6 +10,7 @@ pub(crate) mod exposition;
 pub(crate) mod sampler;
 
 use consensusctl_core::text::one_line;
+use consensusctl_kv::Op;
 
 /// The log target for slow requests.
 pub const REQUESTS: &str = "consensusctl::requests";
@@ -21,4 +22,19 @@ pub(crate) const HEALTH: &str = "consensusctl::health";
 /// A key or name from outside, fit for a log line.
 pub(crate) fn printable(text: &[u8]) -> String {
     one_line(&String::from_utf8_lossy(&text[..text.len().min(200)]))
+}
+
+/// The name of an operation in spans, logs and statistics.
+pub(crate) fn operation_name(op: &Op) -> &'static str {
+    match op {
+        Op::Range(_) => "range",
+        Op::Put(_) => "put",
+        Op::DeleteRange(_) => "delete",
+        Op::Txn(_) => "txn",
+        Op::Compact(_) => "compact",
+        Op::Lease(_) => "lease",
+        Op::Alarm(_) => "alarm",
+        Op::Auth(_) => "auth",
+        _ => "command",
+    }
 }

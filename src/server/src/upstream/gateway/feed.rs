@@ -4,7 +4,7 @@
 //! gateway's [`Client`] accepts, and runs only while someone watches. Changes that are no longer among the latest are
 //! requested from the cluster.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use consensusctl_kv::{
 };
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 
 use crate::api::errors::deadline_exceeded;
 use crate::node::fanout::{Fanout, Subscriber};
+use crate::upstream::{PastChanges, Synced};
 
 /// How long a gateway waits to receive what the cluster has executed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,12 +30,6 @@ const MAX_UNCONFIRMED: usize = 256;
 
 /// How long to wait before the cluster is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-
-/// A read of past changes. The inner error ends only the watch that needs the changes.
-pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes, WatchEnd>, Status>> + Send>>;
-
-/// Completes when all changes up to a point have arrived.
-pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// The cluster's changes, as a gateway receives them. Clones share the feed.
 #[derive(Clone, Debug)]

@@ -1,30 +1,19 @@
-//! [`AvailabilityMonitor`]: observes a node or a gateway, and applies its [`Availability`] to calls.
+//! [`AvailabilityMonitor`]: applies a server's [`Availability`] to its calls.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
 use consensusctl_client::proto::REQUIRE_LEADER;
-use consensusctl_coordination::{
-    Availability, AvailabilityJudge, CallKind, CallNeeds, GatewayObservation, Obstacle,
-};
-use consensusctl_core::Time;
-use consensusctl_telemetry::{NodeStatus, SILENCE};
+use consensusctl_coordination::{Availability, CallKind, CallNeeds, Obstacle};
 use futures_util::future::BoxFuture;
-use futures_util::stream::{StreamExt as _, unfold};
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::api::errors::{no_connection, no_leader, not_keeping_up, stopped, with_unknown_outcome};
-use crate::backend::Backend;
-use crate::backend::upstream::Upstream;
-use crate::node::fanout::Subscriber;
-use crate::observe::sampler::{Sample, Sampler};
-
-/// How often to observe a server that keeps up.
-const INTERVAL: Duration = Duration::from_millis(500);
-
-/// How often to observe a server that does not keep up, so that it serves again without delay.
-const RECOVERY_INTERVAL: Duration = Duration::from_millis(50);
+use crate::observe::sampler::Sampler;
+use crate::upstream::Upstream;
+use crate::upstream::availability::RECOVERY_INTERVAL;
 
 /// How long to wait for the next observation, which may show that an obstacle has just ended.
 const OBSERVATION_WAIT: Duration = RECOVERY_INTERVAL.saturating_mul(3);
@@ -35,9 +24,6 @@ const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
 /// For how long after the start of a port new streams wait, because the other nodes may be starting, too.
 const STARTUP_WAIT: Duration = Duration::from_secs(10);
-
-/// How long a gateway keeps trying a stalled feed that nobody uses. After that, the next watch tries again.
-const FEED_RETRY_TIME: Duration = Duration::from_mins(1);
 
 /// The metadata by which etcd's Go client can be recognised.
 const GO_CLIENT: &str = "client-api-version";
@@ -56,33 +42,17 @@ pub(crate) fn needs_of(path: &str, headers: &HeaderMap) -> CallNeeds {
 }
 
 /// Tracks whether the server behind a port keeps up with the cluster.
-///
-/// A node is observed all the time. To observe a gateway costs a read of the cluster, so a gateway is observed only
-/// while a caller depends on the result, or while it does not keep up.
 pub(crate) struct AvailabilityMonitor {
     sampler: Sampler<Availability>,
-    backend: Backend,
+    upstream: Arc<dyn Upstream>,
     started: Instant,
 }
 
 impl AvailabilityMonitor {
-    /// Starts to monitor the server behind `backend`. Must be called within a tokio runtime.
-    pub(crate) fn start(backend: Backend) -> Self {
-        let started = Instant::now();
-        let is_node = matches!(backend.upstream(), Upstream::Node(_));
-        let observer = Observer {
-            backend: backend.clone(),
-            judge: AvailabilityJudge::default(),
-            started,
-            stalled_feed: None,
-        };
-        let samples = unfold(observer, move |mut observer| async move {
-            let value = observer.observe().await;
-            let valid_for = if value.keeps_up() { INTERVAL } else { RECOVERY_INTERVAL };
-            let continues = is_node || !value.keeps_up();
-            Some((Sample { value, valid_for, continues }, observer))
-        });
-        Self { sampler: Sampler::start(samples.boxed(), is_node), backend, started }
+    /// Starts to monitor the server with this upstream. Must be called within a tokio runtime.
+    pub(super) fn start(upstream: Arc<dyn Upstream>) -> Self {
+        let sampler = Arc::clone(&upstream).observe_availability();
+        Self { sampler, upstream, started: Instant::now() }
     }
 
     /// The availability, for a health check.
@@ -133,7 +103,7 @@ impl AvailabilityMonitor {
 
     /// How long a new call waits for the obstacles to end.
     fn patience(&self, call: CallNeeds, availability: &Availability) -> Duration {
-        if call.kind.is_open_ended() && !self.backend.has_had_quorum() {
+        if call.kind.is_open_ended() && self.upstream.read_points().first().is_none() {
             STARTUP_WAIT.saturating_sub(self.started.elapsed()).max(ELECTION_WAIT)
         } else if call.kind.is_open_ended() || availability.ends(call).is_none() {
             ELECTION_WAIT
@@ -147,50 +117,5 @@ impl AvailabilityMonitor {
         let mut latest = self.sampler.subscribe();
         drop(timeout(patience, latest.wait_for(|it| it.as_ref().is_some_and(&condition))).await);
         self.sampler.get().await
-    }
-}
-
-struct Observer {
-    backend: Backend,
-    judge: AvailabilityJudge,
-    /// A subscriber that keeps a stalled feed running after its watches have ended, and the time until which it does
-    /// so.
-    stalled_feed: Option<(Subscriber, Instant)>,
-    started: Instant,
-}
-
-impl Observer {
-    async fn observe(&mut self) -> Availability {
-        let now = || Time::from_origin(self.started.elapsed());
-        match self.backend.upstream() {
-            Upstream::Node(node) => {
-                let ask = async {
-                    let measurements = node.measurements().await.ok()?;
-                    let status = NodeStatus { measurements, ..node.status(false).await.ok()? };
-                    Some((status, self.backend.has_leader().await))
-                };
-                // A node that has stopped, or whose core does not answer, has no leader.
-                let (status, has_leader) = timeout(SILENCE, ask).await.ok().flatten().unwrap_or_default();
-                self.judge.node(now(), &status, node.fault_model(), has_leader)
-            }
-            Upstream::Gateway(gateway) => {
-                let asked = now();
-                let revision = match self.backend.recent_read_point().await {
-                    Ok(point) => Some(point.revision.unsigned_abs()),
-                    // The cluster answers, but is too busy to name its revision.
-                    Err(error) if error.code() == Code::ResourceExhausted => Some(0),
-                    Err(_) => None,
-                };
-                let received = gateway.feed().received().map(i64::unsigned_abs);
-                let availability =
-                    self.judge.gateway(now(), GatewayObservation { asked, revision, received });
-                let is_stalled = availability.obstacles().contains(&Obstacle::StalledFeed);
-                if is_stalled && self.stalled_feed.is_none() {
-                    self.stalled_feed = Some((gateway.feed().subscribe(), Instant::now() + FEED_RETRY_TIME));
-                }
-                self.stalled_feed.take_if(|(_, until)| !is_stalled || *until <= Instant::now());
-                availability
-            }
-        }
     }
 }

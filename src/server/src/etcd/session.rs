@@ -1,6 +1,7 @@
 //! `SessionService`: opens sessions, and executes commands in the store's own encoding.
 
 use std::pin::pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::session::session_service_server::SessionService;
@@ -17,13 +18,12 @@ use tokio::task::JoinSet;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::Backend;
-use super::deadline::Deadline;
-use super::upstream::Upstream;
+use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::cpu_offload::DIGESTS;
 use crate::admission::memory::hold_for_batch;
 use crate::api::errors::{malformed, stopped, store_error, store_error_of, too_large};
-use crate::listener::connection::ConnectionInfo;
+use crate::service::SharedService;
+use crate::service::caller::Caller;
 
 /// The size limit for the replies of a batch, in bytes. Beyond the limit, replies to reads are left out. Otherwise, a
 /// small request for many ranges could take gigabytes.
@@ -32,16 +32,16 @@ const MAX_REPLY_BYTES: usize = 4 << 20;
 /// Serves `SessionService`.
 #[derive(Clone)]
 pub(crate) struct SessionHandler {
-    pub(crate) backend: Backend,
+    pub(crate) service: Arc<SharedService>,
 }
 
 #[tonic::async_trait]
 impl SessionService for SessionHandler {
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
         let command = Command { session: None, op: Op::OpenSession };
-        let backend = self.backend.on_behalf_of(&request);
-        let answer = pin!(backend.execute(command, 0));
-        match Deadline::of(request.metadata()).enforce(&self.backend, true, answer).await? {
+        let caller = self.service.caller_of(&request);
+        let answer = pin!(self.service.execute(&caller, command, 0));
+        match self.service.until_deadline(request.metadata(), true, answer).await? {
             (kv::Response::OpenSession(opened), _) => {
                 Ok(Response::new(OpenResponse { session: opened.session }))
             }
@@ -50,12 +50,12 @@ impl SessionService for SessionHandler {
     }
 
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, ExecuteRequest { command }) = request.into_parts();
         let bytes = command.len();
         let op = Op::from_bytes(command).map_err(|_| store_error(KvError::Malformed))?;
         let session = session_of(&metadata).map_err(malformed)?;
-        let response = serve(&backend, Command { session, op }, bytes, &metadata).await?;
+        let response = serve(&self.service, &caller, Command { session, op }, bytes, &metadata).await?;
         Ok(Response::new(ExecuteResponse { reply: Reply::Ok(response).to_bytes() }))
     }
 
@@ -63,24 +63,23 @@ impl SessionService for SessionHandler {
         &self,
         request: Request<SummarizeRequest>,
     ) -> Result<Response<SummarizeResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, _, SummarizeRequest { range, limit, nonce }) = request.into_parts();
-        let Upstream::Node(node) = backend.upstream() else {
-            return Err(Status::unimplemented("only replicas summarize their results"));
-        };
-        let flow = backend.flow().await?;
+        let signer = self.service.upstream.summary_signer()?;
+        let flow = self.service.flow(&caller).await?;
         let request = RangeRequest::from_bytes(range.clone()).map_err(|_| store_error(KvError::Malformed))?;
-        let reply = match backend.query(Op::Range(request), range.len(), false, &metadata).await {
+        let reply = match self.service.query(&caller, Op::Range(request), range.len(), false, &metadata).await
+        {
             Ok((response, _)) => Ok(response),
             Err(status) => Err(store_error_of(&status).ok_or(status)?),
         };
         let kvs = if let Ok(kv::Response::Range(range)) = &reply { &range.kvs[..] } else { &[] };
         // The keys and values are shared with the store.
-        let _held = backend.memory.as_ref().map(|memory| memory.hold(size_of_val(kvs)));
+        let _held = caller.hold(size_of_val(kvs));
         let bytes = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         let summarize = async move { Summary::of(reply, limit as usize).to_bytes() };
         let summary = if bytes >= LARGE_RESULT {
-            let permit = backend.digests.acquire(&flow).await;
+            let permit = self.service.queues.digests.acquire(&flow).await;
             // The task is cancelled if the caller gives up.
             let mut task = JoinSet::new();
             task.spawn_on(async move { (summarize.await, permit).0 }, DIGESTS.handle());
@@ -88,13 +87,13 @@ impl SessionService for SessionHandler {
         } else {
             summarize.await
         };
-        let sign = || node.sign(&Summary::statement(node.cluster_id(), nonce, &range, &summary));
-        let signature = (limit <= Summary::SMALL as u64).then(sign).flatten().map(|it| it.to_bytes());
+        let is_small = limit <= Summary::SMALL as u64;
+        let signature = if is_small { signer.sign(nonce, &range, &summary) } else { None };
         Ok(Response::new(SummarizeResponse { summary, signature: signature.unwrap_or_default() }))
     }
 
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
+        let caller = self.service.caller_of(&request);
         let (metadata, extensions, BatchRequest { commands }) = request.into_parts();
         if commands.len() > MAX_BATCH_COMMANDS {
             return Err(too_large());
@@ -102,9 +101,11 @@ impl SessionService for SessionHandler {
         let connection = extensions.get::<ConnectionInfo>();
         let mut held = connection.map(|connection| hold_for_batch(&commands, &connection.memory));
         let mut results = vec![BatchResult::default(); commands.len()];
-        let backend = &backend;
+        let service = &self.service;
+        let caller = &caller;
         let metadata = &metadata;
-        let serve = |(place, bytes)| async move { (place, serve_in_batch(backend, bytes, metadata).await) };
+        let serve =
+            |(place, bytes)| async move { (place, serve_in_batch(service, caller, bytes, metadata).await) };
         let mut answers: FuturesUnordered<_> = commands.into_iter().enumerate().map(serve).collect();
         let mut bytes = 0;
         while let Some((place, (is_read, result))) = answers.next().await {
@@ -123,21 +124,27 @@ impl SessionService for SessionHandler {
 
 /// Executes a command that a client has encoded.
 async fn serve(
-    backend: &Backend,
+    service: &SharedService,
+    caller: &Caller,
     command: Command,
     bytes: usize,
     metadata: &MetadataMap,
 ) -> Result<kv::Response, Status> {
     let (response, _) = if command.op.is_read_only() {
-        backend.query(command.op, bytes, false, metadata).await?
+        service.query(caller, command.op, bytes, false, metadata).await?
     } else {
-        backend.propose_command(command, bytes, metadata).await?
+        service.propose_command(caller, command, bytes, metadata).await?
     };
     Ok(response)
 }
 
 /// Executes a command of a batch. Also returns whether the command only reads, so that its reply may be left out.
-async fn serve_in_batch(backend: &Backend, command: Bytes, metadata: &MetadataMap) -> (bool, BatchResult) {
+async fn serve_in_batch(
+    service: &SharedService,
+    caller: &Caller,
+    command: Bytes,
+    metadata: &MetadataMap,
+) -> (bool, BatchResult) {
     let bytes = command.len();
     let Ok(command) = Command::from_bytes(command) else {
         return (false, result_of(Err(store_error(KvError::Malformed))));
@@ -147,7 +154,7 @@ async fn serve_in_batch(backend: &Backend, command: Bytes, metadata: &MetadataMa
     if op.may_write_and_return_much() || matches!(op, Op::Put(put) if put.prev_kv) {
         return (false, BatchResult { reply: Bytes::new(), never_executed: true });
     }
-    (op.is_read_only(), result_of(serve(backend, command, bytes, metadata).await))
+    (op.is_read_only(), result_of(serve(service, caller, command, bytes, metadata).await))
 }
 
 fn result_of(answer: Result<kv::Response, Status>) -> BatchResult {

@@ -10,13 +10,7 @@ use consensusctl_core::NodeId;
 use consensusctl_kv::{Alarm, AlarmKind, AlarmOp, KvError, Op, Response};
 use tonic::Status;
 
-use super::identity::UserIdentity;
-use super::upstream::Upstream;
-use crate::api::errors::{store_error, store_error_of};
-
-/// The size in bytes from which a gateway checks the alarm before a write. Under BFT, the check itself is written to
-/// the log.
-const LARGE_WRITE_BYTES: usize = 4 << 10;
+use crate::api::errors::{ExecuteResult, store_error, store_error_of};
 
 /// What a port knows about the alarm `NOSPACE`.
 #[derive(Debug, Default)]
@@ -32,15 +26,18 @@ impl SpaceAlarm {
         }
     }
 
-    /// Whether an operation of this size has to pass [`check`](Self::check).
-    pub(super) fn concerns(&self, upstream: &Upstream, op: &Op, bytes: usize) -> bool {
-        let saves_space = matches!(upstream, Upstream::Node(_)) || bytes >= LARGE_WRITE_BYTES;
-        saves_space && self.was_seen.load(Ordering::Relaxed) && op.adds_data()
+    /// Whether an operation has to pass [`check`](Self::check).
+    pub(super) fn concerns(&self, op: &Op) -> bool {
+        self.was_seen.load(Ordering::Relaxed) && op.adds_data()
     }
 
-    /// Fails if the alarm is still raised.
-    pub(super) async fn check(&self, upstream: &Upstream, identity: UserIdentity) -> Result<(), Status> {
-        let (response, _) = upstream.read(identity, Op::Alarm(AlarmOp::List), 0).await?;
+    /// Fails if the alarm is still raised. `read` must read linearizably.
+    pub(super) async fn check<F: Future<Output = ExecuteResult>>(
+        &self,
+        read: impl FnOnce(Op) -> F,
+    ) -> Result<(), Status> {
+        // In a box, because space for the read would make every write larger.
+        let (response, _) = Box::pin(read(Op::Alarm(AlarmOp::List))).await?;
         let alarm = Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO };
         if matches!(response, Response::Alarm(listed) if listed.alarms.contains(&alarm)) {
             return Err(store_error(KvError::NoSpace));

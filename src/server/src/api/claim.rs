@@ -1,10 +1,6 @@
-//! Who makes a call: the [`UserClaim`] that comes with it, and the [`UserIdentity`] under which it is passed on.
+//! [`UserClaim`]: which user a call claims to come from.
 
-use std::sync::Arc;
-
-use consensusctl_client::Client;
 use consensusctl_client::proto::{ANONYMOUS, TOKEN};
-use consensusctl_kv::Credential;
 use consensusctl_net::tls::PeerIdentity;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
@@ -14,8 +10,6 @@ const AUTHORIZATION: &str = "authorization";
 /// Which user a caller claims to be.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum UserClaim {
-    /// This process itself. It need not authenticate, and has no rights of its own.
-    Local,
     /// The caller claims to be no user.
     Anonymous,
     /// A token, which has not been checked.
@@ -42,31 +36,5 @@ impl UserClaim {
                     .map_or(Self::Anonymous, |name| Self::Certificate(name.to_owned()))
             }
         }
-    }
-}
-
-/// How a server acts for a caller. The default is anonymous.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct UserIdentity {
-    /// What a node adds to the caller's requests.
-    pub(crate) credential: Credential,
-    /// The client with which a gateway passes the caller's requests on, if the caller has a token. The client has a
-    /// session of its own.
-    pub(crate) client: Option<Arc<Client>>,
-    /// Whether the caller may only read, and the credential must stay out of the log; see
-    /// [`Token::read_only_at`](consensusctl_kv::Token::read_only_at).
-    pub(crate) is_read_only: bool,
-}
-
-impl UserIdentity {
-    /// The name of the user.
-    pub(crate) fn user(&self) -> Option<&str> {
-        self.credential.user()
-    }
-
-    /// When the token expires, if there is one, in seconds since 1970.
-    pub(crate) fn expires(&self) -> Option<u64> {
-        let Credential::Delegation(delegation) = &self.credential else { return None };
-        Some(delegation.expires())
     }
 }

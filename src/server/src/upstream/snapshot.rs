@@ -35,11 +35,15 @@ const PIECE_BYTES: u64 = 1 << 20;
 const MAX_BESIDES_KEYS: u64 = 1 << 30;
 
 /// The responses for a client.
-pub(crate) type Responses = ReceiverStream<Result<SnapshotResponse, Status>>;
+pub(crate) type SnapshotResponses = ReceiverStream<Result<SnapshotResponse, Status>>;
 
 /// Sends the current state of a node, or the state with this digest, which must have been pinned before. The permit is
 /// released when the client has read the state, or is gone.
-pub(crate) async fn send(node: &Handle, permit: Share, wanted: Option<Digest>) -> Result<Responses, Status> {
+pub(super) async fn send(
+    node: &Handle,
+    permit: Share,
+    wanted: Option<Digest>,
+) -> Result<SnapshotResponses, Status> {
     let mut store = node.store().await.map_err(node_error)?;
     let frozen = wanted.map(|digest| {
         let missing = || Status::not_found(format!("this node does not have the state {digest}"));
@@ -66,7 +70,11 @@ pub(crate) async fn send(node: &Handle, permit: Share, wanted: Option<Digest>) -
 }
 
 /// Sends the state of the cluster behind a gateway. The state waits in a temporary file until it has been verified.
-pub(crate) async fn relay(client: &Client, cluster_id: u64, permit: Share) -> Result<Responses, Status> {
+pub(super) async fn relay(
+    client: &Client,
+    cluster_id: u64,
+    permit: Share,
+) -> Result<SnapshotResponses, Status> {
     let size = client.maintenance().sizes().await.map(|[size, _]| size.unsigned_abs());
     let size = size.ok_or_else(|| Status::unavailable("too few nodes report the size of the store"))?;
     let mut sources = client.download().await.map_err(client_error)?;
@@ -94,7 +102,7 @@ pub(crate) async fn relay(client: &Client, cluster_id: u64, permit: Share) -> Re
 
 /// Downloads a state to a file without a name. Under BFT, the state must have the digest on which the replicas agree.
 fn fetch(
-    Sink { runtime, responses, .. }: &Sink,
+    SnapshotSink { runtime, responses, .. }: &SnapshotSink,
     mut download: Download,
     cluster_id: u64,
     max_bytes: u64,
@@ -127,13 +135,13 @@ fn fetch(
 }
 
 /// Takes the pieces for a client, on a thread that may block.
-struct Sink {
+struct SnapshotSink {
     responses: mpsc::Sender<Result<SnapshotResponse, Status>>,
     runtime: runtime::Handle,
     remaining: u64,
 }
 
-impl Sink {
+impl SnapshotSink {
     fn send(&mut self, blob: Bytes) -> Result<(), Status> {
         self.remaining -= blob.len() as u64;
         let response = SnapshotResponse {
@@ -150,10 +158,10 @@ impl Sink {
 
 fn respond(
     permit: Share,
-    produce: impl FnOnce(&mut Sink) -> Result<(), Status> + Send + 'static,
-) -> Responses {
+    produce: impl FnOnce(&mut SnapshotSink) -> Result<(), Status> + Send + 'static,
+) -> SnapshotResponses {
     let (responses, stream) = mpsc::channel(1);
-    let mut sink = Sink { responses, runtime: runtime::Handle::current(), remaining: 0 };
+    let mut sink = SnapshotSink { responses, runtime: runtime::Handle::current(), remaining: 0 };
     spawn_blocking(move || {
         let _permit = permit;
         if let Err(error) = produce(&mut sink) {

@@ -4,15 +4,9 @@
 //! an error of its own, which does not contain the reason, such as a missing leader. So the response is sent a little
 //! earlier. Callers that set no timeout get a response after the cluster's request timeout.
 
-use std::pin::Pin;
 use std::time::Duration;
 
-use tonic::Status;
 use tonic::metadata::MetadataMap;
-
-use super::Backend;
-use super::upstream::Upstream;
-use crate::api::errors::deadline_exceeded;
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
@@ -30,20 +24,9 @@ impl Deadline {
         Self(timeout(metadata).map(|time| time.saturating_sub((time / 10).min(MAX_MARGIN))))
     }
 
-    /// Waits for the answer until the deadline, and then returns an error that says why there is none. `writes` is
-    /// whether the command may still be executed.
-    pub(crate) async fn enforce<T>(
-        self,
-        backend: &Backend,
-        writes: bool,
-        answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
-    ) -> Result<T, Status> {
-        let Some(time) = self.0 else { return answer.await };
-        match tokio::time::timeout(time, answer).await {
-            Ok(answer) => answer,
-            // In a box, because space for it would make every call larger.
-            Err(_) => Err(Box::pin(backend.deadline_exceeded(writes)).await),
-        }
+    /// The time until the response is due; `None` if the caller has set no timeout.
+    pub(crate) fn time_left(self) -> Option<Duration> {
+        self.0
     }
 }
 
@@ -73,16 +56,6 @@ fn duration(text: &str) -> Option<Duration> {
         "n" => Duration::from_nanos(number),
         _ => return None,
     })
-}
-
-impl Backend {
-    /// The error for a caller whose deadline has passed.
-    async fn deadline_exceeded(&self, writes: bool) -> Status {
-        // On a gateway, the leader's identity would only be one replica's claim.
-        let Upstream::Node(node) = self.upstream() else { return deadline_exceeded(false, writes) };
-        let leaderless = node.status(false).await.is_ok_and(|status| status.replica.leader.is_none());
-        deadline_exceeded(leaderless, writes)
-    }
 }
 
 #[cfg(test)]

@@ -1,29 +1,25 @@
 //! [`Subscription`]: the source of changes for the watches of a port.
 
+use std::sync::Arc;
+
 use consensusctl_kv::{EventBuffer, KeyRange, Watches};
 use tonic::Status;
 
-use super::Backend;
-use super::gateway_feed::{PastChanges, Synced};
-use super::upstream::Upstream;
-use crate::api::errors::{node_error, stopped};
+use crate::api::errors::stopped;
 use crate::node::fanout::Subscriber;
+use crate::upstream::{PastChanges, Synced, Upstream};
 
 /// Follows the changes of a node's store, or those of the cluster behind a gateway.
 pub(crate) struct Subscription {
     subscriber: Subscriber,
-    upstream: Upstream,
+    upstream: Arc<dyn Upstream>,
 }
 
 impl Subscription {
     /// Starts to follow the changes. [`events`](Self::events) then includes everything that was executed before the
     /// call.
-    pub(crate) async fn start(backend: &Backend) -> Result<Self, Status> {
-        let subscriber = match &backend.upstream {
-            Upstream::Node(node) => node.publisher().fanout.subscribe(),
-            Upstream::Gateway(gateway) => gateway.feed().subscribe(),
-        };
-        let subscription = Self { subscriber, upstream: backend.upstream.clone() };
+    pub(crate) async fn start(upstream: &Arc<dyn Upstream>) -> Result<Self, Status> {
+        let subscription = Self { subscriber: upstream.subscribe(), upstream: Arc::clone(upstream) };
         subscription.sync().await?;
         Ok(subscription)
     }
@@ -45,25 +41,11 @@ impl Subscription {
 
     /// Waits until [`events`](Self::events) includes everything that the caller may know about.
     pub(crate) fn sync(&self) -> Synced {
-        match &self.upstream {
-            Upstream::Node(node) => {
-                let synced = node.publisher().sync(node);
-                Box::pin(async { synced.await.map_err(node_error) })
-            }
-            Upstream::Gateway(gateway) => gateway.feed().sync(self.subscriber.events.clone()),
-        }
+        self.upstream.sync(&self.subscriber)
     }
 
     /// Reads changes from revision `from` on.
     pub(crate) fn past(&self, keys: KeyRange, from: i64) -> PastChanges {
-        match self.upstream.clone() {
-            Upstream::Node(node) => Box::pin(async move {
-                let changes = node.publisher().past(&node, keys, from).await;
-                Ok(changes.map_err(node_error)?.map_err(Into::into))
-            }),
-            Upstream::Gateway(gateway) => {
-                gateway.feed().past(keys, from, self.subscriber.events.borrow().through())
-            }
-        }
+        self.upstream.past_changes(&self.subscriber, keys, from)
     }
 }

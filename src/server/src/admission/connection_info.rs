@@ -1,0 +1,35 @@
+//! [`ConnectionInfo`]: who is at the other end of a connection, and the accounts that its calls are charged to.
+
+use std::sync::{Arc, Weak};
+
+use consensusctl_core::transport::Subject;
+use consensusctl_net::tls::PeerIdentity;
+
+use super::connection_slots::ConnectionMemory;
+use super::throttle::Throttle;
+use crate::api::flow::Flow;
+
+/// What the services know about the connection of a call: an extension of its request.
+#[derive(Clone)]
+pub(crate) struct ConnectionInfo {
+    pub(crate) caller: PeerIdentity,
+    pub(crate) memory: ConnectionMemory,
+    pub(crate) flow: Flow,
+    pub(crate) throttle: Arc<Throttle>,
+    /// The connection does not count as idle while this pointer is upgraded.
+    pub(crate) kept_open: Weak<()>,
+}
+
+impl ConnectionInfo {
+    /// The connection's flow, unless the caller is the operator. A member that uses the services for clients is a
+    /// client.
+    pub(crate) fn client_flow(&self) -> Option<Flow> {
+        (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
+    }
+
+    /// Keeps the connection open while the result exists, even if nothing is sent. `None` if the connection is closed
+    /// already.
+    pub(crate) fn keep_open(&self) -> Option<Arc<()>> {
+        self.kept_open.upgrade()
+    }
+}

@@ -1,0 +1,37 @@
+//! [`ForwardedCalls`]: bounds the calls that a gateway has passed on to the cluster.
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tonic::Status;
+
+use crate::api::errors::too_many_requests;
+
+/// The limit of concurrent calls, in units of [`UNIT_BYTES`]. A short call takes one unit. The limit is several times
+/// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.
+pub(crate) const MAX_UNITS: usize = 4096;
+
+/// The size of a unit of a gateway's call limit, in bytes. A call takes one unit, and one more for each unit that its
+/// request fills. In total, at most 64 MiB of requests are in progress.
+pub(crate) const UNIT_BYTES: usize = 16 * 1024;
+
+/// The calls that wait for an answer of the cluster, limited by number and by bytes.
+pub(crate) struct ForwardedCalls(Semaphore);
+
+impl ForwardedCalls {
+    pub(super) fn new() -> Self {
+        Self(Semaphore::new(MAX_UNITS))
+    }
+
+    /// Waits for room for a command of this size.
+    pub(crate) async fn acquire(&self, bytes: usize) -> SemaphorePermit<'_> {
+        self.0.acquire_many(units_of(bytes)).await.expect("the semaphore is never closed")
+    }
+
+    /// Takes room for a call of this size, or refuses the call.
+    pub(crate) fn try_acquire(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Status> {
+        self.0.try_acquire_many(units_of(bytes)).map_err(|_| too_many_requests())
+    }
+}
+
+fn units_of(bytes: usize) -> u32 {
+    1 + (bytes / UNIT_BYTES) as u32
+}

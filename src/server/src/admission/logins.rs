@@ -1,0 +1,106 @@
+//! [`LoginThrottle`]: makes guessing passwords and tokens slow.
+//!
+//! Whatever tests a secret waits in one [`FairQueue`]. A failure keeps its permit for a while, however many callers
+//! guess and whether or not they wait for the answer. Addresses that have failed lately share one flow, and so do
+//! connections, so they delay nobody else for long.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::fair_queue::{FairQueue, Permit};
+use crate::api::errors::stopped;
+use crate::api::flow::Flow;
+
+/// How many passwords or tokens a port works on at the same time. A password takes 19 MiB of memory and a processor for
+/// a while.
+const MAX_LOGINS: usize = 2;
+
+/// How long a failed login keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
+const FAILURE_PAUSE: Duration = Duration::from_millis(200);
+
+/// How long a failed login is remembered. At most 600 logins can fail in this time.
+const FAILURE_MEMORY: Duration = Duration::from_mins(1);
+
+/// How long a login challenge keeps its permit. A gateway has to ask the cluster for each challenge.
+const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
+
+/// Why work on a secret keeps its permit after the work has ended.
+#[derive(Clone, Copy)]
+pub(crate) enum LoginPause {
+    /// The secret was wrong.
+    Failure,
+    /// The cluster was asked for a login challenge.
+    Challenge,
+}
+
+/// The queues for work on passwords and tokens.
+pub(crate) struct LoginThrottle {
+    logins: FairQueue,
+    /// The time and the flow of each recent failed login, oldest first.
+    failures: Arc<Mutex<VecDeque<(Instant, Flow)>>>,
+    /// The queues in which callers wait first after a failed login. Queue 1 is for the connections that have failed,
+    /// and queue 0 for the other connections of their addresses.
+    demoted: [FairQueue; 2],
+}
+
+impl LoginThrottle {
+    pub(super) fn new() -> Self {
+        Self {
+            logins: FairQueue::new(MAX_LOGINS),
+            failures: Arc::default(),
+            demoted: [1, 1].map(FairQueue::new),
+        }
+    }
+
+    /// Runs `work` on a secret once the login throttle gives the caller a permit. Work that has begun keeps the permit
+    /// even if the caller gives up. Given the result, `pause` says whether the permit is kept for longer.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        flow: Option<&Flow>,
+        work: impl Future<Output = T> + Send + 'static,
+        pause: fn(&T) -> Option<LoginPause>,
+    ) -> Result<T, Status> {
+        let flow = flow.cloned().unwrap_or_default();
+        let failures = Arc::clone(&self.failures);
+        let permit = self.wait_for_permit(&flow).await;
+        let work = tokio::spawn(async move {
+            let result = work.await;
+            match pause(&result) {
+                Some(LoginPause::Failure) => {
+                    failures.lock().unwrap_or_else(PoisonError::into_inner).push_back((Instant::now(), flow));
+                    sleep(FAILURE_PAUSE).await;
+                }
+                Some(LoginPause::Challenge) => sleep(CHALLENGE_PAUSE).await,
+                None => {}
+            }
+            drop(permit);
+            result
+        });
+        work.await.map_err(|_| stopped())
+    }
+
+    /// Waits for a login permit. If a login from the caller's address or connection fails in the meantime, the caller
+    /// waits again, among the demoted callers.
+    async fn wait_for_permit(&self, flow: &Flow) -> (Permit, Option<Permit>) {
+        let mut queue = None::<usize>;
+        let shared = Flow::default();
+        loop {
+            let first = match queue {
+                Some(queue) => Some(self.demoted[queue].acquire(flow).await),
+                None => None,
+            };
+            let permit = self.logins.acquire(if first.is_some() { &shared } else { flow }).await;
+            let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+            failures.retain(|(at, _)| at.elapsed() < FAILURE_MEMORY);
+            let related = failures.iter().filter(|(_, failed)| failed.principal == flow.principal);
+            let now = related.map(|(_, failed)| usize::from(failed == flow)).max();
+            if now <= std::mem::replace(&mut queue, now) {
+                return (permit, first);
+            }
+        }
+    }
+}

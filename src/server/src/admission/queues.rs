@@ -1,0 +1,113 @@
+//! [`Queues`]: all queues in which the calls of a server wait, with their limits.
+
+use super::connection_slots::ConnectionSlots;
+use super::fair_queue::{FairQueue, Permit};
+use super::forwarded::ForwardedCalls;
+use super::logins::LoginThrottle;
+use super::result_queue::capacity_for_results;
+use super::streams::StreamLimits;
+use crate::api::flow::Flow;
+
+/// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call that has
+/// left the fair queue waits behind the executing calls, so a higher limit would only add latency.
+pub(crate) const MAX_EXECUTING: usize = 1024;
+
+/// How many calls of clients are executed at the same time under BFT. A call takes longer under BFT. If too many calls
+/// wait, replicas suspect that their primary is withholding them.
+pub(crate) const MAX_EXECUTING_BFT: usize = 256;
+
+/// The size of a unit in the fair queue for large requests, in bytes. A request of at least this size first waits in
+/// that queue, long before a limit of the protocol would refuse it.
+const UNIT_BYTES: usize = 8 << 10;
+
+/// The number of units in the fair queue for large requests: 4 MiB in total.
+const MAX_UNITS: usize = 512;
+
+/// How many tasks may continue after their callers have given up. Each task may hold a large request.
+const MAX_DETACHED: usize = 64;
+
+/// How many large results are handed to the thread that computes digests. The thread takes results in the order of
+/// their arrival.
+const MAX_DIGESTS: usize = 2;
+
+/// How many hashes a port computes at the same time. Each computation takes a processor, and keeps an old state in
+/// memory.
+const MAX_HASHES: usize = 2;
+
+/// How many large messages are translated from or to JSON at the same time. A message takes many times its size while
+/// it is translated.
+const MAX_TRANSLATIONS: usize = 1;
+
+/// The maximum number of questions about leases in one round of calls to a node's peers.
+pub(crate) const LEASE_QUESTIONS_PER_ROUND: usize = 512;
+
+/// Who answers a request. Each kind of request has a queue of its own.
+#[derive(Clone, Copy)]
+pub(crate) enum AnsweredBy {
+    /// The request needs the cluster, and may have to wait for a quorum.
+    Cluster,
+    /// The request needs only the server's own state.
+    OwnState,
+}
+
+/// The queues and the stream limits that all ports of a server share.
+pub(crate) struct Queues {
+    /// The queue for requests that the cluster answers.
+    cluster_requests: FairQueue,
+    /// The queue for requests that the server's own state answers.
+    local_requests: FairQueue,
+    /// The queue in which large requests wait first, in units of [`UNIT_BYTES`].
+    large_requests: FairQueue,
+    /// The queue for tasks that continue even if their callers give up.
+    pub(crate) detached_tasks: FairQueue,
+    /// The queue for computing the digests of large results.
+    pub(crate) digests: FairQueue,
+    /// The queue for results that are being received from the cluster. Its units are bytes.
+    pub(crate) fetches: FairQueue,
+    /// The queue for computing hashes of the store.
+    pub(crate) hashes: FairQueue,
+    /// The queue for translating large messages from or to JSON.
+    pub(crate) translations: FairQueue,
+    /// The queue for a place in the current or the next round of questions about leases.
+    pub(crate) lease_questions: FairQueue,
+    pub(crate) forwarded: ForwardedCalls,
+    pub(crate) logins: LoginThrottle,
+    pub(crate) streams: StreamLimits,
+}
+
+impl Queues {
+    /// Creates the queues of a server that lets the cluster work on `max_executing` requests at a time.
+    pub(crate) fn new(max_executing: usize) -> Self {
+        let call_memory = ConnectionSlots::of_this_process().limit();
+        Self {
+            cluster_requests: FairQueue::new(max_executing),
+            local_requests: FairQueue::new(MAX_EXECUTING),
+            large_requests: FairQueue::new(MAX_UNITS),
+            detached_tasks: FairQueue::new(MAX_DETACHED),
+            digests: FairQueue::new(MAX_DIGESTS),
+            fetches: FairQueue::new(capacity_for_results(call_memory)),
+            hashes: FairQueue::new(MAX_HASHES),
+            translations: FairQueue::new(MAX_TRANSLATIONS),
+            lease_questions: FairQueue::new(2 * LEASE_QUESTIONS_PER_ROUND),
+            forwarded: ForwardedCalls::new(),
+            logins: LoginThrottle::new(),
+            streams: StreamLimits::new(),
+        }
+    }
+
+    /// Waits until a request of `bytes` bytes may be passed on to the store. Cancel safe.
+    pub(crate) async fn admit(&self, flow: &Flow, bytes: usize, answered_by: AnsweredBy) -> Permit {
+        let size_permit = match bytes / UNIT_BYTES {
+            0 => None,
+            // In boxes, because space for the wait and its permit would make every call larger.
+            units => Some(Box::new(Box::pin(self.large_requests.acquire_many(flow, units)).await)),
+        };
+        let queue = match answered_by {
+            AnsweredBy::Cluster => &self.cluster_requests,
+            AnsweredBy::OwnState => &self.local_requests,
+        };
+        let mut permit = queue.acquire(flow).await;
+        permit.attached = size_permit;
+        permit
+    }
+}

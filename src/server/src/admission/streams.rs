@@ -1,0 +1,105 @@
+//! [`StreamLimits`]: the limits on each kind of stream that a server offers.
+
+use std::collections::BTreeMap;
+
+use consensusctl_client::proto::pb::DESCRIPTORS;
+use prost_reflect::DescriptorPool;
+use tonic::Status;
+
+use super::stream_limit::{Share, StreamHolder, StreamLimit};
+use crate::api::errors::too_many_streams;
+use crate::api::is_for_peers;
+
+/// The maximum number of watch streams on a port. For a client that does not read, up to one watch response stays in
+/// memory, so this limits all such responses to 512 MiB.
+const MAX_WATCH_STREAMS: usize = 4096;
+
+/// The maximum number of streams of keep-alives on a port.
+const MAX_KEEP_ALIVE_STREAMS: usize = 16_384;
+
+/// The maximum number of observers' streams on a port.
+const MAX_OBSERVER_STREAMS: usize = 4096;
+
+/// The maximum number of streams of one method on a port. Addresses share the limit fairly.
+const MAX_METHOD_STREAMS: usize = 4096;
+
+/// How many snapshots a port sends at the same time. Each snapshot keeps an old state in memory.
+const MAX_SNAPSHOTS: usize = 4;
+
+/// How much memory the keys of all watches of a port may take, in units of [`WATCH_UNIT_BYTES`]: 256 MiB.
+const MAX_WATCH_UNITS: usize = 512 * 1024;
+
+/// The size of a unit of the memory for watches, in bytes. A watch takes one unit, and one more for each unit that its
+/// keys fill.
+pub(crate) const WATCH_UNIT_BYTES: usize = 512;
+
+/// The methods that take their share of a limit themselves, once they know the caller's user.
+const LIMITED_BY_USER: [&str; 3] =
+    ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
+
+/// The limits on the streams of a server. The transport limits the streams of links.
+pub(crate) struct StreamLimits {
+    pub(crate) watches: StreamSlots,
+    /// The memory for the keys of all watches, in units of [`WATCH_UNIT_BYTES`].
+    pub(crate) watch_memory: StreamLimit,
+    pub(crate) keep_alives: StreamSlots,
+    pub(crate) observers: StreamSlots,
+    pub(crate) snapshots: StreamSlots,
+    /// The slots of every streaming method that is not [`LIMITED_BY_USER`], by path.
+    pub(crate) by_method: BTreeMap<String, StreamSlots>,
+}
+
+impl StreamLimits {
+    pub(super) fn new() -> Self {
+        Self {
+            watches: StreamSlots::new("watch", MAX_WATCH_STREAMS),
+            watch_memory: StreamLimit::new(MAX_WATCH_UNITS),
+            keep_alives: StreamSlots::new("keep-alive", MAX_KEEP_ALIVE_STREAMS),
+            observers: StreamSlots::new("observer", MAX_OBSERVER_STREAMS),
+            snapshots: StreamSlots::new("snapshot", MAX_SNAPSHOTS),
+            by_method: slots_by_method(),
+        }
+    }
+}
+
+/// A limit on the number of streams of one kind.
+pub(crate) struct StreamSlots {
+    /// The name of the kind of stream, for errors.
+    kind: String,
+    capacity: usize,
+    limit: StreamLimit,
+}
+
+impl StreamSlots {
+    fn new(kind: &str, capacity: usize) -> Self {
+        Self { kind: kind.to_owned(), capacity, limit: StreamLimit::new(capacity) }
+    }
+
+    /// Takes a slot for a stream. If no slot is free, refuses a holder that already has its fair share.
+    pub(crate) fn take(&self, holder: &StreamHolder) -> Result<Share, Status> {
+        self.limit.take(holder, 1).ok_or_else(|| too_many_streams(&self.kind, self.capacity))
+    }
+}
+
+/// The slots of the streaming methods. The methods come from the descriptors, so a new streaming method is limited
+/// without further code.
+fn slots_by_method() -> BTreeMap<String, StreamSlots> {
+    let mut limits = BTreeMap::new();
+    for descriptors in [
+        DESCRIPTORS,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+    ] {
+        let pool = DescriptorPool::decode(descriptors).expect("the build encodes valid descriptors");
+        for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
+            let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+            let is_stream = method.is_client_streaming() || method.is_server_streaming();
+            if is_stream && !is_for_peers(&path) && !LIMITED_BY_USER.contains(&path.as_str()) {
+                let slots = StreamSlots::new(&path, MAX_METHOD_STREAMS);
+                limits.insert(path, slots);
+            }
+        }
+    }
+    limits
+}

@@ -1,0 +1,83 @@
+//! [`Caller`]: who makes a call, and on which connection.
+
+use std::net::IpAddr;
+
+use consensusctl_client::proto::Bearer;
+use consensusctl_core::transport::Subject;
+use consensusctl_kv::{KvError, Op};
+use consensusctl_net::tls::PeerIdentity;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use crate::admission::connection_info::ConnectionInfo;
+use crate::admission::connection_slots::{ConnectionMemory, HeldMemory};
+use crate::api::claim::UserClaim;
+use crate::api::errors::store_error;
+use crate::api::flow::Flow;
+
+/// What a call and its connection say about the caller. The caller's claim to be a user has not been checked.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    /// Which user the caller claims to be.
+    pub(crate) claim: UserClaim,
+    /// The member or operator whose certificate the caller has.
+    pub(super) subject: Option<Subject>,
+    /// The caller's address.
+    pub(super) host: Option<IpAddr>,
+    /// The flow of the caller's connection; `None` for the operator and this process, whose requests do not queue.
+    pub(super) flow: Option<Flow>,
+    /// The memory that the requests of the caller's connection take.
+    memory: Option<ConnectionMemory>,
+}
+
+impl Caller {
+    /// The caller who has sent this metadata. `vouches` is whether a client certificate can name a user.
+    pub(super) fn new(metadata: &MetadataMap, connection: Option<&ConnectionInfo>, vouches: bool) -> Self {
+        let peer = connection.map(|connection| &connection.caller);
+        Self {
+            claim: UserClaim::of(metadata, peer, vouches),
+            subject: peer.and_then(PeerIdentity::subject),
+            host: peer.and_then(|peer| peer.addresses.remote_addr()).map(|address| address.ip()),
+            flow: connection.and_then(ConnectionInfo::client_flow),
+            memory: connection.map(|connection| connection.memory.clone()),
+        }
+    }
+
+    /// The user in the caller's token, which may be forged.
+    pub(super) fn claimed_user(&self) -> Option<String> {
+        let UserClaim::Token(text) = &self.claim else { return None };
+        Some(match Bearer::from_text(text.as_bytes())? {
+            Bearer::Token(token) => token.user().to_owned(),
+            Bearer::ReadOnly(delegation) => delegation.user().to_owned(),
+        })
+    }
+
+    /// A copy of this caller whose requests do not queue. A command that many calls share must not wait
+    /// behind the other calls of one caller.
+    pub(crate) fn without_flow(&self) -> Self {
+        Self { flow: None, ..self.clone() }
+    }
+
+    /// Counts the memory of a decoded request, before the request waits for anything. The encoded bytes are counted
+    /// already.
+    pub(super) fn hold_decoded(&self, op: &Op) -> Option<HeldMemory> {
+        let bytes = Some(op.list_bytes()).filter(|bytes| *bytes > 0)?;
+        self.hold(bytes)
+    }
+
+    /// Counts `bytes` towards the caller's connection until the result is dropped.
+    pub(crate) fn hold(&self, bytes: usize) -> Option<HeldMemory> {
+        Some(self.memory.as_ref()?.hold(bytes))
+    }
+
+    /// Counts `bytes` towards the caller's account, if the caller is a member.
+    pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
+        self.memory.as_ref()?.hold_if_member(bytes)
+    }
+
+    /// An empty share of the memory of the caller's connection, to which a large result can be added. Calls from within
+    /// this process have no connection.
+    pub(crate) fn hold_nothing(&self) -> Result<HeldMemory, Status> {
+        self.hold(0).ok_or_else(|| store_error(KvError::ResultTooLarge))
+    }
+}

@@ -1,0 +1,148 @@
+//! What calls of all services for clients have in common: checks, sessions, deadlines and spans.
+
+use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use consensusctl_client::proto::{LARGE_RESULT, ONLY_SMALL, session_of};
+use consensusctl_kv::{self as kv, Command, KvError, Op, Response, validate};
+use consensusctl_net::spans::RequestSpan;
+use opentelemetry::KeyValue;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use super::SharedService;
+use super::caller::Caller;
+use crate::api::deadline::Deadline;
+use crate::api::errors::{ExecuteResult, deadline_exceeded, malformed, store_error, too_large};
+use crate::observe::operation_name;
+
+impl SharedService {
+    /// Checks and proposes a write, and waits for its execution.
+    pub(crate) async fn propose(
+        &self,
+        caller: &Caller,
+        op: Op,
+        bytes: usize,
+        metadata: &MetadataMap,
+    ) -> ExecuteResult {
+        let session = session_of(metadata).map_err(malformed)?;
+        self.propose_command(caller, Command { session, op }, bytes, metadata).await
+    }
+
+    /// Checks and proposes a write whose session is not in the metadata, and waits for its execution.
+    pub(crate) async fn propose_command(
+        &self,
+        caller: &Caller,
+        command: Command,
+        bytes: usize,
+        metadata: &MetadataMap,
+    ) -> ExecuteResult {
+        if bytes > self.settings.max_request_bytes {
+            self.identify(caller).await?;
+            // etcd reports any other mistake first.
+            validate(&command.op, &self.settings.limits()).map_err(store_error)?;
+            return Err(too_large());
+        }
+        let _call = CallInProgress::begin(self, caller, &command.op);
+        let span = self.span(&command.op, metadata);
+        let answer = pin!(self.execute(caller, command, bytes));
+        within(span, pin!(self.until_deadline(metadata, true, answer))).await
+    }
+
+    /// Checks a read and serves it, linearizably or from state that may be old.
+    pub(crate) async fn query(
+        &self,
+        caller: &Caller,
+        op: Op,
+        bytes: usize,
+        serializable: bool,
+        metadata: &MetadataMap,
+    ) -> ExecuteResult {
+        let _call = CallInProgress::begin(self, caller, &op);
+        let span = self.span(&op, metadata);
+        let answer = pin!(async {
+            if serializable {
+                self.read_serializable(caller, op, bytes).await
+            } else {
+                self.read(caller, op, bytes).await
+            }
+        });
+        let answer = within(span, pin!(self.until_deadline(metadata, false, answer))).await?;
+        if let (Response::Range(range), _) = &answer
+            && range.kvs.iter().map(kv::KeyValue::bytes).sum::<usize>() >= LARGE_RESULT
+            && metadata.contains_key(ONLY_SMALL)
+        {
+            return Err(store_error(KvError::ResultTooLarge));
+        }
+        Ok(answer)
+    }
+
+    /// Waits for an answer until the caller's deadline, and then returns an error that says why there is no answer.
+    /// `writes` is whether the command may still be executed.
+    pub(crate) async fn until_deadline<T>(
+        &self,
+        metadata: &MetadataMap,
+        writes: bool,
+        answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    ) -> Result<T, Status> {
+        let Some(time_left) = Deadline::of(metadata).time_left() else { return answer.await };
+        match timeout(time_left, answer).await {
+            Ok(answer) => answer,
+            Err(_) => Err(deadline_exceeded(self.upstream.is_known_leaderless().await, writes)),
+        }
+    }
+
+    /// Begins the span of a call, if spans are exported.
+    fn span(&self, op: &Op, metadata: &MetadataMap) -> Option<Box<RequestSpan>> {
+        RequestSpan::begin(metadata, || {
+            let cluster_id = format!("{:016x}", self.upstream.cluster_id());
+            let cluster = KeyValue::new("consensusctl.cluster.id", cluster_id);
+            let server = KeyValue::new("consensusctl.server", self.upstream.name());
+            (operation_name(op), vec![cluster, server])
+        })
+    }
+}
+
+/// Counts a call, even if its caller gives up.
+struct CallInProgress<'a> {
+    service: &'a SharedService,
+    caller: &'a Caller,
+    began: Instant,
+    kind: &'static str,
+    key: Option<Bytes>,
+}
+
+impl<'a> CallInProgress<'a> {
+    fn begin(service: &'a SharedService, caller: &'a Caller, op: &Op) -> Self {
+        service.activity.in_progress.fetch_add(1, Ordering::Relaxed);
+        Self {
+            service,
+            caller,
+            began: Instant::now(),
+            kind: operation_name(op),
+            key: op.first_key().cloned(),
+        }
+    }
+}
+
+impl Drop for CallInProgress<'_> {
+    fn drop(&mut self) {
+        let Self { service, caller, began, kind, key } = self;
+        service.activity.record(began.elapsed(), || Some((*kind, key.take(), service.describe(caller))));
+        service.activity.in_progress.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Waits for an answer, within the span if there is one.
+async fn within(
+    span: Option<Box<RequestSpan>>,
+    answer: impl Future<Output = ExecuteResult>,
+) -> ExecuteResult {
+    match span {
+        // In a box, because space for it would make every call larger.
+        Some(span) => Box::pin(span.run(answer)).await,
+        None => answer.await,
+    }
+}

@@ -1,0 +1,136 @@
+//! The way of a request to the store: the request is authenticated, is validated, waits in a fair queue, and is passed
+//! to the upstream. The store then authorizes the request.
+//!
+//! Rare steps are in boxes, because space for them would make every request larger.
+
+use consensusctl_client::proto::Header;
+use consensusctl_coordination::Freshness;
+use consensusctl_kv::{
+    AuthOp, AuthResponse, AuthResult, Command, KvError, Op, RangeRequest, RangeResponse, Response, validate,
+};
+use futures_util::FutureExt as _;
+use tonic::Status;
+
+use super::SharedService;
+use super::caller::Caller;
+use crate::admission::queues::AnsweredBy;
+use crate::api::claim::UserClaim;
+use crate::api::errors::{ExecuteResult, store_error};
+use crate::observe::audit;
+use crate::upstream::Ticket;
+use crate::upstream::read_points::ReadPoint;
+
+impl SharedService {
+    /// Orders and executes a command. `bytes` is the size of the request.
+    pub(crate) async fn execute(&self, caller: &Caller, command: Command, bytes: usize) -> ExecuteResult {
+        let _held = caller.hold_decoded(&command.op);
+        let ticket = self.admit(caller, &command.op, bytes, AnsweredBy::Cluster).await?;
+        if ticket.identity.is_read_only {
+            return Err(store_error(KvError::PermissionDenied));
+        }
+        if let Some(what) = command.op.administration() {
+            audit::requested(&what, &self.describe(caller));
+        }
+        self.upstream.execute(command, ticket).await
+    }
+
+    /// Reads linearizably. `op` must not write.
+    pub(crate) async fn read(&self, caller: &Caller, op: Op, bytes: usize) -> ExecuteResult {
+        if op.is_public()
+            && let Some(answer) = Box::pin(self.read_public(caller, &op)).await?
+        {
+            return Ok(answer);
+        }
+        let _held = caller.hold_decoded(&op);
+        if caller.flow.is_some()
+            && let Op::Range(range) = &op
+            && let Some(result_bytes) = self.upstream.bytes_to_reserve(range)
+        {
+            return Box::pin(self.read_with_reservation(caller, range, bytes, result_bytes)).await;
+        }
+        let ticket = self.admit(caller, &op, bytes, AnsweredBy::Cluster).await?;
+        if ticket.identity.is_read_only {
+            // The credential must stay out of the log.
+            self.upstream.catch_up(Freshness::Current).await?;
+            return self.upstream.read_nearest(op, ticket).await;
+        }
+        self.upstream.read(op, ticket).await
+    }
+
+    /// Reads state that may be old. If the upstream offers only the current state, the read is linearizable.
+    pub(super) async fn read_serializable(&self, caller: &Caller, op: Op, bytes: usize) -> ExecuteResult {
+        if !self.upstream.freshness_levels().contains(&Freshness::SinceStart) {
+            return Box::pin(self.read(caller, op, bytes)).await;
+        }
+        let _held = caller.hold_decoded(&op);
+        if !self.upstream.is_fresh_since_start() {
+            self.upstream.catch_up(Freshness::SinceStart).await?;
+        }
+        let ticket = self.admit(caller, &op, bytes, AnsweredBy::OwnState).await?;
+        self.upstream.read_nearest(op, ticket).await
+    }
+
+    /// Authenticates the caller, validates their operation, and waits in the fair queue.
+    async fn admit(
+        &self,
+        caller: &Caller,
+        op: &Op,
+        bytes: usize,
+        answered_by: AnsweredBy,
+    ) -> Result<Ticket, Status> {
+        let identity = self.identify(caller).await?;
+        validate(op, &self.settings.limits()).map_err(store_error)?;
+        let permit = match self.flow_of(caller, &identity) {
+            Some(flow) => Some(self.queues.admit(&flow, bytes, answered_by).await),
+            None => None,
+        };
+        Ok(Ticket { identity, bytes, permit })
+    }
+
+    /// Reads a range whose result may take up to `result_bytes`. Too many large results at once would exceed the
+    /// server's memory, and all miss their timeout. So a read reserves memory for the worst case, but waits for the
+    /// memory only if its result is large.
+    async fn read_with_reservation(
+        &self,
+        caller: &Caller,
+        range: &RangeRequest,
+        bytes: usize,
+        result_bytes: usize,
+    ) -> ExecuteResult {
+        let flow = self.flow(caller).await?;
+        let op = Op::Range(range.clone());
+        let reserve = || self.queues.fetches.acquire_many(&flow, result_bytes);
+        let _reservation = if let Some(reservation) = reserve().now_or_never() {
+            reservation
+        } else {
+            let ticket = self.admit(caller, &op, bytes, AnsweredBy::Cluster).await?;
+            if let Some(answer) = self.upstream.read_unreserved(range.clone(), ticket).await? {
+                return Ok(answer);
+            }
+            reserve().await
+        };
+        let ticket = self.admit(caller, &op, bytes, AnsweredBy::Cluster).await?;
+        self.upstream.read(op, ticket).await
+    }
+
+    /// Answers what anyone may ask, without a read of the caller's own. Returns `None` if the caller may have a read of
+    /// its own.
+    async fn read_public(&self, caller: &Caller, op: &Op) -> Result<Option<(Response, Header)>, Status> {
+        match (op, &caller.claim) {
+            (Op::Auth(AuthOp::Challenge(name)), _) => {
+                return self.authenticator.challenge(name.clone(), caller.flow.as_ref()).await.map(Some);
+            }
+            (Op::Range(_), UserClaim::Token(_) | UserClaim::Certificate(_)) => {
+                return Ok(None);
+            }
+            _ => {}
+        }
+        let ReadPoint { auth, revision, header } = self.upstream.read_points().next().await?;
+        let response = match op {
+            Op::Auth(_) => Response::Auth(AuthResponse { revision, result: AuthResult::Status(auth) }),
+            _ if auth.enabled => Response::Range(RangeResponse { revision, ..RangeResponse::default() }),
+            _ => return Ok(None),
+        };
+        Ok(Some((response, header)))
+    }
+}

@@ -1,0 +1,54 @@
+//! [`GatewayMaintenance`]: maintenance through a client of the cluster.
+
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::{Client, MemberRequest};
+use consensusctl_core::{Digest, NodeId};
+use tonic::Status;
+
+use crate::admission::fair_queue::Permit;
+use crate::admission::stream_limit::Share;
+use crate::api::errors::bad_transferee;
+use crate::upstream::maintenance::{HashScope, MaintenanceOps};
+use crate::upstream::snapshot::SnapshotResponses;
+use crate::upstream::{Upstream, snapshot};
+
+/// The maintenance operations of a gateway.
+pub(super) struct GatewayMaintenance<'a> {
+    /// The client that acts for the caller.
+    pub(super) client: Client,
+    pub(super) upstream: &'a dyn Upstream,
+}
+
+#[tonic::async_trait]
+impl MaintenanceOps for GatewayMaintenance<'_> {
+    async fn hash(&self, scope: HashScope, permit: Permit) -> Result<pb::HashKvResponse, Status> {
+        let header = self.upstream.header().await?;
+        let agreed = self.client.maintenance().hash_kv(scope.revision(header.revision)).await?;
+        drop(permit);
+        Ok(pb::HashKvResponse { header: Some(header), ..agreed })
+    }
+
+    async fn prepare_snapshot(&self) -> Result<(), Status> {
+        // A gateway has no log.
+        Ok(())
+    }
+
+    async fn snapshot(&self, _pinned: Option<Digest>, slot: Share) -> Result<SnapshotResponses, Status> {
+        snapshot::relay(&self.client, self.upstream.cluster_id(), slot).await
+    }
+
+    async fn move_leader(&self, to: NodeId) -> Result<(), Status> {
+        let cluster = self.client.maintenance();
+        let members = cluster.members().await?;
+        let voters: Vec<_> =
+            members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
+        if !voters.contains(&to.0) {
+            return Err(bad_transferee());
+        }
+        cluster.move_leader(&voters, to.0).await
+    }
+
+    async fn change_members(&self, request: &MemberRequest) -> Result<NodeId, Status> {
+        self.client.maintenance().change(request).await.map(NodeId)
+    }
+}

@@ -1,0 +1,50 @@
+//! [`GatewayObserver`]: observes whether a gateway keeps up with the cluster.
+
+use std::time::Duration;
+
+use consensusctl_coordination::{Availability, AvailabilityJudge, GatewayObservation, Obstacle};
+use consensusctl_core::Time;
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::feed::Feed;
+use crate::node::fanout::Subscriber;
+use crate::upstream::read_points::ReadPoints;
+
+/// How long a gateway keeps trying a stalled feed that nobody uses. After that, the next watch tries again.
+const FEED_RETRY_TIME: Duration = Duration::from_mins(1);
+
+/// What a gateway remembers between two observations of its availability.
+pub(super) struct GatewayObserver {
+    judge: AvailabilityJudge,
+    /// A subscriber that keeps a stalled feed running after its watches have ended, and the time until which it does
+    /// so.
+    stalled_feed: Option<(Subscriber, Instant)>,
+    started: Instant,
+}
+
+impl GatewayObserver {
+    pub(super) fn new() -> Self {
+        Self { judge: AvailabilityJudge::default(), stalled_feed: None, started: Instant::now() }
+    }
+
+    /// Compares the cluster's revision with the revision that the feed has received.
+    pub(super) async fn observe(&mut self, read_points: &ReadPoints, feed: &Feed) -> Availability {
+        let now = || Time::from_origin(self.started.elapsed());
+        let asked = now();
+        let revision = match read_points.recent().await {
+            Ok(point) => Some(point.revision.unsigned_abs()),
+            // The cluster answers, but is too busy to name its revision.
+            Err(error) if error.code() == Code::ResourceExhausted => Some(0),
+            Err(_) => None,
+        };
+        let received = feed.received().map(i64::unsigned_abs);
+        let availability = self.judge.gateway(now(), GatewayObservation { asked, revision, received });
+        let is_stalled = availability.obstacles().contains(&Obstacle::StalledFeed);
+        if is_stalled && self.stalled_feed.is_none() {
+            self.stalled_feed = Some((feed.subscribe(), Instant::now() + FEED_RETRY_TIME));
+        }
+        self.stalled_feed.take_if(|(_, until)| !is_stalled || *until <= Instant::now());
+        availability
+    }
+}

@@ -1,0 +1,32 @@
+//! [`UserIdentity`]: the identity under which requests are passed on.
+
+use std::sync::Arc;
+
+use consensusctl_client::Client;
+use consensusctl_kv::Credential;
+
+/// How a server acts for a caller. The default is anonymous.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UserIdentity {
+    /// What a node adds to the caller's requests.
+    pub(crate) credential: Credential,
+    /// The client with which a gateway passes the caller's requests on, if the caller has a token. The client has a
+    /// session of its own.
+    pub(crate) client: Option<Arc<Client>>,
+    /// Whether the caller may only read, and the credential must stay out of the log; see
+    /// [`Token::read_only_at`](consensusctl_kv::Token::read_only_at).
+    pub(crate) is_read_only: bool,
+}
+
+impl UserIdentity {
+    /// The name of the user.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.credential.user()
+    }
+
+    /// When the token expires, if there is one, in seconds since 1970.
+    pub(crate) fn expires(&self) -> Option<u64> {
+        let Credential::Delegation(delegation) = &self.credential else { return None };
+        Some(delegation.expires())
+    }
+}

@@ -1,0 +1,227 @@
+//! [`Upstream`]: how a server reaches the store.
+//!
+//! A [`node`] has a replica of the store. A [`gateway`] is a client of the cluster. The layers above see only the
+//! trait, and [`assembly`](crate::assembly) chooses the implementation.
+//!
+//! The *nearest state* is the state that is cheapest to read. For a node, that is its own replica, which may be
+//! behind. For a gateway, that is the current state of the cluster.
+//!
+//! The trait is used as a trait object, so that the services are compiled only once. A request to the store costs one
+//! boxed future.
+
+pub(crate) mod availability;
+pub(crate) mod gateway;
+pub(crate) mod identity;
+pub(crate) mod maintenance;
+mod no_space;
+pub(crate) mod node;
+pub(crate) mod read_points;
+mod snapshot;
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::WatchEnd;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::{Bearer, Header};
+use consensusctl_coordination::{Availability, Freshness};
+use consensusctl_core::transport::Subject;
+use consensusctl_kv::{Action, Alarm, Changes, Command, KeyRange, Op, RangeRequest, Renewal, Response};
+use consensusctl_node::NodeError;
+use consensusctl_telemetry::AlarmReport;
+use identity::UserIdentity;
+use maintenance::MaintenanceOps;
+use read_points::ReadPoints;
+use tonic::Status;
+
+use crate::admission::fair_queue::Permit;
+use crate::api::errors::ExecuteResult;
+use crate::api::flow::Flow;
+use crate::node::fanout::Subscriber;
+use crate::observe::exposition::Metrics;
+use crate::observe::sampler::Sampler;
+
+/// A read of past changes. The inner error ends only the watch that needs the changes.
+pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes, WatchEnd>, Status>> + Send>>;
+
+/// Completes when all changes up to a point have arrived.
+pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
+
+/// Signs the summaries of results, which a quorum client compares between replicas.
+pub(crate) trait SummarySigner: Sync {
+    /// Signs that the encoded request `range` with this nonce has the result `summary`. Returns the encoded signature,
+    /// or `None` if the server has no key.
+    fn sign(&self, nonce: u64, range: &Bytes, summary: &Bytes) -> Option<Bytes>;
+}
+
+/// What accompanies an admitted request to the store. The default is for an anonymous request of the server itself.
+#[derive(Default)]
+pub(crate) struct Ticket {
+    /// The identity under which the store authorizes the request.
+    pub(crate) identity: UserIdentity,
+    /// The size of the request.
+    pub(crate) bytes: usize,
+    /// The request's permit from the fair queue, which is kept for as long as the server works on the request.
+    pub(crate) permit: Option<Permit>,
+}
+
+impl Ticket {
+    /// The ticket for a small request that the server itself makes under a user's identity, without queueing.
+    pub(crate) fn unqueued(identity: UserIdentity) -> Self {
+        Self { identity, bytes: 0, permit: None }
+    }
+}
+
+/// The questions that an upstream can ask about the caller. Each question may wait, or refuse the caller, so an
+/// upstream asks only what it needs to know.
+#[tonic::async_trait]
+pub(crate) trait CallerAccess: Sync {
+    /// Authenticates the caller, and returns their identity.
+    async fn identity(&self) -> Result<UserIdentity, Status>;
+
+    /// Authenticates the caller, and returns the flow that their requests count towards.
+    async fn flow(&self) -> Result<Flow, Status>;
+
+    /// Refuses the caller unless the nearest state allows them `action`.
+    async fn authorize(&self, action: Action) -> Result<(), Status>;
+}
+
+/// The way from a server to the store: through a node's own replica, or through a gateway's client.
+#[tonic::async_trait]
+pub(crate) trait Upstream: Send + Sync {
+    // Facts about the server.
+
+    /// The name of this server in spans.
+    fn name(&self) -> String;
+
+    /// The id of the cluster; 0 if the id is not known.
+    fn cluster_id(&self) -> u64;
+
+    /// Whether this server has found a fault in its files, and so executes nothing more.
+    fn is_quarantined(&self) -> bool;
+
+    // Requests to the store.
+
+    /// Orders and executes a command.
+    async fn execute(&self, command: Command, ticket: Ticket) -> ExecuteResult;
+
+    /// Reads linearizably. `op` must not write.
+    async fn read(&self, op: Op, ticket: Ticket) -> ExecuteResult;
+
+    /// Reads the nearest state, which is only as fresh as the last [`catch_up`](Self::catch_up) has made it.
+    async fn read_nearest(&self, op: Op, ticket: Ticket) -> ExecuteResult;
+
+    /// How many bytes must be reserved to receive the result of a range; `None` if the read needs no reservation.
+    fn bytes_to_reserve(&self, range: &RangeRequest) -> Option<usize>;
+
+    /// Reads a range linearizably without a reservation. Returns `None` if the result is too large for that.
+    async fn read_unreserved(
+        &self,
+        range: RangeRequest,
+        ticket: Ticket,
+    ) -> Result<Option<(Response, Header)>, Status>;
+
+    /// The remaining time of a lease.
+    async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status>;
+
+    /// The signer for the summaries of this server's results. Fails if the server offers no summaries.
+    fn summary_signer(&self) -> Result<&dyn SummarySigner, Status>;
+
+    // The freshness of the nearest state.
+
+    /// The linearizable reads that all callers share.
+    fn read_points(&self) -> &ReadPoints;
+
+    /// The levels of freshness that the nearest state can have, the cheapest first. The last level is
+    /// [`Freshness::Current`]. A refusal is final only at the last level, because a user or a permission may be new.
+    fn freshness_levels(&self) -> &'static [Freshness];
+
+    /// Waits until the nearest state is at least as fresh as `freshness`.
+    async fn catch_up(&self, freshness: Freshness) -> Result<(), Status>;
+
+    /// Whether the nearest state already includes everything that was acknowledged before this server started.
+    fn is_fresh_since_start(&self) -> bool;
+
+    // Users and certificates.
+
+    /// Whether the cluster trusts this server to report what a caller's certificate says.
+    fn vouches_for_certificates(&self) -> bool;
+
+    /// Whether the certificate of a member or of the operator allows `action` without a login.
+    fn is_open_to(&self, subject: Subject, action: &Action) -> bool;
+
+    /// The identity under which this server acts for the holder of a client certificate with this name.
+    fn identity_of_certificate(&self, name: String) -> UserIdentity;
+
+    /// The identity under which this server acts for the sender of a secret, which may be forged. `None` if the secret
+    /// is not meant for this server.
+    fn identity_of_bearer(&self, bearer: Bearer) -> Option<UserIdentity>;
+
+    /// Whether auth is enabled, as far as is known without asking the cluster.
+    fn needs_login(&self) -> bool;
+
+    /// Whether a caller with an invalid token may count as anonymous, without asking the cluster whether auth is
+    /// enabled.
+    fn ignores_invalid_tokens(&self) -> bool;
+
+    /// Reads the challenge with which the login of a user begins. `flow` is the caller's flow.
+    async fn challenge(&self, user: String, flow: Option<&Flow>) -> ExecuteResult;
+
+    // Changes of keys.
+
+    /// Adds a subscriber to the store's changes. The subscriber is up to date only after a [`sync`](Self::sync).
+    fn subscribe(&self) -> Subscriber;
+
+    /// Waits until a subscriber has all changes that a caller of this server may know about.
+    fn sync(&self, subscriber: &Subscriber) -> Synced;
+
+    /// Reads the changes from revision `from` on, for a subscriber that has missed them.
+    fn past_changes(&self, subscriber: &Subscriber, keys: KeyRange, from: i64) -> PastChanges;
+
+    // Status and maintenance.
+
+    /// The header for a response about the current state of the store.
+    async fn header(&self) -> Result<pb::ResponseHeader, Status>;
+
+    /// The header for the responses of a stream that begins now, without a revision.
+    async fn stream_header(&self) -> Result<Header, Status>;
+
+    /// Whether this server is in contact with a cluster that has a leader.
+    async fn has_leader(&self) -> bool;
+
+    /// Whether a timeout can be blamed on a missing leader.
+    async fn is_known_leaderless(&self) -> bool;
+
+    /// Starts to observe whether this server keeps up with the cluster. Must be called within a tokio runtime.
+    fn observe_availability(self: Arc<Self>) -> Sampler<Availability>;
+
+    /// The fields of etcd's status that this server measures, and the alarms. Refuses a caller who may not inspect the
+    /// cluster.
+    async fn status(
+        &self,
+        caller: &dyn CallerAccess,
+    ) -> Result<(pb::StatusResponse, Vec<AlarmReport>), Status>;
+
+    /// The alarm for this server's own disk while the disk is full. The alarm is not part of the store: other nodes
+    /// have space, and this server could not write the alarm.
+    async fn disk_alarm(&self) -> Option<Alarm>;
+
+    /// The members of the cluster. `local_addr` is the address at which the caller reached this server.
+    async fn members(
+        &self,
+        caller: &dyn CallerAccess,
+        local_addr: Option<SocketAddr>,
+    ) -> Result<pb::MemberListResponse, Status>;
+
+    /// The maintenance operations, for a caller whose call has been authorized.
+    async fn maintenance<'a>(
+        &'a self,
+        caller: &dyn CallerAccess,
+    ) -> Result<Box<dyn MaintenanceOps + 'a>, Status>;
+
+    /// Adds the metrics that this kind of server has in addition to those of its ports.
+    async fn add_metrics(&self, metrics: &mut Metrics) -> Result<(), NodeError>;
+}

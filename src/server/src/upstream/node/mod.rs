@@ -1,0 +1,354 @@
+//! [`NodeUpstream`]: serves requests with a node's own replica.
+
+mod maintenance;
+mod metrics;
+mod requests;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::{Bearer, Header};
+use consensusctl_coordination::{Availability, AvailabilityJudge, Freshness, Summary};
+use consensusctl_core::transport::Subject;
+use consensusctl_core::{self as consensus, Encode as _, FaultModel, Time};
+use consensusctl_kv::{
+    Action, Alarm, AlarmKind, AuthOp, Command, Credential, KeyRange, Op, Payload, RangeRequest, Renewal,
+    Response, SystemPrincipal,
+};
+use consensusctl_node::NodeError;
+use consensusctl_telemetry::{AlarmReport, NodeStatus, SILENCE};
+use futures_util::FutureExt as _;
+use futures_util::stream::{StreamExt as _, unfold};
+use maintenance::NodeMaintenance;
+use metrics::add_node;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use super::availability::observation_interval;
+use super::identity::UserIdentity;
+use super::maintenance::MaintenanceOps;
+use super::no_space::SpaceAlarm;
+use super::read_points::{ReadPointSource, ReadPoints};
+use super::{CallerAccess, PastChanges, SummarySigner, Synced, Ticket, Upstream};
+use crate::admission::queues::Queues;
+use crate::api::errors::{ExecuteResult, node_error};
+use crate::api::flow::Flow;
+use crate::node::fanout::Subscriber;
+use crate::node::{Handle, membership};
+use crate::observe::exposition::Metrics;
+use crate::observe::sampler::{Sample, Sampler};
+
+/// How often a node that has had no read point since its start checks whether it can get a read point.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The upstream of a node.
+pub(crate) struct NodeUpstream {
+    node: Handle,
+    queues: Arc<Queues>,
+    read_points: ReadPoints,
+    space_alarm: SpaceAlarm,
+}
+
+impl NodeUpstream {
+    /// Creates the upstream of a node, and starts its shared reads. Must be called within a tokio runtime.
+    pub(crate) fn start(node: Handle, queues: Arc<Queues>) -> Self {
+        let read_points = ReadPoints::start(Arc::new(node.clone()));
+        Self { node, queues, read_points, space_alarm: SpaceAlarm::default() }
+    }
+
+    /// Whether the nodes of the cluster trust each other.
+    fn trusts_members(&self) -> bool {
+        self.node.fault_model() == FaultModel::Crash
+    }
+
+    fn header_of(&self, status: &NodeStatus) -> Header {
+        Header { cluster_id: self.node.cluster_id(), member_id: self.node.id(), epoch: status.replica.epoch }
+    }
+
+    /// The node's status with its measurements, and whether the node has a leader.
+    async fn observe(&self) -> (NodeStatus, bool) {
+        let ask = async {
+            let measurements = self.node.measurements().await.ok()?;
+            let status = NodeStatus { measurements, ..self.node.status(false).await.ok()? };
+            Some((status, self.has_leader().await))
+        };
+        // A node that has stopped, or whose core does not answer, has no leader.
+        timeout(SILENCE, ask).await.ok().flatten().unwrap_or_default()
+    }
+}
+
+#[tonic::async_trait]
+impl Upstream for NodeUpstream {
+    fn name(&self) -> String {
+        format!("node {}", self.node.id())
+    }
+
+    fn cluster_id(&self) -> u64 {
+        self.node.cluster_id()
+    }
+
+    fn is_quarantined(&self) -> bool {
+        self.node.is_quarantined()
+    }
+
+    async fn execute(&self, command: Command, ticket: Ticket) -> ExecuteResult {
+        // The node keeps the permit even if the caller gives up.
+        let node = self.node.holding(ticket.permit);
+        let credential = ticket.identity.credential;
+        if self.space_alarm.concerns(&command.op) {
+            self.space_alarm.check(|op| requests::read(&node, credential.clone(), op)).await?;
+        }
+        let payload = Payload::Client(credential, command);
+        requests::execute(&node, &payload).await.inspect_err(|status| self.space_alarm.on_refusal(status))
+    }
+
+    async fn read(&self, op: Op, ticket: Ticket) -> ExecuteResult {
+        let node = self.node.holding(ticket.permit);
+        requests::read(&node, ticket.identity.credential, op).await
+    }
+
+    async fn read_nearest(&self, op: Op, ticket: Ticket) -> ExecuteResult {
+        let node = self.node.holding(ticket.permit);
+        requests::read_serializable(&node, ticket.identity.credential, op).await
+    }
+
+    fn bytes_to_reserve(&self, _range: &RangeRequest) -> Option<usize> {
+        // A result shares its keys and values with the store.
+        None
+    }
+
+    async fn read_unreserved(
+        &self,
+        range: RangeRequest,
+        ticket: Ticket,
+    ) -> Result<Option<(Response, Header)>, Status> {
+        self.read(Op::Range(range), ticket).await.map(Some)
+    }
+
+    async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {
+        let flow = caller.flow().await?;
+        let _place = self.queues.lease_questions.acquire(&flow).await;
+        self.node.remaining_time(renewal).await
+    }
+
+    fn summary_signer(&self) -> Result<&dyn SummarySigner, Status> {
+        Ok(self)
+    }
+
+    fn read_points(&self) -> &ReadPoints {
+        &self.read_points
+    }
+
+    fn freshness_levels(&self) -> &'static [Freshness] {
+        &[Freshness::SinceStart, Freshness::Current]
+    }
+
+    async fn catch_up(&self, freshness: Freshness) -> Result<(), Status> {
+        let read_point = match freshness.read_point(self.read_points.first()) {
+            Some(known) => known,
+            None => self.read_points.next().await?.auth.applied,
+        };
+        self.node.wait_until_applied(read_point).await.map_err(node_error)
+    }
+
+    fn is_fresh_since_start(&self) -> bool {
+        let Some(first) = self.read_points.first() else { return false };
+        matches!(self.node.wait_until_applied(first).now_or_never(), Some(Ok(())))
+    }
+
+    fn vouches_for_certificates(&self) -> bool {
+        self.trusts_members()
+    }
+
+    fn is_open_to(&self, subject: Subject, action: &Action) -> bool {
+        match subject {
+            Subject::Operator => action.is_open_to(SystemPrincipal::Operator),
+            Subject::Node(id) => {
+                self.trusts_members()
+                    && self.node.configuration().get(id).is_some()
+                    && action.is_open_to(SystemPrincipal::Member)
+            }
+        }
+    }
+
+    fn identity_of_certificate(&self, name: String) -> UserIdentity {
+        UserIdentity { credential: Credential::Certificate(name), client: None, is_read_only: false }
+    }
+
+    fn identity_of_bearer(&self, bearer: Bearer) -> Option<UserIdentity> {
+        let is_read_only = matches!(bearer, Bearer::ReadOnly(_));
+        let delegation = match bearer {
+            Bearer::Token(token) => token.delegate_to(self.node.id()),
+            Bearer::ReadOnly(proof) if proof.is_read_only_at(self.node.id()) => proof,
+            Bearer::ReadOnly(_) => return None,
+        };
+        Some(UserIdentity {
+            credential: Credential::Delegation(Arc::new(delegation)),
+            client: None,
+            is_read_only,
+        })
+    }
+
+    fn needs_login(&self) -> bool {
+        self.node.needs_login()
+    }
+
+    fn ignores_invalid_tokens(&self) -> bool {
+        !self.node.needs_login()
+    }
+
+    async fn challenge(&self, user: String, _flow: Option<&Flow>) -> ExecuteResult {
+        // A quarantined node cannot catch up. Every other node checks the token against its own state.
+        let freshness = if self.is_quarantined() { Freshness::SinceStart } else { Freshness::Current };
+        self.catch_up(freshness).await?;
+        self.read_nearest(Op::Auth(AuthOp::Challenge(user)), Ticket::default()).await
+    }
+
+    fn subscribe(&self) -> Subscriber {
+        self.node.publisher().fanout.subscribe()
+    }
+
+    fn sync(&self, _subscriber: &Subscriber) -> Synced {
+        let synced = self.node.publisher().sync(&self.node);
+        Box::pin(async { synced.await.map_err(node_error) })
+    }
+
+    fn past_changes(&self, _subscriber: &Subscriber, keys: KeyRange, from: i64) -> PastChanges {
+        let node = self.node.clone();
+        Box::pin(async move {
+            let changes = node.publisher().past(&node, keys, from).await;
+            Ok(changes.map_err(node_error)?.map_err(Into::into))
+        })
+    }
+
+    async fn header(&self) -> Result<pb::ResponseHeader, Status> {
+        let status = self.node.status(false).await.map_err(node_error)?;
+        Ok(self.header_of(&status).at(status.revision))
+    }
+
+    async fn stream_header(&self) -> Result<Header, Status> {
+        let status = self.node.status(false).await.map_err(node_error)?;
+        Ok(self.header_of(&status))
+    }
+
+    async fn has_leader(&self) -> bool {
+        let knows_leader = self.node.status(false).await.is_ok_and(|status| status.replica.leader.is_some());
+        // A BFT replica keeps its view while no request waits, even if it is cut off.
+        knows_leader
+            && (self.node.fault_model() == FaultModel::Crash
+                || self.node.hears_quorum().await.unwrap_or(false))
+    }
+
+    async fn is_known_leaderless(&self) -> bool {
+        self.node.status(false).await.is_ok_and(|status| status.replica.leader.is_none())
+    }
+
+    fn observe_availability(self: Arc<Self>) -> Sampler<Availability> {
+        let started = Instant::now();
+        let samples = unfold((self, AvailabilityJudge::default()), move |(upstream, mut judge)| async move {
+            let (status, has_leader) = upstream.observe().await;
+            let now = Time::from_origin(started.elapsed());
+            let value = judge.node(now, &status, upstream.node.fault_model(), has_leader);
+            // Observing a node is cheap, so a node is observed all the time.
+            let sample = Sample { valid_for: observation_interval(&value), continues: true, value };
+            Some((sample, (upstream, judge)))
+        });
+        Sampler::start(samples.boxed(), true)
+    }
+
+    async fn status(
+        &self,
+        caller: &dyn CallerAccess,
+    ) -> Result<(pb::StatusResponse, Vec<AlarmReport>), Status> {
+        caller.authorize(Action::Inspect).await?;
+        let node = &self.node;
+        let mut status = node.status(false).await.map_err(node_error)?;
+        let has_leader = self.has_leader().await;
+        if status.disk_full {
+            status
+                .alarms
+                .push(AlarmReport { name: AlarmReport::NO_SPACE.to_owned(), member: Some(status.id) });
+        }
+        let response = pb::StatusResponse {
+            header: Some(self.header_of(&status).at(status.revision)),
+            db_size: status.store_bytes as i64,
+            db_size_quota: status.quota_bytes as i64,
+            leader: status.replica.leader.filter(|_| has_leader).unwrap_or(0),
+            raft_index: status.replica.committed,
+            raft_term: status.replica.epoch,
+            raft_applied_index: status.replica.applied,
+            is_learner: node.configuration().get(node.id()).is_some_and(|member| !member.votes()),
+            ..Default::default()
+        };
+        Ok((response, status.alarms))
+    }
+
+    async fn disk_alarm(&self) -> Option<Alarm> {
+        let status = self.node.status(false).await.ok()?;
+        status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: self.node.id() })
+    }
+
+    async fn members(
+        &self,
+        _caller: &dyn CallerAccess,
+        _local_addr: Option<SocketAddr>,
+    ) -> Result<pb::MemberListResponse, Status> {
+        let configuration = self.node.configuration();
+        let advertised = self.node.advertised().await.map_err(node_error)?;
+        let members = membership::members(&configuration, advertised);
+        Ok(pb::MemberListResponse { header: Some(self.header().await?), members })
+    }
+
+    async fn maintenance<'a>(
+        &'a self,
+        _caller: &dyn CallerAccess,
+    ) -> Result<Box<dyn MaintenanceOps + 'a>, Status> {
+        Ok(Box::new(NodeMaintenance { node: &self.node, upstream: self }))
+    }
+
+    async fn add_metrics(&self, metrics: &mut Metrics) -> Result<(), NodeError> {
+        add_node(metrics, &self.node).await
+    }
+}
+
+impl SummarySigner for NodeUpstream {
+    fn sign(&self, nonce: u64, range: &Bytes, summary: &Bytes) -> Option<Bytes> {
+        let statement = Summary::statement(self.node.cluster_id(), nonce, range, summary);
+        Some(self.node.sign(&statement)?.to_bytes())
+    }
+}
+
+#[tonic::async_trait]
+impl ReadPointSource for Handle {
+    async fn read_anonymously(&self, op: Op) -> ExecuteResult {
+        requests::read(self, Credential::default(), op).await
+    }
+
+    /// Waits until a read is wanted, or is likely to succeed. A node gets its first read point without being asked, so
+    /// that the node can serve serializable reads when it has lost the quorum.
+    async fn wait_for_first_read(&self, wanted: &Notify) {
+        while timeout(START_POLL_INTERVAL, wanted.notified()).await.is_err() {
+            match self.status(false).await {
+                Ok(status) if can_read(&status.replica) => return,
+                Ok(_) => {}
+                Err(_) => return wanted.notified().await,
+            }
+        }
+    }
+
+    fn on_first_read_point(&self) {
+        // In etcd's words, for which test harnesses wait.
+        tracing::info!("ready to serve client requests");
+    }
+}
+
+/// Whether a read is likely to succeed. A read that waits for replicas which are still starting would make a PBFT
+/// replica suspect its primary.
+fn can_read(replica: &consensus::Status) -> bool {
+    let reporting = replica.peers.iter().filter(|peer| peer.matched > 0).count();
+    replica.leader.is_some() && replica.applied > 0 && 2 * reporting >= replica.peers.len()
+}

@@ -1,0 +1,68 @@
+//! Passes requests to a node's replica, and converts the replies.
+
+use std::time::Duration;
+
+use consensusctl_client::proto::Header;
+use consensusctl_core::{RejectReason, Rejection};
+use consensusctl_kv::{Credential, Op, Payload, Read, Reply, Store};
+use consensusctl_node::{Handle, NodeError, NodeReply};
+use tokio::time::{Instant, sleep};
+
+use crate::api::errors::{ExecuteResult, node_error, store_error};
+
+/// The pause before a command is proposed again to a cluster that is overloaded.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
+
+type NodeAnswer = Result<NodeReply<Reply>, NodeError>;
+
+/// Orders and executes a command. While the cluster is overloaded, the command is proposed again.
+pub(super) async fn execute(node: &Handle<Store>, payload: &Payload) -> ExecuteResult {
+    let mut answer = node.execute(payload).await;
+    if is_overloaded(&answer) {
+        // In a box, because space for the retries would make every write larger.
+        answer = Box::pin(execute_later(node, payload)).await;
+    }
+    response(node, answer)
+}
+
+/// Reads linearizably.
+pub(super) async fn read(node: &Handle<Store>, credential: Credential, op: Op) -> ExecuteResult {
+    response(node, node.read(Read { credential, op }).await)
+}
+
+/// Reads the node's own state, which may be old.
+pub(super) async fn read_serializable(node: &Handle<Store>, credential: Credential, op: Op) -> ExecuteResult {
+    response(node, node.read_serializable(Read { credential, op }).await)
+}
+
+/// Whether a command was refused only because too many others are waiting, here or at the leader.
+fn is_overloaded(answer: &NodeAnswer) -> bool {
+    use RejectReason::{StorageSlow, TooManyRequests};
+    matches!(
+        answer,
+        Err(NodeError::Rejected(Rejection {
+            reason: TooManyRequests | StorageSlow,
+            never_executed: true,
+            ..
+        }))
+    )
+}
+
+/// Proposes a command until there is room for it, but no longer than a request may take. The command keeps its permit
+/// in the meantime, so later calls wait in the fair queue.
+async fn execute_later(node: &Handle<Store>, payload: &Payload) -> NodeAnswer {
+    let deadline = Instant::now() + node.request_timeout();
+    loop {
+        sleep(OVERLOAD_PAUSE).await;
+        let answer = node.execute(payload).await;
+        if !is_overloaded(&answer) || Instant::now() >= deadline {
+            return answer;
+        }
+    }
+}
+
+fn response(node: &Handle<Store>, answer: NodeAnswer) -> ExecuteResult {
+    let NodeReply { reply, epoch } = answer.map_err(node_error)?;
+    let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch };
+    Ok((reply.map_err(store_error)?, header))
+}
