@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A condition for being live or ready. The first four are etcd's.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Check {
+pub(crate) enum HealthCheck {
     SerializableRead,
     LinearizableRead,
     DataCorruption,
@@ -28,7 +28,7 @@ pub(crate) enum Check {
     Shutdown,
 }
 
-impl Check {
+impl HealthCheck {
     /// The check that an obstacle makes fail.
     fn failed_by(obstacle: Obstacle) -> Self {
         match obstacle {
@@ -53,8 +53,8 @@ pub(super) fn shared<T>(value: T) -> Sample<T> {
 }
 
 /// The text of the first obstacle that makes a check fail.
-pub(super) fn obstacle_to(check: Check, availability: &Availability) -> Option<String> {
-    availability.obstacles().iter().find(|it| Check::failed_by(**it) == check).map(Obstacle::to_string)
+pub(super) fn obstacle_to(check: HealthCheck, availability: &Availability) -> Option<String> {
+    availability.obstacles().iter().find(|it| HealthCheck::failed_by(**it) == check).map(Obstacle::to_string)
 }
 
 /// The health checks of a server's own replica. An error is the reason that the server reports.
@@ -140,7 +140,7 @@ impl ReplicaChecks for NodeChecks {
 
     async fn check_disk(&self) -> Result<(), String> {
         let availability = self.service.availability.current().await;
-        obstacle_to(Check::Disk, &availability).map_or(Ok(()), Err)
+        obstacle_to(HealthCheck::Disk, &availability).map_or(Ok(()), Err)
     }
 
     fn has_expired_certificate(&self) -> bool {

@@ -23,23 +23,23 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::checks::{Check, ReplicaChecks, ReplicaHealth, obstacle_to, shared, timely};
+use super::checks::{HealthCheck, ReplicaChecks, ReplicaHealth, obstacle_to, shared, timely};
 use super::metrics::metrics_of;
 use crate::api::version::{CLUSTER_VERSION, VERSION};
 use crate::etcd::json_gateway::document;
 use crate::observe::sampler::Sampler;
 use crate::service::SharedService;
 
-const READY: &[(&str, Check)] = &[
-    ("serializable_read", Check::SerializableRead),
-    ("data_corruption", Check::DataCorruption),
-    ("non_learner", Check::NonLearner),
-    ("disk", Check::Disk),
-    ("certificate", Check::Certificate),
-    ("shutdown", Check::Shutdown),
-    ("linearizable_read", Check::LinearizableRead),
+const READY: &[(&str, HealthCheck)] = &[
+    ("serializable_read", HealthCheck::SerializableRead),
+    ("data_corruption", HealthCheck::DataCorruption),
+    ("non_learner", HealthCheck::NonLearner),
+    ("disk", HealthCheck::Disk),
+    ("certificate", HealthCheck::Certificate),
+    ("shutdown", HealthCheck::Shutdown),
+    ("linearizable_read", HealthCheck::LinearizableRead),
 ];
-const LIVE: &[(&str, Check)] = READY.split_at(1).0;
+const LIVE: &[(&str, HealthCheck)] = READY.split_at(1).0;
 
 /// The values of a parameter in a query.
 fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
@@ -92,7 +92,7 @@ impl HealthService {
             .route("/metrics", get(async move |headers: HeaderMap| metrics_of(&service, &headers).await))
     }
 
-    async fn probe(&self, checks: &[(&str, Check)], query: &str) -> (StatusCode, String) {
+    async fn probe(&self, checks: &[(&str, HealthCheck)], query: &str) -> (StatusCode, String) {
         let health = match self.replica.read_state().await {
             Ok(health) => health,
             Err(why) => {
@@ -138,8 +138,10 @@ impl HealthService {
             return Err("RAFT NO LEADER".to_owned());
         }
         for (name, check) in if is_local { LIVE } else { READY } {
-            if !matches!(check, Check::DataCorruption | Check::NonLearner) && !is_excluded(query, name) {
-                let is_read = matches!(check, Check::SerializableRead | Check::LinearizableRead);
+            if !matches!(check, HealthCheck::DataCorruption | HealthCheck::NonLearner)
+                && !is_excluded(query, name)
+            {
+                let is_read = matches!(check, HealthCheck::SerializableRead | HealthCheck::LinearizableRead);
                 let prefix = if is_read { "RANGE ERROR:" } else { "" };
                 self.run(*check, &health).await.map_err(|why| format!("{prefix}{why}"))?;
             }
@@ -147,19 +149,19 @@ impl HealthService {
         Ok(())
     }
 
-    async fn run(&self, check: Check, health: &ReplicaHealth) -> Result<(), String> {
+    async fn run(&self, check: HealthCheck, health: &ReplicaHealth) -> Result<(), String> {
         let fail_if = |fails: bool, reason: &str| if fails { Err(reason.to_owned()) } else { Ok(()) };
         match check {
             // A replica whose health is known has read its own state.
-            Check::SerializableRead => Ok(()),
-            Check::LinearizableRead => timely(self.read_cluster()).await,
-            Check::DataCorruption => fail_if(health.is_corrupt, "alarm activated: CORRUPT"),
-            Check::NonLearner => fail_if(health.abstains, "this node does not vote"),
-            Check::Disk => self.replica.check_disk().await,
-            Check::Certificate => {
+            HealthCheck::SerializableRead => Ok(()),
+            HealthCheck::LinearizableRead => timely(self.read_cluster()).await,
+            HealthCheck::DataCorruption => fail_if(health.is_corrupt, "alarm activated: CORRUPT"),
+            HealthCheck::NonLearner => fail_if(health.abstains, "this node does not vote"),
+            HealthCheck::Disk => self.replica.check_disk().await,
+            HealthCheck::Certificate => {
                 fail_if(self.replica.has_expired_certificate(), "its certificate has expired")
             }
-            Check::Shutdown => fail_if(self.replica.is_stopping(), "this node is stopping"),
+            HealthCheck::Shutdown => fail_if(self.replica.is_stopping(), "this node is stopping"),
         }
     }
 
@@ -167,7 +169,7 @@ impl HealthService {
     /// up, for example while it is alone in a view change.
     async fn read_cluster(&self) -> Result<(), String> {
         if let Some(obstacle) =
-            obstacle_to(Check::LinearizableRead, &self.service.availability.current().await)
+            obstacle_to(HealthCheck::LinearizableRead, &self.service.availability.current().await)
         {
             return Err(obstacle);
         }

@@ -60,9 +60,9 @@ const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection slots of a process's ports.
 #[derive(Clone)]
-pub(crate) struct ConnectionSlots(Arc<Shared>);
+pub(crate) struct ConnectionSlots(Arc<SlotPool>);
 
-struct Shared {
+struct SlotPool {
     capacity: usize,
     /// The instant from which the connections' times of activity are counted.
     start: Instant,
@@ -140,7 +140,7 @@ impl ConnectionSlots {
 
     fn new(capacity: usize) -> Self {
         let open = Mutex::default();
-        Self(Arc::new(Shared {
+        Self(Arc::new(SlotPool {
             capacity,
             start: Instant::now(),
             open,

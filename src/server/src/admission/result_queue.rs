@@ -54,7 +54,7 @@ pub(super) struct ResultQueue {
 #[derive(Default)]
 struct Sending {
     /// The connections to which results are being sent.
-    receivers: BTreeMap<Flow, Receiver>,
+    receivers: BTreeMap<Flow, ResultReceiver>,
     /// The deadline of all receiving connections together. If they share a slow link, no single connection is to blame.
     deadline: Option<Instant>,
     /// When the receivers' deadlines were last checked. Thousands of waiters may ask for a check.
@@ -62,7 +62,7 @@ struct Sending {
     warning: RepeatedWarning,
 }
 
-struct Receiver {
+struct ResultReceiver {
     results: usize,
     /// When the connection becomes overdue. Every byte that the connection takes postpones the deadline.
     deadline: Instant,
@@ -150,7 +150,7 @@ impl Room {
     }
 
     pub(crate) fn begin_sending(self) -> Transfer {
-        let new = Receiver {
+        let new = ResultReceiver {
             results: 0,
             deadline: Instant::now() + GRACE_PERIOD,
             evicted: Arc::clone(&self.evicted),

@@ -116,14 +116,14 @@ impl CpuBudget {
 pub(crate) struct Throttle {
     budget: Arc<CpuBudget>,
     flow: Flow,
-    account: Mutex<Account>,
+    account: Mutex<CpuAccount>,
     /// Limits the concurrent reads of keys on a new connection. Closed when the connection is first established.
     first_ranges: Arc<Semaphore>,
 }
 
 #[derive(Debug, Default)]
-struct Account {
-    stage: Stage,
+struct CpuAccount {
+    stage: ThrottleStage,
     owed: Duration,
     /// The processor time that the connection has paid, and that the next answer refunds.
     paid: Duration,
@@ -132,7 +132,7 @@ struct Account {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
+enum ThrottleStage {
     #[default]
     Unanswered,
     Answered,
@@ -144,12 +144,12 @@ impl Throttle {
         Self { budget, flow, account: Mutex::default(), first_ranges: Arc::new(Semaphore::new(FIRST_RANGES)) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Account> {
+    fn lock(&self) -> MutexGuard<'_, CpuAccount> {
         self.account.lock().expect("no panic while the lock is held")
     }
 
     pub(crate) fn is_new(&self) -> bool {
-        self.lock().stage != Stage::Established
+        self.lock().stage != ThrottleStage::Established
     }
 
     /// Waits until the connection may be opened.
@@ -179,10 +179,10 @@ impl Throttle {
         let mut account = self.lock();
         account.control_frames = (account.control_frames + frames.control).saturating_sub(frames.calls);
         if account.control_frames > FLOOD_FRAMES {
-            account.stage = Stage::Unanswered;
+            account.stage = ThrottleStage::Unanswered;
             account.control_frames = 0;
         }
-        if account.stage == Stage::Established {
+        if account.stage == ThrottleStage::Established {
             return false;
         }
         account.owed += READ_COST
@@ -196,7 +196,7 @@ impl Throttle {
     /// Notes a call whose messages are compressed.
     pub(crate) fn on_compressed_call(&self) {
         let mut account = self.lock();
-        if account.stage != Stage::Established {
+        if account.stage != ThrottleStage::Established {
             account.owed += DECOMPRESSION_COST;
         }
     }
@@ -210,8 +210,8 @@ impl Throttle {
     /// Notes that the caller has taken an answer, or has proved to be a member.
     pub(crate) fn on_answer(&self) {
         let mut account = self.lock();
-        if account.stage != Stage::Established {
-            account.stage = Stage::Answered;
+        if account.stage != ThrottleStage::Established {
+            account.stage = ThrottleStage::Answered;
             self.budget.refund(std::mem::take(&mut account.paid));
         }
     }
@@ -219,9 +219,9 @@ impl Throttle {
     /// Notes that there is nothing to read.
     pub(crate) fn on_drained(&self) {
         let mut account = self.lock();
-        if account.stage == Stage::Answered {
+        if account.stage == ThrottleStage::Answered {
             self.budget.refund(account.paid);
-            *account = Account { stage: Stage::Established, ..Account::default() };
+            *account = CpuAccount { stage: ThrottleStage::Established, ..CpuAccount::default() };
             self.first_ranges.close();
         }
     }

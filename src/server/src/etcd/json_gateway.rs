@@ -135,7 +135,7 @@ pub(crate) fn with_json(services: &Router, max_message_bytes: usize, translation
     let max_body_bytes = max_message_bytes / 3 * 4;
     let mut router = services.clone();
     for (path, descriptor) in methods() {
-        let method = Method {
+        let method = JsonMethod {
             descriptor,
             max_body_bytes,
             services: services.clone(),
@@ -162,7 +162,7 @@ async fn not_a_post() -> Response {
 }
 
 /// A method that can be called with JSON.
-struct Method {
+struct JsonMethod {
     descriptor: MethodDescriptor,
     max_body_bytes: usize,
     /// The gRPC services that serve the translated calls.
@@ -171,7 +171,7 @@ struct Method {
     translations: FairQueue,
 }
 
-impl Method {
+impl JsonMethod {
     async fn respond(&self, request: Request) -> Response {
         let time = latest_response(&metadata_of(request.headers()));
         let response = async { self.call(request).await.unwrap_or_else(|status| error_response(&status)) };

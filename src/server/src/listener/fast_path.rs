@@ -91,16 +91,16 @@ pub(crate) fn respond(
     // A part is dropped once it has been written, which shows how fast the client reads.
     let parts = (0..data.len()).step_by(PART_BYTES).map(move |start| {
         let part = data.slice(start..data.len().min(start + PART_BYTES));
-        let progress = Progress(Arc::clone(&transfer), part.len());
+        let progress = TransferProgress(Arc::clone(&transfer), part.len());
         Frame::data(holding(part, progress))
     });
     grpc_response(stream::iter(parts.chain([success()])), call, connection)
 }
 
 /// A guard that advances a transfer by a number of bytes when it is dropped.
-struct Progress(Arc<Transfer>, usize);
+struct TransferProgress(Arc<Transfer>, usize);
 
-impl Drop for Progress {
+impl Drop for TransferProgress {
     fn drop(&mut self) {
         self.0.advance(self.1);
     }

@@ -61,11 +61,11 @@ pub(super) trait ReadPointSource: Send + Sync {
 
 /// The shared reads of a port, which end when this is dropped.
 pub(crate) struct ReadPoints {
-    shared: Arc<Shared>,
+    shared: Arc<SharedReader>,
     _task: JoinSet<()>,
 }
 
-struct Shared {
+struct SharedReader {
     source: Arc<dyn ReadPointSource>,
     wanted: Notify,
     rounds: watch::Sender<Rounds>,
@@ -97,7 +97,7 @@ impl ReadPoints {
             began: Instant::now(),
             arrived: None,
         });
-        let shared = Arc::new(Shared { source, wanted: Notify::new(), rounds, first: OnceLock::new() });
+        let shared = Arc::new(SharedReader { source, wanted: Notify::new(), rounds, first: OnceLock::new() });
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).run());
         Self { shared, _task: task }
@@ -143,7 +143,7 @@ impl ReadPoints {
     }
 }
 
-impl Shared {
+impl SharedReader {
     async fn run(self: Arc<Self>) {
         loop {
             if self.first.get().is_none() {
