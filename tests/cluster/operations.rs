@@ -140,20 +140,6 @@ impl Hosts {
         copy(&self.path(id, name), &self.path(id, "data"));
     }
 
-    /// Changes the configuration on all hosts, and restarts the nodes.
-    fn use_strict_protection(&mut self) {
-        let strict =
-            fs::read_to_string(&self.config).unwrap() + "\n[raft]\nrollback_protection = \"strict\"\n";
-        fs::write(&self.config, strict).unwrap();
-        self.nodes
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|id| self.install(id, "--laboratory"));
-        self.put("1");
-    }
-
     /// Writes through this node only.
     #[track_caller]
     fn put_at(&self, id: u64, key: &str) {
@@ -359,7 +345,6 @@ fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
 #[test]
 fn a_copy_from_when_a_node_was_alone_keeps_nothing_that_it_wrote_meanwhile() {
     let mut hosts = Hosts::new("raft", 1);
-    hosts.use_strict_protection();
     hosts.nodes.clear();
     copy(&hosts.path(1, "data"), &hosts.path(1, "alone"));
     hosts.start(1, &[]);

@@ -162,39 +162,6 @@ fn a_pbft_primary_with_a_repaired_log_keeps_its_data_but_not_its_key() {
 }
 
 #[test]
-fn with_strict_protection_an_old_copy_that_nobody_knows_of_loses_nothing() {
-    let lab = Lab::new(3, Mode::InProcess);
-    lab.write_config("[raft]\nrollback_protection = \"strict\"\n");
-    lab.start().ok();
-    lab.put("a", "old");
-    lab.run(&["cluster", "down"]).ok();
-    let dir = lab.node_dir(3);
-    let copied = lab.dir.path().join("copy");
-    copy(&dir, &copied);
-    lab.start().ok();
-    lab.run(&["kill", "2"]).ok();
-    lab.put("a", "new");
-    lab.run(&["kill", "1,3"]).ok();
-    assert!(fs::remove_dir_all(&dir).and_then(|()| fs::remove_file(dir.with_extension("anchor"))).is_ok());
-    copy(&copied, &dir);
-    // Together, these two have everything but the last write.
-    lab.run(&["cluster", "restart", "2,3"]);
-    let status = eventually("the reason", || {
-        let status = lab.run(&["status"]).stdout;
-        status.contains("1 of the 2 others needed have said what may be missing here").then_some(status)
-    });
-    assert!(status.contains("no leader"), "{status}");
-    let read = eventually("both nodes explain in time why they serve nobody", || {
-        let read = lab.run(&["kv", "get", "a", "--timeout", "2s"]);
-        assert_ne!(read.code, 0, "{read:?}");
-        (read.stderr.matches("no vote since the restart").count() == 2).then_some(read)
-    });
-    read.fails(1, "error: nothing was done: …\n…\n…\nhint: …");
-    lab.run(&["cluster", "restart", "1"]).ok();
-    assert_eq!(lab.get("a"), "new");
-}
-
-#[test]
 fn a_new_cluster_takes_over_the_keys_and_leases_of_an_etcd() {
     let lab = Lab::new(1, Mode::InProcess);
     if !is_installed("etcdctl", "etcd-client") {

@@ -171,7 +171,6 @@ pub fn open<P: Protocol, M: StateMachine>(
         configuration,
         data: data_dir.data_id(),
         incarnation,
-        restarted: !data_dir.is_new(),
         key_is_spent,
         seed: config.seed,
         now: config.now,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
-    Attack, Configuration, DataId, FaultModel, Keys, NodeId, Protocol, Scheme, SecretKey, StateMachine,
-    TrustedCheckpoint,
+    Attack, Configuration, DataId, FaultModel, InvalidOption, Keys, NodeId, Protocol, RemovedOption, Scheme,
+    SecretKey, StateMachine, TrustedCheckpoint,
 };
 use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, Credentials};
 use consensusctl_net::transport::Rule;
@@ -154,4 +154,20 @@ pub fn version<M: StateMachine>() -> Version {
 /// The id of a new data directory in a cluster that already exists.
 pub fn new_data_id() -> DataId {
     DataId::new(wall_time().0, rand::random())
+}
+
+/// Deletes the removed settings from a protocol's section of the configuration. Fails if such a setting asks for
+/// something that the protocol no longer does.
+pub fn drop_removed_options(
+    section: &mut toml::Table,
+    removed: &[RemovedOption],
+) -> Result<(), InvalidOption> {
+    for option in removed {
+        let Some(value) = section.remove(option.name) else { continue };
+        let is_harmless = value.as_str().is_some_and(|value| option.harmless_values.contains(&value));
+        if !is_harmless {
+            return Err(option.refusal());
+        }
+    }
+    Ok(())
 }

@@ -56,7 +56,6 @@
 //! | membership changes | `server/membership.rs`, [`consensusctl_core::Configuration`] | §6, Diss. §4 |
 //! | the log, in memory and on disk | `storage/log` | Diss. §5.1.2 |
 //! | crash recovery | `storage/recover`, `storage/disk.rs` | §5.1, Diss. §3.8 |
-//! | strict rollback protection | `server/rollback.rs`, `message/crash_vector.rs` | the sources that they name |
 //! | detecting lost committed entries | `server/loss.rs` | §5.4.3 |
 //!
 //! # Invariants
@@ -79,8 +78,6 @@
 //!    common.
 //! 10. A server whose data directory the configuration does not name grants no vote and does not campaign, and neither
 //!     candidates nor leaders count it.
-//! 11. With strict protection, a server that has restarted makes no promise before every quorum to which it may have
-//!     belonged includes a server that has answered its recovery request.
 //!
 //! # Deviations from the paper
 //!
@@ -118,9 +115,9 @@ mod server;
 mod simulated;
 mod storage;
 
+pub use message::Message;
 pub use message::check::Checker;
-pub use message::{CrashVector, Message};
-pub use options::{Options, RollbackProtection};
+pub use options::Options;
 pub use server::Raft;
 pub use storage::record::{Entry, Record, Term};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES};
+use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES, RemovedOption};
 use serde::{Deserialize, Serialize};
 
 const KIB: usize = 1024;
@@ -11,6 +11,14 @@ const MIB: usize = 1024 * KIB;
 /// The maximum number of entries, proposals or ids in one message, whatever the settings of its sender and its
 /// receiver.
 pub(crate) const MAX_MESSAGE_ITEMS: usize = 4096;
+
+/// The setting with which earlier versions chose between rollback markers and strict protection.
+pub(crate) const ROLLBACK_PROTECTION: RemovedOption = RemovedOption {
+    name: "rollback_protection",
+    harmless_values: &["marker", "anchor"],
+    remedy: "delete the setting on all nodes, and give each node a rollback marker (`node --marker`) in place of \
+             strict protection; see docs/explanation/fault-model.md#older-copies-of-data",
+};
 
 /// Raft's settings. Each limit bounds something that could otherwise grow without end. No setting limits what a server
 /// accepts from its leader, so the servers of a cluster may have different settings.
@@ -58,23 +66,6 @@ pub struct Options {
     pub catch_up_log_bytes: usize,
     /// The maximum number of snapshot pieces in flight to one follower.
     pub max_inflight_pieces: u32,
-    /// What protects the cluster against a server that restarts with an older copy of its data.
-    pub rollback_protection: RollbackProtection,
-}
-
-/// What protects the cluster against a server that restarts with an older copy of its data directory, and has forgotten
-/// its latest promises.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum RollbackProtection {
-    /// The only protection is the server's rollback marker, if there is a marker. The marker records the data
-    /// directory's durable position outside the directory.
-    #[default]
-    #[serde(alias = "anchor")]
-    Marker,
-    /// A server that restarts makes no promise until enough other servers have answered to reveal all its earlier
-    /// promises. More servers must run for this recovery than for a quorum.
-    Strict,
 }
 
 impl Default for Options {
@@ -97,7 +88,6 @@ impl Default for Options {
             max_log_bytes: 128 * MIB,
             catch_up_log_bytes: 1024 * MIB,
             max_inflight_pieces: 4,
-            rollback_protection: RollbackProtection::Marker,
         }
     }
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::{
     CommitPoint, Configuration, Input, Inspection, InvalidOption, Lsn, Message as _, NodeId, Pressure,
-    Protocol, RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
-    TrustedCluster, Vocabulary,
+    Protocol, RecoverError, Recovered, Refused, Release, Remains, RemovedOption, Salvaged, Setup, Shortage,
+    Status, Time, TrustedCluster, Vocabulary,
 };
 
 use crate::message::check::Checker;
 use crate::message::{Body, Message};
-use crate::options::{Options, RollbackProtection};
+use crate::options::{Options, ROLLBACK_PROTECTION};
 use crate::server::invariants::Before;
 use crate::server::leader::StepDown;
 use crate::server::snapshot::IncomingSnapshot;
@@ -32,6 +32,7 @@ impl Protocol for Raft {
     const CHOOSES_SUCCESSOR: bool = true;
     const RECONFIGURABLE: bool = true;
     const FIRST_EPOCH: Term = Term::ZERO.next();
+    const REMOVED_OPTIONS: &'static [RemovedOption] = &[ROLLBACK_PROTECTION];
 
     fn recover(setup: Setup<Options>, recovered: Recovered<'_, Record>) -> Result<Self, RecoverError> {
         Ok(Self { server: crate::storage::recover::recover(setup, recovered)?, state: RoleState::Follower })
@@ -42,14 +43,6 @@ impl Protocol for Raft {
         remains: Vec<Remains<Record>>,
     ) -> Vec<Result<Salvaged, RecoverError>> {
         crate::storage::recover::salvage(trusted, remains)
-    }
-
-    fn restarts_in_doubt(options: &Options) -> bool {
-        options.rollback_protection == RollbackProtection::Strict
-    }
-
-    fn survives_old_copy(&self) -> bool {
-        self.server.asks_others()
     }
 
     fn commit_point(&self) -> Option<CommitPoint> {
@@ -130,12 +123,11 @@ impl Protocol for Raft {
             RoleState::Candidate(campaign) => server.election.deadline.min(campaign.retry_deadline),
             RoleState::Leader(leader) => leader.deadline(),
         };
-        let doubt = server.recovery.deadline();
         let waiting = !server.clients.proposals.is_empty() || !server.clients.reads.is_empty();
         let retry = (waiting && !server.is_leader()).then_some(server.clients.retry_deadline);
         let receiving = server.snapshots.receiving.as_ref().and_then(IncomingSnapshot::deadline);
         let requests = [server.clients.proposals.deadline(), server.clients.reads.deadline()];
-        [Some(role), doubt, retry, receiving].into_iter().chain(requests).flatten().min()
+        [Some(role), retry, receiving].into_iter().chain(requests).flatten().min()
     }
 
     fn show_record(record: &Record, command: fn(&Bytes) -> String) -> String {
@@ -143,7 +135,7 @@ impl Protocol for Raft {
     }
 
     fn configuration(&self) -> &Arc<Configuration> {
-        self.server.newest_members()
+        self.server.configurations.latest()
     }
 
     fn decided_configuration(&self) -> &Arc<Configuration> {
@@ -184,20 +176,6 @@ impl Raft {
         let server = &self.server;
         if from == server.id {
             return ignore(out, from, &message, "it is from this server itself");
-        }
-        if let Body::Recovery(incarnation) = message.body {
-            return self.on_recovery(from, incarnation, out);
-        }
-        if message.body.counts() && !self.is_of_newest_incarnation(from, &message, out) {
-            return ignore(out, from, &message, "it is from an earlier incarnation of its sender");
-        }
-        if let Body::RecoveryResponse(response) = message.body {
-            return self.on_recovery_response(from, message.term, response, out);
-        }
-        let server = &self.server;
-        if server.recovery.is_in_doubt() {
-            server.ask_unknown(from, out);
-            return ignore(out, from, &message, "this server may have forgotten what it promised");
         }
         if message.term < server.term {
             return server.on_stale_message(from, &message, out);
@@ -247,16 +225,13 @@ impl Raft {
             (Body::AppendEntriesResponse(_) | Body::Forward(_) | Body::ReadIndex(_), None) => {
                 ignore_kind(out, from, kind, "not a leader");
             }
-            // Not traced: a leader that has stepped down gets one for every piece that was in flight. The other two
-            // were handled before, regardless of the term.
-            (Body::InstallSnapshotResponse(_), None) | (Body::Recovery(_) | Body::RecoveryResponse(_), _) => {
-            }
+            // Not traced: a leader that has stepped down gets one for every piece that was in flight.
+            (Body::InstallSnapshotResponse(_), None) => {}
         }
     }
 
     /// Runs everything that is due. Each part checks its own deadline, so an early call does nothing.
     fn on_timeout(&mut self, out: &mut Out) {
-        self.on_doubt_timeout(out);
         match self.leading().map(|mut leading| leading.on_timeout(out)) {
             None => self.on_election_timeout(out),
             Some(Err(StepDown(why))) => self.become_follower(self.server.term, why, out),

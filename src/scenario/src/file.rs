@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_core::FaultModel;
 use consensusctl_core::text::joined;
+use consensusctl_core::{FaultModel, RemovedOption};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use toml::Spanned;
@@ -316,5 +316,13 @@ impl Scenario {
             keys.any(|before| before.trim_end().rsplit([' ', '\t', '{', ',', '.']).next() == Some(key))
         };
         why.at(self.text.lines().position(sets).map_or(1, |index| index + 1))
+    }
+
+    /// Refuses a scenario that names a setting which its protocol no longer has.
+    pub fn refuse_removed_settings(&self, removed: &[RemovedOption]) -> Result<(), Mistake> {
+        match removed.iter().find(|option| self.cluster.settings.contains_key(option.name)) {
+            Some(option) => Err(self.at(option.name, Invalid::new(option.refusal().to_string()))),
+            None => Ok(()),
+        }
     }
 }

@@ -336,6 +336,14 @@ fn each_fault_of_a_scenario_has_its_effect_until_it_is_healed() {
 }
 
 #[test]
+fn a_scenario_with_a_removed_setting_is_refused() {
+    let text = "steps = 'wait 1s'\n[cluster.settings]\nrollback_protection = 'strict'";
+    let scenario = Scenario::parse("test", text).unwrap();
+    let mistake = Simulator::of::<Raft>().options_for(&scenario).unwrap_err();
+    assert!(format!("{mistake:?}").contains("was removed: delete the setting"), "{mistake:?}");
+}
+
+#[test]
 fn a_saved_run_has_the_digest_of_the_original() {
     let simulator = Simulator::of::<Raft>();
     for seed in 1..=6 {

@@ -48,7 +48,6 @@ const SETTINGS: &str = "\
     raft.keep_log_bytes           0          1073741824
     raft.max_log_bytes            1          4294967296
     raft.catch_up_log_bytes       0          4294967296
-    raft.rollback_protection      'strict'   'marker'
     pbft.request_timer_ms         20000      60000
     pbft.view_change_timer_ms     20000      60000
     pbft.max_timer_ms             20000      600000

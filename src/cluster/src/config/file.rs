@@ -10,6 +10,7 @@ use consensusctl_core::InvalidOption;
 use consensusctl_core::text::counted;
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_net::transport::is_wildcard;
+use consensusctl_node::drop_removed_options;
 use consensusctl_server::registry::{self, Entry, protocols};
 use consensusctl_server::{ApiSettings, MIN_CALL_MEMORY};
 use serde::Deserialize;
@@ -326,13 +327,15 @@ fn take_sections(
     let mut sections = BTreeMap::new();
     for entry in protocols() {
         let Some(section) = document.get_mut().remove(entry.name) else { continue };
-        let table = toml::Table::deserialize(ValueDeserializer::from(section.clone()))
+        let mut table = toml::Table::deserialize(ValueDeserializer::from(section.clone()))
             .map_err(|error| not_valid(text, &error))?;
-        (entry.check_options)(&table).map_err(|why| ParseError {
+        let invalid = |why: InvalidOption| ParseError {
             at: Some(position_of(&why, &section)),
             message: format!("[{}]: {why}", entry.name),
             hint: None,
-        })?;
+        };
+        drop_removed_options(&mut table, entry.removed_options).map_err(invalid)?;
+        (entry.check_options)(&table).map_err(invalid)?;
         sections.insert(entry.name, table);
     }
     Ok(sections)

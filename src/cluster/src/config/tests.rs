@@ -63,6 +63,21 @@ fn a_written_configuration_is_read_back_unchanged() {
 }
 
 #[test]
+fn strict_rollback_protection_is_refused_with_a_remedy() {
+    let refusal = refused("[raft]\nrollback_protection = \"strict\"");
+    let expected = "cluster.toml:2: [raft]: rollback_protection was removed: delete the setting";
+    assert!(refusal.starts_with(expected), "{refusal}");
+}
+
+#[test]
+fn a_file_with_the_former_default_of_a_removed_setting_stays_valid() {
+    for value in ["marker", "anchor"] {
+        let config = parse(&format!("[raft]\nrollback_protection = \"{value}\"")).unwrap();
+        assert_eq!(config, defaults(config.cluster_id));
+    }
+}
+
+#[test]
 fn invalid_files_are_refused_with_line_and_reason() {
     let cases = [
         ("nodes = 3\nport = 1", "cluster.toml:2: unknown field `port`"),

@@ -85,8 +85,6 @@ pub struct HandshakeSetup {
     pub process_id: u32,
     /// The address that the node advertises, as `host:port`.
     pub address: String,
-    /// Whether the protocol deals with an older copy of this directory by itself.
-    pub survives_old_copy: bool,
     /// The peers that must say what they remember before the node opens a link. These are all peers if the node
     /// bootstraps whenever its directory is empty. The set is empty if an operator decides when to bootstrap.
     pub witnesses: BTreeSet<NodeId>,
@@ -310,11 +308,11 @@ impl Handshake {
 
     /// Compares this incarnation with a rollback marker of another incarnation of the node.
     fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
-        let HandshakeSetup { key, run, survives_old_copy, .. } = &self.setup;
+        let HandshakeSetup { key, run, .. } = &self.setup;
         let is_old_copy = if !self.awaited.is_empty() && !self.markers.runs.has(last.incarnation) {
             true
         } else if last.data_id == run.found.data_id {
-            !survives_old_copy && (run.lacks(last) || !self.markers.runs.includes(last))
+            run.lacks(last) || !self.markers.runs.includes(last)
         } else {
             // A key belongs to one directory, because only that knows what was signed with it.
             key.is_some() || run.lacks(last)

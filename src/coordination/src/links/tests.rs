@@ -133,9 +133,8 @@ fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
     let witness = || witness(None, Time::ZERO);
     assert_eq!(told(run(None, DataId::new(14, 1), (14, 0), 15), witness()), (Some(20), false), "it joins");
 
-    let mut copy = run(None, DataId::BOOTSTRAP, (10, 40), 11);
-    copy.setup.survives_old_copy = true;
-    assert_eq!(told(copy, witness()), (Some(20), false), "an older copy");
+    let copy = run(None, DataId::BOOTSTRAP, (10, 40), 11);
+    assert_eq!(told(copy, witness()), (Some(20), true), "an older copy");
 
     let mut copy = run(None, DataId::BOOTSTRAP, (19, 40), 20);
     copy.on_durable(Lsn(41));
@@ -145,19 +144,6 @@ fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
     let mut witness = witness();
     greet(&mut run(None, DataId::new(90, 1), (90, 0), 91), &mut witness, Time::ZERO).unwrap();
     assert_eq!(told(run(None, DataId::new(30, 1), (30, 0), 31), witness), (Some(91), true), "it joins again");
-}
-
-#[test]
-fn only_a_node_that_asks_others_may_have_an_older_copy() {
-    let now = Time::ZERO;
-    for survives_old_copy in [false, true] {
-        let mut node = run(None, DataId::BOOTSTRAP, (0, 0), 30);
-        let mut witness = witness(None, now);
-        node.setup.survives_old_copy = survives_old_copy;
-        witness.setup.survives_old_copy = true;
-        greet_in_vain(&node, &mut witness, now);
-        assert_eq!(greet(&mut node, &mut witness, now).is_ok(), survives_old_copy);
-    }
 }
 
 #[test]

@@ -103,6 +103,9 @@ pub trait Protocol: Sized + Send + 'static {
 
     // Optional: checks of settings and messages.
 
+    /// The settings that only earlier versions of the protocol had.
+    const REMOVED_OPTIONS: &'static [RemovedOption] = &[];
+
     /// Refuses settings that cannot work.
     fn check_options(_options: &Self::Options) -> Result<(), InvalidOption> {
         Ok(())
@@ -197,18 +200,6 @@ pub trait Protocol: Sized + Send + 'static {
 
     // Optional: protection against older copies of a data directory.
 
-    /// Whether a node that restarts asks the others what it may have forgotten. If so, the cluster survives disks that
-    /// are silently replaced by older copies, one node at a time. The price is that nearly all nodes must run.
-    fn restarts_in_doubt(_options: &Self::Options) -> bool {
-        false
-    }
-
-    /// Whether this replica, which has just started, asks the others what it may have forgotten. If not, the replica
-    /// needs the usual protection against an older copy of its disk.
-    fn survives_old_copy(&self) -> bool {
-        false
-    }
-
     /// What the replica knows to be committed, in protocols that trust a leader and do not keep this in their log. The
     /// node keeps the commit point for its next incarnation.
     fn commit_point(&self) -> Option<CommitPoint> {
@@ -286,8 +277,6 @@ pub struct Setup<O> {
     pub data: DataId,
     /// The node's incarnation, which grows with every start of the node.
     pub incarnation: u64,
-    /// Whether the data directory was used before.
-    pub restarted: bool,
     /// Whether the replica has forgotten some of what it signed with its key. Then it must not use the key again.
     pub key_is_spent: bool,
     /// Seeds the replica's own random numbers, for example for its election timeout.
@@ -311,7 +300,6 @@ impl<O> Setup<O> {
             configuration: Configuration::without_addresses(members),
             data: DataId::BOOTSTRAP,
             incarnation: 1,
-            restarted: false,
             key_is_spent: false,
             seed: id.0,
             now: Time::ZERO,
@@ -617,6 +605,25 @@ impl InvalidOption {
     #[must_use]
     pub fn beside(self, other: &'static str) -> Self {
         Self { other: Some(other), ..self }
+    }
+}
+
+/// A setting that only earlier versions of a protocol had, and that existing files may still contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RemovedOption {
+    /// The setting's key in the protocol's section of `cluster.toml`.
+    pub name: &'static str,
+    /// The values that ask for what the protocol now always does. Earlier versions wrote the default value into every
+    /// file that they generated.
+    pub harmless_values: &'static [&'static str],
+    /// What an operator who has chosen another value must do.
+    pub remedy: &'static str,
+}
+
+impl RemovedOption {
+    /// The error that tells an operator what to do about the setting.
+    pub fn refusal(&self) -> InvalidOption {
+        InvalidOption::new(self.name, format!("was removed: {}", self.remedy))
     }
 }
 

@@ -100,7 +100,6 @@ impl MarkerFiles {
             instance: rand::random(),
             process_id: std::process::id(),
             address: config.member().map(|member| member.address.clone()).unwrap_or_default(),
-            survives_old_copy: replica.survives_old_copy(),
             shared_options: P::shared_options(options)
                 .into_iter()
                 .map(|(name, value)| (name.to_owned(), value))

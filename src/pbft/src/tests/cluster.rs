@@ -198,7 +198,6 @@ impl Cluster {
                 configuration: Configuration::without_addresses((1..=size).map(NodeId)),
                 data: DataId::BOOTSTRAP,
                 incarnation: 0,
-                restarted: false,
                 key_is_spent: false,
                 seed: id,
                 now: Time::ZERO,

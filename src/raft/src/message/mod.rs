@@ -2,17 +2,13 @@
 //! clients' requests to the leader.
 
 pub(crate) mod check;
-mod crash_vector;
 mod proto;
-
-use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Configuration, DataId, Heartbeat, Index, MessageKind, MessagePhase, Outline, Proposal, RejectReason,
-    RequestId, Scope, SnapshotMeta,
+    DataId, Heartbeat, Index, MessageKind, MessagePhase, Outline, Proposal, RejectReason, RequestId, Scope,
+    SnapshotMeta,
 };
-pub use crash_vector::CrashVector;
 
 use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
 
@@ -21,9 +17,6 @@ use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub(crate) term: Term,
-    /// The incarnations that the sender has heard of. Only messages that count towards a quorum, or that ask for a
-    /// vote, carry a crash vector.
-    pub(crate) crash_vector: CrashVector,
     pub(crate) body: Body,
 }
 
@@ -55,23 +48,6 @@ pub(crate) enum Body {
     /// repeats nothing from the request, because it may arrive late, when the sender of the request leads again in a
     /// later term.
     TermOver(Rpc),
-    /// A server that has restarted as this incarnation asks what the receiver knows (see `rollback`).
-    Recovery(u64),
-    RecoveryResponse(RecoveryResponse),
-}
-
-impl Body {
-    /// Whether this kind of message counts towards a quorum, or asks for a vote that will count.
-    pub(crate) const fn counts(&self) -> bool {
-        matches!(
-            self,
-            Self::RequestVote(_)
-                | Self::RequestVoteResponse(_)
-                | Self::AppendEntriesResponse(_)
-                | Self::InstallSnapshotResponse(_)
-                | Self::RecoveryResponse(_)
-        )
-    }
 }
 
 /// The RPCs that are answered even if their term is over.
@@ -212,22 +188,6 @@ pub(crate) struct ReadIndexResponse {
     pub(crate) index: Index,
 }
 
-/// A server's answer to a restarted server, which may have forgotten promises.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RecoveryResponse {
-    /// The incarnation of the restarted server, copied from the request.
-    pub(crate) incarnation: u64,
-    pub(crate) last_index: Index,
-    pub(crate) last_term: Term,
-    /// The newest configuration in the log.
-    pub(crate) configuration: Arc<Configuration>,
-    /// The last entry that the sender knows to be committed.
-    pub(crate) commit_index: Index,
-    pub(crate) commit_term: Term,
-    /// The sender's data directory, as in [`RequestVoteResponse`].
-    pub(crate) data: Option<DataId>,
-}
-
 impl consensusctl_core::Message for Message {
     const KINDS: &'static [MessageKind] = &[
         MessageKind::new("PreVote", MessagePhase::Election),
@@ -247,8 +207,6 @@ impl consensusctl_core::Message for Message {
         MessageKind::new("ForwardRejected", MessagePhase::Client),
         MessageKind::new("ReadIndex", MessagePhase::Client).serving_reads(),
         MessageKind::new("ReadIndexResponse", MessagePhase::Client).serving_reads(),
-        MessageKind::new("Recovery", MessagePhase::Election),
-        MessageKind::new("RecoveryResponse", MessagePhase::Election),
     ];
 
     fn kind(&self) -> &'static str {
@@ -270,8 +228,6 @@ impl consensusctl_core::Message for Message {
             Body::ForwardRejected(_) => "ForwardRejected",
             Body::ReadIndex(_) => "ReadIndex",
             Body::ReadIndexResponse(_) => "ReadIndexResponse",
-            Body::Recovery(_) => "Recovery",
-            Body::RecoveryResponse(_) => "RecoveryResponse",
         }
     }
 
@@ -282,7 +238,6 @@ impl consensusctl_core::Message for Message {
                 Body::InstallSnapshot(piece) => piece.data.len() + piece.meta.configuration.size(),
                 Body::Forward(forward) => forward.proposals.iter().map(proposal_size).sum(),
                 Body::ForwardRejected(rejected) => rejected.ids.len() * size_of::<RequestId>(),
-                Body::RecoveryResponse(response) => response.configuration.size(),
                 _ => 0,
             }
     }
@@ -325,8 +280,6 @@ impl consensusctl_core::Message for Message {
             Body::ReadIndex(_) => Outline::new("asks for a read point"),
             Body::ReadIndexResponse(response) => Outline::new("read point").number(response.index.0),
             Body::TermOver(_) => Outline::declining("the request's term is over"),
-            Body::Recovery(_) => Outline::new("asks what it may have forgotten"),
-            Body::RecoveryResponse(response) => Outline::new("last entry").number(response.last_index.0),
         };
         outline.of(self.term.0)
     }

@@ -118,22 +118,9 @@ impl Server {
         self.is_leader() || (self.election.leader.is_some() && heard)
     }
 
-    /// Why this server must not lead, if it may have restarted with an older copy of its data.
-    pub(crate) fn may_have_forgotten(&self) -> Option<&'static str> {
-        if self.recovery.is_in_doubt() {
-            return Some("no campaign: it may have forgotten what it promised");
-        }
-        let lacks_entries = !self.recovery.is_up_to_date((self.log.last_term(), self.log.last_index()));
-        lacks_entries.then_some("no campaign: it may have forgotten entries that others have had")
-    }
-
-    /// Why this server cannot campaign now: it may have forgotten promises, or its disk has stalled. With a stalled
-    /// disk, a server could neither vote for itself nor write as a leader.
+    /// Why this server cannot campaign now: its disk has stalled. With a stalled disk, a server could neither vote for
+    /// itself nor write as a leader.
     fn cannot_campaign(&self) -> Option<&'static str> {
-        let forgotten = self.may_have_forgotten();
-        if forgotten.is_some() {
-            return forgotten;
-        }
         let stalled = self.disk.lag(self.now) >= self.options.election_timeout_max();
         (stalled || !self.disk.is_hard_state_durable()).then_some("no campaign: the disk does not respond")
     }
@@ -260,7 +247,6 @@ impl Raft {
         let server = &mut self.server;
         if server.now >= server.election.deadline {
             server.reset_election_timer();
-            server.ask_about_missing_entries(out);
             if !server.may_campaign() {
                 server.forget_silent_leader();
                 server.ask_whether_removed(out);
@@ -285,20 +271,11 @@ impl Raft {
     /// least as up to date.
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote, out: &mut Out) {
         let server = &mut self.server;
-        let last = (request.last_term, request.last_index);
-        server.recovery.on_log(from, server.term, last);
         let has_live_leader = server.hears_from_leader() && !request.transfer;
-        let up_to_date = server.log.is_up_to_date(request.last_index, request.last_term)
-            && server.recovery.is_up_to_date(last);
-        let may_vote = match server.election.voted_for {
-            _ if request.pre_vote => true,
-            // Not even for the one that the disk names: after an earlier rollback, the vote may have gone to another.
-            _ if server.recovery.may_have_voted(server.term) => false,
-            vote => vote.is_none_or(|node| node == from),
-        };
+        let up_to_date = server.log.is_up_to_date(request.last_index, request.last_term);
+        let may_vote = request.pre_vote || server.election.voted_for.is_none_or(|node| node == from);
         let granted = !has_live_leader && up_to_date && may_vote && server.is_trusted();
         probe!("a server that has lost its data is asked to vote", if !server.is_trusted());
-        probe!(Rare, "a server may have voted before its rollback", if !may_vote && server.recovery.may_have_voted(server.term));
         if granted && !request.pre_vote {
             // The vote is granted here.
             assert!(!server.is_leader(), "a leader has voted for itself");

@@ -144,7 +144,7 @@ impl Server {
             "invariant 2: term and vote change from {then:?} to {now:?}"
         );
         let written = out.records[before.records..].iter().rev().find_map(|(_, record)| match record {
-            Record::HardState { term, voted_for, .. } => Some((*term, *voted_for)),
+            Record::HardState { term, voted_for } => Some((*term, *voted_for)),
             Record::Entry(_) | Record::Reset { .. } | Record::Commit(_) => None,
         });
         assert_eq!(written, Some(now), "invariant 2: the newest record has both term and vote");

@@ -17,7 +17,6 @@ mod progress;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 mod replication;
-pub(crate) mod rollback;
 pub(crate) mod snapshot;
 mod status;
 pub(crate) mod transfer;
@@ -35,10 +34,9 @@ use proposals::Proposals;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng as _;
 use reads::Reads;
-use rollback::RecoveryState;
 use snapshot::IncomingSnapshot;
 
-use crate::message::{Body, CrashVector, Message, Rpc};
+use crate::message::{Body, Message, Rpc};
 use crate::options::Options;
 use crate::storage::disk::Disk;
 use crate::storage::log::Log;
@@ -85,7 +83,6 @@ pub(crate) struct Server {
     pub(crate) commit_point: Option<CommitPoint>,
     pub(crate) lost: Option<LostCommit>,
 
-    pub(crate) recovery: RecoveryState,
     pub(crate) election: Election,
     pub(crate) clients: Clients,
     pub(crate) snapshots: Snapshots,
@@ -221,13 +218,7 @@ impl Server {
 
     /// A message that promises the records up to `promise`.
     pub(crate) fn outgoing(&self, to: NodeId, body: Body, promise: Lsn) -> Outgoing<Message> {
-        let crash_vector =
-            if body.counts() { self.recovery.crash_vector.clone() } else { CrashVector::default() };
-        Outgoing {
-            to,
-            message: Message { term: self.term, crash_vector, body },
-            after: self.disk.after(promise),
-        }
+        Outgoing { to, message: Message { term: self.term, body }, after: self.disk.after(promise) }
     }
 
     /// Sends a message that promises the records up to `promise`. Drops the message if messages are blocked, because
@@ -252,8 +243,7 @@ impl Server {
 
     /// Writes term and vote as one record.
     pub(crate) fn write_hard_state(&mut self, out: &mut Out) -> Lsn {
-        let crash_vector = self.recovery.crash_vector.clone();
-        let record = Record::HardState { term: self.term, voted_for: self.election.voted_for, crash_vector };
+        let record = Record::HardState { term: self.term, voted_for: self.election.voted_for };
         self.disk.write(self.now, record, &mut out.records)
     }
 

@@ -127,7 +127,7 @@ impl Server {
 
     /// Why this server does not take part, although it runs.
     fn why_not_counted(&self) -> Option<String> {
-        if let Some(why) = self.why_in_doubt().or_else(|| self.why_diverged()) {
+        if let Some(why) = self.why_diverged() {
             return Some(why);
         }
         if self.may_campaign() {

@@ -106,9 +106,6 @@ impl Raft {
         if server.disk.lag(server.now) >= server.options.election_timeout_min() {
             return ignore_kind(out, from, "TimeoutNow", "the disk does not respond");
         }
-        if let Some(why) = server.may_have_forgotten() {
-            return ignore_kind(out, from, "TimeoutNow", why);
-        }
         self.become_candidate(true, "the leader transfers its leadership", out);
     }
 }

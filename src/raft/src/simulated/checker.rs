@@ -16,7 +16,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
 
     fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {
         let write = match &record {
-            Record::HardState { term, voted_for, .. } => DiskWrite::HardState(*term, *voted_for),
+            Record::HardState { term, voted_for } => DiskWrite::HardState(*term, *voted_for),
             Record::Entry(entry) => DiskWrite::Entry(entry.index, entry.term),
             Record::Reset { index, term } => DiskWrite::Reset(*index, *term),
             Record::Commit(index) => return self.recorded_commit_is_true(node, *index),
@@ -63,8 +63,6 @@ impl InvariantChecker<Raft> for RaftInvariants {
         self.emptied(node, data);
         self.quorums.started(node, Some(replica));
         let view = self.view(node);
-        view.incarnation = replica.server.recovery.crash_vector.incarnation_of(node);
-        view.forgot_votes = true;
         view.snapshot = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
         view.written = DiskState::of(replica);
         view.durable = view.written.clone();
@@ -113,8 +111,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
     }
 
     fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
-        let trusted = !self.view(node).is_untrusted;
-        self.overhead.arrived(node, trusted, from, message);
+        self.overhead.arrived(node, from, message);
         self.quorums.arrived(node, from, message);
     }
 
@@ -152,10 +149,8 @@ impl InvariantChecker<Raft> for RaftInvariants {
     /// Term and commit index never go back. A leader is checked when it is elected, and when it commits.
     fn stepped(&mut self, node: NodeId, replica: &Raft) -> CheckResult {
         replica.assert_log_invariants();
-        self.release_forgotten_votes(node, replica);
         self.quorums.stepped(node, replica, &self.committed)?;
         Self::voters_may_lead(node, replica)?;
-        self.view(node).is_untrusted = !replica.server.is_trusted();
         let view = &self.views[node.prev().0 as usize];
         let term = replica.term();
         let commit = replica.commit_index();

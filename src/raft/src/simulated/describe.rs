@@ -56,11 +56,6 @@ pub(super) fn message(message: &Message) -> String {
         Body::ReadIndexResponse(response) => {
             format!("ReadIndexResponse of term {term}: {} at {}", named(response.attempt), response.index)
         }
-        Body::Recovery(incarnation) => format!("Recovery of term {term}: incarnation {incarnation}"),
-        Body::RecoveryResponse(response) => format!(
-            "RecoveryResponse of term {term}: incarnation {}, last entry {}@{}",
-            response.incarnation, response.last_index, response.last_term
-        ),
     }
 }
 

@@ -78,12 +78,6 @@ pub(super) enum DiskWrite {
 pub(super) struct NodeView {
     /// The data directory that this view describes.
     pub(super) data: DataId,
-    /// The incarnation in which the directory was replaced by an older copy with the same id.
-    pub(super) incarnation: u64,
-    /// Whether the votes that were forgotten in a rollback may still bind the server.
-    pub(super) forgot_votes: bool,
-    /// Whether no configuration that may still apply names the node's data directory.
-    pub(super) is_untrusted: bool,
     pub(super) durable: DiskState,
     pub(super) written: DiskState,
     /// Records that are written but not durable yet.

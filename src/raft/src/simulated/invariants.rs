@@ -91,20 +91,6 @@ impl RaftInvariants {
         }
     }
 
-    /// Lets a server with an older copy of its disk vote again in the terms that no answering server has heard of.
-    /// Nobody counts the old votes in those terms any longer.
-    pub(super) fn release_forgotten_votes(&mut self, node: NodeId, replica: &Raft) {
-        let recovery = &replica.server.recovery;
-        let view = &mut self.views[node.prev().0 as usize];
-        if view.forgot_votes && !recovery.is_in_doubt() {
-            view.forgot_votes = false;
-            let data = view.data;
-            self.votes.retain(|(term, voter, of), _| {
-                (*voter, *of) != (node, data) || recovery.may_have_voted(*term)
-            });
-        }
-    }
-
     /// Log matching: if two logs have an entry with the same index and term, it is the same entry and has the same
     /// predecessor. By induction, all entries before it are the same, too.
     pub(super) fn log_matching(
@@ -328,11 +314,6 @@ impl RaftInvariants {
         for (peer, data, index, next) in replica.progress() {
             if data.is_some_and(|data| data != self.views[peer.prev().0 as usize].data) {
                 continue; // The leader does not know yet that this server has lost its data.
-            }
-            if replica.server.recovery.crash_vector.incarnation_of(peer)
-                < self.views[peer.prev().0 as usize].incarnation
-            {
-                continue; // Or that it has got an older copy.
             }
             if next <= index {
                 let detail = format!(

@@ -1,9 +1,7 @@
 //! For each check of an incoming message, a message that breaks only that check.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use consensusctl_core::{Configuration, Epoch, Index};
+use consensusctl_core::{Epoch, Index};
 
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
 use crate::options::Options;
@@ -26,12 +24,6 @@ pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static 
         }};
     }
     lie!("a last entry of a later term", RequestVote(it) => it.last_term = later);
-    lie!("a last entry of a later term", RecoveryResponse(it) => it.last_term = later);
-    lie!("a commit of a later term", RecoveryResponse(it) => it.commit_term = it.last_term.next());
-    lie!("a commit after the last entry", RecoveryResponse(it) => it.commit_index = it.last_index.next());
-    lie!("a configuration after the last entry", RecoveryResponse(it) => {
-        it.configuration = Arc::new(placed(&it.configuration, it.last_index.next()));
-    });
     lie!("a hint after the conflict", AppendEntriesResponse(it) => {
         it.outcome = AppendOutcome::Conflict { prev_index: Index(1), index: Index(2), term: message.term };
     });
@@ -75,10 +67,4 @@ pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static 
 
 fn last_index(append: &AppendEntries) -> Index {
     append.entries.last().map_or(append.prev_index, |entry| entry.index)
-}
-
-fn placed(configuration: &Configuration, index: Index) -> Configuration {
-    let mut placed = configuration.clone();
-    placed.index = index;
-    placed
 }

@@ -18,7 +18,7 @@ use consensusctl_core::simulation::{Lie, LieSetup, Rng, Simulated};
 use invariants::RaftInvariants;
 
 use crate::message::Message;
-use crate::options::{Options, RollbackProtection};
+use crate::options::Options;
 use crate::server::Raft;
 use crate::storage::record::Record;
 
@@ -79,7 +79,6 @@ impl Simulated for Raft {
     }
 
     fn small_options(rng: &mut Rng) -> Options {
-        use RollbackProtection::{Marker, Strict};
         const KIB: usize = 1024;
         let snapshot_log_bytes = *rng.pick(&[2, 8, 32, 128]) * KIB;
         let keep_log_bytes = *rng.pick(&[0, 1, 4, 16]) * KIB;
@@ -95,7 +94,6 @@ impl Simulated for Raft {
             keep_log_bytes,
             max_log_bytes: 2 * keep_log_bytes + *rng.pick(&[8, 64]) * KIB,
             max_inflight_pieces: *rng.pick(&[1, 2, 4]),
-            rollback_protection: *rng.pick(&[Marker, Marker, Marker, Strict]),
             ..Options::default()
         }
     }

@@ -21,9 +21,6 @@ const MOST_STEPS: u32 = 20;
 #[derive(Debug, Default)]
 pub(super) struct Overhead {
     links: BTreeMap<(NodeId, NodeId), LinkState>,
-    /// The newest incarnation of each other node that a node has heard of. A leader begins again with a follower that
-    /// has a new incarnation.
-    incarnations: BTreeMap<(NodeId, NodeId), u64>,
     /// The number of steps of leaders so far.
     leader_steps: u64,
 }
@@ -91,20 +88,8 @@ impl Overhead {
         })
     }
 
-    /// Notes that a message has arrived at `node`. A node that is not `trusted`, because it was removed or has lost its
-    /// data, ignores a `Recovery`.
-    pub(super) fn arrived(&mut self, node: NodeId, trusted: bool, from: NodeId, message: &Message) {
-        let asks = match message.body {
-            Body::Recovery(incarnation) if trusted => Some((from, incarnation)),
-            _ => None,
-        };
-        for (other, incarnation) in message.crash_vector.iter().chain(asks) {
-            let known = self.incarnations.entry((node, other)).or_default();
-            if incarnation > *known {
-                *known = incarnation;
-                self.links.remove(&(node, other));
-            }
-        }
+    /// Notes that a message has arrived at `node`.
+    pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
         match &message.body {
             Body::AppendEntriesResponse(response) => {
                 if let Some(link) =

@@ -15,7 +15,7 @@ use consensusctl_core::{
 };
 
 use crate::simulated::describe::{appended, installed};
-use crate::{Body, CrashVector, Message, Options, Raft, Record, Rpc, Term};
+use crate::{Body, Message, Options, Raft, Record, Rpc, Term};
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -135,7 +135,6 @@ impl Cluster {
                 configuration: Configuration::without_addresses(members.clone()),
                 data: DataId::BOOTSTRAP,
                 incarnation: 0,
-                restarted: false,
                 key_is_spent: false,
                 seed: id,
                 now: Time::ZERO,
@@ -333,7 +332,6 @@ impl Cluster {
         let now = self.now;
         let node = self.node_mut(id);
         node.setup.now = now;
-        node.setup.restarted = node.setup.incarnation > 0;
         node.setup.incarnation += 1;
         let retained = node.retained;
         node.durable.retain(|(lsn, _)| *lsn >= retained);
@@ -404,15 +402,7 @@ impl Cluster {
 
     /// Delivers a message that no server has sent.
     pub(super) fn inject(&mut self, from: u64, to: u64, term: u64, body: Body) {
-        self.deliver(Envelope {
-            from,
-            to,
-            message: Message {
-                term: consensusctl_core::Epoch(term),
-                crash_vector: CrashVector::default(),
-                body,
-            },
-        });
+        self.deliver(Envelope { from, to, message: Message { term: consensusctl_core::Epoch(term), body } });
     }
 
     pub(super) fn deliver_kind(&mut self, kind: &str) -> bool {
@@ -651,10 +641,6 @@ pub(super) fn describe(message: &Message) -> String {
         }
         Body::ForwardRejected(rejected) => {
             format!(" {}: {}", counted(rejected.ids.len() as u64, "proposal", "proposals"), rejected.reason)
-        }
-        Body::Recovery(incarnation) => format!(" run {incarnation}"),
-        Body::RecoveryResponse(response) => {
-            format!(" run {} last={}@{}", response.incarnation, response.last_index, response.last_term)
         }
         Body::ReadIndex(attempt) => format!(" attempt {}", attempt.counter),
         Body::ReadIndexResponse(response) => {

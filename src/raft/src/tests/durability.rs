@@ -3,7 +3,7 @@
 use consensusctl_core::{Epoch, Index, NodeId, Role};
 
 use super::cluster::Cluster;
-use crate::{Body, CrashVector, Record};
+use crate::{Body, Record};
 
 #[test]
 fn a_vote_is_sent_only_after_term_and_vote_are_on_disk() {
@@ -28,11 +28,7 @@ fn term_and_vote_are_one_record_and_survive() {
     let hard_state = |record: &Record| matches!(record, Record::HardState { .. });
     assert_eq!(cluster.records(1).iter().filter(|record| hard_state(record)).count(), 1);
     // The follower learned the term from the request and voted immediately: two records, each with term and vote.
-    assert!(cluster.records(2).contains(&Record::HardState {
-        term: Epoch(1),
-        voted_for: Some(NodeId(1)),
-        crash_vector: CrashVector::default()
-    }));
+    assert!(cluster.records(2).contains(&Record::HardState { term: Epoch(1), voted_for: Some(NodeId(1)) }));
     cluster.restart(2);
     assert_eq!((cluster.raft(2).term(), cluster.raft(2).voted_for()), (Epoch(1), Some(NodeId(1))));
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated};
-use consensusctl_core::{FaultModel, Index, Input, NodeId};
+use consensusctl_core::{FaultModel, Input, NodeId};
 use consensusctl_telemetry::EventKind;
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, Inspection};
@@ -91,7 +91,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Fault::Kill | Fault::PowerLoss | Fault::TornWrites if up => {
                 let crash = crash_by(injection.fault, away, rng);
                 let effects = rng.below(*rng.clone().pick(&[1, 8, 40]));
-                self.nodes[n].pending_crash = Some(PendingCrash { effects, after: None, copy: None, crash });
+                self.nodes[n].pending_crash = Some(PendingCrash { effects, crash });
             }
             // A disk can have only one pending failure.
             Fault::MidWrite | Fault::FailSync | Fault::FailWrite if self.nodes[n].storage.armed.is_some() => {
@@ -205,9 +205,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
             return false;
         }
-        if self.restarts_in_doubt() && !self.knows_its_place(n) {
-            return false;
-        }
         let data = self.nodes[n].storage.data;
         let last_lsn = self.replica(n).log.last_lsn;
         let disk = self.nodes[n].disk.crash(&Crash::Lose);
@@ -217,34 +214,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let position = self.plan.schedule.partition_point(|earlier| earlier.number < injection.number);
             self.queue.at(self.now + rng.between(100_000, 4_000_000), SimEvent::Triggered(position));
         }
-        let Some(copy) = self.nodes[n].storage.copy.replace(now).filter(|_| self.may_get_old_copy()) else {
+        let Some(copy) = self.nodes[n].storage.copy.replace(now).filter(|_| self.may_lose_data()) else {
             return false;
         };
         let crash = crash_by(Fault::PowerLoss, away, rng);
-        if self.restarts_in_doubt() && rng.chance(500) {
-            // The node forgets what it promises in the next election, and is back before it ends.
-            let crash = NodeCrash { away: rng.between(1_000, 200_000), ..crash };
-            let after = self.nodes[n].replica.as_ref().map(|replica| replica.sequencer.status().epoch);
-            let effects = rng.below(12);
-            let copy = Some(copy);
-            self.nodes[n].pending_crash = Some(PendingCrash { effects, after, copy, crash });
-        } else {
-            self.crash_with_copy(n, &crash, copy);
-            if self.restarts_in_doubt()
-                && let Some(leader) = self.leader()
-                && rng.chance(500)
-            {
-                // It may be the only other node that has what was forgotten, and is back a little earlier or later.
-                let away = rng.between(away / 2, away + 1_000_000);
-                self.crash(leader, &crash_by(Fault::Kill, away, rng));
-            }
-        }
+        self.crash_with_copy(n, &crash, copy);
         true
     }
 
     /// The node crashes, and its disk is replaced by an older copy.
-    pub(crate) fn crash_with_copy(&mut self, n: usize, crash: &NodeCrash, copy: DiskCopy) {
-        let last = self.nodes[n].replica.as_ref().map_or(0, |replica| replica.sequencer.status().last);
+    fn crash_with_copy(&mut self, n: usize, crash: &NodeCrash, copy: DiskCopy) {
         self.crash(n, crash);
         if copy.durable == self.nodes[n].storage.highest_lsn && copy.data == self.nodes[n].storage.data {
             return; // It lacks at most a snapshot, on which no promise rests, so there is nothing to notice.
@@ -252,13 +231,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.nodes[n].disk = copy.disk;
         self.nodes[n].storage.lost_at = Some(self.now);
         self.nodes[n].storage.rolled_back = Some((copy.data, copy.last_lsn));
-        if self.restarts_in_doubt() {
-            self.nodes[n].storage.had = Some(self.observed.agreement.last().max(Index(last)));
-        } else {
-            self.nodes[n].storage.data = self.new_data_id(n);
-            self.spend_key(n);
-            self.plan_recovery();
-        }
+        self.nodes[n].storage.data = self.new_data_id(n);
+        self.spend_key(n);
+        self.plan_recovery();
     }
 
     /// Damages the disk, unless too many nodes are faulty already.
@@ -430,8 +405,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// tolerates in total.
     fn leave_some_away(&mut self, rng: &mut Rng) {
         let spare = self.spare();
-        let needs_all = self.restarts_in_doubt();
-        if spare == 0 || needs_all || self.plan.options.faults.is_none() || !rng.chance(500) {
+        if spare == 0 || self.plan.options.faults.is_none() || !rng.chance(500) {
             return;
         }
         let mut order: Vec<usize> =
@@ -466,7 +440,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let faults = self.plan.options.faults.clone();
         let n = rng.below(self.plan.participants.nodes as u64) as usize;
         let partitions: Vec<Fault> = PARTIAL.into_iter().filter(|fault| faults.has(*fault)).collect();
-        if !partitions.is_empty() && !self.restarts_in_doubt() {
+        if !partitions.is_empty() {
             let fault = *rng.pick(&partitions);
             let target = Target::Node(n);
             let lasts = u64::MAX - self.now;

@@ -131,9 +131,9 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
     })
 }
 
-/// Draws options with a scenario's settings, under which a minority may be down while other nodes restart.
+/// Draws valid options with a scenario's settings.
 pub(crate) fn protocol_options<P: Simulated>(scenario: &Scenario, rng: &mut Rng) -> P::Options {
-    let fits = |options: &P::Options| P::check_options(options).is_ok() && !P::restarts_in_doubt(options);
+    let fits = |options: &P::Options| P::check_options(options).is_ok();
     let drawn = (0..MAX_DRAWS).filter_map(|_| scenario.cluster.configure(P::small_options(rng))).find(fits);
     drawn.or_else(|| scenario.cluster.configure(P::Options::default())).unwrap_or_default()
 }

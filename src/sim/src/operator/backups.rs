@@ -169,8 +169,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let found = node.disk.crash(&Crash::Random(rng.any()));
             if !rng.chance(losses) && copy(&found, Path::new(DATA_DIR), &disk, &dir).is_ok() {
                 let marker = dir.with_extension("marker");
-                let known = node.storage.known();
-                if let Some(known) = known.filter(|_| !self.restarts_in_doubt()) {
+                if let Some(known) = node.storage.known() {
                     let owner = Identity { cluster_id: CLUSTER_ID, node: id, protocol: P::NAME.to_owned() };
                     known.write(&disk, &marker, &owner).expect("the disk for copies has no faults");
                 }

@@ -114,13 +114,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.members.committed.trusts(id, self.nodes[n].storage.data)
     }
 
-    /// Whether a disk may be replaced by an older copy. If nobody notices such a copy, only one node may have an older
-    /// copy at a time.
-    pub(crate) fn may_get_old_copy(&self) -> bool {
-        let is_first = !self.restarts_in_doubt() || !(0..self.nodes.len()).any(|n| self.is_behind(n));
-        is_first && self.may_lose_data()
-    }
-
     /// Whether another node may lose data. If membership changes take effect at once, the old members are needed until
     /// the new ones have the state.
     pub(crate) fn may_lose_data(&self) -> bool {
@@ -140,30 +133,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
             })
     }
 
-    /// Whether a node knows that it is a member, and that others vote. A node with a copy from before that time would
-    /// not know whom to ask. Such a copy is outside the fault model of protocols that restart in doubt.
-    pub(crate) fn knows_its_place(&mut self, n: usize) -> bool {
-        let node = &mut self.nodes[n];
-        let Some(replica) = &mut node.replica else { return false };
-        let others_vote = |known: &Configuration| known.ids().any(|id| id != node.id && known.is_voter(id));
-        let latest = replica.sequencer.protocol().configuration();
-        let applied = replica.executor.configuration();
-        latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(applied)
-    }
-
-    /// Whether a node lacks something that it had before its disk was replaced by an older copy. While the node lacks
-    /// that data, the other nodes must not lose it, too.
+    /// Whether a node with a new key has yet to catch up. Until then, the other nodes must not lose their data, too.
     fn is_behind(&self, n: usize) -> bool {
         let applied = self.nodes[n].replica.as_ref().map(|replica| replica.executor.state().applied);
-        self.nodes[n].storage.had.is_some_and(|had| applied.is_none_or(|applied| applied < had))
+        self.nodes[n].storage.key_accepted_at.is_some_and(|slot| applied.is_none_or(|applied| applied < slot))
     }
 
     /// Whether a node's disk lacks something that it once had, and nothing on its host says so.
     pub(super) fn hides_a_loss(&self, n: usize) -> bool {
         let storage = &self.nodes[n].storage;
-        if self.restarts_in_doubt() {
-            return storage.rolled_back.is_some() || self.is_behind(n);
-        }
         storage.rolled_back.is_some() && storage.marker.is_none()
     }
 

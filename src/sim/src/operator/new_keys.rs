@@ -70,7 +70,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let node = &mut self.nodes[id.prev().0 as usize];
             if node.key == KeyState::New && is_accepted {
                 node.key = KeyState::Valid;
-                node.storage.had = Some(configuration.index);
+                node.storage.key_accepted_at = Some(configuration.index);
             }
         }
     }

@@ -31,8 +31,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         // The whole host may have been rolled back, if a peer can tell.
-        let witness =
-            self.witness_against(n).filter(|_| !self.restarts_in_doubt() && self.handover.chance(500));
+        let witness = self.witness_against(n).filter(|_| self.handover.chance(500));
         self.nodes[n].storage.marker.take_if(|_| witness.is_some());
         let node = &self.nodes[n];
         let of_peers = PeerMarkers::read(&node.disk, Path::new(DATA_DIR)).unwrap_or_default();
@@ -40,7 +39,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let new_id = if node.storage.rolled_back.is_some() { node.storage.data } else { self.new_data_id(n) };
         let mut config = markers.inform(self.engine_config(n), new_id);
         config.keys = config.keys.trusting(self.operator.checkpoint);
-        config.known.take_if(|_| self.restarts_in_doubt() && !node.storage.is_exposed);
         let opened = match engine::open(Arc::new(node.disk.clone()), config, self.workload.machine()) {
             Ok(opened) => opened,
             Err(error) => return self.did_not_start(n, &error),
@@ -89,7 +87,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     fn started(&mut self, n: usize, opened: Opened<P, W::Machine>, links: Links) -> CheckResult {
-        let in_doubt = self.restarts_in_doubt();
         let node = &mut self.nodes[n];
         self.observed.stats.restarts += u64::from(node.incarnation > 0);
         self.observed.stats.torn_writes += u64::from(opened.recovery.torn.is_some());
@@ -103,7 +100,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         // this check.
         let rolled_back = node.storage.rolled_back.take().is_some();
         let is_exposed = std::mem::take(&mut node.storage.is_exposed);
-        if (rolled_back || is_exposed) && (recovery.is_old_copy || in_doubt) {
+        if (rolled_back || is_exposed) && recovery.is_old_copy {
             self.observed.stats.old_copies += 1;
             let protocol = opened.sequencer.protocol();
             self.observed.invariants.replaced(node.id, node.storage.data, protocol, snapshot.as_ref());
@@ -205,22 +202,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn crash_if_due(&mut self, n: usize) -> bool {
         let node = &mut self.nodes[n];
         let Some(pending_crash) = node.pending_crash.as_mut() else { return false };
-        let epoch = || node.replica.as_ref().map(|replica| replica.sequencer.status().epoch);
-        if pending_crash.after.is_some() && epoch() <= pending_crash.after {
-            return false;
-        }
         if pending_crash.effects > 0 {
             pending_crash.effects -= 1;
             return false;
         }
         let crash = pending_crash.crash.clone();
-        let copy = pending_crash.copy.take();
         self.observed.stats.crashes_between_effects += 1;
-        // Another node may have become faulty in the meantime.
-        match copy.filter(|_| self.may_get_old_copy()) {
-            Some(copy) => self.crash_with_copy(n, &crash, copy),
-            None => self.crash(n, &crash),
-        }
+        self.crash(n, &crash);
         true
     }
 

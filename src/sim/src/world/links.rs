@@ -95,7 +95,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             instance: node.incarnation.into(),
             process_id: node.incarnation,
             address: address_of(node.id),
-            survives_old_copy: replica.survives_old_copy(),
             ..HandshakeSetup::default()
         };
         let (handshake, commits) = markers.begin(setup, replica.commit_point());
@@ -342,10 +341,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn start_again(&mut self, n: usize, floor: Option<u64>) -> CheckResult {
         let is_old_copy = self.replica(n).links.handshake.remembered().old_copy.is_some();
         let storage = &self.nodes[n].storage;
-        if storage.rolled_back.is_none()
-            && storage.forgotten.is_none()
-            && !(self.restarts_in_doubt() && storage.had.is_some())
-        {
+        if storage.rolled_back.is_none() && storage.forgotten.is_none() {
             let detail =
                 format!("{} believes that it has forgotten something, but it has not", self.nodes[n].name());
             return Err(Violation::new("restarts-have-causes", detail));

@@ -34,7 +34,6 @@ use voting_clients::VotingClients;
 
 use crate::invariants::agreement::Agreement;
 use crate::invariants::overhead::Overhead;
-use crate::nemesis::faults::Fault;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
 use crate::nemesis::script::{self, Injected, Scripted};
@@ -196,7 +195,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Some(scenario) => script::protocol_options::<P>(scenario, &mut settings),
             None => P::small_options(&mut settings),
         };
-        let schedule = Self::schedule(&options, participants.nodes, &protocol);
+        let schedule = Self::schedule(&options, participants.nodes);
         let observed = RunObservations {
             invariants: P::InvariantChecker::new(&members, participants.bootstrap().len(), &adversaries),
             agreement: Agreement::default(),
@@ -255,7 +254,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The faults of a run.
-    fn schedule(options: &RunOptions, nodes: usize, protocol: &P::Options) -> Vec<Injection> {
+    fn schedule(options: &RunOptions, nodes: usize) -> Vec<Injection> {
         let mut schedule = options.schedule.clone().unwrap_or_else(|| {
             let faults = options.faults.applicable(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
             let triggers = probes::<P, W>().into_iter().filter(|probe| probe.kind == ProbeKind::Trigger);
@@ -266,14 +265,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if let Some(keep) = &options.keep {
             schedule.retain(|injection| keep.contains(&injection.number));
         }
-        if P::restarts_in_doubt(protocol) {
-            // With one node less, the others would wait for it. So there are more old copies instead.
-            let needs_all = [Fault::Rot, Fault::Wipe];
-            for injection in schedule.iter_mut().filter(|injection| needs_all.contains(&injection.fault)) {
-                injection.fault = Fault::OldCopy;
-            }
-            schedule.retain(|injection| options.faults.has(injection.fault));
-        }
         schedule
     }
 
@@ -283,11 +274,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             (WALL_CLOCK_START_MS + self.now / 1000)
                 .saturating_add_signed(self.nodes[n].wall_clock_error.unwrap_or(0)),
         )
-    }
-
-    /// Whether a node that restarts asks the others what it may have forgotten.
-    pub(crate) fn restarts_in_doubt(&self) -> bool {
-        P::restarts_in_doubt(&self.plan.settings)
     }
 
     /// Runs until the end, or until an invariant is violated.

@@ -128,11 +128,6 @@ pub(crate) enum KeyState {
 pub(crate) struct PendingCrash {
     /// The number of effects before the crash occurs.
     pub(crate) effects: u64,
-    /// The effects are counted only once the node is past this epoch, so that the crash is likely to come during a
-    /// vote.
-    pub(crate) after: Option<u64>,
-    /// The older copy by which the disk is replaced.
-    pub(crate) copy: Option<DiskCopy>,
     /// What the crash does to the disk, and how long the node stays down.
     pub(crate) crash: NodeCrash,
 }
@@ -202,8 +197,8 @@ pub(crate) struct Storage {
     pub(crate) rolled_back: Option<(DataId, Lsn)>,
     /// When the disk was last replaced.
     pub(crate) lost_at: Option<u64>,
-    /// The last slot that may have been on the disk when it was replaced.
-    pub(crate) had: Option<Index>,
+    /// The slot in which the members accepted the node's new key.
+    pub(crate) key_accepted_at: Option<Index>,
     /// Whether the node has a data directory, so that a missing one is an error.
     pub(crate) initialised: bool,
     /// If the disk will be damaged before the next start, the seed that determines where.

@@ -125,11 +125,6 @@ impl DataDir {
         self.data_id
     }
 
-    /// Whether the directory was created when it was opened.
-    pub fn is_new(&self) -> bool {
-        self.last_incarnation == self.data_id.first_incarnation()
-    }
-
     /// Gives a new id to a directory that has turned out to be an older copy, so that its promises no longer count.
     /// Under the new id, the other nodes treat this node as if it had lost its data.
     pub fn renew(&mut self, data_id: DataId) -> Result<(), WalError> {

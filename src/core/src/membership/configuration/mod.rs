@@ -246,23 +246,6 @@ impl Configuration {
         self.tally(agrees).is_quorum()
     }
 
-    /// Whether every quorum, with or without `id`, includes another member for which `asked` holds. A quorum of only
-    /// one member includes no other.
-    pub fn quorums_include(&self, id: NodeId, asked: impl Fn(NodeId) -> bool) -> bool {
-        self.groups().iter().all(|group| {
-            let others = group.iter().filter(|other| **other != id);
-            others.filter(|other| !asked(**other)).count() <= unasked(id, group)
-        })
-    }
-
-    /// The least number of other members that `id` must ask, so that every quorum includes a member that was asked.
-    pub fn others_to_ask(&self, id: NodeId) -> usize {
-        let needed = |group: &Vec<NodeId>| {
-            group.iter().filter(|other| **other != id).count().saturating_sub(unasked(id, group))
-        };
-        self.groups().iter().map(needed).max().unwrap_or_default()
-    }
-
     /// Whether a majority of the future voters agrees: those that vote once all goals are reached.
     pub fn will_have_quorum(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         let voters = self.members.iter().filter(|(_, member)| member.goal == Goal::Voter);
@@ -300,11 +283,6 @@ impl Configuration {
         let theirs = other.groups();
         ours.iter().any(|group| !group.is_empty() && theirs.contains(group))
     }
-}
-
-/// The largest number of other `voters` that cannot form a majority, even together with `id` if that member votes.
-fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
-    (voters.len() / 2).saturating_sub(usize::from(voters.contains(&id)))
 }
 
 /// The desired settings of a member.

@@ -51,6 +51,7 @@ pub(super) fn check(protocol: &Entry, scenario: &Scenario, engine: &Engine) -> R
         },
         _ => Ok(()),
     })?;
+    scenario.refuse_removed_settings(protocol.removed_options)?;
     let mut options = (protocol.default_options)();
     for (name, value) in &scenario.cluster.settings {
         let known = joined(options.keys());

@@ -11,7 +11,7 @@ use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::transport::{Subject, Wire};
 use consensusctl_core::{Keys, Lsn, NodeId, Protocol, Scheme, SecretKey};
 use consensusctl_telemetry::{Event, Position, Recorder, Terms};
-use consensusctl_wal::Run;
+use consensusctl_wal::{PeerMarkers, RollbackMarker, Run};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -217,17 +217,21 @@ fn issue(authority: &CertificateAuthority, id: NodeId) -> Credentials {
 
 fn handshake_at(address: String) -> Arc<SharedHandshake> {
     static RUNS: AtomicU64 = AtomicU64::new(1);
-    let run = Run { incarnation: RUNS.fetch_add(1, Ordering::Relaxed), ..Run::default() };
+    let incarnation = RUNS.fetch_add(1, Ordering::Relaxed);
+    // The replica finds all that its earlier incarnations wrote, so no peer takes it for an older copy.
+    let found = RollbackMarker { incarnation: incarnation - 1, ..RollbackMarker::default() };
+    let run = Run { incarnation, found };
+    let mut markers = PeerMarkers::default();
+    markers.runs.begin(&run);
     let setup = HandshakeSetup {
         cluster_id: 7,
         run,
         instance: run.incarnation,
         process_id: std::process::id(),
         address,
-        survives_old_copy: true,
         ..HandshakeSetup::default()
     };
-    let handshake = Handshake::new(setup, consensusctl_wal::PeerMarkers::default());
+    let handshake = Handshake::new(setup, markers);
     Arc::new(SharedHandshake::new(handshake, || Lsn::ZERO, drop))
 }
 

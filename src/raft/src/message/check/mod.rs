@@ -68,23 +68,7 @@ impl Checker {
             | Body::TimeoutNow
             | Body::ReadIndex(_)
             | Body::ReadIndexResponse(_)
-            | Body::Recovery(_)
             | Body::TermOver(_) => Ok(()),
-            Body::RecoveryResponse(response) => {
-                require(response.last_term <= term, "its last entry is from a later term")?;
-                require(
-                    response.commit_term <= response.last_term,
-                    "it has committed an entry of a later term than its last",
-                )?;
-                require(
-                    response.commit_index <= response.last_index,
-                    "it has committed beyond its last entry",
-                )?;
-                require(
-                    response.configuration.index <= response.last_index,
-                    "its configuration is newer than its last entry",
-                )
-            }
         }
     }
 }

@@ -3,13 +3,11 @@
 use consensusctl_core::{Configuration, Digest, Epoch, NodeId, SnapshotMeta};
 
 use super::*;
-use crate::{CrashVector, Entry, InstallSnapshot, Payload, RequestVote};
+use crate::{Entry, InstallSnapshot, Payload, RequestVote};
 
 fn verdict(body: Body) -> Result<(), &'static str> {
     let checker = Checker { max_entries: 2, max_proposals: 2 };
-    checker
-        .check(&Message { term: Epoch(5), crash_vector: CrashVector::default(), body })
-        .map_err(|refused| refused.why)
+    checker.check(&Message { term: Epoch(5), body }).map_err(|refused| refused.why)
 }
 
 fn append(entries: &[(u64, u64)], commit: u64) -> Body {

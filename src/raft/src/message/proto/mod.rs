@@ -26,6 +26,7 @@ const INSTALL_SNAPSHOT: usize = 2;
 const TIMEOUT_NOW: usize = 3;
 const FORWARD: usize = 4;
 const READ_INDEX: usize = 5;
+/// A lane without messages. Earlier builds of wire version 7 open this lane, and drop a link that lacks it.
 const RECOVERY: usize = 6;
 
 /// The maximum number of fields in an encoded message: enough for the longest list and all other fields.
@@ -75,37 +76,26 @@ impl Wire for Raft {
             Body::ForwardRejected(_) => Lane::Response(FORWARD),
             Body::ReadIndex(_) => Lane::Request(READ_INDEX),
             Body::ReadIndexResponse(_) => Lane::Response(READ_INDEX),
-            Body::Recovery(_) => Lane::Request(RECOVERY),
-            Body::RecoveryResponse(_) => Lane::Response(RECOVERY),
         }
     }
 
     fn encode(message: Message, buf: &mut impl BufMut) {
         let term = message.term.0;
-        let crash_vector = pack::crash_vector(&message.crash_vector);
         let encoded = match message.body {
-            Body::RequestVote(body) => pack::request_vote(term, &body, crash_vector).encode(buf),
-            Body::RequestVoteResponse(body) => {
-                pack::request_vote_response(term, &body, crash_vector).encode(buf)
-            }
+            Body::RequestVote(body) => pack::request_vote(term, &body).encode(buf),
+            Body::RequestVoteResponse(body) => pack::request_vote_response(term, &body).encode(buf),
             Body::Removed(index) => {
                 pb::RequestVoteResponse { term, removed_at: index.0, ..Default::default() }.encode(buf)
             }
             Body::AppendEntries(body) => pack::append_entries(term, &body).encode(buf),
-            Body::AppendEntriesResponse(body) => {
-                pack::append_entries_response(term, &body, crash_vector).encode(buf)
-            }
+            Body::AppendEntriesResponse(body) => pack::append_entries_response(term, &body).encode(buf),
             Body::InstallSnapshot(body) => pack::install_snapshot(term, body).encode(buf),
-            Body::InstallSnapshotResponse(body) => {
-                pack::install_snapshot_response(term, &body, crash_vector).encode(buf)
-            }
+            Body::InstallSnapshotResponse(body) => pack::install_snapshot_response(term, &body).encode(buf),
             Body::TimeoutNow => pb::TimeoutNowRequest { term }.encode(buf),
             Body::Forward(body) => pack::forward(term, body).encode(buf),
             Body::ForwardRejected(body) => pack::forward_rejected(term, &body).encode(buf),
             Body::ReadIndex(attempt) => pack::read_index(term, attempt).encode(buf),
             Body::ReadIndexResponse(body) => pack::read_index_response(term, body).encode(buf),
-            Body::Recovery(incarnation) => pb::RecoveryRequest { term, incarnation }.encode(buf),
-            Body::RecoveryResponse(body) => pack::recovery_response(term, &body, crash_vector).encode(buf),
             Body::TermOver(Rpc::RequestVote) => {
                 pb::RequestVoteResponse { term, term_over: true, ..Default::default() }.encode(buf)
             }
@@ -140,11 +130,10 @@ impl Wire for Raft {
             Lane::Response(FORWARD) => unpack::forward_rejected(&pb::ForwardResponse::decode(buf)?),
             Lane::Request(READ_INDEX) => unpack::read_index(&pb::ReadIndexRequest::decode(buf)?),
             Lane::Response(READ_INDEX) => unpack::read_index_response(&pb::ReadIndexResponse::decode(buf)?),
-            Lane::Request(RECOVERY) => {
-                let pb::RecoveryRequest { term, incarnation } = pb::RecoveryRequest::decode(buf)?;
-                Ok(unpack::message(term, Body::Recovery(incarnation)))
-            }
-            Lane::Response(RECOVERY) => unpack::recovery_response(pb::RecoveryResponse::decode(buf)?),
+            Lane::Request(RECOVERY) => Err(Malformed::Value {
+                field: "rpc",
+                why: "is no longer served: delete `rollback_protection` from the sender's settings",
+            }),
             Lane::Request(_) | Lane::Response(_) => {
                 Err(Malformed::Value { field: "rpc", why: "carries no messages in this direction" })
             }

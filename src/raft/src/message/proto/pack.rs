@@ -7,45 +7,27 @@ use super::pb;
 use super::pb::append_entries_response::{Conflict, Outcome as PbAppendOutcome, Refusal};
 use super::pb::install_snapshot_response::{End, Outcome as PbInstallOutcome};
 use crate::message::{
-    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, CrashVector, Forward, ForwardRejected,
-    InstallOutcome, InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RecoveryResponse,
-    RequestVote, RequestVoteResponse,
+    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Forward, ForwardRejected, InstallOutcome,
+    InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RequestVote, RequestVoteResponse,
 };
 use crate::storage::record::Entry;
 
-pub(super) fn crash_vector(crash_vector: &CrashVector) -> Vec<pb::ServerIncarnation> {
-    crash_vector
-        .iter()
-        .map(|(server, incarnation)| pb::ServerIncarnation { server: server.0, incarnation })
-        .collect()
-}
-
-pub(super) fn request_vote(
-    term: u64,
-    body: &RequestVote,
-    crash_vector: Vec<pb::ServerIncarnation>,
-) -> pb::RequestVoteRequest {
+pub(super) fn request_vote(term: u64, body: &RequestVote) -> pb::RequestVoteRequest {
     pb::RequestVoteRequest {
         term,
         last_log_index: body.last_index.0,
         last_log_term: body.last_term.0,
         pre_vote: body.pre_vote,
         leadership_transfer: body.transfer,
-        crash_vector,
     }
 }
 
-pub(super) fn request_vote_response(
-    term: u64,
-    body: &RequestVoteResponse,
-    crash_vector: Vec<pb::ServerIncarnation>,
-) -> pb::RequestVoteResponse {
+pub(super) fn request_vote_response(term: u64, body: &RequestVoteResponse) -> pb::RequestVoteResponse {
     pb::RequestVoteResponse {
         term,
         vote_granted: body.granted,
         data_id: body.data.map(|data| data.0),
         pre_vote: body.pre_vote,
-        crash_vector,
         ..Default::default()
     }
 }
@@ -73,11 +55,7 @@ fn entries(entries: &[Entry]) -> Vec<Bytes> {
     entries.iter().map(encode).collect()
 }
 
-pub(super) fn append_entries_response(
-    term: u64,
-    body: &AppendEntriesResponse,
-    crash_vector: Vec<pb::ServerIncarnation>,
-) -> pb::AppendEntriesResponse {
+pub(super) fn append_entries_response(term: u64, body: &AppendEntriesResponse) -> pb::AppendEntriesResponse {
     let outcome = match body.outcome {
         AppendOutcome::Matched(index) => PbAppendOutcome::MatchIndex(index.0),
         AppendOutcome::Conflict { prev_index, index, term } => {
@@ -85,13 +63,7 @@ pub(super) fn append_entries_response(
         }
         AppendOutcome::Full => PbAppendOutcome::Refusal(Refusal::Full.into()),
     };
-    pb::AppendEntriesResponse {
-        term,
-        round: body.round,
-        outcome: Some(outcome),
-        data_id: body.data.0,
-        crash_vector,
-    }
+    pb::AppendEntriesResponse { term, round: body.round, outcome: Some(outcome), data_id: body.data.0 }
 }
 
 pub(super) fn append_term_over(term: u64) -> pb::AppendEntriesResponse {
@@ -116,19 +88,13 @@ pub(super) fn install_snapshot(term: u64, body: InstallSnapshot) -> pb::InstallS
 pub(super) fn install_snapshot_response(
     term: u64,
     body: &InstallSnapshotResponse,
-    crash_vector: Vec<pb::ServerIncarnation>,
 ) -> pb::InstallSnapshotResponse {
     let outcome = match body.outcome {
         InstallOutcome::Next(number) => PbInstallOutcome::Next(number),
         InstallOutcome::Done => PbInstallOutcome::End(End::Done.into()),
         InstallOutcome::Failed => PbInstallOutcome::End(End::Failed.into()),
     };
-    pb::InstallSnapshotResponse {
-        term,
-        last_included_index: body.index.0,
-        outcome: Some(outcome),
-        crash_vector,
-    }
+    pb::InstallSnapshotResponse { term, last_included_index: body.index.0, outcome: Some(outcome) }
 }
 
 pub(super) fn install_term_over(term: u64) -> pb::InstallSnapshotResponse {
@@ -183,22 +149,4 @@ pub(super) fn read_index(term: u64, body: Attempt) -> pb::ReadIndexRequest {
 
 pub(super) fn read_index_response(term: u64, body: ReadIndexResponse) -> pb::ReadIndexResponse {
     pb::ReadIndexResponse { term, attempt: Some(attempt(body.attempt)), read_index: body.index.0 }
-}
-
-pub(super) fn recovery_response(
-    term: u64,
-    body: &RecoveryResponse,
-    crash_vector: Vec<pb::ServerIncarnation>,
-) -> pb::RecoveryResponse {
-    pb::RecoveryResponse {
-        term,
-        incarnation: body.incarnation,
-        last_log_index: body.last_index.0,
-        last_log_term: body.last_term.0,
-        configuration: body.configuration.to_bytes(),
-        crash_vector,
-        commit_index: body.commit_index.0,
-        commit_term: body.commit_term.0,
-        data_id: body.data.map(|data| data.0),
-    }
 }

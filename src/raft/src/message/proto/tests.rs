@@ -11,10 +11,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Forward, ForwardRejected, InstallOutcome,
-    InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RecoveryResponse, RequestVote,
-    RequestVoteResponse, Rpc,
+    InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RequestVote, RequestVoteResponse, Rpc,
 };
-use crate::{CrashVector, Entry, Payload};
+use crate::{Entry, Payload};
 
 fn index() -> impl Strategy<Value = Index> {
     any::<u64>().prop_map(Index)
@@ -148,37 +147,17 @@ fn body() -> impl Strategy<Value = Body> {
         (vec(request_id(), 0..5), proptest::sample::select(&REASONS[..]))
             .prop_map(|(ids, reason)| Body::ForwardRejected(ForwardRejected { ids, reason })),
         attempt().prop_map(Body::ReadIndex),
-        any::<u64>().prop_map(Body::Recovery),
-        (any::<u64>(), index(), epoch(), vec(any::<u64>(), 0..6), index(), epoch()).prop_map(
-            |(incarnation, last_index, last_term, members, commit_index, commit_term)| {
-                let configuration = Arc::new(configuration(last_index, members));
-                Body::RecoveryResponse(RecoveryResponse {
-                    incarnation,
-                    last_index,
-                    last_term,
-                    configuration,
-                    commit_index,
-                    commit_term,
-                    data: incarnation.checked_sub(1).map(DataId),
-                })
-            }
-        ),
         (attempt(), index())
             .prop_map(|(attempt, index)| Body::ReadIndexResponse(ReadIndexResponse { attempt, index })),
     ]
 }
 
 fn message() -> impl Strategy<Value = Message> {
-    let crash_vector = proptest::collection::btree_map(any::<u64>(), any::<u64>(), 0..4);
-    (epoch(), crash_vector, body()).prop_map(|(term, crash_vector, body)| {
-        let crash_vector = crash_vector.into_iter().map(|(id, incarnation)| (NodeId(id), incarnation));
-        let crash_vector = if body.counts() { crash_vector.collect() } else { CrashVector::default() };
-        Message { term, crash_vector, body }
-    })
+    (epoch(), body()).prop_map(|(term, body)| Message { term, body })
 }
 
 fn of_term(term: u64, body: Body) -> Message {
-    Message { term: Epoch(term), crash_vector: CrashVector::default(), body }
+    Message { term: Epoch(term), body }
 }
 
 fn lane() -> impl Strategy<Value = Lane> {
@@ -244,6 +223,12 @@ fn errors_name_the_missing_or_invalid_field() {
 fn a_lane_without_responses_refuses_them() {
     let error = Raft::decode(Lane::Response(TIMEOUT_NOW), Bytes::new()).unwrap_err();
     assert_eq!(error.to_string(), "field rpc carries no messages in this direction");
+}
+
+#[test]
+fn a_peer_with_strict_rollback_protection_is_told_to_delete_the_setting() {
+    let refusal = refused(Lane::Request(RECOVERY), &pb::RecoveryRequest {});
+    assert!(refusal.contains("delete `rollback_protection`"), "{refusal}");
 }
 
 /// Disk and network share one encoding: the message contains the log's bytes unchanged, and decoding does not copy

@@ -1,8 +1,6 @@
 //! Converts the messages of the proto file to Raft's own. Never panics: anything that is not a valid message is an
 //! error.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use consensusctl_core::transport::Malformed;
 use consensusctl_core::{
@@ -13,25 +11,16 @@ use super::pb::append_entries_response::{Outcome as PbAppendOutcome, Refusal};
 use super::pb::install_snapshot_response::{End, Outcome as PbInstallOutcome};
 use super::{pack, pb};
 use crate::message::{
-    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Body, CrashVector, Forward,
-    ForwardRejected, InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message, ReadIndexResponse,
-    RecoveryResponse, RequestVote, RequestVoteResponse, Rpc,
+    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Body, Forward, ForwardRejected,
+    InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message, ReadIndexResponse, RequestVote,
+    RequestVoteResponse, Rpc,
 };
 
 const MISSING: &str = "is missing";
 const UNKNOWN: &str = "has an unknown value";
 
 pub(super) fn message(term: u64, body: Body) -> Message {
-    Message { term: Epoch(term), crash_vector: CrashVector::default(), body }
-}
-
-/// Builds a message that carries a crash vector.
-fn counted(term: u64, crash_vector: &[pb::ServerIncarnation], body: Body) -> Message {
-    let crash_vector = crash_vector
-        .iter()
-        .map(|incarnation| (NodeId(incarnation.server), incarnation.incarnation))
-        .collect();
-    Message { crash_vector, ..message(term, body) }
+    Message { term: Epoch(term), body }
 }
 
 fn value(field: &'static str, why: &'static str) -> Malformed {
@@ -45,7 +34,7 @@ pub(super) fn request_vote(request: &pb::RequestVoteRequest) -> Message {
         last_index: Index(request.last_log_index),
         last_term: Epoch(request.last_log_term),
     };
-    counted(request.term, &request.crash_vector, Body::RequestVote(body))
+    message(request.term, Body::RequestVote(body))
 }
 
 pub(super) fn request_vote_response(response: &pb::RequestVoteResponse) -> Message {
@@ -60,7 +49,7 @@ pub(super) fn request_vote_response(response: &pb::RequestVoteResponse) -> Messa
         granted: response.vote_granted,
         data: response.data_id.map(DataId),
     };
-    counted(response.term, &response.crash_vector, Body::RequestVoteResponse(body))
+    message(response.term, Body::RequestVoteResponse(body))
 }
 
 pub(super) fn append_entries(request: pb::AppendEntriesRequest) -> Result<Message, Malformed> {
@@ -99,7 +88,7 @@ pub(super) fn append_entries_response(response: &pb::AppendEntriesResponse) -> R
         },
     };
     let body = AppendEntriesResponse { round: response.round, data: DataId(response.data_id), outcome };
-    Ok(counted(response.term, &response.crash_vector, Body::AppendEntriesResponse(body)))
+    Ok(message(response.term, Body::AppendEntriesResponse(body)))
 }
 
 pub(super) fn install_snapshot(request: pb::InstallSnapshotRequest) -> Result<Message, Malformed> {
@@ -128,7 +117,7 @@ pub(super) fn install_snapshot_response(
         },
     };
     let body = InstallSnapshotResponse { index: Index(response.last_included_index), outcome };
-    Ok(counted(response.term, &response.crash_vector, Body::InstallSnapshotResponse(body)))
+    Ok(message(response.term, Body::InstallSnapshotResponse(body)))
 }
 
 pub(super) fn forward(request: pb::ForwardRequest) -> Result<Message, Malformed> {
@@ -166,17 +155,4 @@ pub(super) fn read_index_response(response: &pb::ReadIndexResponse) -> Result<Me
     let attempt = attempt(response.attempt.as_ref())?;
     let body = ReadIndexResponse { attempt, index: Index(response.read_index) };
     Ok(message(response.term, Body::ReadIndexResponse(body)))
-}
-
-pub(super) fn recovery_response(response: pb::RecoveryResponse) -> Result<Message, Malformed> {
-    let body = RecoveryResponse {
-        incarnation: response.incarnation,
-        last_index: Index(response.last_log_index),
-        last_term: Epoch(response.last_log_term),
-        configuration: Arc::new(field("configuration", response.configuration)?),
-        commit_index: Index(response.commit_index),
-        commit_term: Epoch(response.commit_term),
-        data: response.data_id.map(DataId),
-    };
-    Ok(counted(response.term, &response.crash_vector, Body::RecoveryResponse(body)))
 }

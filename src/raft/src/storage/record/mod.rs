@@ -7,8 +7,6 @@ use consensusctl_core::{
     Committed, Configuration, Decode, DecodeError, Encode, Epoch, Index, NodeId, Proposal, Reader, RequestId,
 };
 
-use crate::message::CrashVector;
-
 /// Raft's name for an epoch.
 pub type Term = Epoch;
 
@@ -81,8 +79,8 @@ impl Entry {
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Record {
     /// The current term and the vote in it: one record, because a crash between two records would let a server vote
-    /// twice. The crash vector is empty without strict rollback protection.
-    HardState { term: Term, voted_for: Option<NodeId>, crash_vector: CrashVector },
+    /// twice.
+    HardState { term: Term, voted_for: Option<NodeId> },
     /// A log entry. This record replaces all earlier records of entries at its index and above.
     Entry(Entry),
     /// Discards all earlier entries. The log continues after this position; the snapshot covers everything up to it.
@@ -101,20 +99,18 @@ pub(crate) fn proposal_size(proposal: &Proposal) -> usize {
 const HARD_STATE: u8 = 1;
 const ENTRY: u8 = 2;
 const RESET: u8 = 3;
-/// The tag of a record like [`HARD_STATE`], followed by a crash vector that is not empty.
-const HARD_STATE_WITH_VECTOR: u8 = 4;
+/// The tag of a term and vote that an earlier version wrote under strict rollback protection. The record ends with a
+/// list of incarnations, which is skipped. This version never writes the tag.
+const STRICT_HARD_STATE: u8 = 4;
 const COMMIT: u8 = 5;
 
 impl Encode for Record {
     fn encode(&self, buf: &mut BytesMut) {
         match self {
-            Self::HardState { term, voted_for, crash_vector } => {
-                buf.put_u8(if crash_vector.is_empty() { HARD_STATE } else { HARD_STATE_WITH_VECTOR });
+            Self::HardState { term, voted_for } => {
+                buf.put_u8(HARD_STATE);
                 term.encode(buf);
                 voted_for.encode(buf);
-                if !crash_vector.is_empty() {
-                    crash_vector.encode(buf);
-                }
             }
             Self::Entry(entry) => {
                 buf.put_u8(ENTRY);
@@ -136,16 +132,13 @@ impl Encode for Record {
 impl Decode for Record {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         match reader.u8()? {
-            tag @ (HARD_STATE | HARD_STATE_WITH_VECTOR) => {
+            tag @ (HARD_STATE | STRICT_HARD_STATE) => {
                 let term = Epoch::decode(reader)?;
                 let voted_for = Option::decode(reader)?;
-                let has_vector = tag == HARD_STATE_WITH_VECTOR;
-                let crash_vector =
-                    if has_vector { CrashVector::decode(reader)? } else { CrashVector::default() };
-                if has_vector && crash_vector.is_empty() {
-                    return Err(DecodeError::Invalid { what: "the length of a crash vector", value: 0 });
+                if tag == STRICT_HARD_STATE {
+                    let _incarnations = Vec::<(NodeId, u64)>::decode(reader)?;
                 }
-                Ok(Self::HardState { term, voted_for, crash_vector })
+                Ok(Self::HardState { term, voted_for })
             }
             ENTRY => Entry::decode(reader).map(Self::Entry),
             RESET => Ok(Self::Reset { index: Index::decode(reader)?, term: Epoch::decode(reader)? }),

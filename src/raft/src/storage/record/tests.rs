@@ -18,20 +18,11 @@ fn entries() -> impl Strategy<Value = Entry> {
     })
 }
 
-fn crash_vector() -> impl Strategy<Value = CrashVector> {
-    let crash_vector = proptest::collection::btree_map(any::<u64>(), any::<u64>(), 0..4);
-    crash_vector.prop_map(|crash_vector| {
-        crash_vector.into_iter().map(|(id, incarnation)| (NodeId(id), incarnation)).collect()
-    })
-}
-
 fn records() -> impl Strategy<Value = Record> {
     prop_oneof![
-        (any::<u64>(), proptest::option::of(any::<u64>()), crash_vector()).prop_map(
-            |(term, vote, crash_vector)| {
-                Record::HardState { term: Epoch(term), voted_for: vote.map(NodeId), crash_vector }
-            }
-        ),
+        (any::<u64>(), proptest::option::of(any::<u64>())).prop_map(|(term, vote)| {
+            Record::HardState { term: Epoch(term), voted_for: vote.map(NodeId) }
+        }),
         entries().prop_map(Record::Entry),
         any::<(u64, u64)>()
             .prop_map(|(index, term)| Record::Reset { index: Index(index), term: Epoch(term) }),
@@ -49,7 +40,7 @@ proptest! {
         bytes in proptest::collection::vec(prop_oneof![0u8..5, any::<u8>()], 0..80),
     ) {
         let bytes = Bytes::from(bytes);
-        if let Ok(record) = Record::from_bytes(bytes.clone()) {
+        if let Ok(record) = Record::from_bytes(bytes.clone()) && bytes[0] != STRICT_HARD_STATE {
             prop_assert_eq!(record.to_bytes(), bytes.clone());
         }
         if let Ok(entry) = Entry::from_bytes(bytes.clone()) {
@@ -64,6 +55,19 @@ proptest! {
     }
 }
 
+#[test]
+fn term_and_vote_survive_from_a_log_that_was_written_under_strict_protection() {
+    let term = Epoch(13);
+    let voted_for = Some(NodeId(14));
+    let incarnations = vec![(NodeId(8), 9_u64), (NodeId(10), 11)];
+    let mut stored = BytesMut::new();
+    stored.put_u8(4);
+    term.encode(&mut stored);
+    voted_for.encode(&mut stored);
+    incarnations.encode(&mut stored);
+    assert_eq!(Record::from_bytes(stored.freeze()), Ok(Record::HardState { term, voted_for }));
+}
+
 /// These bytes are in the logs of existing clusters.
 #[test]
 fn the_encoding_is_pinned() {
@@ -71,15 +75,14 @@ fn the_encoding_is_pinned() {
     let proposal = Proposal { id, time: WallTime(4), command: "command".into() };
     let configuration = Arc::new(Configuration::without_addresses([NodeId(5)]));
     let entry = |payload| Record::Entry(Entry { index: Index(6), term: Epoch(7), payload });
-    let crash_vector = [(NodeId(8), 9), (NodeId(10), 11)].into_iter().collect();
     let records = [
-        Record::HardState { term: Epoch(12), voted_for: None, crash_vector: CrashVector::default() },
-        Record::HardState { term: Epoch(13), voted_for: Some(NodeId(14)), crash_vector },
+        Record::HardState { term: Epoch(12), voted_for: None },
+        Record::HardState { term: Epoch(13), voted_for: Some(NodeId(14)) },
         entry(Payload::Noop),
         entry(Payload::Command(proposal.clone())),
         entry(Payload::Configuration(configuration.clone(), None)),
         entry(Payload::Configuration(configuration, Some(proposal))),
         Record::Reset { index: Index(15), term: Epoch(16) },
     ];
-    assert_eq!(encoding_digest(&records), "ee3dada47cc20a2d");
+    assert_eq!(encoding_digest(&records), "1e3e6732f37fc03a");
 }

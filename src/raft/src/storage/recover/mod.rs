@@ -26,12 +26,10 @@ use rand_chacha::rand_core::SeedableRng as _;
 use super::disk::Disk;
 use super::log::Log;
 use super::record::{Entry, Record, Term};
-use crate::message::CrashVector;
 use crate::options::Options;
 use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
 use crate::server::reads::Reads;
-use crate::server::rollback::RecoveryState;
 use crate::server::{Clients, Election, Server, Snapshots};
 
 /// Rebuilds a server. See [`consensusctl_core::Protocol::recover`].
@@ -57,7 +55,6 @@ pub(crate) fn recover(
         Some((term, voted_for)) if term >= snapshot_term => (term, voted_for),
         _ => (snapshot_term, None),
     };
-    let recovery = RecoveryState::new(&setup, replay.crash_vector);
     let commit_index = replay.executed;
     let mut configurations = Configurations::new(first.clone());
     let later = |configuration: &Arc<Configuration>| configuration.index > replay.snapshot.0;
@@ -91,7 +88,6 @@ pub(crate) fn recover(
         applied: commit_index,
         commit_point: None,
         lost: None,
-        recovery,
         election,
         clients,
         snapshots: Snapshots {
@@ -159,7 +155,6 @@ struct Replay {
     last_lsn: Lsn,
     hard_state: Option<(Term, Option<NodeId>)>,
     hard_state_lsn: Lsn,
-    crash_vector: CrashVector,
     /// The log read so far; `None` before the first entry or reset.
     log: Option<Log>,
     /// Whether a reset has set the base. Otherwise older records were cut, and the base's term is unknown.
@@ -182,8 +177,7 @@ impl Replay {
         let last_lsn = std::mem::replace(&mut self.last_lsn, lsn);
         let applied = match record {
             _ if lsn <= last_lsn => Err(format!("it follows record {last_lsn}")),
-            Record::HardState { term, voted_for, crash_vector } => {
-                self.crash_vector = crash_vector;
+            Record::HardState { term, voted_for } => {
                 self.hard_state_lsn = lsn;
                 self.apply_hard_state(term, voted_for)
             }

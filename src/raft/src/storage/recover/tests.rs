@@ -12,11 +12,7 @@ fn entry(index: u64, term: u64) -> Record {
 }
 
 fn hard(term: u64, vote: u64) -> Record {
-    Record::HardState {
-        term: Epoch(term),
-        voted_for: (vote > 0).then_some(NodeId(vote)),
-        crash_vector: CrashVector::default(),
-    }
+    Record::HardState { term: Epoch(term), voted_for: (vote > 0).then_some(NodeId(vote)) }
 }
 
 fn reset(index: u64, term: u64) -> Record {
@@ -49,7 +45,6 @@ fn replay(
         configuration,
         data: DataId::BOOTSTRAP,
         incarnation: 1,
-        restarted: true,
         key_is_spent: false,
         seed: 1,
         now: Time::ZERO,
