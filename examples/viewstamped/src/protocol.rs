@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use consensusctl_core::transport::CanonicalWire;
 use consensusctl_core::{
-    Configuration, Input, InvalidOption, Lsn, Message as _, NodeId, Protocol, RecoverError, Recovered,
+    ByzantineFaults, Configuration, DisasterRecovery, FailureDetection, Input, InvalidOption, Lsn,
+    Message as _, NodeId, OptionRules, Presentation, Protocol, Reconfiguration, RecoverError, Recovered,
     Refused, Remains, Salvaged, Setup, Status, Time, TrustedCluster, Vocabulary,
 };
 
@@ -19,14 +20,6 @@ impl Protocol for Replica {
     type Checker = (Arc<[NodeId]>, usize);
 
     const NAME: &str = "viewstamped";
-    const VOCABULARY: Vocabulary = Vocabulary {
-        leader: "primary",
-        follower: "backup",
-        candidate: "changing view",
-        epoch: "view",
-        index: "op-number",
-        details: &[],
-    };
 
     fn recover(setup: Setup<Options>, recovered: Recovered<'_, Record>) -> Result<Self, RecoverError> {
         if setup.configuration.get(setup.id).is_none() {
@@ -56,8 +49,6 @@ impl Protocol for Replica {
         (self.others().collect(), self.options.max_op_bytes)
     }
 
-    // The remaining items have defaults.
-
     fn check(checker: &Self::Checker, from: NodeId, message: Message) -> Result<Message, Refused> {
         let (others, max_op_bytes) = checker;
         let flaw = if others.contains(&from) { message.flaw(*max_op_bytes) } else { Some("unknown sender") };
@@ -66,7 +57,11 @@ impl Protocol for Replica {
             None => Ok(message),
         }
     }
+}
 
+// The optional traits. A protocol that overrides nothing in them needs only `impl MinimalProtocol`.
+
+impl OptionRules for Replica {
     fn check_options(options: &Options) -> Result<(), InvalidOption> {
         options.check()
     }
@@ -75,7 +70,9 @@ impl Protocol for Replica {
     fn largest_record(options: &Options, _members: usize) -> u64 {
         options.max_op_bytes as u64 + 1024
     }
+}
 
+impl FailureDetection for Replica {
     fn leader_timeout(options: &Options) -> Duration {
         options.view_timeout()
     }
@@ -83,11 +80,28 @@ impl Protocol for Replica {
     fn working_leader(&self) -> Option<NodeId> {
         self.working_primary()
     }
+}
 
+impl Presentation for Replica {
+    const VOCABULARY: Vocabulary = Vocabulary {
+        leader: "primary",
+        follower: "backup",
+        candidate: "changing view",
+        epoch: "view",
+        index: "op-number",
+        details: &[],
+    };
+}
+
+impl DisasterRecovery for Replica {
     fn salvage(cluster: &TrustedCluster, disks: Vec<Remains<Record>>) -> Vec<Result<Salvaged, RecoverError>> {
         recovery::salvage(cluster, disks).into_iter().map(Ok).collect()
     }
 }
+
+impl Reconfiguration for Replica {}
+
+impl ByzantineFaults for Replica {}
 
 /// Messages travel in their derived encoding, so the protocol needs no proto file.
 impl CanonicalWire for Replica {}

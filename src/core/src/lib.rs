@@ -65,6 +65,8 @@
 //!     }
 //! }
 //!
+//! impl MinimalProtocol for Solo {} // Takes the defaults of all optional traits.
+//!
 //! impl CanonicalWire for Solo {} // For real nodes. It needs `Encode` and `Decode` for `Ping`.
 //!
 //! impl Simulated for Solo {
@@ -85,8 +87,23 @@
 //! |---|---|
 //! | [`Protocol`] | `Message`, `Record`, `Options`, `Checker`, `NAME`, `recover`, `checker`, `handle`, `deadline`, `configuration`, `status` |
 //! | [`Message`] | `KINDS`, `kind` |
+//! | [`MinimalProtocol`] | none |
 //! | [`CanonicalWire`](transport::CanonicalWire) | none. A protocol with a proto file of its own implements [`Wire`](transport::Wire) instead |
 //! | [`Simulated`](simulation::Simulated) | `InvariantChecker` |
+//!
+//! # Optional traits
+//!
+//! To override a default, implement these six traits in place of [`MinimalProtocol`]. An empty implementation keeps the
+//! defaults of its trait. Either way, the protocol is a [`FullProtocol`], which the engine can run.
+//!
+//! | trait | concern |
+//! |---|---|
+//! | [`OptionRules`] | which settings are valid, and which settings all replicas must share |
+//! | [`FailureDetection`] | how soon a replica notices that its leader or its quorum is gone |
+//! | [`Presentation`] | the protocol's own terms in commands, logs and the web UI |
+//! | [`Reconfiguration`] | membership changes and leadership transfer |
+//! | [`DisasterRecovery`] | restoring a backup, recovering without a quorum, and noticing lost writes |
+//! | [`ByzantineFaults`] | attacks for tests, and evidence against attackers |
 //!
 //! # The caller's duty
 //!
@@ -159,6 +176,10 @@ pub use protocol::fault_model::FaultModel;
 pub use protocol::inspection::{InspectedSlot, InspectedTimer, Inspection};
 pub use protocol::log::{ReadRecords, RecordRequest, Recovered, SnapshotSize};
 pub use protocol::message::*;
+pub use protocol::optional::{
+    ByzantineFaults, DisasterRecovery, FailureDetection, FullProtocol, MinimalProtocol, OptionRules,
+    Presentation, Reconfiguration,
+};
 pub use protocol::pressure::{Pressure, Shortage};
 pub use protocol::salvage::{Incomplete, Remains};
 pub use protocol::snapshot::{

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
-    BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, Encode, FaultModel, Index, Lsn,
-    Protocol, Reader, SnapshotMeta, State, StateMachine, WallTime,
+    BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, DisasterRecovery, Encode,
+    FaultModel, Index, Lsn, Reader, SnapshotMeta, State, StateMachine, WallTime,
 };
 use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
 use sha2::{Digest as _, Sha256};
@@ -204,7 +204,7 @@ impl<M: StateMachine> Backup<M> {
 
     /// Writes the state to a new data directory for `member`, one of the `bootstrap` members of a new cluster. All
     /// bootstrap members must start with the same state. Returns the description of the snapshot that was written.
-    pub fn restore_to<P: Protocol>(
+    pub fn restore_to<P: DisasterRecovery>(
         &mut self,
         disk: Arc<dyn Disk>,
         dir: &Path,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use consensusctl_core::machine::{Restore, RestoreError};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{
-    Attack, CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, Index, Keys, Lsn,
-    NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, State, StateMachine, Time,
-    WallTime, probe,
+    Attack, CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, FullProtocol, Index,
+    Keys, Lsn, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, State,
+    StateMachine, Time, WallTime, probe,
 };
 use consensusctl_wal::{
     DataDir, Disk, Identity, RollbackMarker, Run, SnapshotReader, TornTail, WalError, WalOptions,
@@ -126,7 +126,7 @@ pub enum OpenError {
 
 /// Opens the replica whose data is in `config.data_dir`. Initialises the directory if that is allowed. `empty` is the
 /// state machine before its first command, with settings that must be the same on all replicas.
-pub fn open<P: Protocol, M: StateMachine>(
+pub fn open<P: FullProtocol, M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: EngineConfig<P>,
     empty: M,

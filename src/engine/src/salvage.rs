@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Configuration, Digest, Epoch, FaultModel, Incomplete, Index, NodeId, Protocol, PublicKey, Remains,
-    Salvaged, State, StateMachine, TrustedCluster,
+    Configuration, Digest, DisasterRecovery, Epoch, FaultModel, Incomplete, Index, NodeId, Protocol,
+    PublicKey, Remains, Salvaged, State, StateMachine, TrustedCluster,
 };
 use consensusctl_wal::{
     Disk, Identity, PeerMarkers, RollbackMarker, Run, SnapshotReader, WalError, is_spent,
@@ -70,7 +70,7 @@ struct Base<'a> {
 
 /// Reads the data of nodes, without changing it, and returns the best state. `empty` is as for
 /// [`open`](crate::open).
-pub fn salvage<P: Protocol, M: StateMachine>(
+pub fn salvage<P: DisasterRecovery, M: StateMachine>(
     disk: &dyn Disk,
     survivors: &[Survivor],
     (trusted, empty): (&TrustedCluster, &M),

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
-    Attack, Decode, Encode, Index, Input, InstallProgress, Lsn, NodeId, Output, Pressure, Protocol, ReadId,
-    Receiving, RecordRequest, RejectReason, Rejection, Shortage, SnapshotPiece, SnapshotSize, StateMachine,
-    Status, StoredAction, Ticket, Time,
+    Attack, Decode, Encode, FullProtocol, Index, Input, InstallProgress, Lsn, NodeId, Output, Pressure,
+    Protocol, ReadId, Receiving, RecordRequest, RejectReason, Rejection, Shortage, SnapshotPiece,
+    SnapshotSize, StateMachine, Status, StoredAction, Ticket, Time,
 };
 
 use crate::executor::{ExecutorWork, Installed};
@@ -102,7 +102,7 @@ pub struct Sequencer<P: Protocol, M: StateMachine> {
     leaderless: Leaderless,
 }
 
-impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
+impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
     /// Wraps a recovered protocol whose log is durable up to `durable` and whose state is at `applied`.
     pub(crate) fn new(me: NodeId, protocol: P, now: Time, durable: Lsn, applied: Index) -> Self {
         Self {

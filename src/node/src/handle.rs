@@ -326,7 +326,7 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// The grace period of the node's protocol; see
-    /// [`Protocol::grace_period`](consensusctl_core::Protocol::grace_period).
+    /// [`FailureDetection::grace_period`](consensusctl_core::FailureDetection::grace_period).
     pub fn grace_period(&self) -> Duration {
         self.shared.parts.grace_period
     }

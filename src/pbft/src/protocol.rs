@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Attack, AttackKind, BootstrapMember, Configuration, Digest, Encode, FaultModel, Input, Inspection,
-    InvalidOption, Judgement, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered,
-    Refused, Remains, Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
-    Vocabulary,
+    Attack, AttackKind, BootstrapMember, ByzantineFaults, Configuration, Digest, DisasterRecovery, Encode,
+    FailureDetection, FaultModel, Input, Inspection, InvalidOption, Judgement, NodeId, OptionRules, Output,
+    Presentation, Proofs, Protocol, ProvenMembers, Reconfiguration, RecoverError, Recovered, Refused,
+    Remains, Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster, Vocabulary,
 };
 
 use crate::adversary;
@@ -53,59 +53,10 @@ impl Protocol for Pbft {
     type Checker = Checker;
 
     const NAME: &'static str = "pbft";
-    const VOCABULARY: Vocabulary = Vocabulary {
-        leader: "primary",
-        follower: "backup",
-        candidate: "changing view",
-        epoch: "view",
-        index: "sequence",
-        details: &[
-            ("low_water_mark", "low mark"),
-            ("high_water_mark", "high mark"),
-            ("stable_checkpoint", "stable"),
-            ("waiting_requests", "waiting"),
-        ],
-    };
-    const RECONFIGURABLE: bool = true;
     const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
-    const ATTACKS: &'static [AttackKind] = ATTACKS;
 
     fn recover(setup: Setup<Options>, recovered: Recovered<'_, Record>) -> Result<Self, RecoverError> {
         Ok(Self { replica: Replica::recover(&setup, recovered)?, adversary: None })
-    }
-
-    fn bootstrap_records(member: &BootstrapMember, snapshot: &SnapshotMeta) -> Vec<Record> {
-        let signer = Signer::new(member.id, member.cluster_id, &member.keys);
-        let checkpoint = Checkpoint {
-            sequence: snapshot.index.into(),
-            digest: snapshot.digest,
-            configuration: Digest::default(),
-            replica: member.id,
-        };
-        let checkpoint = signer.sign(checkpoint);
-        // Several members complete the proof when they first hear from each other, as after any restart.
-        let members: Vec<NodeId> = snapshot.configuration.ids().collect();
-        let stable = Stable::of(&Quorum::new(&members), [&checkpoint]);
-        [Record::Checkpoint(checkpoint)].into_iter().chain(stable.map(Record::Stable)).collect()
-    }
-
-    fn salvage(
-        trusted: &TrustedCluster,
-        remains: Vec<Remains<Record>>,
-    ) -> Vec<Result<Salvaged, RecoverError>> {
-        crate::replica::salvage(trusted, remains)
-    }
-
-    fn check_options(options: &Options) -> Result<(), InvalidOption> {
-        options.validate()
-    }
-
-    fn shared_options(options: &Options) -> Vec<(&'static str, u64)> {
-        options.shared()
-    }
-
-    fn largest_record(options: &Options, members: usize) -> u64 {
-        largest_record(options, members) as u64
     }
 
     fn checker(&self) -> Checker {
@@ -141,8 +92,60 @@ impl Protocol for Pbft {
         self.replica.deadline().into_iter().chain(adversary).min()
     }
 
-    fn note_refused(&mut self, now: Time, from: NodeId, count: u64) {
-        self.replica.note_refused(now, from, count);
+    fn configuration(&self) -> &Arc<Configuration> {
+        &self.replica.context().configuration
+    }
+
+    fn status(&self) -> Status {
+        self.replica.status()
+    }
+}
+
+impl OptionRules for Pbft {
+    fn check_options(options: &Options) -> Result<(), InvalidOption> {
+        options.validate()
+    }
+
+    fn shared_options(options: &Options) -> Vec<(&'static str, u64)> {
+        options.shared()
+    }
+
+    fn largest_record(options: &Options, members: usize) -> u64 {
+        largest_record(options, members) as u64
+    }
+}
+
+impl FailureDetection for Pbft {
+    fn leader_timeout(options: &Options) -> Duration {
+        options.request_timer()
+    }
+
+    fn working_leader(&self) -> Option<NodeId> {
+        self.replica.working_primary()
+    }
+}
+
+impl Presentation for Pbft {
+    const VOCABULARY: Vocabulary = Vocabulary {
+        leader: "primary",
+        follower: "backup",
+        candidate: "changing view",
+        epoch: "view",
+        index: "sequence",
+        details: &[
+            ("low_water_mark", "low mark"),
+            ("high_water_mark", "high mark"),
+            ("stable_checkpoint", "stable"),
+            ("waiting_requests", "waiting"),
+        ],
+    };
+
+    fn show_epoch(epoch: u64) -> String {
+        View(epoch).to_string()
+    }
+
+    fn show_record(record: &Record, command: fn(&Bytes) -> String) -> String {
+        describe::stored(record, command)
     }
 
     fn describe_event(event: &TraceEvent) -> String {
@@ -164,32 +167,58 @@ impl Protocol for Pbft {
         }
     }
 
-    fn show_epoch(epoch: u64) -> String {
-        View(epoch).to_string()
-    }
-
-    fn show_record(record: &Record, command: fn(&Bytes) -> String) -> String {
-        describe::stored(record, command)
-    }
-
-    fn configuration(&self) -> &Arc<Configuration> {
-        &self.replica.context().configuration
-    }
-
-    fn leader_timeout(options: &Options) -> Duration {
-        options.request_timer()
-    }
-
-    fn working_leader(&self) -> Option<NodeId> {
-        self.replica.working_primary()
-    }
-
-    fn status(&self) -> Status {
-        self.replica.status()
-    }
-
     fn inspect(&self, now: Time) -> Inspection {
         self.replica.inspection(now)
+    }
+}
+
+impl Reconfiguration for Pbft {
+    const RECONFIGURABLE: bool = true;
+}
+
+impl DisasterRecovery for Pbft {
+    fn bootstrap_records(member: &BootstrapMember, snapshot: &SnapshotMeta) -> Vec<Record> {
+        let signer = Signer::new(member.id, member.cluster_id, &member.keys);
+        let checkpoint = Checkpoint {
+            sequence: snapshot.index.into(),
+            digest: snapshot.digest,
+            configuration: Digest::default(),
+            replica: member.id,
+        };
+        let checkpoint = signer.sign(checkpoint);
+        // Several members complete the proof when they first hear from each other, as after any restart.
+        let members: Vec<NodeId> = snapshot.configuration.ids().collect();
+        let stable = Stable::of(&Quorum::new(&members), [&checkpoint]);
+        [Record::Checkpoint(checkpoint)].into_iter().chain(stable.map(Record::Stable)).collect()
+    }
+
+    fn salvage(
+        trusted: &TrustedCluster,
+        remains: Vec<Remains<Record>>,
+    ) -> Vec<Result<Salvaged, RecoverError>> {
+        crate::replica::salvage(trusted, remains)
+    }
+}
+
+impl ByzantineFaults for Pbft {
+    const ATTACKS: &'static [AttackKind] = ATTACKS;
+
+    fn check_attack(attack: &Attack) -> Result<(), String> {
+        adversary::check(attack)
+    }
+
+    fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
+        let Context { signer, quorum, options, configurations, .. } = self.replica.context();
+        let adversary = |attack: Attack| {
+            Adversary::new(&attack, signer.clone(), quorum.clone(), options.clone())
+                .map(|adversary| adversary.knowing(configurations.clone()))
+        };
+        self.adversary = attack.map(adversary).transpose()?;
+        Ok(())
+    }
+
+    fn note_refused(&mut self, now: Time, from: NodeId, count: u64) {
+        self.replica.note_refused(now, from, count);
     }
 
     fn evidence(&self) -> Proofs {
@@ -210,20 +239,6 @@ impl Protocol for Pbft {
 
     fn judge_evidence(trusted: &TrustedCluster, members: &Bytes, piece: &Bytes) -> Result<Judgement, String> {
         judge_bytes(trusted, members, piece)
-    }
-
-    fn check_attack(attack: &Attack) -> Result<(), String> {
-        adversary::check(attack)
-    }
-
-    fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
-        let Context { signer, quorum, options, configurations, .. } = self.replica.context();
-        let adversary = |attack: Attack| {
-            Adversary::new(&attack, signer.clone(), quorum.clone(), options.clone())
-                .map(|adversary| adversary.knowing(configurations.clone()))
-        };
-        self.adversary = attack.map(adversary).transpose()?;
-        Ok(())
     }
 }
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    CommitPoint, Configuration, Input, Inspection, InvalidOption, Lsn, Message as _, NodeId, Pressure,
-    Protocol, RecoverError, Recovered, Refused, Release, Remains, RemovedOption, Salvaged, Setup, Shortage,
-    Status, Time, TrustedCluster, Vocabulary,
+    ByzantineFaults, CommitPoint, Configuration, DisasterRecovery, FailureDetection, Input, Inspection,
+    InvalidOption, Lsn, Message as _, NodeId, OptionRules, Presentation, Pressure, Protocol, Reconfiguration,
+    RecoverError, Recovered, Refused, Release, Remains, RemovedOption, Salvaged, Setup, Shortage, Status,
+    Time, TrustedCluster, Vocabulary,
 };
 
 use crate::message::check::Checker;
@@ -28,33 +29,9 @@ impl Protocol for Raft {
     type Checker = Checker;
 
     const NAME: &'static str = "raft";
-    const VOCABULARY: Vocabulary = Vocabulary { epoch: "term", ..Vocabulary::NEUTRAL };
-    const CHOOSES_SUCCESSOR: bool = true;
-    const RECONFIGURABLE: bool = true;
-    const FIRST_EPOCH: Term = Term::ZERO.next();
-    const REMOVED_OPTIONS: &'static [RemovedOption] = &[ROLLBACK_PROTECTION];
 
     fn recover(setup: Setup<Options>, recovered: Recovered<'_, Record>) -> Result<Self, RecoverError> {
         Ok(Self { server: crate::storage::recover::recover(setup, recovered)?, state: RoleState::Follower })
-    }
-
-    fn salvage(
-        trusted: &TrustedCluster,
-        remains: Vec<Remains<Record>>,
-    ) -> Vec<Result<Salvaged, RecoverError>> {
-        crate::storage::recover::salvage(trusted, remains)
-    }
-
-    fn commit_point(&self) -> Option<CommitPoint> {
-        self.server.commit_point
-    }
-
-    fn remember(&mut self, committed: CommitPoint) {
-        self.server.commit_point = Some(committed);
-    }
-
-    fn check_options(options: &Options) -> Result<(), InvalidOption> {
-        options.validate()
     }
 
     fn checker(&self) -> Checker {
@@ -130,23 +107,29 @@ impl Protocol for Raft {
         [Some(role), retry, receiving].into_iter().chain(requests).flatten().min()
     }
 
-    fn show_record(record: &Record, command: fn(&Bytes) -> String) -> String {
-        describe::stored(record, command)
-    }
-
     fn configuration(&self) -> &Arc<Configuration> {
         self.server.configurations.latest()
     }
 
-    fn decided_configuration(&self) -> &Arc<Configuration> {
-        self.server.configurations.decided(self.server.commit_index)
+    fn status(&self) -> Status {
+        self.describe()
+    }
+}
+
+impl OptionRules for Raft {
+    const REMOVED_OPTIONS: &'static [RemovedOption] = &[ROLLBACK_PROTECTION];
+
+    fn check_options(options: &Options) -> Result<(), InvalidOption> {
+        options.validate()
     }
 
     /// The size of the largest record, in bytes: an entry with the largest command, and room for its header.
     fn largest_record(options: &Options, _members: usize) -> u64 {
         options.max_request_bytes as u64 + 4096
     }
+}
 
+impl FailureDetection for Raft {
     fn leader_timeout(options: &Options) -> Duration {
         options.election_timeout_min()
     }
@@ -159,15 +142,50 @@ impl Protocol for Raft {
     fn working_leader(&self) -> Option<NodeId> {
         self.server.election.leader
     }
+}
 
-    fn status(&self) -> Status {
-        self.describe()
+impl Presentation for Raft {
+    const VOCABULARY: Vocabulary = Vocabulary { epoch: "term", ..Vocabulary::NEUTRAL };
+
+    fn show_record(record: &Record, command: fn(&Bytes) -> String) -> String {
+        describe::stored(record, command)
     }
 
     fn inspect(&self, now: Time) -> Inspection {
         self.inspection(now)
     }
 }
+
+impl Reconfiguration for Raft {
+    const RECONFIGURABLE: bool = true;
+
+    const CHOOSES_SUCCESSOR: bool = true;
+
+    fn decided_configuration(&self) -> &Arc<Configuration> {
+        self.server.configurations.decided(self.server.commit_index)
+    }
+}
+
+impl DisasterRecovery for Raft {
+    const FIRST_EPOCH: Term = Term::ZERO.next();
+
+    fn salvage(
+        trusted: &TrustedCluster,
+        remains: Vec<Remains<Record>>,
+    ) -> Vec<Result<Salvaged, RecoverError>> {
+        crate::storage::recover::salvage(trusted, remains)
+    }
+
+    fn commit_point(&self) -> Option<CommitPoint> {
+        self.server.commit_point
+    }
+
+    fn remember(&mut self, committed: CommitPoint) {
+        self.server.commit_point = Some(committed);
+    }
+}
+
+impl ByzantineFaults for Raft {}
 
 impl Raft {
     /// Routes a message by its term (§5.1), then by its kind and this server's role.

@@ -15,8 +15,8 @@ use consensusctl_core::text::{counted, joined};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, AttackKind, BootstrapMember, Configuration, Decode, FaultModel, InvalidOption, JudgeEvidence,
-    Message, MessageKind, Protocol, ProvenMembers, RemovedOption, StateMachine as _, TrustedCluster,
-    Vocabulary, VotingClient,
+    Message, MessageKind, OptionRules, Presentation, Protocol, ProvenMembers, RemovedOption,
+    StateMachine as _, TrustedCluster, Vocabulary, VotingClient,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
@@ -71,7 +71,7 @@ pub struct Entry {
     pub default_options: fn() -> toml::Table,
     /// The settings that only earlier versions of the protocol had.
     pub removed_options: &'static [RemovedOption],
-    /// See [`Protocol::leader_timeout`], for the protocol's section of the configuration.
+    /// See [`consensusctl_core::FailureDetection::leader_timeout`], for the protocol's section of the configuration.
     pub leader_timeout: fn(&toml::Table) -> Duration,
     /// Formats a log record for people.
     pub render_record: fn(&[u8]) -> String,
@@ -239,7 +239,7 @@ pub fn check_whole_number(name: &str, value: &toml::Value) -> Result<(), Invalid
     }
 }
 
-fn check_options<P: Protocol>(section: &toml::Table) -> Result<(), InvalidOption> {
+fn check_options<P: OptionRules>(section: &toml::Table) -> Result<(), InvalidOption> {
     let defaults = default_options::<P>();
     for (name, value) in section {
         match defaults.get(name) {
@@ -267,7 +267,7 @@ fn default_options<P: Protocol>() -> toml::Table {
     toml::Table::try_from(P::Options::default()).unwrap_or_default()
 }
 
-fn render_record<P: Protocol>(bytes: &[u8]) -> String {
+fn render_record<P: Presentation>(bytes: &[u8]) -> String {
     match P::Record::from_bytes(Bytes::copy_from_slice(bytes)) {
         Ok(record) => P::show_record(&record, |command| {
             Store::describe_command(command.clone())

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consensusctl_core::{
-    AttackKind, InspectedSlot, InspectedTimer, Inspection, Judgement, Message as _, MessageKind, Protocol,
-    Status, Vocabulary,
+    AttackKind, FullProtocol, InspectedSlot, InspectedTimer, Inspection, Judgement, Message as _,
+    MessageKind, Status, Vocabulary,
 };
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ pub struct ProtocolInfo {
     /// The protocol's own terms.
     #[serde(flatten)]
     pub words: Vocabulary,
-    /// Whether a leader can hand over to a chosen voter, as in [`Protocol::CHOOSES_SUCCESSOR`].
+    /// Whether a leader can hand over to a chosen voter, as in [`consensusctl_core::Reconfiguration::CHOOSES_SUCCESSOR`].
     pub chooses_successor: bool,
     /// The protocol's kinds of messages.
     pub messages: &'static [MessageKind],
@@ -32,7 +32,7 @@ pub struct ProtocolInfo {
 
 impl ProtocolInfo {
     /// Describes `P`.
-    pub fn of<P: Protocol>() -> Self {
+    pub fn of<P: FullProtocol>() -> Self {
         Self::new(P::NAME, P::VOCABULARY, P::CHOOSES_SUCCESSOR, P::Message::KINDS, P::ATTACKS)
     }
 

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use consensusctl_cluster::EtcdFlags;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_core::{MAX_PAYLOAD_BYTES, Protocol};
+use consensusctl_core::{MAX_PAYLOAD_BYTES, OptionRules as _};
 use consensusctl_net::transport::MAX_MESSAGE_BYTES;
 use consensusctl_pbft::Pbft;
 

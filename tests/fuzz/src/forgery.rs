@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use consensusctl_core::{Decode as _, Encode as _, NodeId, Protocol, Signature, TrustedCluster};
+use consensusctl_core::{
+    ByzantineFaults as _, Decode as _, Encode as _, NodeId, Protocol, Signature, TrustedCluster,
+};
 use consensusctl_pbft::{Evidence, Options, Pbft, SignedStatement, Signer};
 use consensusctl_sim::SteppedCluster;
 

@@ -88,7 +88,7 @@ pub struct HandshakeSetup {
     /// The peers that must say what they remember before the node opens a link. These are all peers if the node
     /// bootstraps whenever its directory is empty. The set is empty if an operator decides when to bootstrap.
     pub witnesses: BTreeSet<NodeId>,
-    /// See [`Protocol::shared_options`](consensusctl_core::Protocol::shared_options).
+    /// See [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
 }
 

@@ -8,7 +8,9 @@
 //! at its start, and later from its peers and from the client table. In these two cases, the node starts again.
 
 use consensusctl_core::machine::ClientTable;
-use consensusctl_core::{CommitPoint, Committed, DataId, Index, NodeId, Protocol, WallTime, probe};
+use consensusctl_core::{
+    CommitPoint, Committed, DataId, DisasterRecovery, Index, NodeId, Protocol, WallTime, probe,
+};
 use consensusctl_engine::EngineConfig;
 use consensusctl_wal::{PeerMarkers, RollbackMarker};
 
@@ -36,7 +38,7 @@ pub struct Commits {
 
 impl Commits {
     /// Notes that the node `me`, in its current incarnation, hands these slots to its state machine.
-    pub fn on_commit<P: Protocol>(
+    pub fn on_commit<P: DisasterRecovery>(
         &mut self,
         (me, incarnation): (NodeId, u64),
         replica: &P,

@@ -98,7 +98,7 @@ impl MemberSearch {
         newest.is_some_and(|newest| Some(newest.index) >= self.vouched && self.has_quorum(newest))
     }
 
-    /// Adds what a node's answer [proves](consensusctl_core::Protocol::proven_members).
+    /// Adds what a node's answer [proves](consensusctl_core::ByzantineFaults::proven_members).
     pub fn on_proof(&mut self, proof: Result<ProvenMembers, String>) {
         let admit = |proven: ProvenMembers| match self.trusted.admits(&proven.checkpoint) {
             Ok(()) => Ok(proven),

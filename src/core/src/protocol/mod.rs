@@ -5,6 +5,7 @@ pub(crate) mod fault_model;
 pub(crate) mod inspection;
 pub(crate) mod log;
 pub(crate) mod message;
+pub(crate) mod optional;
 pub(crate) mod pressure;
 pub(crate) mod salvage;
 pub(crate) mod snapshot;
@@ -17,28 +18,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fault_model::FaultModel;
-use inspection::Inspection;
 use log::{ReadRecords, RecordRequest, Recovered, SnapshotSize};
 use message::{Message, Refused};
 use pressure::Pressure;
-use salvage::{Incomplete, Remains};
+use salvage::Incomplete;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece, StoredAction};
 use status::{Status, TraceEvent};
-use vocabulary::Vocabulary;
 
 use crate::{
-    Attack, AttackKind, CommitPoint, Configuration, DataId, Decode, Digest, Encode, Epoch, Index, Judgement,
-    Keys, Lsn, MembershipError, NodeId, Proofs, ProvenMembers, ReadId, RequestId, Time, TrustedCluster,
-    WallTime,
+    Configuration, DataId, Decode, Digest, Encode, Epoch, Index, Keys, Lsn, MembershipError, NodeId, ReadId,
+    RequestId, Time, WallTime,
 };
 
-/// A consensus protocol: a deterministic state machine (see the [crate docs](crate) for the required items, and for the
-/// caller's duty).
+/// The core of a consensus protocol: a deterministic state machine. The [crate docs](crate) have an example, the
+/// optional traits, and the caller's duty.
 pub trait Protocol: Sized + Send + 'static {
-    // Required.
-
     /// The messages between replicas.
     type Message: Message;
 
@@ -55,6 +51,9 @@ pub trait Protocol: Sized + Send + 'static {
     /// The protocol's name on the command line and in data directories.
     const NAME: &'static str;
 
+    /// The faults that the protocol tolerates.
+    const FAULT_MODEL: FaultModel = FaultModel::Crash;
+
     /// Rebuilds the replica from the contents of its disk.
     fn recover(
         setup: Setup<Self::Options>,
@@ -63,6 +62,16 @@ pub trait Protocol: Sized + Send + 'static {
 
     /// The checker for [`check`](Self::check). It remains valid across membership changes.
     fn checker(&self) -> Self::Checker;
+
+    /// Checks a message from `from`, and returns what [`handle`](Self::handle) gets: a pure function, callable from any
+    /// thread. The default accepts everything, so `handle` must then cope with any message that can be decoded.
+    fn check(
+        _checker: &Self::Checker,
+        _from: NodeId,
+        message: Self::Message,
+    ) -> Result<Self::Message, Refused> {
+        Ok(message)
+    }
 
     /// Handles one input and appends the results to `out`.
     fn handle(
@@ -81,180 +90,6 @@ pub trait Protocol: Sized + Send + 'static {
 
     /// How the replica sees itself and the cluster, in neutral terms.
     fn status(&self) -> Status;
-
-    // Optional: health.
-
-    /// How long a replica waits before it suspects its leader. Round trips and syncs that take more than a tenth of
-    /// this timeout count as slow.
-    fn leader_timeout(_options: &Self::Options) -> Duration {
-        Duration::from_secs(1)
-    }
-
-    /// One and a half times as long as a replica can take to notice that the quorum is lost. No lease is shorter.
-    fn grace_period(options: &Self::Options) -> Duration {
-        4 * Self::leader_timeout(options)
-    }
-
-    /// The leader, unless the replica knows that it cannot make progress. Called after every input, so it is worth
-    /// overriding.
-    fn working_leader(&self) -> Option<NodeId> {
-        self.status().leader.map(NodeId)
-    }
-
-    // Optional: checks of settings and messages.
-
-    /// The settings that only earlier versions of the protocol had.
-    const REMOVED_OPTIONS: &'static [RemovedOption] = &[];
-
-    /// Refuses settings that cannot work.
-    fn check_options(_options: &Self::Options) -> Result<(), InvalidOption> {
-        Ok(())
-    }
-
-    /// The options that decide whether a replica accepts a message, with their values. Replicas that differ in one of
-    /// these options refuse each other's links, so that the mistake shows at once.
-    fn shared_options(_options: &Self::Options) -> Vec<(&'static str, u64)> {
-        Vec::new()
-    }
-
-    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if the options limit it.
-    /// Segments are prepared with room for such a record. A longer record has to wait for a new segment.
-    fn largest_record(_options: &Self::Options, _members: usize) -> u64 {
-        0
-    }
-
-    /// Checks a message from `from`, and returns what [`handle`](Self::handle) gets: a pure function, callable from any
-    /// thread. The default accepts everything, so `handle` must then cope with any message that can be decoded.
-    fn check(
-        _checker: &Self::Checker,
-        _from: NodeId,
-        message: Self::Message,
-    ) -> Result<Self::Message, Refused> {
-        Ok(message)
-    }
-
-    /// Reports that [`check`](Self::check) refused `count` messages from a peer, for protocols that keep statistics
-    /// about it. Has no effect on the protocol itself.
-    fn note_refused(&mut self, _now: Time, _from: NodeId, _count: u64) {}
-
-    // Optional: terms for people.
-
-    /// The protocol's own terms for roles, epochs and indices.
-    const VOCABULARY: Vocabulary = Vocabulary::NEUTRAL;
-
-    /// An epoch as the protocol writes it.
-    fn show_epoch(epoch: u64) -> String {
-        epoch.to_string()
-    }
-
-    /// A record in one line, for `wal inspect`. The function describes a command of the state machine.
-    fn show_record(record: &Self::Record, _command: fn(&Bytes) -> String) -> String {
-        format!("{record:?}")
-    }
-
-    /// Describes an event in the protocol's own terms, for logs and traces.
-    fn describe_event(event: &TraceEvent) -> String {
-        event.describe(Self::VOCABULARY.epoch, Self::VOCABULARY.index)
-    }
-
-    /// The end of the replica's log, and its timer, for the web UI. Without this method, the web UI shows only which
-    /// slots are committed.
-    fn inspect(&self, _now: Time) -> Inspection {
-        Inspection::default()
-    }
-
-    // Optional: membership changes and leadership transfer.
-
-    /// Whether nodes can join and leave a running cluster.
-    const RECONFIGURABLE: bool = false;
-
-    /// The newest configuration that is decided, as far as this replica knows. Unlike a configuration that is only in
-    /// the log, a decided configuration is never taken back.
-    fn decided_configuration(&self) -> &Arc<Configuration> {
-        self.configuration()
-    }
-
-    /// Whether a leader can hand over to any voter that [`Input::TransferLeadership`] names. The web UI then offers the
-    /// handover.
-    const CHOOSES_SUCCESSOR: bool = false;
-
-    // Optional: restoring a backup, and recovering from the loss of a quorum.
-
-    /// The epoch of the state with which a new cluster starts, if it does not start empty.
-    const FIRST_EPOCH: Epoch = Epoch::ZERO;
-
-    /// The records with which the log of a bootstrap member begins, if all of them start with this snapshot.
-    fn bootstrap_records(_member: &BootstrapMember, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
-        Vec::new()
-    }
-
-    /// For each of these nodes, the slots that follow its snapshot, as far as all their logs tell. The result may
-    /// include slots that were never committed. So this is only for saving the data of a cluster that has lost its
-    /// quorum.
-    fn salvage(
-        _trusted: &TrustedCluster,
-        _remains: Vec<Remains<Self::Record>>,
-    ) -> Vec<Result<Salvaged, RecoverError>> {
-        Vec::new()
-    }
-
-    // Optional: protection against older copies of a data directory.
-
-    /// What the replica knows to be committed, in protocols that trust a leader and do not keep this in their log. The
-    /// node keeps the commit point for its next incarnation.
-    fn commit_point(&self) -> Option<CommitPoint> {
-        None
-    }
-
-    /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier incarnation. The
-    /// replica decides nothing by the commit point, but reports a leader that contradicts it: see [`Status::lost`].
-    fn remember(&mut self, _committed: CommitPoint) {}
-
-    // Optional: Byzantine faults.
-
-    /// The faults that the protocol tolerates.
-    const FAULT_MODEL: FaultModel = FaultModel::Crash;
-
-    /// The attacks that a replica can run. Empty unless the protocol is Byzantine fault tolerant.
-    const ATTACKS: &'static [AttackKind] = &[];
-
-    /// Refuses an attack that no replica supports: an unknown kind, or an invalid target.
-    fn check_attack(attack: &Attack) -> Result<(), String> {
-        attack.check(Self::ATTACKS)
-    }
-
-    /// Makes the replica run an attack from now on; `None` makes it honest again. Refuses whatever
-    /// [`check_attack`](Self::check_attack) refuses. For test clusters only; the caller must ensure that.
-    fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
-        match attack {
-            None => Ok(()),
-            Some(_) => {
-                Err(format!("{} tolerates crashes only: its replicas cannot be made to lie", Self::NAME))
-            }
-        }
-    }
-
-    /// The evidence that the replica holds against others, for [`judge_evidence`](Self::judge_evidence). The amount is
-    /// bounded.
-    fn evidence(&self) -> Proofs {
-        Proofs::default()
-    }
-
-    /// The last configuration that the `members` of [`Proofs`] prove. That configuration may be older or weaker than
-    /// the trusted checkpoint [admits](crate::TrustedCheckpoint::admits).
-    fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Result<ProvenMembers, String> {
-        Err(format!("{} does not prove its members", Self::NAME))
-    }
-
-    /// Returns what a piece of evidence proves, or why it proves nothing. `members` are those of [`Proofs`]. Depends
-    /// only on its arguments.
-    fn judge_evidence(
-        _trusted: &TrustedCluster,
-        _members: &Bytes,
-        _piece: &Bytes,
-    ) -> Result<Judgement, String> {
-        Err(format!("{} does not use signatures, so there is no evidence of attacks", Self::NAME))
-    }
 }
 
 /// The settings of a protocol that has none: an empty section.

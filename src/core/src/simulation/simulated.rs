@@ -173,7 +173,7 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         Index::ZERO
     }
 
-    /// The [attacks](Protocol::ATTACKS) of adversaries: those that the protocol tolerates.
+    /// The [attacks](crate::ByzantineFaults::ATTACKS) of adversaries: those that the protocol tolerates.
     const TOLERATED_ATTACKS: &'static [&'static str] = &[];
 
     /// The attacks that abuse a time when the cluster tolerated no faults. A run with such an attack begins with a

@@ -12,8 +12,8 @@ use sha2::{Digest as _, Sha256};
 pub use single_node::SingleNode;
 
 use crate::{
-    Configuration, Decode, Encode, Input, Message, MessageKind, MessagePhase, NodeId, Outline, Output,
-    Protocol, RecoverError, Recovered, Refused, Setup, Status, Time,
+    Configuration, Decode, Encode, Input, Message, MessageKind, MessagePhase, MinimalProtocol, NodeId,
+    Outline, Output, Protocol, RecoverError, Recovered, Refused, Setup, Status, Time,
 };
 
 /// The first 16 hexadecimal digits of the SHA-256 of the samples' encodings, for tests that pin a format. Also checks
@@ -89,6 +89,8 @@ impl Message for ToyMessage {
         Outline::new("number").number(self.number())
     }
 }
+
+impl MinimalProtocol for Toy {}
 
 impl Protocol for Toy {
     type Message = ToyMessage;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use super::no_members;
 use crate::transport::CanonicalWire;
 use crate::{
-    Attack, AttackKind, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress, Message,
-    MessageKind, MessagePhase, NoOptions, Outcome, Output, Proof, Protocol, RecoverError, Recovered,
-    RejectReason, Rejection, RequestId, RequestStatus, Setup, Status, Time,
+    Attack, AttackKind, ByzantineFaults, Committed, Configuration, DisasterRecovery, Epoch, FailureDetection,
+    FaultModel, Index, Input, InstallProgress, Message, MessageKind, MessagePhase, NoOptions, OptionRules,
+    Outcome, Output, Presentation, Proof, Protocol, Reconfiguration, RecoverError, Recovered, RejectReason,
+    Rejection, RequestId, RequestStatus, Setup, Status, Time,
 };
 
 /// A BFT protocol with f = 0.
@@ -40,8 +41,6 @@ impl Protocol for SingleNode {
 
     const NAME: &'static str = "single-node";
     const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
-    const ATTACKS: &'static [AttackKind] =
-        &[AttackKind::new("babble", Proof::Never, "answers with bytes that are not a valid reply")];
 
     fn recover(_setup: Setup<NoOptions>, _recovered: Recovered<'_, u64>) -> Result<Self, RecoverError> {
         Ok(Self { committed: Index::ZERO, request_statuses: Vec::new(), babbles: false })
@@ -82,6 +81,11 @@ impl Protocol for SingleNode {
     fn status(&self) -> Status {
         Status::default()
     }
+}
+
+impl ByzantineFaults for SingleNode {
+    const ATTACKS: &'static [AttackKind] =
+        &[AttackKind::new("babble", Proof::Never, "answers with bytes that are not a valid reply")];
 
     fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
         if let Some(attack) = &attack {
@@ -91,3 +95,13 @@ impl Protocol for SingleNode {
         Ok(())
     }
 }
+
+impl OptionRules for SingleNode {}
+
+impl FailureDetection for SingleNode {}
+
+impl Presentation for SingleNode {}
+
+impl Reconfiguration for SingleNode {}
+
+impl DisasterRecovery for SingleNode {}

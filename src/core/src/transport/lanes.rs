@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut};
 
-use crate::{Decode, DecodeError, Encode, Protocol};
+use crate::{Decode, DecodeError, Encode, FullProtocol};
 
 /// The stream on which a message is sent. The number is a position in [`Wire::LANES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -25,7 +25,7 @@ impl Lane {
 /// A protocol whose messages can be sent over gRPC, as one service whose RPCs all stream in both directions.
 ///
 /// [`CanonicalWire`] implements this trait for protocols that need no proto file of their own.
-pub trait Wire: Protocol<Message: Sync> {
+pub trait Wire: FullProtocol<Message: Sync> {
     /// The service's full name in its proto file, as `package.Service`. The package must begin with `consensusctl.`:
     /// that is how a node's port tells the calls of peers from those of clients.
     const SERVICE: &'static str;
@@ -53,7 +53,7 @@ pub trait Wire: Protocol<Message: Sync> {
 
 /// A protocol whose messages are sent in their canonical encoding, all on one lane, so that a large message delays the
 /// ones behind it. Clients do not take part. An empty implementation of this trait gives the protocol its [`Wire`].
-pub trait CanonicalWire: Protocol<Message: Encode + Decode + Sync> {}
+pub trait CanonicalWire: FullProtocol<Message: Encode + Decode + Sync> {}
 
 impl<P: CanonicalWire> Wire for P {
     const SERVICE: &'static str = "consensusctl.peer.v1.PeerService";

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensusctl_coordination::{Commits, HandshakeSetup, Markers};
-use consensusctl_core::{DataId, Lsn, NodeId, Protocol, StateMachine};
+use consensusctl_core::{DataId, FullProtocol, Lsn, NodeId, StateMachine};
 use consensusctl_net::transport::SharedHandshake;
 use consensusctl_telemetry::StorageFault;
 use consensusctl_wal::{GuardedDisk, PeerMarkers, RealDisk, RollbackMarker, Run, WalError, restored_from};
@@ -80,7 +80,7 @@ impl MarkerFiles {
 
     /// Records that an incarnation of `replica` begins. The incarnation's handshake tells the thread through `alarm` if
     /// the node must restart.
-    pub(crate) fn begin<P: Protocol>(
+    pub(crate) fn begin<P: FullProtocol>(
         &mut self,
         config: &NodeConfig,
         (run, key_is_spent): (Run, bool),

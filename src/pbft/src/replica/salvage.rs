@@ -52,7 +52,7 @@ struct Logs<'a> {
     proven: ConfigurationChain,
 }
 
-/// Rebuilds the order from the logs of stopped replicas: see [`consensusctl_core::Protocol::salvage`].
+/// Rebuilds the order from the logs of stopped replicas: see [`consensusctl_core::DisasterRecovery::salvage`].
 pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index, Input, Install, InstallProgress,
-    Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, ReadId,
-    ReadRecords, RecordRequest, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece,
-    SnapshotSize, Status, Time, TraceEvent, WallTime,
+    ByzantineFaults as _, Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index, Input,
+    Install, InstallProgress, Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal,
+    Protocol, ReadId, ReadRecords, RecordRequest, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta,
+    SnapshotPiece, SnapshotSize, Status, Time, TraceEvent, WallTime,
 };
 
 use super::promises::Promises;

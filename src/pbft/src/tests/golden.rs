@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt::Write as _;
 
-use consensusctl_core::{Protocol as _, Status};
+use consensusctl_core::{Presentation as _, Status};
 use goldenscript::{Argument, Command, Context, Runner};
 
 use super::cluster::{Cluster, Envelope};

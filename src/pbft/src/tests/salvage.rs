@@ -1,7 +1,7 @@
 //! Disaster recovery from the logs of four replicas.
 
 use consensusctl_core::{
-    DataId, Digest, Epoch, Incomplete, Index, Keys, Lsn, NodeId, Protocol as _, Remains, Salvaged,
+    DataId, Digest, DisasterRecovery as _, Epoch, Incomplete, Index, Keys, Lsn, NodeId, Remains, Salvaged,
     SnapshotMeta, Tally, TrustedCheckpoint, TrustedCluster,
 };
 

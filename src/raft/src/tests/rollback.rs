@@ -1,6 +1,6 @@
 //! A server restarts with an older copy of its disk, and nobody can tell.
 
-use consensusctl_core::{Index, LostCommit, Protocol as _};
+use consensusctl_core::{DisasterRecovery as _, Index, LostCommit};
 
 use super::cluster::Cluster;
 use crate::message::AppendEntries;

@@ -68,6 +68,8 @@ impl Protocol for Hasty {
     }
 }
 
+impl MinimalProtocol for Hasty {}
+
 impl CanonicalWire for Hasty {}
 
 impl Simulated for Hasty {

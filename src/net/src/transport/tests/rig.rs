@@ -9,7 +9,7 @@ use std::time::Duration;
 use consensusctl_coordination::{Handshake, HandshakeSetup};
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::transport::{Subject, Wire};
-use consensusctl_core::{Keys, Lsn, NodeId, Protocol, Scheme, SecretKey};
+use consensusctl_core::{Keys, Lsn, NodeId, Presentation as _, Scheme, SecretKey};
 use consensusctl_telemetry::{Event, Position, Recorder, Terms};
 use consensusctl_wal::{PeerMarkers, RollbackMarker, Run};
 use tokio::net::TcpListener;
