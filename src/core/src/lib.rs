@@ -155,6 +155,7 @@ pub mod simulation;
 pub mod testing;
 pub mod text;
 pub mod transport;
+mod trust;
 mod types;
 
 pub use backoff::Backoff;
@@ -170,7 +171,6 @@ pub use membership::configuration::{
     Configuration, Goal, Member, MemberRole, MemberSpec, MembershipChange, MembershipError, Observed, Tally,
 };
 pub use membership::request::{DesiredMember, InvalidMembershipRequest, MembershipRequest};
-pub use membership::trust::{Distrust, TrustedCheckpoint};
 pub use protocol::client::{ClientOutput, ClientSetup, MessageOf, VotingClient};
 pub use protocol::fault_model::FaultModel;
 pub use protocol::inspection::{InspectedSlot, InspectedTimer, Inspection};
@@ -190,4 +190,5 @@ pub use protocol::status::{
 };
 pub use protocol::vocabulary::Vocabulary;
 pub use protocol::*;
+pub use trust::{Distrust, TrustedCheckpoint};
 pub use types::*;

@@ -74,16 +74,16 @@
 //! |---|---|---|
 //! | the dispatch of a replica's inputs, and the connections between its parts | `replica` | TOCS §4.1 |
 //! | the client's side, for programs and for a node's own callers | `client` | TOCS §4.2 |
-//! | messages, their canonical encoding, and their protobuf form | `message` | OSDI'99 §4 |
-//! | thresholds, certificates and signatures, and the check of everything that arrives | `proof` | TOCS §4.1 |
+//! | messages, their canonical encoding, and their protobuf form | `message`, `wire` | OSDI'99 §4 |
+//! | thresholds, certificates and signatures, and the check of everything that arrives | `proof`, `check` | TOCS §4.1 |
 //! | reconfiguration | `replica::membership`, `proof::configuration` | |
 //! | the records on disk | `state::record`, `state::disk`, `state::archive` | TOCS §4.1 |
 //! | settings | `options` | |
 //! | attacks for test clusters, wrapped around the honest replica | `protocol`, `adversary` | TOCS §2 |
 //! | the invariants that the simulator checks | `simulated` | |
 //!
-//! `message`, `proof`, `evidence` and `state` import each other, because their subjects nest: evidence consists of
-//! messages and is itself a message and a record, and checking a NEW-VIEW means recomputing it as a primary does.
+//! The layers are, from the bottom: `message`, `proof`, `state`, `evidence`, `check`, `client`, `replica`, `protocol`.
+//! The only import from a higher layer is in `client`, which must name [`Pbft`] as its protocol.
 //!
 //! # Invariants
 //!
@@ -176,7 +176,9 @@
 //!   slot: `observers::pace` describes what a backup cannot see.
 
 mod adversary;
+mod check;
 mod client;
+mod describe;
 mod evidence;
 mod message;
 mod options;
@@ -185,10 +187,10 @@ mod protocol;
 mod replica;
 mod simulated;
 mod state;
+mod wire;
 
 pub use client::Client;
-pub use evidence::{Evidence, SignedStatement};
-pub use message::{Prepare, Sequence, View};
+pub use message::{Evidence, Prepare, Sequence, SignedStatement, View};
 pub use options::Options;
 pub use proof::Signer;
 pub use protocol::Pbft;

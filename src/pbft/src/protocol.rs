@@ -14,12 +14,13 @@ use consensusctl_core::{
 
 use crate::adversary;
 use crate::adversary::{ATTACKS, Adversary};
+use crate::check::Checker;
+use crate::describe;
 use crate::evidence::judge_bytes;
 use crate::message::{Checkpoint, Message, Sequence, Stable, View, largest_record};
 use crate::options::Options;
-use crate::proof::{Checker, ConfigurationChain, Quorum, Signer, encode_chain};
+use crate::proof::{ConfigurationChain, Quorum, Signer, encode_chain};
 use crate::replica::Replica;
-use crate::simulated::describe;
 use crate::state::context::Context;
 use crate::state::record::Record;
 

@@ -55,7 +55,7 @@
 //! | leadership transfer | `server/transfer.rs` | Diss. §3.10 |
 //! | membership changes | `server/membership.rs`, [`consensusctl_core::Configuration`] | §6, Diss. §4 |
 //! | the log, in memory and on disk | `storage/log` | Diss. §5.1.2 |
-//! | crash recovery | `storage/recover`, `storage/disk.rs` | §5.1, Diss. §3.8 |
+//! | crash recovery | `recover`, `storage/disk.rs` | §5.1, Diss. §3.8 |
 //! | detecting lost committed entries | `server/loss.rs` | §5.4.3 |
 //!
 //! # Invariants
@@ -108,12 +108,15 @@
 //! - Leases (Diss. §6.4.1): they rely on clocks, and a round of heartbeats needs no disk.
 //! - A separate limit for a follower's uncommitted entries: the leader's limit also bounds the followers.
 
+mod describe;
 mod message;
 mod options;
 mod protocol;
+mod recover;
 mod server;
 mod simulated;
 mod storage;
+mod wire;
 
 pub use message::Message;
 pub use message::check::Checker;

@@ -11,6 +11,7 @@ use consensusctl_core::{
     Time, TrustedCluster, Vocabulary,
 };
 
+use crate::describe;
 use crate::message::check::Checker;
 use crate::message::{Body, Message};
 use crate::options::{Options, ROLLBACK_PROTECTION};
@@ -19,7 +20,6 @@ use crate::server::leader::StepDown;
 use crate::server::snapshot::IncomingSnapshot;
 use crate::server::transfer::BECAUSE_OF_DISK;
 use crate::server::{Out, Raft, RoleState, ignore, ignore_kind};
-use crate::simulated::describe;
 use crate::storage::record::{Record, Term};
 
 impl Protocol for Raft {
@@ -31,7 +31,7 @@ impl Protocol for Raft {
     const NAME: &'static str = "raft";
 
     fn recover(setup: Setup<Options>, recovered: Recovered<'_, Record>) -> Result<Self, RecoverError> {
-        Ok(Self { server: crate::storage::recover::recover(setup, recovered)?, state: RoleState::Follower })
+        Ok(Self { server: crate::recover::recover(setup, recovered)?, state: RoleState::Follower })
     }
 
     fn checker(&self) -> Checker {
@@ -173,7 +173,7 @@ impl DisasterRecovery for Raft {
         trusted: &TrustedCluster,
         remains: Vec<Remains<Record>>,
     ) -> Vec<Result<Salvaged, RecoverError>> {
-        crate::storage::recover::salvage(trusted, remains)
+        crate::recover::salvage(trusted, remains)
     }
 
     fn commit_point(&self) -> Option<CommitPoint> {

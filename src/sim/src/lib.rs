@@ -26,19 +26,19 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `simulator`, `run`, `stats`, `trace` | a single run, from its options to its report |
-//! | `world` | the event loop, the nodes and their stages and links, the network, the clients with a key, the phases, and the scene for the web UI |
-//! | `nemesis` | the kinds of faults, a run's schedule or a scenario's steps, and their effects |
+//! | `simulator`, `run`, `stats`, `trace`, `coverage` | a single run, from its options to its report |
+//! | `world` | the event loop, the nodes and their stages and links, the network, the clients with a key, the phases, the limits on overhead, and the scene for the web UI |
+//! | `faults`, `nemesis` | the kinds of faults, a run's schedule or a scenario's steps, and their effects |
 //! | `operator` | membership changes, new keys, backups and recovery |
 //! | `workload` | the state machine, its clients and its invariants: `kv` for the store, `simple` for any other |
-//! | `invariants` | agreement and overhead; each protocol adds its own [`InvariantChecker`] |
+//! | `invariants` | agreement between the nodes; each protocol adds its own [`InvariantChecker`] |
 //! | `search` | sweeps, coverage guidance, shrinking, saved runs, and causality analysis |
 //! | `session` | a run whose faults and requests come from a user, and the link that repeats it |
 //! | `exhaustive` | all runs of a few small cases, instead of random ones |
 //!
-//! `world`, `nemesis`, `operator`, `workload` and `invariants` import each other. The cycle stays because they are one event loop:
-//! it dispatches events to faults, clients and checks, and each of these needs the whole `World` to act and to schedule
-//! more.
+//! `world` and `nemesis` import each other, because they are one event loop: the world holds the faults and dispatches
+//! their events, and a fault needs the whole `World` to act. `world` and `operator` import each other, because the
+//! operator's steps are events of the same loop.
 //!
 //! [`InvariantChecker`]: consensusctl_core::simulation::InvariantChecker
 //!
@@ -70,7 +70,9 @@
 //! - Directory entries are never lost. Whether a new file survives a crash depends only on the disk's model.
 //! - Monotonic clocks never go backward, because the contract excludes this. Wall clocks do.
 
+mod coverage;
 mod exhaustive;
+mod faults;
 mod invariants;
 mod nemesis;
 mod operator;
@@ -85,13 +87,13 @@ mod trace;
 mod workload;
 mod world;
 
+pub use coverage::Coverage;
 pub use exhaustive::cluster::{Action, Place, Reaction, SteppedCluster};
 pub use exhaustive::{Bounds, Counterexample, Explored};
-pub use nemesis::faults::{Fault, FaultMix};
+pub use faults::{Fault, FaultMix};
 pub use nemesis::schedule::{Injection, Target};
 pub use run::{Failure, Report, RunOptions};
 pub use search::causality::{Chance, Chances, MOST_RUNS, analyze_causality};
-pub use search::coverage::Coverage;
 pub use search::shrink::{Shrunk, shrink};
 pub use search::sweep::{Sweep, SweepReport, sweep};
 pub use session::link::Link;

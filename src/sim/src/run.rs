@@ -14,15 +14,14 @@ use consensusctl_telemetry::Event;
 use consensusctl_telemetry::scene::{Charge, Scene};
 use serde::Serialize;
 
-use crate::nemesis::faults::FaultMix;
+use crate::coverage::Coverage;
+use crate::faults::FaultMix;
 use crate::nemesis::schedule::Injection;
-use crate::search::coverage::Coverage;
 use crate::session::link::Link;
 use crate::stats::Stats;
 use crate::trace::{Trace, Tracing};
-use crate::workload::Workload;
-use crate::world::World;
 use crate::world::participants::Participants;
+use crate::world::{Workload, World};
 
 /// Selects a run. Equal options give equal runs.
 #[derive(Clone, Debug)]

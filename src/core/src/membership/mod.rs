@@ -1,5 +1,4 @@
-//! The members of a cluster, membership changes, and which configurations a client trusts.
+//! The members of a cluster, and membership changes.
 
 pub(crate) mod configuration;
 pub(crate) mod request;
-pub(crate) mod trust;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use consensusctl_core::{Backoff, Time};
 
-use super::limits::REQUEST_BYTES;
+use crate::message::REQUEST_BYTES;
 
 /// The longest retry interval of a request, as a multiple of the shortest.
 const MAX_RETRY_FACTOR: u32 = 8;

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! 1. A single replica is never trusted: neither its answer nor its view.
-//! 2. The counters of outstanding commands lie within [`REQUEST_SPAN`], because the store keeps this many answers for
+//! 2. The counters of outstanding commands lie within `REQUEST_SPAN`, because the store keeps this many answers for
 //!    each incarnation of a client. So nothing is executed twice, and the answer to an outstanding command is never
 //!    dropped.
 //! 3. A request that is sent again is identical, byte for byte.
@@ -28,12 +28,10 @@
 //!   primary could block forever. A replica's own callers do not need the client for their reads (see `state::reads`).
 
 mod congestion;
-mod limits;
 mod queue;
 mod state;
 mod votes;
 
-pub(crate) use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
 pub use state::Client;
 
 #[cfg(test)]

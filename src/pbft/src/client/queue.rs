@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Proposal, RejectReason, Time};
 
-use super::limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
+use crate::message::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
 use crate::options::Options;
 
 /// Waiting commands with their deadlines, by counter. Their number and size are limited.

@@ -9,8 +9,8 @@ use consensusctl_core::{
 
 use super::Client;
 use crate::Pbft;
+use crate::check::Checker;
 use crate::message::{ConfigurationCertificate, Message, Reply, Sequence, View};
-use crate::proof::Checker;
 use crate::testing::{CLIENT, CLUSTER, Signers};
 
 const BOOTSTRAP: [u64; 4] = [1, 2, 3, 4];

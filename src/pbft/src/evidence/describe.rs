@@ -6,8 +6,10 @@ use consensusctl_core::{
 };
 
 use super::judge::Verdict;
-use super::statement::{Evidence, SignedStatement, Vote};
-use crate::message::{NewView, PrePrepare, Prepared, Sequence, Signed, Stable, View, ViewChange};
+use crate::message::{
+    Evidence, NewView, PrePrepare, Prepared, Sequence, Signed, SignedStatement, Stable, View, ViewChange,
+    Vote,
+};
 use crate::proof::ConfigurationChain;
 
 /// The maximum number of members of a cluster whose evidence is checked. The list of members comes from a file.

@@ -7,8 +7,9 @@ use consensusctl_core::{Lsn, NodeId, TraceEvent};
 use super::judge::Kind;
 use super::memory::{Memory, hidden};
 use super::pool::{Added, EvidencePool};
-use super::statement::{Evidence, SignedStatement};
-use crate::message::{Checkpoint, Message, NewView, Prepared, Sequence, Signed, Stable, ViewChange};
+use crate::message::{
+    Checkpoint, Evidence, Message, NewView, Prepared, Sequence, Signed, SignedStatement, Stable, ViewChange,
+};
 use crate::state::context::{Context, Handled, Out};
 use crate::state::record::Record;
 use crate::state::views::Views;

@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use consensusctl_core::{Encode as _, NodeId};
 
-use super::statement::{Evidence, SignedStatement};
-use crate::message::{Commit, NUMBERS_END, NewView, Prepared, Sequence, Signed, View, ViewChange};
-use crate::proof::{ConfigurationChain, Validated, VerifiedConfiguration, are_distinct_members, require};
+use crate::message::{
+    Commit, Evidence, NUMBERS_END, NewView, Prepared, Sequence, Signed, SignedStatement, View, ViewChange,
+};
+use crate::proof::{
+    ConfigurationChain, Validated, VerifiedConfiguration, Verifier, are_distinct_members, require,
+};
 
 /// Why evidence cannot be judged yet.
 pub(crate) const UNKNOWN_MEMBERS: &str = "the members at that time are not known";
@@ -94,6 +97,21 @@ impl Evidence {
         // Implied: statements that contradict each other have one slot, or views of one configuration.
         require(all.all(same), "its statements are from different configurations")?;
         Ok(first)
+    }
+}
+
+impl SignedStatement {
+    /// Whether the statement's signature is valid. Ignores the signatures inside a VIEW-CHANGE or NEW-VIEW.
+    pub(super) fn verify(&self, verifier: &Verifier) -> bool {
+        match self {
+            Self::PrePrepare(signed) => verifier.verify(signed),
+            Self::Prepare(signed) => verifier.verify(signed),
+            Self::Commit(signed) => verifier.verify(signed),
+            Self::Checkpoint(signed) => verifier.verify(signed),
+            Self::ViewChange(signed) => verifier.verify(signed.as_ref()),
+            Self::NewView(signed) => verifier.verify(signed.as_ref()),
+            Self::Certificate(prepared) => prepared.verify(verifier),
+        }
     }
 }
 

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use consensusctl_core::NodeId;
 
 use super::judge::hides;
-use super::statement::{Evidence, SignedStatement};
-use crate::message::{Checkpoint, Commit, Prepared, Sequence, Signed, View, ViewChange};
+use crate::message::{
+    Checkpoint, Commit, Evidence, Prepared, Sequence, Signed, SignedStatement, View, ViewChange,
+};
 
 /// For each sequence number, the maximum number of views from which a replica's votes are remembered, and the maximum
 /// number of certificates: for the current view, for a few view changes in a row, and for one replica that is ahead. A

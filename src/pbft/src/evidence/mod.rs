@@ -57,15 +57,14 @@
 //! # What a verifier trusts
 //!
 //! The members' ids and public keys, and the cluster's id, but nothing that the evidence says about itself.
-//! [`Evidence::judge`] is a pure function. It does not depend on settings that may differ between replicas, such as the
-//! size of the window.
+//! [`Evidence::judge`](crate::Evidence::judge) is a pure function. It does not depend on settings that may differ
+//! between replicas, such as the size of the window.
 
 mod describe;
 mod detector;
 mod judge;
 mod memory;
 mod pool;
-mod statement;
 
 #[cfg(test)]
 mod tests;
@@ -76,4 +75,3 @@ pub(crate) use judge::UNKNOWN_MEMBERS;
 pub(crate) use pool::EvidencePool;
 #[cfg(test)]
 pub(crate) use pool::MAX_PIECES_PER_KIND;
-pub use statement::{Evidence, SignedStatement};

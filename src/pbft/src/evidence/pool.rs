@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use consensusctl_core::{Conviction, NodeId, PublicKey};
 
 use super::judge::{Kind, Verdict};
-use super::statement::Evidence;
+use crate::message::Evidence;
 use crate::proof::ConfigurationChain;
 
 /// The maximum number of pieces of one kind that are kept against one culprit. One is enough as proof; a second one

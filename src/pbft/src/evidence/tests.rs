@@ -7,8 +7,9 @@ use consensusctl_core::{
 
 use super::describe::judge_bytes;
 use super::judge::Kind;
-use super::*;
-use crate::message::{Commit, NewView, Prepare, Prepared, Sequence, Signed, Stable, View};
+use crate::message::{
+    Commit, Evidence, NewView, Prepare, Prepared, Sequence, Signed, SignedStatement, Stable, View,
+};
 use crate::proof::{ConfigurationChain, Signer};
 use crate::testing::{CLUSTER, Signers};
 

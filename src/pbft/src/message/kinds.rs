@@ -7,7 +7,7 @@ use super::content::{
     PrePrepare, Prepare, ReadReport, ReadRound, Reply, Request, Sequence, Signed, Stable, State, Status,
     ViewChange,
 };
-use crate::evidence::Evidence;
+use super::evidence::Evidence;
 
 /// A message between replicas, or between a replica and a client.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

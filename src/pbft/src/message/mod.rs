@@ -8,10 +8,11 @@
 //! has exactly one encoding. So a decoded message, encoded again, has the bytes that its signer signed.
 
 mod content;
+mod evidence;
 mod kinds;
+mod limits;
 mod numbers;
 mod outline;
-mod proto;
 #[cfg(test)]
 pub(crate) mod samples;
 mod sizes;
@@ -19,7 +20,10 @@ mod sizes;
 mod tests;
 
 pub use content::*;
+pub(crate) use evidence::Vote;
+pub use evidence::{Evidence, SignedStatement};
 pub(crate) use kinds::Message;
+pub(crate) use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
 pub(crate) use numbers::NUMBERS_END;
 pub(crate) use sizes::{
     config_certificate_size, largest_record, new_view_size, reply_size, statement_size, view_change_size,

@@ -9,7 +9,7 @@ use proptest::collection::{btree_map, vec};
 use proptest::option;
 use proptest::prelude::*;
 
-use crate::evidence::{Evidence, SignedStatement};
+use super::evidence::{Evidence, SignedStatement};
 use crate::message::*;
 
 pub(crate) fn view() -> impl Strategy<Value = View> {

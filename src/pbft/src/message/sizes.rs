@@ -1,14 +1,13 @@
 //! The kinds of messages, and their approximate sizes.
 
-use consensusctl_core::{MessageKind, MessagePhase, NodeId, Outcome, Outline};
+use consensusctl_core::{FaultModel, MessageKind, MessagePhase, Outcome, Outline};
 
 use super::content::{
     Batch, ConfigurationCertificate, NewView, Prepared, Reply, Request, Signed, Stable, ViewChange,
 };
+use super::evidence::SignedStatement;
 use super::kinds::Message;
-use crate::evidence::SignedStatement;
 use crate::options::Options;
-use crate::proof::Quorum;
 
 /// The approximate size of a statement's fixed fields and its signature.
 const STATEMENT_BYTES: usize = 160;
@@ -68,8 +67,7 @@ pub(crate) fn new_view_size(new_view: &NewView) -> usize {
 /// The approximate size in bytes of the largest record: a batch with its PRE-PREPARE or, with many replicas or a large
 /// window, a NEW-VIEW in which all slots of the window have prepared at every replica.
 pub(crate) fn largest_record(options: &Options, members: usize) -> usize {
-    let members: Vec<NodeId> = (1..=members.max(1) as u64).map(NodeId).collect();
-    let quorum = Quorum::new(&members).quorum();
+    let quorum = FaultModel::Byzantine.quorum(members.max(1));
     let window = options.window as usize;
     let view_change = 1 + quorum + window * quorum;
     let new_view = quorum * view_change + 1 + window;

@@ -9,7 +9,7 @@ use consensusctl_core::{
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::evidence::{Evidence, SignedStatement};
+use super::evidence::{Evidence, SignedStatement};
 use crate::message::samples::message;
 use crate::message::*;
 use crate::state::record::Record;

@@ -22,8 +22,8 @@ use consensusctl_core::{Checked, Input, Message as _, NodeId, Time, TraceEvent};
 pub(crate) use salvage::salvage;
 
 use crate::client::Client;
-use crate::evidence::{Detector, Evidence, Retained};
-use crate::message::{Message, Sequence, View};
+use crate::evidence::{Detector, Retained};
+use crate::message::{Evidence, Message, Sequence, View};
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Context, Handled, Out, OwnVote, Position};
 use crate::state::observers::{Disputes, Pace, Suspicions};

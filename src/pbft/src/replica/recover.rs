@@ -10,9 +10,10 @@ use consensusctl_core::{ClientSetup, Committed, Configuration, Lsn, RecoverError
 
 use super::Replica;
 use crate::client::Client;
-use crate::evidence::{Detector, Evidence, EvidencePool, SignedStatement};
+use crate::evidence::{Detector, EvidencePool};
 use crate::message::{
-    Batch, Checkpoint, ConfigurationCertificate, NewView, Sequence, Signed, Stable, View, ViewChange,
+    Batch, Checkpoint, ConfigurationCertificate, Evidence, NewView, Sequence, Signed, SignedStatement,
+    Stable, View, ViewChange,
 };
 use crate::options::Options;
 use crate::proof::ConfigurationChain;

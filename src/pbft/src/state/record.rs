@@ -5,10 +5,10 @@
 
 use consensusctl_core::{Configuration, Decode, Digest, Encode};
 
-use crate::evidence::SignedStatement;
 use crate::message::{
     Batch, Checkpoint, Commit, ConfigurationCertificate, NewView, PrePrepare, Prepared, Sequence, Signed,
-    Stable, ViewChange, config_certificate_size, new_view_size, statement_size, view_change_size,
+    SignedStatement, Stable, ViewChange, config_certificate_size, new_view_size, statement_size,
+    view_change_size,
 };
 
 /// A record of the log on disk.

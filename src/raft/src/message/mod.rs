@@ -2,7 +2,6 @@
 //! clients' requests to the leader.
 
 pub(crate) mod check;
-mod proto;
 
 use bytes::Bytes;
 use consensusctl_core::{

@@ -5,7 +5,6 @@
 //! against what the replica believes.
 
 mod checker;
-pub(crate) mod describe;
 mod disk;
 mod invariants;
 mod lies;
@@ -17,6 +16,7 @@ use consensusctl_core::Role;
 use consensusctl_core::simulation::{Lie, LieSetup, Rng, Simulated};
 use invariants::RaftInvariants;
 
+use crate::describe;
 use crate::message::Message;
 use crate::options::Options;
 use crate::server::Raft;

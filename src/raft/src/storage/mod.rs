@@ -1,8 +1,5 @@
-//! The persistent state of a server: its log in memory, its records on disk, and recovery from them.
-//!
-//! Only `recover` imports `server`, because it builds one.
+//! The persistent state of a server: its log in memory, and its records on disk.
 
 pub(crate) mod disk;
 pub(crate) mod log;
 pub(crate) mod record;
-pub(crate) mod recover;

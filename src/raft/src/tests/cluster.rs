@@ -14,7 +14,7 @@ use consensusctl_core::{
     SnapshotPiece, SnapshotSize, Status, Time, TraceEvent, WallTime,
 };
 
-use crate::simulated::describe::{appended, installed};
+use crate::describe::{appended, installed};
 use crate::{Body, Message, Options, Raft, Record, Rpc, Term};
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

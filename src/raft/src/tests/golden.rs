@@ -11,7 +11,7 @@ use consensusctl_core::{Index, Input, NodeId, Pressure, Protocol as _, Shortage}
 use goldenscript::{Context, Runner};
 
 use super::cluster::{self, Cluster, Envelope, Node};
-use crate::simulated::describe;
+use crate::describe;
 use crate::{Options, Raft};
 
 /// The commands of the scripts. Servers are given by their numbers.

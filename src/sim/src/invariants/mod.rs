@@ -2,4 +2,3 @@
 
 pub(crate) mod agreement;
 pub(crate) mod difference;
-pub(crate) mod overhead;

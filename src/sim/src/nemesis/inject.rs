@@ -9,15 +9,14 @@ use consensusctl_telemetry::EventKind;
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, Inspection};
 
-use super::faults::Fault;
 use super::schedule::{Injection, Target};
-use crate::workload::Workload;
+use crate::faults::Fault;
 use crate::world::event::{SimEvent, Step};
 use crate::world::network::is_partition;
 use crate::world::node::{
     Availability, ClientRequest, DiskCopy, NodeCrash, PendingCrash, ReplyTo, WrongState,
 };
-use crate::world::{DATA_DIR, World};
+use crate::world::{DATA_DIR, Workload, World};
 
 /// The maximum number of commands that a leader gets at once after it has been cut off.
 const MOST_BACKLOG: u64 = 300;

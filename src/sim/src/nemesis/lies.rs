@@ -7,8 +7,7 @@ use bytes::BytesMut;
 use consensusctl_core::simulation::{CheckResult, Lie, LieSetup, Simulated, Violation};
 use consensusctl_core::{Message as _, NodeId};
 
-use crate::workload::Workload;
-use crate::world::{CLUSTER_ID, World};
+use crate::world::{CLUSTER_ID, Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Whether the next valid message of this kind is turned into lies. The 1st, 4th, 16th and so on are, so that rare

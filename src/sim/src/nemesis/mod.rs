@@ -1,6 +1,5 @@
-//! Faults: their kinds, their schedule, and how each starts and ends.
+//! Faults: their schedule, and how each fault starts and ends.
 
-pub(crate) mod faults;
 mod inject;
 mod lies;
 pub(crate) mod schedule;

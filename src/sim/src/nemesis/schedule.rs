@@ -4,7 +4,7 @@ use std::fmt;
 
 use consensusctl_core::simulation::Rng;
 
-use super::faults::Fault;
+use crate::faults::Fault;
 
 /// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,7 +153,7 @@ fn duration(rng: &mut Rng, fault: Fault) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nemesis::faults::FaultMix;
+    use crate::faults::FaultMix;
 
     #[test]
     fn a_seed_has_one_schedule_and_only_wanted_faults() {

@@ -14,13 +14,12 @@ use consensusctl_scenario::{
 };
 use consensusctl_telemetry::EventKind;
 
-use super::faults::{Fault, FaultMix};
 use super::inject::crash_by;
 use crate::RunOptions;
-use crate::workload::Workload;
-use crate::world::World;
+use crate::faults::{Fault, FaultMix};
 use crate::world::event::SimEvent;
 use crate::world::node::{ClientRequest, ReplyTo};
+use crate::world::{Workload, World};
 
 /// How often the script looks at the cluster, in microseconds. It also does so after every write.
 const POLL_US: u64 = 10_000;

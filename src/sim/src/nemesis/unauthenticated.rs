@@ -9,9 +9,8 @@ use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::transport::{Identity, Introduction, Subject};
 use consensusctl_core::{Keys, NodeId};
 
-use crate::workload::Workload;
 use crate::world::event::SimEvent;
-use crate::world::{CLUSTER_ID, World};
+use crate::world::{CLUSTER_ID, Workload, World};
 
 /// The longest time between two attempts of unauthenticated peers to open a link, in microseconds.
 const PAUSE_US: u64 = 1_000_000;

@@ -19,10 +19,9 @@ use consensusctl_engine::{
 use consensusctl_telemetry::EventKind;
 use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode};
 
-use crate::nemesis::faults::Fault;
-use crate::workload::Workload;
+use crate::faults::Fault;
 use crate::world::event::SimEvent;
-use crate::world::{CLUSTER_ID, DATA_DIR, RngStream, World};
+use crate::world::{CLUSTER_ID, DATA_DIR, RngStream, Workload, World};
 
 /// The maximum number of backups and recoveries in a run. Each of these drills copies all the data.
 const MAX_DRILLS: u32 = 8;

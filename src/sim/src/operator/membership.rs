@@ -11,10 +11,9 @@ use consensusctl_core::{
 use consensusctl_wal::FaultyDisk;
 
 use super::requested_changes::MemberCommand;
-use crate::workload::Workload;
 use crate::world::links::address_of;
 use crate::world::node::{ClientRequest, KeyState, Node, ReplyTo, Storage};
-use crate::world::{CLUSTER_ID, World};
+use crate::world::{CLUSTER_ID, Workload, World};
 
 /// The client whose key a forged change adds. That change is signed with a revoked operator key.
 const THIEF: NodeId = NodeId(6666);

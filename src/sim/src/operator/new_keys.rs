@@ -5,12 +5,11 @@ use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::{Configuration, FaultModel, Keys, NodeId, PublicKey, SecretKey};
 
-use crate::workload::Workload;
 use crate::world::event::SimEvent;
 use crate::world::node::{KeyState, NodeCrash, ReplyTo};
 use crate::world::participants::secret;
 use crate::world::voting_clients::{CLIENT, ProcessKind};
-use crate::world::{RngStream, World};
+use crate::world::{RngStream, Workload, World};
 
 /// The longest time between two steps of the operator, in microseconds.
 const PAUSE_US: u64 = 1_500_000;

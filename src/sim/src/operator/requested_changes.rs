@@ -4,9 +4,8 @@ use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{Configuration, Goal, MemberRole, MembershipChange, MembershipRequest, NodeId};
 
-use crate::workload::Workload;
-use crate::world::World;
 use crate::world::links::address_of;
+use crate::world::{Workload, World};
 
 /// After how many requests a command gives up.
 const MAX_REQUESTS: u32 = 3;

@@ -15,11 +15,10 @@ use consensusctl_core::{
 };
 
 use super::requested_changes::MemberCommand;
-use crate::workload::Workload;
 use crate::world::event::SimEvent;
 use crate::world::node::{KeyState, NodeCrash};
 use crate::world::voting_clients::CLIENT;
-use crate::world::{CLUSTER_ID, World};
+use crate::world::{CLUSTER_ID, Workload, World};
 
 /// The longest time between two polls of a command, in microseconds.
 const POLL_US: u64 = 400_000;

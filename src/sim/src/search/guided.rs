@@ -4,7 +4,7 @@
 //! cluster, settings and faults, with other timing and requests. A seed that no longer adds coverage is dropped in
 //! favour of more promising ones.
 
-use super::coverage::Coverage;
+use crate::coverage::Coverage;
 use crate::run::{Report, RunOptions};
 
 /// Chooses the runs of a guided sweep.

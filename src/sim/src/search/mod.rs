@@ -1,7 +1,6 @@
 //! Many runs: sweeps that look for a failure, and tools that reduce a failure to its cause.
 
 pub(crate) mod causality;
-pub(crate) mod coverage;
 mod guided;
 pub(crate) mod replay;
 pub(crate) mod shrink;

@@ -9,11 +9,10 @@ use consensusctl_telemetry::{Event, RawEvent, Terms};
 use serde::Serialize;
 
 use crate::run::Report;
-use crate::workload::{Workload, WorkloadSetup};
-use crate::world::World;
 use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::stages::REAL_REQUEST_TIMEOUT;
+use crate::world::{Workload, WorkloadSetup, World};
 
 /// How long the user waits for an answer, in microseconds: a little longer than a node takes to reject a request.
 const TIMEOUT_US: u64 = REAL_REQUEST_TIMEOUT.as_micros() as u64 + 1_000_000;

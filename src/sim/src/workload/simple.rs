@@ -7,11 +7,10 @@ use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Configuration, Encode as _, Index, SimpleStateMachine, State, StateMachine};
 use consensusctl_engine::{ApplyResult, apply_slot};
 
-use super::{Workload, WorkloadSetup};
 use crate::run::Report;
 use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::{ClientRequest, ReplyTo};
-use crate::world::{RngStream, World};
+use crate::world::{RngStream, Workload, WorkloadSetup, World};
 
 /// The longest time that a client waits for an answer, in microseconds: enough for a cluster with slow disks.
 const LONGEST_CALL: u64 = 6_000_000;

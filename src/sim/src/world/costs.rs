@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use consensusctl_core::simulation::Rng;
 use consensusctl_core::{Committed, Index, State};
 
-use crate::workload::Workload;
+use super::Workload;
 
 /// How expensive the state machine's work is in a run. All times are in microseconds.
 #[derive(Clone, Copy, Debug)]

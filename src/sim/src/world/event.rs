@@ -11,7 +11,7 @@ use consensusctl_wal::{Preparation, Prepared};
 
 use super::node::{ClientRequest, ReplyTo};
 use super::voting_clients::ProcessStep;
-use crate::workload::{ReplyOf, Workload};
+use super::{ReplyOf, Workload};
 
 pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// A step of a node. It is dropped if the node has crashed since the step was scheduled.

@@ -17,8 +17,7 @@ use super::event::{AttemptResult, SimEvent, Step};
 use super::links::Links;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
-use super::{CLUSTER_ID, DATA_DIR, World};
-use crate::workload::Workload;
+use super::{CLUSTER_ID, DATA_DIR, Workload, World};
 
 /// How far an incarnation may be ahead of a correct clock, in milliseconds. Starts within one millisecond count up.
 const MAX_AHEAD_MS: u64 = 100;

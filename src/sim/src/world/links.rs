@@ -22,8 +22,7 @@ use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker, WalError}
 
 use super::event::{SimEvent, Step};
 use super::node::{Availability, NodeCrash};
-use super::{CLUSTER_ID, DATA_DIR, World};
-use crate::workload::Workload;
+use super::{CLUSTER_ID, DATA_DIR, Workload, World};
 
 /// How often a node calls the peers to which it has no connection, in microseconds.
 const TICK_US: u64 = 250_000;

@@ -1,7 +1,7 @@
 //! The simulated world: all nodes, the network, the clients, and the event queue.
 //!
 //! Most files here extend [`World`] with the methods for one concern, so they import it and it imports their types. For
-//! the cycle with the other folders, see the crate's documentation.
+//! the cycles with `nemesis` and `operator`, see the crate's documentation.
 
 mod costs;
 pub(crate) mod event;
@@ -9,11 +9,13 @@ mod lifecycle;
 pub(crate) mod links;
 pub(crate) mod network;
 pub(crate) mod node;
+mod overhead;
 pub(crate) mod participants;
 pub(crate) mod phases;
 mod scene;
 pub(crate) mod stages;
 pub(crate) mod voting_clients;
+mod workload;
 
 use std::collections::BTreeMap;
 
@@ -28,22 +30,22 @@ use costs::Costs;
 use event::{AttemptResult, EventQueue, Phase, Sent, SimEvent};
 use network::{Delivery, Network};
 use node::{Node, ReplyTo};
+use overhead::Overhead;
 use participants::Participants;
 use phases::SERVED_BOUND;
 use voting_clients::VotingClients;
+pub(crate) use workload::{ReplyOf, Workload, WorkloadSetup};
 
+use crate::coverage::Coverage;
 use crate::invariants::agreement::Agreement;
-use crate::invariants::overhead::Overhead;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
 use crate::nemesis::script::{self, Injected, Scripted};
 use crate::operator::membership::Members;
 use crate::operator::signed_changes::Operator;
 use crate::run::{RunOptions, probes};
-use crate::search::coverage::Coverage;
 use crate::stats::Stats;
 use crate::trace::Trace;
-use crate::workload::{ReplyOf, Workload, WorkloadSetup};
 
 /// How long each sender reaches the same twin, in microseconds: several request timers.
 const TWINS_PERIOD_US: u64 = 2_000_000;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use consensusctl_core::simulation::Rng;
 use consensusctl_scenario::{self as scenario, LinkEffect, Partition};
 
-use crate::nemesis::faults::Fault;
+use crate::faults::Fault;
 use crate::nemesis::schedule::Injection;
 
 /// What the network does with a message.

@@ -15,9 +15,9 @@ use consensusctl_scenario::DiskFault;
 use consensusctl_telemetry::Totals;
 use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
 
+use super::Workload;
 use super::event::SimEvent;
 use super::links::Links;
-use crate::workload::Workload;
 
 /// A node's clock. It has its own rate and can jump forward.
 #[derive(Clone, Copy, Debug)]

@@ -15,7 +15,7 @@ use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Attack, AttackKind, FaultModel, Keys, NodeId, Scheme, SecretKey};
 
 use super::voting_clients::CLIENT;
-use crate::nemesis::faults::Fault;
+use crate::faults::Fault;
 use crate::run::RunOptions;
 
 /// How many of ten seeds in a row have an adversary.

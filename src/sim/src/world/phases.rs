@@ -9,8 +9,7 @@ use consensusctl_wal::Disk as _;
 
 use super::event::{Phase, SimEvent};
 use super::stages::RECORD_OVERHEAD;
-use super::{DATA_DIR, RngStream, World};
-use crate::workload::Workload;
+use super::{DATA_DIR, RngStream, Workload, World};
 
 /// How long it may take, in microseconds, until every client is served after the faults have ended. This is enough for
 /// several election timeouts, client timeouts, and the transfer of a snapshot. With slow disks, it may take twice as

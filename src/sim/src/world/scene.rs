@@ -7,10 +7,9 @@ use consensusctl_core::{NodeId, Proofs, Role, StateMachine as _};
 use consensusctl_scenario::{LinkEffect, LinkFault, Partition};
 use consensusctl_telemetry::scene::{Charge, LogView, Scene, SceneLink, SceneNode};
 
-use super::World;
 use super::node::Node;
 use super::participants::TWIN;
-use crate::workload::Workload;
+use super::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// The cluster at this moment. Of two twins, it shows the first.

@@ -21,9 +21,8 @@ use super::event::{AttemptResult, SimEvent, Step};
 use super::network::Delivery;
 use super::node::{ClientRequest, ReplyTo};
 use super::stages::REQUEST_TIMEOUT;
-use super::{CLUSTER_ID, World};
-use crate::nemesis::faults::Fault;
-use crate::workload::{ReplyOf, Workload};
+use super::{CLUSTER_ID, ReplyOf, Workload, World};
+use crate::faults::Fault;
 
 /// The id of the key that the processes share.
 pub(crate) const CLIENT: NodeId = NodeId::FIRST_CLIENT;

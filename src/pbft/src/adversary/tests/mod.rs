@@ -9,11 +9,12 @@ use consensusctl_core::{Checked, Configuration, Digest, Keys, Lsn, Outcome, Sche
 
 use super::*;
 use crate::Pbft;
+use crate::check::Checker;
 use crate::message::{
     Batch, Checkpoint, Commit, Message, NewView, PrePrepare, Prepare, Request, Sequence, Signed, State, View,
     ViewChange,
 };
-use crate::proof::{Checker, ConfigurationChain};
+use crate::proof::ConfigurationChain;
 
 fn keys(of: u64, n: u64) -> Keys {
     let secret = |id: u64| SecretKey::from_seed(Scheme::Tag, [id as u8; 32]);

@@ -11,12 +11,14 @@ use consensusctl_core::{
 };
 
 use super::congestion::Congestion;
-use super::limits::REQUEST_SPAN;
 use super::queue::Queue;
 use super::votes::{ReportedViews, Votes};
-use crate::message::{ConfigurationCertificate, FetchMembers, Message, Reply, Request, Signed, View};
+use crate::check::Checker;
+use crate::message::{
+    ConfigurationCertificate, FetchMembers, Message, REQUEST_SPAN, Reply, Request, Signed, View,
+};
 use crate::options::Options;
-use crate::proof::{Checker, ConfigurationChain, Signer, VerifiedConfiguration, digest_of};
+use crate::proof::{ConfigurationChain, Signer, VerifiedConfiguration, digest_of};
 
 /// The interval at which a request is sent to all replicas, so that the backups see how long the primary takes to order
 /// it (see `observers::pace`). This is often enough to judge the primary within seconds, and cheap under load.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use consensusctl_core::{Configuration, Outcome, Signature, WallTime};
 
 use super::*;
-use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
+use crate::message::{MAX_COMMANDS, REQUEST_BYTES};
 use crate::testing::{CLIENT, CLUSTER, Signers};
 
 const RETRY: Duration = Duration::from_millis(100);

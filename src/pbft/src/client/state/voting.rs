@@ -7,9 +7,9 @@ use consensusctl_core::{
 };
 
 use super::{Client, Out};
+use crate::check::Checker;
 use crate::message::Message;
 use crate::options::Options;
-use crate::proof::Checker;
 use crate::protocol::Pbft;
 
 impl VotingClient for Client {

@@ -1,9 +1,9 @@
 //! Who proves later members, and whose keys count when.
 
 use super::*;
+use crate::check::Checker;
 use crate::message::Message;
 use crate::options::Options;
-use crate::proof::Checker;
 use crate::testing::{CLUSTER, Signers};
 
 /// The configuration chain: node 5 takes the place of node 1, and then node 6 that of node 2.

@@ -3,8 +3,7 @@
 use consensusctl_core::{Decode as _, Encode as _};
 
 use super::{Forger, Lies, OTHER, nested};
-use crate::evidence::{Evidence, SignedStatement as Part};
-use crate::message::{Commit, Message, Prepared, Signed, ViewChange};
+use crate::message::{Commit, Evidence, Message, Prepared, Signed, SignedStatement as Part, ViewChange};
 
 impl Forger<'_> {
     pub(super) fn accusations(&self, message: &Message) -> Lies<Message> {

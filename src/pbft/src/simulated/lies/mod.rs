@@ -15,10 +15,9 @@ use consensusctl_core::simulation::{Lie, LieSetup};
 use consensusctl_core::{Digest, NodeId, Outcome};
 
 use crate::Pbft;
-use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
 use crate::message::{
-    Batch, Commit, FetchBatch, FetchState, Message, NUMBERS_END, PrePrepare, Prepare, Reply, Request,
-    Sequence, Signed, State, Statement, View,
+    Batch, Commit, FetchBatch, FetchState, MAX_COMMANDS, Message, NUMBERS_END, PrePrepare, Prepare,
+    REQUEST_BYTES, Reply, Request, Sequence, Signed, State, Statement, View,
 };
 use crate::proof::{Signer, VerifiedConfiguration};
 

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{NodeId, RequestId};
 
-use crate::client::REQUEST_SPAN;
-use crate::message::Request;
+use crate::message::{REQUEST_SPAN, Request};
 
 /// For how many incarnations of each client the last executed command is remembered. The store keeps the answers of as
 /// many incarnations.

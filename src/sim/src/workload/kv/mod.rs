@@ -42,11 +42,10 @@ use restores::FormerCluster;
 use settings::Settings;
 use watchers::{WatchStream, Watcher};
 
-use super::{Workload, WorkloadSetup};
 use crate::run::Report;
 use crate::world::event::{AttemptResult, Step};
 use crate::world::node::{ClientRequest, ReplyTo};
-use crate::world::{RngStream, World};
+use crate::world::{RngStream, Workload, WorkloadSetup, World};
 
 /// The budget for checking a history. It is counted in steps, so that the verdict is the same on any machine.
 const CHECK_STEPS: u64 = 3_000_000;

@@ -8,10 +8,9 @@ use consensusctl_core::{Digest, Index, Input, RejectReason, Rejection, StateMach
 use consensusctl_engine::{Event, Executed, ExecutorWork, Query};
 use consensusctl_telemetry::EventKind;
 
-use crate::workload::{ReplyOf, Workload};
-use crate::world::World;
 use crate::world::event::{AttemptResult, SimEvent, Step};
 use crate::world::node::WrongState;
+use crate::world::{ReplyOf, Workload, World};
 
 /// The interval, in slots, at which digests are compared.
 const DIGEST_EVERY: u64 = 64;

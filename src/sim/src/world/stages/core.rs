@@ -12,13 +12,12 @@ use consensusctl_engine::{Effects, Event, ExecutorWork};
 use consensusctl_telemetry::EventKind;
 
 use super::traces::is_traced;
+use crate::coverage;
 use crate::invariants::agreement::Agreement;
-use crate::search::coverage;
-use crate::workload::Workload;
-use crate::world::World;
 use crate::world::event::{AttemptResult, Sent, SimEvent, Step};
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::voting_clients::CLIENT;
+use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The

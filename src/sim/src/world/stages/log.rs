@@ -6,9 +6,8 @@ use consensusctl_telemetry::EventKind;
 use consensusctl_wal::Preparation;
 
 use super::FULL_DISK_RETRY;
-use crate::workload::Workload;
-use crate::world::World;
 use crate::world::event::Step;
+use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn wake_log(&mut self, n: usize) {

@@ -16,7 +16,7 @@ use consensusctl_core::simulation::{CheckResult, Simulated};
 use super::World;
 use super::event::{AttemptResult, SimEvent, Step};
 use super::node::Replica;
-use crate::workload::Workload;
+use crate::world::Workload;
 
 /// How long the snapshot store waits before it tries a full disk again, in microseconds; the same as in production.
 const FULL_DISK_RETRY: u64 = 500_000;

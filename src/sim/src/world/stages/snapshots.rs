@@ -6,9 +6,8 @@ use consensusctl_engine::{ExecutorWork, SnapshotResult, SnapshotWork};
 use consensusctl_telemetry::EventKind;
 
 use super::FULL_DISK_RETRY;
-use crate::workload::Workload;
-use crate::world::World;
 use crate::world::event::Step;
+use crate::world::{Workload, World};
 
 /// The longest time for work of the snapshot store that reads or writes no piece, in microseconds.
 const QUICK: u64 = 50;

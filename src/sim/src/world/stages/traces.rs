@@ -7,12 +7,11 @@ use consensusctl_engine::{Event, ExecutorWork};
 use consensusctl_telemetry as telemetry;
 use consensusctl_telemetry::{EventKind, MessageId};
 
-use crate::nemesis::faults::Fault;
+use crate::faults::Fault;
 use crate::trace::marked;
-use crate::workload::Workload;
-use crate::world::World;
 use crate::world::event::Sent;
 use crate::world::network::Delivery;
+use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Adds a trace line for an event at a node.

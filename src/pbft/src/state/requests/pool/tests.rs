@@ -1,8 +1,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::client::REQUEST_SPAN;
-use crate::message::Batch;
+use crate::message::{Batch, REQUEST_SPAN};
 use crate::testing::{CLIENT, Signers};
 
 fn id(counter: u64) -> RequestId {

@@ -6,11 +6,10 @@ use consensusctl_core::transport::Malformed;
 use consensusctl_core::{Decode as _, Digest, NodeId, Outcome, Signature, WallTime};
 
 use super::pb;
-use crate::evidence::Evidence;
 use crate::message::{
-    Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchMembers, FetchState, Message,
-    NewView, PrePrepare, Prepare, Prepared, ReadReport, ReadRound, Reply, Request, Sequence, Signed, Stable,
-    State, Status, View, ViewChange,
+    Batch, Checkpoint, Commit, ConfigurationCertificate, Evidence, FetchBatch, FetchMembers, FetchState,
+    Message, NewView, PrePrepare, Prepare, Prepared, ReadReport, ReadRound, Reply, Request, Sequence, Signed,
+    Stable, State, Status, View, ViewChange,
 };
 use crate::options::MAX_DECODED_BYTES;
 

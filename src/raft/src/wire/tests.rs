@@ -260,7 +260,7 @@ fn entries_are_sent_in_their_on_disk_encoding_and_not_copied() {
 /// A replica serves the service of the proto file.
 #[test]
 fn the_lanes_are_the_rpcs_of_the_proto_file() {
-    let proto = include_str!("../../../../../protos/raft.proto");
+    let proto = include_str!("../../../../protos/raft.proto");
     let rpc = |line: &'static str| line.trim_start().strip_prefix("rpc ")?.split_once('(');
     let (rpcs, streams): (Vec<_>, Vec<_>) = proto.lines().filter_map(rpc).unzip();
     assert_eq!(rpcs, Raft::LANES);

@@ -4,11 +4,10 @@ use bytes::Bytes;
 use consensusctl_core::{Digest, Encode as _, Outcome, Signature};
 
 use super::pb;
-use crate::evidence::Evidence;
 use crate::message::{
-    Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchMembers, FetchState, NewView,
-    PrePrepare, Prepare, Prepared, ReadReport, ReadRound, Reply, Request, Sequence, Signed, Stable, State,
-    Status, ViewChange,
+    Batch, Checkpoint, Commit, ConfigurationCertificate, Evidence, FetchBatch, FetchMembers, FetchState,
+    NewView, PrePrepare, Prepare, Prepared, ReadReport, ReadRound, Reply, Request, Sequence, Signed, Stable,
+    State, Status, ViewChange,
 };
 
 fn digest(digest: &Digest) -> Bytes {

@@ -3,10 +3,7 @@
 use bytes::{BufMut, BytesMut};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader};
 
-use crate::message::{
-    Checkpoint, Commit, NewView, PrePrepare, Prepare, Prepared, Sequence, Signed, View, ViewChange,
-};
-use crate::proof::Verifier;
+use super::{Checkpoint, Commit, NewView, PrePrepare, Prepare, Prepared, Sequence, Signed, View, ViewChange};
 
 /// A signed statement that can prove something, alone or together with another one.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -31,11 +28,11 @@ pub struct Evidence {
 
 /// The fields that PRE-PREPARE, PREPARE and COMMIT have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Vote {
-    pub(super) view: View,
-    pub(super) sequence: Sequence,
-    pub(super) digest: Digest,
-    pub(super) replica: NodeId,
+pub(crate) struct Vote {
+    pub(crate) view: View,
+    pub(crate) sequence: Sequence,
+    pub(crate) digest: Digest,
+    pub(crate) replica: NodeId,
 }
 
 impl Evidence {
@@ -85,21 +82,8 @@ impl SignedStatement {
         }
     }
 
-    /// Whether the statement's signature is valid. Ignores the signatures inside a VIEW-CHANGE or NEW-VIEW.
-    pub(super) fn verify(&self, verifier: &Verifier) -> bool {
-        match self {
-            Self::PrePrepare(signed) => verifier.verify(signed),
-            Self::Prepare(signed) => verifier.verify(signed),
-            Self::Commit(signed) => verifier.verify(signed),
-            Self::Checkpoint(signed) => verifier.verify(signed),
-            Self::ViewChange(signed) => verifier.verify(signed.as_ref()),
-            Self::NewView(signed) => verifier.verify(signed.as_ref()),
-            Self::Certificate(prepared) => prepared.verify(verifier),
-        }
-    }
-
     /// The statement's fields, if it is a PRE-PREPARE, PREPARE or COMMIT.
-    pub(super) fn vote(&self) -> Option<Vote> {
+    pub(crate) fn vote(&self) -> Option<Vote> {
         let (view, sequence, digest, replica) = match self {
             Self::PrePrepare(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),
             Self::Prepare(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),

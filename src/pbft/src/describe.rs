@@ -4,13 +4,13 @@ use bytes::Bytes;
 use consensusctl_core::text::joined;
 use consensusctl_core::{Digest, Member, NodeId, RequestId};
 
-use crate::evidence::SignedStatement;
 use crate::message::{
-    Batch, ConfigurationCertificate, Message, Prepared, Reply, Sequence, Signed, View, ViewChange,
+    Batch, ConfigurationCertificate, Message, Prepared, Reply, Sequence, Signed, SignedStatement, View,
+    ViewChange,
 };
 use crate::state::record::Record;
 
-pub(super) fn message(message: &Message) -> String {
+pub(crate) fn message(message: &Message) -> String {
     match message {
         Message::Request(request) => format!("Request {}", ids(request.body.ids())),
         Message::PrePrepare { pre_prepare: Signed { body, .. }, batch } => {
@@ -79,7 +79,7 @@ fn reply(reply: &Reply) -> String {
     format!("in view {} to {}.{}: {}", reply.view, reply.client, reply.incarnation, counters.join(" "))
 }
 
-pub(super) fn record(record: &Record) -> String {
+pub(crate) fn record(record: &Record) -> String {
     match record {
         Record::PrePrepare { pre_prepare: Signed { body, .. }, batch } => {
             let slot = slot(body.view, body.sequence, body.digest);

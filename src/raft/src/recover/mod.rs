@@ -23,14 +23,14 @@ use consensusctl_core::{
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng as _;
 
-use super::disk::Disk;
-use super::log::Log;
-use super::record::{Entry, Record, Term};
 use crate::options::Options;
 use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
 use crate::server::reads::Reads;
 use crate::server::{Clients, Election, Server, Snapshots};
+use crate::storage::disk::Disk;
+use crate::storage::log::Log;
+use crate::storage::record::{Entry, Record, Term};
 
 /// Rebuilds a server. See [`consensusctl_core::Protocol::recover`].
 pub(crate) fn recover(

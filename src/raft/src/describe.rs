@@ -6,7 +6,7 @@ use consensusctl_core::{Configuration, Member, MemberRole, Message as _, NodeId}
 use crate::message::{AppendOutcome, Attempt, Body, InstallOutcome, Message};
 use crate::storage::record::{Entry, Payload, Record};
 
-pub(super) fn message(message: &Message) -> String {
+pub(crate) fn message(message: &Message) -> String {
     let term = message.term;
     match &message.body {
         Body::RequestVote(request) => format!(

@@ -4,22 +4,22 @@
 //! This includes everything that is nested in a message, such as the requests in a batch and the certificates in a view
 //! change. So the code that handles a message can rely on all of it. Cheap checks come before signatures. The result
 //! depends only on the message and on the configurations that are known.
-//! [`Verifier`](super::Verifier) remembers earlier signatures only to save work.
+//! [`Verifier`](crate::proof::Verifier) remembers earlier signatures only to save work.
 
 use std::sync::Arc;
 
 use consensusctl_core::machine::MAX_SHARED_BYTES;
 use consensusctl_core::{Message as _, NodeId, Refused};
 
-use super::certificate::{Validated, check_pre_prepare, check_slot, require};
-use super::configuration::{ConfigurationChain, VerifiedConfiguration};
-use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
-use crate::evidence::{Evidence, SignedStatement, UNKNOWN_MEMBERS};
+use crate::evidence::UNKNOWN_MEMBERS;
 use crate::message::{
-    Batch, Checkpoint, Commit, Message, NUMBERS_END, PrePrepare, Prepare, Reply, Request, Sequence, Signed,
-    Stable, State, Statement, Status, View,
+    Batch, Checkpoint, Commit, Evidence, MAX_COMMANDS, Message, NUMBERS_END, PrePrepare, Prepare,
+    REQUEST_BYTES, Reply, Request, Sequence, Signed, SignedStatement, Stable, State, Statement, Status, View,
 };
 use crate::options::Options;
+use crate::proof::{
+    ConfigurationChain, Validated, VerifiedConfiguration, check_pre_prepare, check_slot, require,
+};
 
 /// Checks messages, for replicas and clients. Can be used from any thread. All clones know the same configurations.
 #[derive(Clone, Debug)]

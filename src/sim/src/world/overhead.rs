@@ -5,8 +5,7 @@
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 
-use crate::workload::Workload;
-use crate::world::World;
+use super::{Workload, World};
 
 /// The number of extra messages that each link may carry, so that nodes can catch up.
 const MESSAGES_TO_CATCH_UP: u64 = 350;

@@ -2,7 +2,7 @@
 //!
 //! Proto types are used only here. [`pack`] converts the core's messages to them, and [`unpack`] converts them back.
 //! The result has the same canonical encoding, bit for bit, so the signatures stay valid. The content of a message is
-//! checked later, by `proof::Checker`.
+//! checked later, by `check::Checker`.
 
 mod pack;
 mod pb;
@@ -17,7 +17,7 @@ use consensusctl_core::transport::{Lane, Malformed, Wire};
 use prost::Message as _;
 use shape::Shape;
 
-use super::Message;
+use crate::message::Message;
 use crate::protocol::Pbft;
 
 /// The required shape of a message on this lane, if such a message can contain others.

@@ -16,7 +16,7 @@ use consensusctl_core::transport::{Lane, Malformed, Wire};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
-use super::{Body, Message, Rpc};
+use crate::message::{Body, Message, Rpc};
 use crate::options::MAX_MESSAGE_ITEMS;
 use crate::server::Raft;
 

@@ -1,0 +1,162 @@
+//! [`Workload`]: the state machine of a run, the clients that use it, and the invariants that only they know.
+
+use consensusctl_core::machine::Observer;
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_core::{Index, Proposal, ReadId, State, StateMachine, Ticket};
+
+use super::World;
+use super::event::AttemptResult;
+use super::node::{ClientRequest, ReplyTo};
+use super::participants::Participants;
+use crate::run::{Report, RunOptions};
+
+pub(crate) type ReplyOf<W> = <<W as Workload>::Machine as StateMachine>::Reply;
+
+/// What a workload needs to know before a run begins.
+pub(crate) struct WorkloadSetup<'a> {
+    pub(crate) options: &'a RunOptions,
+    pub(crate) protocol: &'static str,
+    pub(crate) participants: &'a Participants,
+    /// The nodes to which clients connect, by their positions.
+    pub(crate) endpoints: &'a [usize],
+    /// The mean time between a client's calls, in microseconds.
+    pub(crate) pause: u64,
+}
+
+/// Everything in a run that depends on its state machine. The world calls it, and names nodes and clients by their
+/// positions.
+pub(crate) trait Workload: Sized {
+    type Machine: StateMachine;
+    /// The next step of one of the workload's tasks at a node.
+    type Task;
+
+    /// The crates that the workload's clients and tasks run, apart from the state machine's crate.
+    const CRATES: &[&str] = &[];
+
+    /// Whether some of the workload's clients have a key of their own under BFT.
+    const HAS_VOTING_CLIENTS: bool = false;
+
+    /// Whether a user is watching. Then the nodes have the settings of real nodes, and no delay or fault occurs that
+    /// the user has not asked for.
+    const IS_INTERACTIVE: bool = false;
+
+    fn new(setup: &WorkloadSetup<'_>) -> Self;
+
+    /// The state machine before its first command.
+    fn machine(&self) -> Self::Machine {
+        Self::Machine::default()
+    }
+
+    /// Whether the workload's states are so large that their snapshots need large pieces and quick disks.
+    fn is_large(&self) -> bool {
+        false
+    }
+
+    /// A client starts its next call, or the next attempt.
+    fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize);
+
+    /// A client has waited long enough for this attempt.
+    fn on_give_up<P: Simulated>(world: &mut World<P, Self>, client: usize, attempt: u64);
+
+    /// A node's answer reaches its caller.
+    fn on_answer<P: Simulated>(
+        world: &mut World<P, Self>,
+        caller: ReplyTo,
+        node: usize,
+        answer: AttemptResult<ReplyOf<Self>>,
+    ) -> CheckResult;
+
+    /// How long an answer to this caller takes, in microseconds.
+    fn delay(&mut self, caller: ReplyTo) -> u64;
+
+    /// Whether a client has got an answer to a call that started after the faults had ended.
+    fn is_served(&self, client: usize) -> bool;
+
+    /// Judges a run in which no invariant was violated. Sets [`Report::unknown`] if there is no verdict.
+    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult;
+
+    /// Adds what only the workload knows to the report, such as the clients' history.
+    fn finish(&mut self, _report: &mut Report) {}
+
+    /// A node has started.
+    fn on_start<P: Simulated>(_world: &mut World<P, Self>, _node: usize) {}
+
+    fn on_task<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _task: Self::Task) -> CheckResult {
+        Ok(())
+    }
+
+    fn observer(&mut self, _node: usize) -> Option<&mut dyn Observer<Self::Machine>> {
+        None
+    }
+
+    /// Any node accepts the request of a caller, under this ticket.
+    fn on_ticket<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _caller: ReplyTo, _ticket: Ticket) {
+    }
+
+    /// An honest node accepts a request. `committed` is the last slot that any node has committed.
+    fn on_request(
+        &mut self,
+        _node: usize,
+        _ticket: Ticket,
+        _request: &ClientRequest<Self::Machine>,
+        _committed: Index,
+    ) -> CheckResult {
+        Ok(())
+    }
+
+    /// A node serves a read from its state after this slot.
+    fn on_served(&mut self, _node: usize, _read: ReadId, _applied: Index) -> CheckResult {
+        Ok(())
+    }
+
+    /// An honest node answers a request.
+    fn on_reply(&mut self, _node: usize, _ticket: Ticket, _answer: &AttemptResult<ReplyOf<Self>>) {}
+
+    /// A node's apply thread has done a piece of work. `compares` is whether it is an honest node that has applied
+    /// slots.
+    fn on_executed<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _compares: bool) -> CheckResult {
+        Ok(())
+    }
+
+    /// The results of a piece of work leave a node's apply thread.
+    fn on_results<P: Simulated>(_world: &mut World<P, Self>, _node: usize) -> CheckResult {
+        Ok(())
+    }
+
+    /// Lets the clients use another cluster before the run, and returns the state of its backup, as slot 1 of the run's
+    /// cluster. `None` if the workload has no restores.
+    fn run_former_cluster<P: Simulated>(
+        _world: &mut World<P, Self>,
+        _rng: &mut Rng,
+    ) -> Option<State<Self::Machine>> {
+        None
+    }
+
+    /// The revision of a state, if the state machine counts its changes.
+    fn revision(_machine: &Self::Machine) -> Option<i64> {
+        None
+    }
+
+    /// How often a lock was taken.
+    fn locks_taken(&self) -> u64 {
+        0
+    }
+
+    /// A fault begins.
+    fn on_fault(&mut self, _now: u64, _what: String) {}
+
+    /// What these nodes, whose states are equal, still have to do before the run can end.
+    fn unfinished<P: Simulated>(_world: &mut World<P, Self>, _nodes: &[usize]) -> Option<Violation> {
+        None
+    }
+
+    /// How many keys, or other units of work, a command takes in this state.
+    fn work_of_command(_proposal: &Proposal, _machine: &Self::Machine) -> u64 {
+        1
+    }
+
+    /// How many keys, or other units of work, a read with this reply takes.
+    fn work_of_read(_reply: &ReplyOf<Self>) -> u64 {
+        1
+    }
+}
