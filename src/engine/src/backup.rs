@@ -283,7 +283,7 @@ impl<R: Read> BackupReader<R> {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_core::{Keys, NodeId, Signature};
+    use consensusctl_core::{Keys, NodeId, Protocol as _, Signature};
     use consensusctl_kv::{Op, PutRequest, Store};
     use consensusctl_raft::Raft;
     use consensusctl_wal::FaultyDisk;

@@ -22,7 +22,7 @@ pub struct ProtocolInfo {
     /// The protocol's own terms.
     #[serde(flatten)]
     pub words: Vocabulary,
-    /// Whether a leader can hand over to a chosen voter, as in [`consensusctl_core::Reconfiguration::CHOOSES_SUCCESSOR`].
+    /// Whether a leader can hand over to a chosen voter: see [`consensusctl_core::Reconfiguration::CHOOSES_SUCCESSOR`].
     pub chooses_successor: bool,
     /// The protocol's kinds of messages.
     pub messages: &'static [MessageKind],

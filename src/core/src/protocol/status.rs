@@ -48,8 +48,8 @@ pub struct Status {
     /// Whether the replica has forgotten what it signed, and waits for a new key that the members accept.
     #[serde(default)]
     pub needs_key: bool,
-    /// For how long the replica has had no [working leader](crate::FailureDetection::working_leader) since its start. The
-    /// engine fills this in.
+    /// For how long the replica has had no [working leader](crate::FailureDetection::working_leader) since its start.
+    /// The engine fills this in.
     #[serde(skip)]
     pub leaderless: Duration,
     /// The snapshot that the replica is receiving.

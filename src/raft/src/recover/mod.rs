@@ -105,8 +105,8 @@ pub(crate) fn recover(
     Ok(server)
 }
 
-/// Finds the slots that the data of stopped servers still holds. See [`consensusctl_core::DisasterRecovery::salvage`]. A log
-/// has every committed entry if it could win an election among the intact logs (§5.4.1).
+/// Finds the slots that the data of stopped servers still holds. See [`consensusctl_core::DisasterRecovery::salvage`].
+/// A log has every committed entry if it could win an election among the intact logs (§5.4.1).
 pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,
