@@ -45,16 +45,13 @@ fn every_arrow_of_a_recorded_run_is_true() {
     let left = of(EventKind::Send).filter(|event| (begin..end).contains(&event.at_us)).count();
     assert!(arrived > 50 && left.abs_diff(arrived) < 20, "{arrived} of {left} messages arrived");
 
-    for (name, part) in [
-        ("run.html", "<canvas"),
-        ("run.json", "\"traceEvents\""),
-        ("run.mmd", "sequenceDiagram"),
-        ("run.svg", "<svg"),
-    ] {
+    for (name, part) in
+        [("run.html", r#"id="diagram""#), ("run.json", "\"traceEvents\""), ("run.mmd", "sequenceDiagram")]
+    {
         let target = path(&lab, name);
         lab.run(&["trace", "export", &file, &target, "--from", "1s", "--to", "1200ms"]).ok();
         let text = std::fs::read_to_string(&target).unwrap();
-        assert!(text.contains(part) || name == "run.html", "{name} does not contain {part}");
+        assert!(text.contains(part), "{name} does not contain {part}");
     }
     let page = std::fs::read_to_string(path(&lab, "run.html")).unwrap();
     assert!(page.contains(r#""name":"InstallSnapshot""#), "the protocol is recognized by its messages");
@@ -68,10 +65,10 @@ fn mistakes_are_explained() {
     std::fs::write(&run, "{}\n{}\n").unwrap();
     lab.run(&["trace", "export", &run, &other]).fails(
         2,
-        "error: the format of … is unknown\nhint: use the extension .html, .svg, .json (Perfetto), .mmd (Mermaid) or .jsonl, or \
+        "error: the format of … is unknown\nhint: use the extension .html, .json (Perfetto), .mmd (Mermaid) or .jsonl, or \
          choose one with --format",
     );
-    lab.run(&["trace", "export", &run, &other, "--format", "svg"]).fails(
+    lab.run(&["trace", "export", &run, &other, "--format", "html"]).fails(
         1,
         "error: …: line 1 is not an event: …\nhint: record a run with `trace record FILE.jsonl`, or with `sim --seed N --trace \
          --output json`",

@@ -38,7 +38,7 @@ mod version;
 
 pub use clocks::Clocks;
 pub use event::{Event, EventDetails, EventKind, EventQuorum, MessageId};
-pub use export::{jsonl, mermaid, perfetto, read_jsonl, svg};
+pub use export::{jsonl, mermaid, perfetto, read_jsonl};
 pub use health::{
     ActivityReport, Advertised, AlarmReport, DiskReport, Latency, LinkReport, Measurements, Problem,
     ProblemKind, SILENCE, StorageFault, StorageFaultKind,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use consensusctl_cluster::{ClusterStatus, EventCollector, EventLimits};
-use consensusctl_core::text::{counted, shell_path};
+use consensusctl_core::text::counted;
 use consensusctl_core::{MessageKind, NodeId, Role};
 use consensusctl_lab::ui::picture;
 use consensusctl_lab::ui::picture::Caption;
@@ -37,7 +37,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   consensusctl trace export run.jsonl run.html
-  consensusctl trace export run.jsonl part.svg --from 1.2s --to 1.25s
+  consensusctl trace export run.jsonl part.mmd --from 1.2s --to 1.25s
   consensusctl sim --seed 42 --trace --output json > run.jsonl; consensusctl trace export run.jsonl run.html")]
     Export(ExportArgs),
 }
@@ -79,8 +79,6 @@ pub(crate) struct ExportArgs {
 pub(crate) enum TraceFormat {
     /// A page with an interactive diagram (.html)
     Html,
-    /// A static diagram (.svg)
-    Svg,
     /// For Perfetto's viewer (.json)
     Perfetto,
     /// A sequence diagram for Markdown (.mmd)
@@ -95,7 +93,6 @@ impl TraceFormat {
         let extension = file.extension().and_then(|extension| extension.to_str());
         let known = match extension {
             Some("html") => Some(Self::Html),
-            Some("svg") => Some(Self::Svg),
             Some("json") => Some(Self::Perfetto),
             Some("mmd" | "mermaid") => Some(Self::Mermaid),
             Some("jsonl") => Some(Self::Jsonl),
@@ -103,7 +100,7 @@ impl TraceFormat {
         };
         chosen.or(known).ok_or_else(|| {
             CliError::usage(format!("the format of {} is unknown", file.display()))
-                .hint("use the extension .html, .svg, .json (Perfetto), .mmd (Mermaid) or .jsonl, or choose one with --format")
+                .hint("use the extension .html, .json (Perfetto), .mmd (Mermaid) or .jsonl, or choose one with --format")
         })
     }
 }
@@ -170,13 +167,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
         ));
     }
     let caption = Caption { title: format!("The cluster {name}"), ..Caption::default() };
-    let Err(error) = write(context, &args.file, format, &caption, &events, kinds) else { return Ok(()) };
-    // What was recorded must not be lost because it does not fit into a diagram.
-    let kept =
-        if files::is_standard(&args.file) { "trace.jsonl".into() } else { args.file.with_extension("jsonl") };
-    write(context, &kept, TraceFormat::Jsonl, &caption, &events, kinds)?;
-    let command = format!("trace export {} {} --to 100ms", shell_path(&kept), shell_path(&args.file));
-    Err(error.hint(format!("draw a part of the recorded run: {}", context.state()?.command(command))))
+    write(context, &args.file, format, &caption, &events, kinds)
 }
 
 /// Fails before the recording, and not after it, if the file cannot be written.
@@ -224,8 +215,6 @@ fn write(
     let spinner = context.out.spinner("writing the events");
     let text = match format {
         TraceFormat::Html => picture::html(caption, events, kinds),
-        TraceFormat::Svg => telemetry::svg(events, kinds)
-            .map_err(|why| CliError::failed(why).hint("choose a shorter time with --from and --to"))?,
         TraceFormat::Perfetto => telemetry::perfetto(events),
         TraceFormat::Mermaid => telemetry::mermaid(events),
         TraceFormat::Jsonl => telemetry::jsonl(events),

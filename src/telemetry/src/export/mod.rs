@@ -1,14 +1,12 @@
-//! Events as files: for other programs, and as pictures in documents.
+//! Events as files for other programs.
 
 mod mermaid;
 mod perfetto;
-mod svg;
 
 use std::collections::BTreeMap;
 
 pub use mermaid::mermaid;
 pub use perfetto::perfetto;
-pub use svg::svg;
 
 use super::event::{Event, EventKind, MessageId};
 
