@@ -23,13 +23,8 @@ fn every_arrow_of_a_recorded_run_is_true() {
     });
     let events = read_jsonl(&std::fs::read_to_string(&file).unwrap()).unwrap();
     assert!(events.is_sorted_by_key(|event| event.at_us));
-    let key = |event: &Event| {
-        let place = event.place.clone();
-        let peer = event.peer.clone().unwrap();
-        let ends = if event.kind == EventKind::Send { (place, peer) } else { (peer, place) };
-        (ends, event.id.unwrap())
-    };
-    let of = |kind| events.iter().filter(move |event| event.kind == kind);
+    let key = |event: &Event| event.message_key().unwrap();
+    let of = |kind| events.iter().filter(move |event| event.kind() == kind);
     let sent: BTreeMap<_, _> = of(EventKind::Send).map(|event| (key(event), event)).collect();
     assert_eq!(sent.len(), of(EventKind::Send).count(), "no two messages of a link have the same id");
     // The first and the last messages may have their other end outside of the recorded time.
@@ -39,7 +34,8 @@ fn every_arrow_of_a_recorded_run_is_true() {
     for event in of(EventKind::Receive).filter(|event| (begin..end).contains(&event.at_us)) {
         let origin = sent.get(&key(event)).unwrap_or_else(|| panic!("{event} was never sent"));
         assert!(origin.at_us <= event.at_us, "{event} arrived before {origin}");
-        assert_eq!((&origin.message, &origin.slots), (&event.message, &event.slots));
+        assert_eq!(origin.fact.message_name(), event.fact.message_name());
+        assert_eq!(origin.fact.slots(), event.fact.slots());
         arrived += 1;
     }
     let left = of(EventKind::Send).filter(|event| (begin..end).contains(&event.at_us)).count();

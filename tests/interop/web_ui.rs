@@ -357,13 +357,12 @@ fn recorded_arrows(trace: &str) -> BTreeSet<String> {
     let mut sent = BTreeMap::new();
     let mut arrows = BTreeSet::new();
     for event in trace.lines().filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
-        if event.kind == EventKind::Send {
-            sent.insert(event.id, event);
-        } else if event.kind == EventKind::Receive
-            && let Some(origin) = sent.remove(&event.id)
-        {
-            let from = origin.node.unwrap();
-            let to = event.node.unwrap();
+        let Some(key) = event.message_key() else { continue };
+        if event.kind() == EventKind::Send {
+            sent.insert(key, event);
+        } else if let Some(origin) = sent.remove(&key) {
+            let from = key.from.node().unwrap();
+            let to = key.to.node().unwrap();
             arrows.insert(format!("node {from} {} node {to} {}", origin.at_us, event.at_us));
         }
     }
@@ -401,4 +400,65 @@ async fn a_picture_has_exactly_the_delivered_messages_and_opens_on_the_failure()
     browser.sees("#log-note", "nodes 2, 3 have committed different commands").await;
     assert_eq!(browser.count(".slot.conflict").await, 2);
     browser.is_accessible().await;
+}
+
+/// A script that shows each episode of a picture, and reads back what the page has found in the episode.
+const FINDINGS: &str = "
+    const found = { leaders: [], faults: [], lies: [], steps: [] };
+    for (const [number, { events }] of app.timeline.episodes().entries()) {
+        app.showSelection({ events });
+        const read = (selector, describe) =>
+            [...document.querySelectorAll(selector)].map((element) => `episode ${number}: ${describe(element)}`);
+        found.leaders.push(...read('.callout.election', (callout) => callout.textContent));
+        found.faults.push(...read('.mark.fault, .mark.heal', (mark) => mark.getAttribute('class')));
+        found.lies.push(...read('.names .lies, #story .conviction span', (liar) => liar.textContent));
+        found.lies.push(...read('.arrow.conflicts', (arrow) => arrow.dataset.arrow));
+        found.steps.push(...read('#story li:not(.plain)', (step) => step.className));
+    }
+    return found;";
+
+/// A picture in which the text of every event, message and request is `x`.
+fn without_texts(page: &str) -> String {
+    let (_, rest) = page.split_once("id=\"data\">").unwrap();
+    let (data, _) = rest.split_once("</script>").unwrap();
+    let mut run: serde_json::Value = serde_json::from_str(data).unwrap();
+    for event in run["events"].as_array_mut().unwrap() {
+        for field in ["/text", "/summary", "/operation/text", "/quorum/votes", "/quorum/effect"] {
+            if let Some(text) = event.pointer_mut(field) {
+                *text = "x".into();
+            }
+        }
+    }
+    page.replace(data, &run.to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_same_leaders_faults_and_lies_are_found_without_the_texts_of_events() {
+    if !is_installed("chromedriver", "chromium-driver") {
+        return;
+    }
+    let lab = Lab::new(1, Mode::InProcess);
+    let file = lab.dir.path().join("run.html").display().to_string();
+    let crashes = "protocol=raft&nodes=3&until=4000000&do=1000000:kill+1;1500000:pause+2;2000000:heal";
+    let equivocation = "protocol=pbft&until=5000000&do=500000:kv+put+a+1+--node+1;\
+                        1001000:byzantine+set+1+equivocate;1001000:kv+put+a+2+--node+2";
+    for (link, has_lies) in [(crashes, false), (equivocation, true)] {
+        lab.run(&["sim", "--link", link, "--html", &file]).ok();
+        // Unlike those of a module, the variables of a plain script are visible to the test.
+        let page = std::fs::read_to_string(&file).unwrap().replace(" type=\"module\"", "");
+        std::fs::write(&file, &page).unwrap();
+        let browser = Browser::open(&format!("file://{file}")).await;
+        let found = browser.evaluate(FINDINGS).await;
+        let has = |what: &str| !found[what].as_array().unwrap().is_empty();
+        assert!(has("leaders") && has("faults") && has("steps"), "{link}: {found}");
+        assert_eq!(has("lies"), has_lies, "{link}: {found}");
+
+        std::fs::write(&file, without_texts(&page)).unwrap();
+        browser.client.refresh().await.unwrap();
+        assert_eq!(
+            browser.evaluate("return app.timeline.events.every(({ text }) => text === 'x')").await,
+            true
+        );
+        assert_eq!(browser.evaluate(FINDINGS).await, found, "{link}");
+    }
 }

@@ -9,7 +9,7 @@ use consensusctl_engine::Attestation;
 use consensusctl_net::tls::ClientTls;
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::scene::NodeInspection;
-use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
+use consensusctl_telemetry::{ConfigurationReport, Event, NodeStatus, Position, Recorded};
 use consensusctl_wal::DiskFault;
 use pb::control_service_client::ControlServiceClient;
 use tonic::{Response, Status};
@@ -19,7 +19,7 @@ use crate::proto::pb::control as pb;
 use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::pb::etcdserverpb::{Member, MemberListRequest, SnapshotRequest};
-use crate::proto::{event_of, status_of};
+use crate::proto::status_of;
 use crate::{Download, Error};
 
 /// The default timeout of control calls. Nodes answer these calls without waiting for their disks or peers, except for
@@ -141,7 +141,7 @@ impl ControlClient {
         let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         let request = pb::GetEventsRequest { from: from.next, limit, run: from.run };
         let answer = self.call(client.get_events(request)).await?;
-        let events = answer.events.into_iter().filter_map(|event| event_of(node, event)).collect();
+        let events = answer.events.iter().filter_map(|event| Event::reported_by(node, &event.json)).collect();
         let next = Position { run: answer.run, next: answer.next };
         Ok(Recorded { events, next, skipped: answer.skipped })
     }

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::codec::{Decode, Encode};
 
 macro_rules! counter {
@@ -38,6 +40,8 @@ macro_rules! counter {
 
 counter! {
     /// A member of the cluster. Ids start at 1.
+    #[derive(Serialize, Deserialize)]
+    #[serde(transparent)]
     NodeId
 }
 counter! {
@@ -46,18 +50,26 @@ counter! {
 }
 counter! {
     /// A position in the order that the cluster agrees on. Zero is before the first.
+    #[derive(Serialize, Deserialize)]
+    #[serde(transparent)]
     Index
 }
 counter! {
     /// A period with at most one leader: Raft's term, PBFT's view.
+    #[derive(Serialize, Deserialize)]
+    #[serde(transparent)]
     Epoch
 }
 counter! {
     /// Log sequence number: the number of a record in this node's own log on disk. Zero is before the first.
+    #[derive(Serialize, Deserialize)]
+    #[serde(transparent)]
     Lsn
 }
 counter! {
     /// Identifies one attempt of a linearizable read at one node. Unique within one incarnation of the node.
+    #[derive(Serialize, Deserialize)]
+    #[serde(transparent)]
     ReadId
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_core::machine::{ClientTable, Context, Snapshot};
+use consensusctl_core::machine::{ClientTable, Context, OperationSummary, Snapshot};
 use consensusctl_core::{
     Configuration, Decode, Digest, Encode, FaultModel, Index, Proposal, State, StateMachine,
 };
@@ -96,12 +96,15 @@ impl StateMachine for Store {
         self.mvcc.tree.hash_some(self.config.background_step)
     }
 
-    fn describe_command(bytes: Bytes) -> Option<String> {
-        Payload::from_bytes(bytes).ok().map(|payload| payload.to_string())
+    fn describe_command(bytes: Bytes) -> Option<OperationSummary> {
+        match Payload::from_bytes(bytes).ok()? {
+            Payload::Client(_, command) => Some(command.op.summary()),
+            other => Some(OperationSummary::new(other.to_string())),
+        }
     }
 
-    fn describe_query(read: &Read) -> String {
-        read.op.to_string()
+    fn describe_query(read: &Read) -> OperationSummary {
+        read.op.summary()
     }
 }
 

@@ -17,7 +17,7 @@ use consensusctl_core::{
 use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer};
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, Links, Received};
 use consensusctl_telemetry::scene::{LogView, NodeInspection, Sample};
-use consensusctl_telemetry::{EventKind, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
+use consensusctl_telemetry::{FaultFact, HealFact, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -317,7 +317,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 Call::Read(id, read, mut reply) => {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
-                        self.recorder.record(|| RawEvent::Read(id, M::describe_query(&read).into()));
+                        self.recorder.record(|| RawEvent::Read(id, M::describe_query(&read)));
                         reply.record(&self.recorder, Ticket::Read(id));
                     }
                     self.waiting.insert(Ticket::Read(id), reply);
@@ -342,14 +342,15 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             return Ok(());
         }
         self.sequencer.set_attack(attack.clone())?;
-        let (kind, text) = if let Some(attack) = &attack {
-            tracing::warn!("starts lying: {attack}");
-            (EventKind::Fault, format!("starts lying: {attack}"))
+        if let Some(attack) = &attack {
+            let fact = FaultFact::StartsLying { attack: attack.to_string() };
+            tracing::warn!("{fact}");
+            self.recorder.note(fact);
         } else {
-            tracing::info!("stops lying");
-            (EventKind::Heal, "stops lying".to_owned())
-        };
-        self.recorder.record(|| RawEvent::Noted(kind, text));
+            let fact = HealFact::StopsLying;
+            tracing::info!("{fact}");
+            self.recorder.note(fact);
+        }
         self.attack = attack;
         Ok(())
     }

@@ -18,8 +18,8 @@ use consensusctl_net::tls::is_due;
 use consensusctl_net::transport::{LinkFaults, Rule};
 use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{
-    Advertised, DiskReport, EventKind, Histogram, Measurements, NodeStatus, Position, RawEvent, Recorded,
-    Recorder, StorageFault,
+    Advertised, DiskReport, Fact, FaultFact, HealFact, Histogram, Measurements, NodeStatus, Position,
+    Recorded, Recorder, StorageFault,
 };
 use consensusctl_wal::{DiskFault, DiskFaults, bytes_on_disk};
 use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
@@ -434,13 +434,10 @@ impl<M: StateMachine> Handle<M> {
         self.ask(|reply| Request::Inspect(after_us, reply)).await
     }
 
-    /// Records that a fault was injected. If `fault` is `None`, records the text `healed` instead.
-    fn note_fault(&self, fault: Option<String>, healed: &str) {
-        tracing::info!("fault injection: {}", fault.as_deref().unwrap_or(healed));
-        self.shared.parts.recorder.record(|| match fault {
-            Some(text) => RawEvent::Noted(EventKind::Fault, text),
-            None => RawEvent::Noted(EventKind::Heal, healed.to_owned()),
-        });
+    /// Logs and records that an injected fault begins or ends.
+    fn note_fault(&self, fact: Fact) {
+        tracing::info!("fault injection: {fact}");
+        self.shared.parts.recorder.note(fact);
     }
 
     /// The evidence that the replica holds against others.
@@ -487,8 +484,10 @@ impl<M: StateMachine> Handle<M> {
     /// Cuts the node off from exactly these peers, in both directions.
     pub fn set_blocked(&self, peers: &[NodeId]) {
         if self.blocked() != peers {
-            let fault = (!peers.is_empty()).then(|| format!("is cut off from {}", joined(peers)));
-            self.note_fault(fault, "is no longer cut off");
+            self.note_fault(match peers {
+                [] => HealFact::Reconnected.into(),
+                _ => FaultFact::CutOff { peers: peers.to_vec() }.into(),
+            });
         }
         self.shared.parts.links.set_blocked(peers.iter().copied());
     }
@@ -496,8 +495,9 @@ impl<M: StateMachine> Handle<M> {
     /// Replaces the faults on the node's links. The caller must check that the node runs in laboratory mode.
     pub fn set_link_rules(&self, rules: Vec<Rule>) {
         if self.shared.parts.links.rules() != rules {
-            let fault = (!rules.is_empty()).then(|| "its links lose, delay or change messages".to_owned());
-            self.note_fault(fault, "its links work again");
+            let fact =
+                if rules.is_empty() { HealFact::LinksWork.into() } else { FaultFact::LinksFaulty.into() };
+            self.note_fault(fact);
         }
         self.shared.parts.links.set_rules(rules);
     }
@@ -515,8 +515,10 @@ impl<M: StateMachine> Handle<M> {
     /// Replaces the disk fault.
     pub fn set_disk_fault(&self, fault: DiskFault) {
         if self.shared.parts.disk.get() != fault {
-            let text = (fault != DiskFault::Ok).then(|| format!("its disk is faulty: {fault:?}"));
-            self.note_fault(text, "its disk works again");
+            self.note_fault(match fault {
+                DiskFault::Ok => HealFact::DiskWorks.into(),
+                _ => FaultFact::DiskFaulty { fault: format!("{fault:?}") }.into(),
+            });
         }
         self.shared.parts.disk.set(fault);
     }

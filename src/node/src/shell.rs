@@ -14,7 +14,7 @@ use consensusctl_engine::{self as engine, EngineConfig, OpenError, Opened};
 use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
-use consensusctl_telemetry::{EventKind, RawEvent, Recorder, Terms};
+use consensusctl_telemetry::{LifecycleFact, Recorder, Terms};
 use consensusctl_wal::{Disk, DiskFault, DiskFaults, GuardedDisk, Identity, Run, Scrubber, WalOptions};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc as async_mpsc, watch};
@@ -122,7 +122,7 @@ impl<M: StateMachine> Node<M> {
             leader_timeout,
         });
         let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
-        recorder.record(|| RawEvent::Noted(EventKind::Lifecycle, "starts".to_owned()));
+        recorder.note(LifecycleFact::Started { found: None, role: None });
 
         let faults = LinkFaults::new(rand::random());
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX_CAPACITY);

@@ -116,16 +116,19 @@ async fn the_path_of_a_command_is_recorded() {
     let handle = node.handle();
     handle.execute(&put()).await.unwrap();
     let recorded = handle.events(Position::default(), usize::MAX);
-    let command = recorded.events.iter().find(|event| event.kind == EventKind::Request).unwrap();
-    assert!(command.text.ends_with(": put k=v"), "{}", command.text);
-    let about = |event: &&Event| event.commands == command.commands;
-    let way: Vec<_> = recorded.events.iter().filter(about).map(|event| (event.kind, event.slots)).collect();
+    let command = recorded.events.iter().find(|event| event.kind() == EventKind::Request).unwrap();
+    assert!(command.text().ends_with(": put k=v"), "{}", command.text());
+    let about = |event: &&Event| event.fact.request() == command.fact.request();
+    let way: Vec<_> =
+        recorded.events.iter().filter(about).map(|event| (event.kind(), event.fact.slots())).collect();
     assert_eq!(
         way,
         [(EventKind::Request, None), (EventKind::Store, Some((1, 1))), (EventKind::Client, None)]
     );
 
-    assert!(handle.events(recorded.next, usize::MAX).events.iter().all(|event| event.commands.is_empty()));
+    assert!(
+        handle.events(recorded.next, usize::MAX).events.iter().all(|event| event.fact.request().is_none())
+    );
     let last = handle.events(Position::default(), 1);
     assert_eq!((last.events.len(), last.skipped + 1), (1, last.next.next));
     node.stop().await;

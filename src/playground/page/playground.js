@@ -163,17 +163,8 @@ function restart(frame) {
   sizeSelect.value = String(scene.nodes.length);
   const done = actions.filter(([at_us]) => at_us <= now_us);
   byId("commands").replaceChildren();
-  app.listCommands(done.map(([, action]) => commandOf(action)));
+  app.listCommands(done.map(([, line]) => line));
   show(frame);
-}
-
-/**
- * The command for an action of a link. Only links have the actions `heal` and `lead`, and the option `--node`.
- * @param {string} action
- */
-function commandOf(action) {
-  if (/^(heal|lead)/.test(action)) return `# ${action}`;
-  return `consensusctl ${action.replace(/ --node \d+$/, "")}`;
 }
 
 /** @param {boolean} shouldPlay A run that has failed stays paused anyway. */

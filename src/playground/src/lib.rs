@@ -94,7 +94,7 @@ struct Frame {
     events: Vec<Event>,
     samples: BTreeMap<u64, VecDeque<Sample>>,
     answers: Vec<Answer>,
-    /// All actions of the link, also those that are still scheduled.
+    /// All actions of the link, also those that are still scheduled: the time of each, and its line in a shell script.
     actions: Vec<(u64, String)>,
     failure: Option<Failure>,
     /// After `act`, the commands that have the same effect on a real cluster.

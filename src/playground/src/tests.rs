@@ -79,7 +79,7 @@ fn later_actions_survive_a_rewind_until_the_user_acts() {
     assert_eq!(tab.wait(1000)["digest"], digest);
     tab.call(&rewind);
     let frame = tab.act(&json!({"do": "pause", "ids": [2]}));
-    assert_eq!(frame["actions"], json!([[1_000_000, "pause 2"]]));
+    assert_eq!(frame["actions"], json!([[1_000_000, "consensusctl pause 2"]]));
     assert_eq!(frame["commands"], json!(["consensusctl pause 2"]));
 }
 
@@ -93,6 +93,7 @@ fn a_request_is_reported_as_by_a_real_node() {
     tab.act(&json!({"do": "get", "node": 3, "key": "colour"}));
     assert!(tab.wait(100)["answers"][0]["text"].as_str().unwrap().starts_with("green ("));
     let replayed = tab.replayed();
+    assert_eq!(replayed["actions"][0][1], "consensusctl kv put colour red");
     let accepted = texts(&replayed, "request");
     assert!(
         matches!(accepted[..], [_, put, "accepts read 3.1: get colour"] if put.ends_with(": put colour=green"))

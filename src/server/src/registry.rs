@@ -22,7 +22,7 @@ use consensusctl_engine as engine;
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_node::{NodeConfig, StartError};
-use consensusctl_telemetry::{Event, EventKind};
+use consensusctl_telemetry::Event;
 use consensusctl_wal::{RealDisk, WalError, WalOptions};
 
 use crate::node::{Node, StoreLimits};
@@ -218,8 +218,8 @@ pub fn named(name: &str) -> Result<&'static Entry, String> {
 /// The kinds of messages for a recorded run. A run does not name its protocol, so the first protocol that has all of
 /// the run's messages is chosen. Empty if no protocol fits.
 pub fn message_kinds_of(events: &[Event]) -> &'static [MessageKind] {
-    let messages = events.iter().filter(|event| matches!(event.kind, EventKind::Send | EventKind::Receive));
-    let names: BTreeSet<&str> = messages.filter_map(|event| event.message.as_deref()).collect();
+    let messages = events.iter().filter_map(|event| event.fact.message());
+    let names: BTreeSet<&str> = messages.map(|message| &*message.name).collect();
     let has_all =
         |entry: &&Entry| names.iter().all(|name| entry.message_kinds.iter().any(|kind| kind.name == *name));
     protocols().find(has_all).map_or(&[], |entry| entry.message_kinds)
@@ -271,7 +271,7 @@ fn render_record<P: Presentation>(bytes: &[u8]) -> String {
     match P::Record::from_bytes(Bytes::copy_from_slice(bytes)) {
         Ok(record) => P::show_record(&record, |command| {
             Store::describe_command(command.clone())
-                .unwrap_or_else(|| format!("no command ({} bytes)", command.len()))
+                .map_or_else(|| format!("no command ({} bytes)", command.len()), |summary| summary.text)
         }),
         Err(error) => format!("not a {} record: {error}", P::NAME),
     }

@@ -47,6 +47,7 @@ fn words(reported: &TraceEvent) -> [&str; 2] {
         TraceEvent::Ignored { kind, why, .. } => [kind, why],
         TraceEvent::Quorum(quorum) => [quorum.votes, ""],
         TraceEvent::Convicted { .. } => ["convicted", ""],
+        TraceEvent::EntriesReplaced { .. } => ["replaced uncommitted entries", ""],
         TraceEvent::Noted { what, .. } => [what, ""],
     }
 }

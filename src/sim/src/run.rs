@@ -8,7 +8,7 @@ use std::sync::{Arc, Once};
 use consensusctl_check::History;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Probe, ProbeKind, Simulated, Violation};
 use consensusctl_core::text::shell_word;
-use consensusctl_core::{FaultModel, NodeId, Scheme};
+use consensusctl_core::{FaultModel, Index, NodeId, Scheme};
 use consensusctl_scenario::Scenario;
 use consensusctl_telemetry::Event;
 use consensusctl_telemetry::scene::{Charge, Scene};
@@ -211,6 +211,9 @@ pub struct Failure {
     pub invariant: &'static str,
     /// What was observed.
     pub detail: String,
+    /// The slot that the violation is about, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub index: Option<Index>,
     /// When the invariant was violated, in microseconds of the run.
     #[serde(rename = "at_us")]
     pub at: u64,
@@ -272,8 +275,12 @@ pub(crate) fn report<P: Simulated, W: Workload>(
     }
     world.workload.finish(&mut report);
     let violation = ended.and_then(|()| W::judge(&world, &mut report)).err();
-    report.failure =
-        violation.map(|Violation { invariant, detail }| Failure { invariant, detail, at: world.now });
+    report.failure = violation.map(|Violation { invariant, detail, index }| Failure {
+        invariant,
+        detail,
+        index,
+        at: world.now,
+    });
     report
 }
 

@@ -201,21 +201,19 @@ fn each_message_that_arrives_was_sent_before() {
     let mut all = BTreeMap::new();
     let mut arrived = 0;
     for event in &report.trace {
-        let Some(id) = event.id else { continue };
-        let ends = (event.place.clone(), event.peer.clone().unwrap());
-        match event.kind {
-            EventKind::Send => assert!(all.insert(id, (ends, event)).is_none(), "id {id} is used twice"),
-            EventKind::Receive => {
-                let ((from, to), send) = &all[&id];
-                assert_eq!(
-                    (to, Some(from)),
-                    (&ends.0, event.peer.as_ref()),
-                    "{event} is not the end of {send}"
-                );
-                assert_eq!((&event.message, &event.slots, &send.lost), (&send.message, &send.slots, &None));
-                arrived += 1;
-            }
-            _ => assert!(all.contains_key(&id), "{event} has a cause that was never sent"),
+        if let Some(cause) = event.cause {
+            assert!(all.contains_key(&cause.id), "{event} has a cause that was never sent");
+        }
+        let Some(key) = event.message_key() else { continue };
+        if event.kind() == EventKind::Send {
+            assert!(all.insert(key.id, event).is_none(), "id {} is used twice", key.id);
+        } else {
+            let send = all[&key.id];
+            assert_eq!(send.message_key(), Some(key), "{event} is not the end of {send}");
+            assert_eq!(event.fact.message_name(), send.fact.message_name());
+            assert_eq!(event.fact.slots(), send.fact.slots());
+            assert!(!send.is_loss(), "{send} has arrived");
+            arrived += 1;
         }
     }
     assert_eq!(all.len() as u64, report.stats.messages, "every message is in the trace");
@@ -227,10 +225,12 @@ fn the_end_of_a_trace_comes_with_the_roles_before_it() {
     let traced = |tracing| passes(&RunOptions { nodes: Some(3), tracing, ..short(1) });
     let all = traced(Tracing::All).trace;
     let end = traced(Tracing::Last(10));
-    let changes = all[..all.len() - 10].iter().filter(|event| event.role.is_some());
+    let changes = all[..all.len() - 10].iter().filter(|event| event.fact.changes_role());
     let last: BTreeMap<_, _> = changes.map(|event| (&event.place, event)).collect();
     assert!(end.earlier_roles.iter().eq(last.into_values()), "{:?}", end.earlier_roles);
-    assert!(end.earlier_roles.iter().any(|event| event.role.as_deref() == Some("leader")));
+    assert!(
+        end.earlier_roles.iter().any(|event| event.fact.new_role() == Some(consensusctl_core::Role::Leader))
+    );
 }
 
 /// A run that continues differently from some moment on is the same until then.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use consensusctl_telemetry::{Event, MessageId};
+use consensusctl_telemetry::{DecisionCause, Event, Place};
 
 /// How much of a run is traced. Tracing costs more than the run itself, so sweeps do without it and repeat a failed
 /// run.
@@ -16,20 +16,15 @@ pub enum Tracing {
     All,
 }
 
-/// A node's name in a trace. Byzantine nodes are marked.
-pub(crate) fn marked(name: &str, byzantine: bool) -> String {
-    format!("{name}{}", if byzantine { " (lies)" } else { "" })
-}
-
 /// The lines of a run's trace so far.
 #[derive(Debug)]
 pub(crate) struct Trace {
     tracing: Tracing,
     lines: VecDeque<Event>,
     /// For each place, the last change of its role among the lines that were dropped.
-    earlier_roles: BTreeMap<String, Event>,
-    /// The message that a node handles right now, and the name of its sender.
-    pub(crate) cause: Option<(MessageId, String)>,
+    earlier_roles: BTreeMap<Place, Event>,
+    /// The message that a node handles right now.
+    pub(crate) cause: Option<DecisionCause>,
 }
 
 impl Trace {
@@ -45,9 +40,9 @@ impl Trace {
         if let Tracing::Last(limit) = self.tracing
             && self.lines.len() == limit
             && let Some(dropped) = self.lines.pop_front()
-            && dropped.role.is_some()
+            && dropped.fact.changes_role()
         {
-            self.earlier_roles.insert(dropped.place.clone(), dropped);
+            self.earlier_roles.insert(dropped.place, dropped);
         }
         self.lines.push_back(line);
     }
@@ -60,14 +55,9 @@ impl Trace {
     /// Takes the lines, preceded by the roles that the nodes have at the first line.
     pub(crate) fn take_with_roles(&mut self) -> Vec<Event> {
         let begin = self.lines.front().map_or(0, |line| line.at_us);
-        let earlier = |line: Event| Event {
-            at_us: begin,
-            text: format!("earlier, at {:.6} s: {}", line.at_us as f64 / 1e6, line.text),
-            ..line
-        };
         std::mem::take(&mut self.earlier_roles)
             .into_values()
-            .map(earlier)
+            .map(|line| line.moved_to(begin))
             .chain(self.lines.drain(..))
             .collect()
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::event::{Event, EventKind, MessageId};
+use super::event::{Event, EventKind, MessageKey, Place};
 
 /// How many messages may be known only as sent, or only as received, before the oldest are forgotten.
 const MAX_UNPAIRED: usize = 16_384;
@@ -16,14 +16,14 @@ const MAX_UNPAIRED: usize = 16_384;
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
     /// When messages were sent, by sender, receiver and id.
-    sent: BTreeMap<(String, String, MessageId), u64>,
+    sent: BTreeMap<MessageKey, u64>,
     /// When messages arrived whose sender has not reported them yet, by sender, receiver and id.
-    arrived: BTreeMap<(String, String, MessageId), u64>,
+    arrived: BTreeMap<MessageKey, u64>,
     /// For each sender and receiver, the shortest time that a message took by their clocks. Negative if the receiver's
     /// clock is behind.
-    fastest: BTreeMap<(String, String), i64>,
+    fastest: BTreeMap<(Place, Place), i64>,
     /// What to add to the times of each place, in microseconds.
-    offsets: BTreeMap<String, i64>,
+    offsets: BTreeMap<Place, i64>,
 }
 
 impl Clocks {
@@ -45,31 +45,28 @@ impl Clocks {
 
     /// A lower bound for how far each clock is ahead of the slowest one, in microseconds. Omits places from which no
     /// message has arrived.
-    pub fn leads(&self) -> BTreeMap<&str, u64> {
-        self.offsets.iter().map(|(place, offset)| (place.as_str(), offset.unsigned_abs())).collect()
+    pub fn leads(&self) -> BTreeMap<Place, u64> {
+        self.offsets.iter().map(|(place, offset)| (*place, offset.unsigned_abs())).collect()
     }
 
     /// Learns from an event how fast a message was. Returns whether a limit on the clocks' differences has changed.
     fn learn(&mut self, event: &Event) -> bool {
-        let (Some(id), Some(peer), None) = (event.id, &event.peer, &event.lost) else { return false };
-        let place = event.place.clone();
+        let Some(key) = event.message_key().filter(|_| !event.is_loss()) else { return false };
         let at = event.at_us;
-        let (key, sent, arrived) = match event.kind {
+        let (sent, arrived) = match event.kind() {
             EventKind::Send => {
-                let key = (place, peer.clone(), id);
                 let arrived = self.arrived.remove(&key);
                 if arrived.is_none() {
-                    self.sent.insert(key.clone(), at);
+                    self.sent.insert(key, at);
                 }
-                (key, Some(at), arrived)
+                (Some(at), arrived)
             }
             EventKind::Receive => {
-                let key = (peer.clone(), place, id);
                 let sent = self.sent.remove(&key);
                 if sent.is_none() {
-                    self.arrived.insert(key.clone(), at);
+                    self.arrived.insert(key, at);
                 }
-                (key, sent, Some(at))
+                (sent, Some(at))
             }
             _ => return false,
         };
@@ -81,8 +78,9 @@ impl Clocks {
             }
         }
         let (Some(sent), Some(arrived)) = (sent, arrived) else { return false };
-        let took = arrived as i64 - sent as i64;
-        let fastest = self.fastest.entry((key.0, key.1)).or_insert(i64::MAX);
+        // A lying node can report any time.
+        let took = (arrived as i64).saturating_sub(sent as i64);
+        let fastest = self.fastest.entry((key.from, key.to)).or_insert(i64::MAX);
         let is_faster = took < *fastest;
         *fastest = took.min(*fastest);
         is_faster
@@ -95,7 +93,7 @@ impl Clocks {
             let mut changed = false;
             for ((from, to), fastest) in &self.fastest {
                 let most = self.offsets.get(to).copied().unwrap_or_default().saturating_add(*fastest);
-                let offset = self.offsets.entry(from.clone()).or_default();
+                let offset = self.offsets.entry(*from).or_default();
                 if *offset > most {
                     *offset = most;
                     changed = true;
@@ -111,29 +109,30 @@ impl Clocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn message(kind: EventKind, place: &str, peer: &str, id: u64, at_us: u64) -> Event {
-        let id = Some(MessageId(id));
-        let peer = Some(peer.to_owned());
-        Event { id, peer, ..Event::new(at_us, place, kind, "") }
-    }
+    use crate::event::Fact;
+    use crate::event::tests::{N1, N2, N3, message};
 
     /// A message with the times at which the two clocks show its sending and arrival.
-    fn pair(from: &str, to: &str, id: u64, sent: u64, arrived: u64) -> [Event; 2] {
-        [message(EventKind::Send, from, to, id, sent), message(EventKind::Receive, to, from, id, arrived)]
+    fn pair(from: Place, to: Place, id: u64, sent: u64, arrived: u64) -> [Event; 2] {
+        [
+            Event::new(sent, from, Fact::Send(message("", to, id))),
+            Event::new(arrived, to, Fact::Receive(message("", from, id))),
+        ]
     }
 
     fn runs_backwards(events: &[Event]) -> bool {
-        events.iter().filter(|event| event.kind == EventKind::Send).any(|sent| {
+        events.iter().filter(|event| event.kind() == EventKind::Send).any(|sent| {
             events.iter().any(|event| {
-                event.kind == EventKind::Receive && event.id == sent.id && event.at_us < sent.at_us
+                event.kind() == EventKind::Receive
+                    && event.message_key() == sent.message_key()
+                    && event.at_us < sent.at_us
             })
         })
     }
 
     #[test]
     fn clocks_that_agree_are_left_alone() {
-        let mut events = [pair("n1", "n2", 1, 1000, 1100), pair("n2", "n1", 2, 1200, 1250)].concat();
+        let mut events = [pair(N1, N2, 1, 1000, 1100), pair(N2, N1, 2, 1200, 1250)].concat();
         let before = events.clone();
         Clocks::default().align(&mut events);
         assert_eq!(events, before);
@@ -143,9 +142,9 @@ mod tests {
     fn no_message_arrives_before_it_was_sent() {
         // n2 is 5 ms behind n1, and n3 is 20 ms ahead.
         let mut events = [
-            pair("n1", "n2", 1, 100_000, 95_100),
-            pair("n2", "n3", 2, 95_200, 120_300),
-            pair("n3", "n1", 3, 120_400, 100_450),
+            pair(N1, N2, 1, 100_000, 95_100),
+            pair(N2, N3, 2, 95_200, 120_300),
+            pair(N3, N1, 3, 120_400, 100_450),
         ]
         .concat();
         assert!(runs_backwards(&events));
@@ -153,10 +152,10 @@ mod tests {
         clocks.align(&mut events);
         assert!(!runs_backwards(&events), "{events:?}");
         assert!(events.is_sorted_by_key(|event| event.at_us));
-        assert_eq!(clocks.leads(), BTreeMap::from([("n1", 4900), ("n2", 0), ("n3", 24_850)]));
+        assert_eq!(clocks.leads(), BTreeMap::from([(N1, 4900), (N2, 0), (N3, 24_850)]));
 
         // Later events are corrected in the same way, even if the ends of a message come one after the other.
-        let [sent, arrived] = pair("n1", "n2", 4, 200_000, 195_150);
+        let [sent, arrived] = pair(N1, N2, 4, 200_000, 195_150);
         let mut first = [sent];
         let mut second = [arrived];
         clocks.align(&mut first);
@@ -168,7 +167,7 @@ mod tests {
     fn messages_whose_other_end_is_missing_are_forgotten() {
         let mut clocks = Clocks::default();
         for id in 0..3 * MAX_UNPAIRED as u64 {
-            clocks.align(&mut [message(EventKind::Send, "n1", "n2", id, id)]);
+            clocks.align(&mut [Event::new(id, N1, Fact::Send(message("", N2, id)))]);
         }
         assert!(clocks.sent.len() <= MAX_UNPAIRED);
     }

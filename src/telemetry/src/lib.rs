@@ -14,6 +14,8 @@
 //! recording copies a few numbers into a [`Recorder`], without a lock. The numbers become text only when someone reads
 //! them.
 //!
+//! An event's [`Fact`] is an enum with fields, and its text is its `Display`. No code looks into that text.
+//!
 //! Events say what happened. A [`scene`] says how things are, and real clusters and the simulator share scenes, too.
 //!
 //! Each node has its own clock. [`Clocks`] moves the nodes' events until no message arrives before it was sent.
@@ -37,7 +39,11 @@ mod status;
 mod version;
 
 pub use clocks::Clocks;
-pub use event::{Event, EventDetails, EventKind, EventQuorum, MessageId};
+pub use event::{
+    ClientFact, DecisionCause, DiskFact, Event, EventKind, EventQuorum, Fact, FaultFact, FoundOnDisk,
+    HealFact, LifecycleFact, Loss, MessageId, MessageKey, Place, ProtocolFact, RequestFact, RequestName,
+    SnapshotFact, StoreFact, TracedMessage,
+};
 pub use export::{jsonl, mermaid, perfetto, read_jsonl};
 pub use health::{
     ActivityReport, Advertised, AlarmReport, DiskReport, Latency, LinkReport, Measurements, Problem,

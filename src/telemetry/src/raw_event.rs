@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use consensusctl_core::machine::OperationSummary;
 use consensusctl_core::{Index, Lsn, NodeId, Outline, ReadId, RequestId, Scope, Ticket, TraceEvent};
 
-use super::event::{Event, EventKind, MessageId};
+use super::event::{
+    ClientFact, DecisionCause, DiskFact, Event, Fact, Loss, MessageId, Place, ProtocolFact, RequestFact,
+    RequestName, StoreFact, TracedMessage,
+};
 
 /// Something that happened at a node, as it is recorded: mostly numbers.
 #[derive(Clone, Debug)]
@@ -24,7 +28,7 @@ pub enum RawEvent {
     /// A client's command was accepted. `command` is empty if it is long.
     Proposed { id: RequestId, command: Bytes },
     /// A client's read was accepted: its id, and a description.
-    Read(ReadId, Box<str>),
+    Read(ReadId, OperationSummary),
     /// A sync has made the log durable up to the record `up_to`.
     Durable { up_to: Lsn, took: Duration },
     /// Slots are decided.
@@ -36,8 +40,8 @@ pub enum RawEvent {
     /// A client gets an answer. If `accepted`, the answer is the state machine's reply, which may be an error.
     /// Otherwise, the answer is a rejection.
     Answered { request: Ticket, accepted: bool },
-    /// The node starts, or a fault begins or ends.
-    Noted(EventKind, String),
+    /// The node starts, or a fault begins or ends. Such facts are rare, and the box keeps the other variants small.
+    Noted(Box<Fact>),
 }
 
 /// A message, as it is recorded.
@@ -72,98 +76,76 @@ pub struct Terms {
     /// How the protocol describes its decisions.
     pub describe: fn(&TraceEvent) -> String,
     /// How the state machine describes a command.
-    pub describe_command: fn(Bytes) -> Option<String>,
+    pub describe_command: fn(Bytes) -> Option<OperationSummary>,
 }
 
 impl Terms {
     /// Describes what happened at `node`. The time is in microseconds since the Unix epoch.
     pub fn event(&self, node: NodeId, at_us: u64, raw: RawEvent) -> Event {
-        let event = |kind, text: String| Event {
-            node: Some(node.0),
-            ..Event::new(at_us, Event::place_of(node), kind, text)
+        let held = match raw {
+            RawEvent::Sent { held, .. } => held,
+            _ => Duration::ZERO,
         };
-        let message = |kind, arrow: &str, message: MessageRecord| {
-            let MessageRecord { peer, id, kind: name, outline } = message;
-            let peer = Event::place_of(peer);
-            Event {
-                id: Some(id),
-                peer: Some(peer.clone()),
-                ..event(kind, format!("{arrow} {peer} {name}{}", self.details(&outline)))
+        // The delay belongs to the link, not to the sender.
+        let at_us = at_us.saturating_sub(held.as_micros() as u64);
+        let cause = match raw {
+            RawEvent::Decided { cause: Some((from, id)), .. } => {
+                Some(DecisionCause { from: Place::of(from), id })
             }
-            .with_message(name, &outline)
+            _ => None,
         };
-        let index = |first: Index, last: Index| {
-            let word = self.index;
-            if first == last { format!("{word} {first}") } else { format!("{word} {first}–{last}") }
-        };
+        Event { cause, ..Event::new(at_us, Place::Node(node), self.fact(node, raw)) }
+    }
+
+    fn fact(&self, node: NodeId, raw: RawEvent) -> Fact {
+        let name = |ticket| RequestName::new(node, ticket);
+        let unit = || self.index.to_owned();
         match raw {
-            // The delay belongs to the link, not to the sender.
-            RawEvent::Sent { message: record, held } => Event {
-                at_us: at_us.saturating_sub(held.as_micros() as u64),
-                ..message(EventKind::Send, "→", record)
-            },
-            RawEvent::Refused { message: record, why } => {
-                let mut event = message(EventKind::Receive, "←", record);
-                event.text = format!("{}, refused: {why}", event.text);
-                event.details.refused = Some(why.to_owned());
-                event
+            RawEvent::Sent { message, .. } => Fact::Send(self.message(&message)),
+            RawEvent::Received(message) => Fact::Receive(self.message(&message)),
+            RawEvent::Refused { message, why } => {
+                Fact::Receive(TracedMessage { refused: Some(why.to_owned()), ..self.message(&message) })
             }
-            RawEvent::Received(record) => message(EventKind::Receive, "←", record),
-            RawEvent::Lost { message: record, arrived } => {
-                let (kind, arrow) =
-                    if arrived { (EventKind::Receive, "←") } else { (EventKind::Send, "→") };
-                let event = message(kind, arrow, record);
-                Event {
-                    id: event.id.filter(|_| arrived),
-                    lost: Some("an injected fault".into()),
-                    text: format!("{}, lost", event.text),
-                    ..event
+            RawEvent::Lost { message, arrived } => {
+                let lost = Some(Loss::Fault("an injected fault".to_owned()));
+                let message = TracedMessage { lost, ..self.message(&message) };
+                if arrived {
+                    Fact::Receive(message)
+                } else {
+                    Fact::Send(TracedMessage { id: None, ..message })
                 }
             }
-            RawEvent::Decided { event: decided, cause } => Event {
-                id: cause.map(|(_, id)| id),
-                peer: cause.map(|(from, _)| Event::place_of(from)),
-                ..event(EventKind::Protocol, (self.describe)(&decided))
-            }
-            .with_decision(&decided),
+            RawEvent::Decided { event, .. } => ProtocolFact::new(&event, self.describe).into(),
             RawEvent::Proposed { id, command } => {
-                let text = match (self.describe_command)(command) {
-                    Some(command) => format!("accepts command {id}: {command}"),
-                    None => format!("accepts command {id}, which is long"),
-                };
-                Event { commands: vec![id.to_string()], ..event(EventKind::Request, text) }
+                let operation = (self.describe_command)(command);
+                RequestFact::Accepted { request: name(Ticket::Command(id)), operation }.into()
             }
-            RawEvent::Read(id, what) => Event {
-                commands: vec![read_name(node, id)],
-                ..event(EventKind::Request, format!("accepts {}: {what}", read_name(node, id)))
-            },
-            RawEvent::Durable { up_to, took } => event(
-                EventKind::Disk,
-                format!("record {up_to} is durable; the sync took {:.2} ms", took.as_secs_f64() * 1e3),
-            ),
-            RawEvent::Committed { first, last } => Event {
-                slots: Some((first.0, last.0)),
-                ..event(EventKind::Store, format!("{} committed", index(first, last)))
-            },
-            RawEvent::Ordered { id, index: at } => Event {
-                slots: Some((at.0, at.0)),
-                commands: vec![id.to_string()],
-                ..event(EventKind::Store, format!("command {id} has {}", index(at, at)))
-            },
-            RawEvent::Executed(up_to) => Event {
-                slots: Some((0, up_to.0)),
-                ..event(EventKind::Store, format!("executed up to {}", index(up_to, up_to)))
-            },
-            RawEvent::Answered { request, accepted } => {
-                let verb = if accepted { "answers" } else { "rejects" };
-                let (name, text) = match request {
-                    Ticket::Command(id) => (id.to_string(), format!("{verb} command {id}")),
-                    Ticket::Read(id) => (read_name(node, id), format!("{verb} {}", read_name(node, id))),
-                };
-                Event { commands: vec![name], ..event(EventKind::Client, text) }
+            RawEvent::Read(id, operation) => {
+                RequestFact::Accepted { request: name(Ticket::Read(id)), operation: Some(operation) }.into()
             }
-            RawEvent::Noted(kind, text) => event(kind, text),
+            RawEvent::Durable { up_to, took } => {
+                DiskFact::Synced { up_to, took_us: Some(took.as_micros() as u64) }.into()
+            }
+            RawEvent::Committed { first, last } => {
+                StoreFact::Committed { slots: (first.0, last.0), unit: unit() }.into()
+            }
+            RawEvent::Ordered { id, index } => {
+                StoreFact::Ordered { request: name(Ticket::Command(id)), index, unit: unit() }.into()
+            }
+            RawEvent::Executed(up_to) => StoreFact::Executed { up_to, unit: unit() }.into(),
+            RawEvent::Answered { request, accepted: true } => {
+                ClientFact::Answered { request: name(request) }.into()
+            }
+            RawEvent::Answered { request, accepted: false } => {
+                ClientFact::Rejected { request: name(request) }.into()
+            }
+            RawEvent::Noted(fact) => *fact,
         }
+    }
+
+    fn message(&self, record: &MessageRecord) -> TracedMessage {
+        let summary = format!("{}{}", record.kind, self.details(&record.outline));
+        TracedMessage::new(record.kind, Some(record.id), Place::of(record.peer), &record.outline, summary)
     }
 
     /// The details of a message, which follow its name.
@@ -191,12 +173,6 @@ impl Terms {
         }
         text
     }
-}
-
-/// The name of a read in an event's list of commands. The name cannot be mistaken for a command's id, which has two
-/// dots.
-fn read_name(node: NodeId, id: ReadId) -> String {
-    format!("read {node}.{id}")
 }
 
 #[cfg(test)]
@@ -228,7 +204,7 @@ pub(super) mod tests {
             MessageRecord::of(NodeId(1001), MessageId(8), &ToyMessage::ask(1)),
         ]
         .map(|record| {
-            terms().event(NodeId(1), 0, RawEvent::Sent { message: record, held: Duration::ZERO }).text
+            terms().event(NodeId(1), 0, RawEvent::Sent { message: record, held: Duration::ZERO }).text()
         })
         .into();
         assert_eq!(

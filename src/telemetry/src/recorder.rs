@@ -10,7 +10,7 @@ use bytes::Bytes;
 use consensusctl_core::{NodeId, RequestId};
 use crossbeam_queue::ArrayQueue;
 
-use super::event::Event;
+use super::event::{Event, Fact};
 use super::raw_event::{RawEvent, Terms};
 
 /// How many events a node keeps: the last seconds under load, and minutes without. This takes about 2 MiB.
@@ -103,6 +103,11 @@ impl Recorder {
         }
     }
 
+    /// Records that the node starts, or that a fault begins or ends.
+    pub fn note(&self, fact: impl Into<Fact>) {
+        self.record(|| RawEvent::Noted(Box::new(fact.into())));
+    }
+
     /// Records a client's command.
     pub fn proposed(&self, id: RequestId, command: &Bytes) {
         let short =
@@ -165,7 +170,7 @@ mod tests {
         let start = Position::default();
         let all = recorder.read(start, usize::MAX);
         assert_eq!((all.events.len(), all.next.next, all.skipped), (EVENTS, EVENTS as u64 + 10, 10));
-        assert_eq!(all.events[0].slots, Some((0, 10)));
+        assert_eq!(all.events[0].fact.slots(), Some((0, 10)));
         note(0);
         let new = recorder.read(all.next, usize::MAX);
         assert_eq!((new.events.len(), new.next.next, new.skipped), (1, EVENTS as u64 + 11, 0));
@@ -196,7 +201,7 @@ mod tests {
                 let Recorded { events, next, skipped: now } = recorder.read(from, 1000);
                 from = next;
                 skipped += now;
-                assert!(events.iter().all(|event| seen.insert(event.slots)), "an event was repeated");
+                assert!(events.iter().all(|event| seen.insert(event.fact.slots())), "an event was repeated");
                 if is_last {
                     break;
                 }

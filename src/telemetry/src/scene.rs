@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use consensusctl_core::machine::OperationSummary;
 use consensusctl_core::{
     AttackKind, FullProtocol, InspectedSlot, InspectedTimer, Inspection, Judgement, Message as _,
     MessageKind, Status, Vocabulary,
@@ -136,7 +137,8 @@ pub struct SlotView {
     /// The slot's epoch, as the protocol writes it.
     pub epoch: Option<String>,
     /// The slot's first command, or a label such as `no-op` if the slot has no command.
-    pub text: String,
+    #[serde(flatten)]
+    pub content: OperationSummary,
     /// The number of the slot's commands.
     pub commands: usize,
     /// The first eight hexadecimal digits of the slot's digest.
@@ -152,17 +154,19 @@ impl LogView {
     pub fn new(
         inspection: Inspection,
         show_epoch: fn(u64) -> String,
-        describe_command: fn(Bytes) -> Option<String>,
+        describe_command: fn(Bytes) -> Option<OperationSummary>,
     ) -> Self {
         let slot = |InspectedSlot { index, epoch, commands, what, digest, is_unsynced, votes }| SlotView {
             is_unsynced,
             index: index.0,
             epoch: epoch.map(|epoch| show_epoch(epoch.0)),
             commands: commands.as_ref().map_or(0, |(_, count)| *count),
-            text: match commands {
-                None => what.to_owned(),
-                Some((command, _)) if command.is_empty() => "barrier".to_owned(),
-                Some((command, _)) => describe_command(command).unwrap_or_else(|| "command".to_owned()),
+            content: match commands {
+                None => OperationSummary::new(what),
+                Some((command, _)) if command.is_empty() => OperationSummary::new("barrier"),
+                Some((command, _)) => {
+                    describe_command(command).unwrap_or_else(|| OperationSummary::new("command"))
+                }
             },
             digest: digest.map(|digest| digest.to_string().chars().take(8).collect()),
             votes: votes
@@ -210,6 +214,10 @@ pub struct Charge {
     pub accused: u64,
     /// What the accused node signed, such as `two PREPAREs for view 0, sequence 7`.
     pub charge: String,
+    /// The epoch that the charge is about, if any.
+    pub epoch: Option<u64>,
+    /// The index that the charge is about, if any.
+    pub index: Option<u64>,
     /// The nodes that hold this piece.
     pub held_by: Vec<u64>,
     /// The messages that contradict each other: the kind of each, and the names and values of its fields.
@@ -223,7 +231,14 @@ impl Charge {
             let fields = statement.fields.into_iter().map(|(name, value)| (name, value.to_string()));
             (statement.title, fields.collect())
         });
-        Self { accused: judgement.accused.0, charge: judgement.charge, held_by, messages: messages.collect() }
+        Self {
+            accused: judgement.accused.0,
+            charge: judgement.charge,
+            epoch: judgement.epoch,
+            index: judgement.index,
+            held_by,
+            messages: messages.collect(),
+        }
     }
 }
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use consensusctl_cluster::{ClusterStatus, EventCollector, EventLimits};
 use consensusctl_core::text::counted;
-use consensusctl_core::{MessageKind, NodeId, Role};
+use consensusctl_core::{MessageKind, NodeId};
 use consensusctl_lab::ui::picture;
 use consensusctl_lab::ui::picture::Caption;
 use consensusctl_server::registry;
 use consensusctl_telemetry as telemetry;
-use consensusctl_telemetry::{Event, EventKind};
+use consensusctl_telemetry::{Event, Place, ProtocolFact};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::shell::{files, parse};
@@ -155,10 +155,8 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
         ));
     }
     if let Some(leader) = leader.map(NodeId) {
-        let place = Event::place_of(leader);
-        let leads =
-            Event::new(events[0].at_us, place, EventKind::Protocol, "leads when the recording begins");
-        events.insert(0, Event { node: Some(leader.0), role: Some(Role::Leader.name().into()), ..leads });
+        let leads = Event::new(events[0].at_us, Place::Node(leader), ProtocolFact::AlreadyLeads);
+        events.insert(0, leads);
     }
     if left_out > 0 {
         context.out.warn(&format!(

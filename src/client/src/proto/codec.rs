@@ -32,8 +32,8 @@ const MAX_KEYS: usize = 1 << 20;
 /// The minimum number of bytes that a key adds to the size of a reply. Only etcd sends more than [`MAX_KEYS`].
 const KEY_BYTES: usize = 64;
 
-/// The limit on the items in a response with events: room for 4096 events, with the commands that they name.
-const MAX_EVENT_ITEMS: usize = 1 << 17;
+/// The limit on the items in a response with events: twice the number of events that a node sends at once.
+const MAX_EVENT_ITEMS: usize = 8192;
 
 /// The nesting depth at which the protobuf library gives up by itself.
 const MAX_DEPTH: usize = 100;

@@ -1,8 +1,8 @@
 //! Conversions of a node's status, attack and events to and from the messages of `ControlService`.
 
-use consensusctl_core::{Attack, NodeId};
+use consensusctl_core::Attack;
 use consensusctl_telemetry::scene::NodeInspection;
-use consensusctl_telemetry::{ConfigurationReport, Event, EventDetails, MemberReport, MessageId, NodeStatus};
+use consensusctl_telemetry::{ConfigurationReport, Event, MemberReport, NodeStatus};
 
 use super::pb::control as pb;
 
@@ -63,47 +63,12 @@ impl TryFrom<pb::Attack> for Attack {
 
 impl From<Event> for pb::Event {
     fn from(event: Event) -> Self {
-        Self {
-            at_us: event.at_us,
-            kind: event.kind.name().to_owned(),
-            text: event.text,
-            message: event.message.unwrap_or_default().into_owned(),
-            message_id: event.id.unwrap_or_default().0,
-            peer: event.peer.unwrap_or_default(),
-            lost: event.lost.unwrap_or_default().into_owned(),
-            first: event.slots.map(|(first, _)| first),
-            last: event.slots.map(|(_, last)| last),
-            commands: event.commands,
-            role: event.role.unwrap_or_default().into_owned(),
-            details: Some(event.details)
-                .filter(|details| *details != EventDetails::default())
-                .and_then(|details| serde_json::to_string(&details).ok())
-                .unwrap_or_default(),
-        }
+        Self { json: event.to_json() }
     }
-}
-
-/// An event of a node. `None` if its kind is unknown, because the node has a later version.
-pub(crate) fn event_of(node: NodeId, event: pb::Event) -> Option<Event> {
-    let some = |text: String| Some(text).filter(|text| !text.is_empty());
-    Some(Event {
-        node: Some(node.0),
-        message: some(event.message).map(Into::into),
-        id: Some(MessageId(event.message_id)).filter(|id| *id != MessageId::default()),
-        peer: some(event.peer),
-        lost: some(event.lost).map(Into::into),
-        slots: event.first.zip(event.last),
-        commands: event.commands,
-        role: some(event.role).map(Into::into),
-        details: some(event.details).and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default(),
-        ..Event::new(event.at_us, Event::place_of(node), event.kind.parse().ok()?, event.text)
-    })
 }
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_telemetry::EventKind;
-
     use super::*;
 
     #[test]
@@ -114,24 +79,6 @@ mod tests {
         let json = pb::GetStatusResponse::from(&status).json.replacen('{', r#"{"new":1,"#, 1);
         assert_eq!(status_of(&pb::GetStatusResponse { json }), Ok(status));
         assert!(status_of(&pb::GetStatusResponse::default()).unwrap_err().contains("another version"));
-    }
-
-    #[test]
-    fn an_event_survives_conversion() {
-        let event = Event {
-            node: Some(3),
-            message: Some("Prepare".into()),
-            id: Some(MessageId(u64::MAX)),
-            peer: Some("n1".to_owned()),
-            slots: Some((0, 7)),
-            commands: vec!["1.1.1".to_owned()],
-            details: EventDetails { epoch: Some(2), declines: true, ..EventDetails::default() },
-            ..Event::new(5, "n3", EventKind::Receive, "text")
-        };
-        assert_eq!(event_of(NodeId(3), event.clone().into()), Some(event));
-        let bare = Event { node: Some(3), ..Event::new(5, "n3", EventKind::Lifecycle, "starts") };
-        assert_eq!(event_of(NodeId(3), bare.clone().into()), Some(bare));
-        assert_eq!(event_of(NodeId(3), pb::Event { kind: "new".to_owned(), ..Default::default() }), None);
     }
 
     #[test]

@@ -36,7 +36,6 @@ mod tests;
 mod users;
 
 pub(crate) use codec::{BoundedCodec, check_items};
-pub(crate) use control::event_of;
 pub use control::status_of;
 pub use metadata::{
     Execution, leader_of, outcome_of, session_of, set_leader, set_outcome, set_state, state_of,

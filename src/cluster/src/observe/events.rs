@@ -6,7 +6,7 @@ use std::time::Duration;
 use consensusctl_client::ControlClient;
 use consensusctl_core::NodeId;
 use consensusctl_telemetry::scene::NodeInspection;
-use consensusctl_telemetry::{Clocks, Event, EventKind, Position, Recorded};
+use consensusctl_telemetry::{Clocks, Event, LifecycleFact, Place, Position, Recorded};
 use tokio::task::JoinSet;
 
 use crate::{Access, NodeInfo, NodeState, Roster};
@@ -142,15 +142,13 @@ impl EventCollector {
 
 /// The event for a node whose state has changed from `before`, unless the node reports the change itself.
 fn change_of(before: NodeState, node: &NodeInfo) -> Option<Event> {
-    let place = Event::place_of(NodeId(node.id));
-    let (text, role) = match node.state {
-        NodeState::Running if before == NodeState::Paused => ("continues".to_owned(), None),
+    let fact = match node.state {
+        NodeState::Running if before == NodeState::Paused => LifecycleFact::Resumed,
         NodeState::Running | NodeState::Unknown => return None,
-        NodeState::Paused => ("is paused".to_owned(), None),
-        // Whatever it was before, it is no longer.
+        NodeState::Paused => LifecycleFact::Paused,
         NodeState::Stopped | NodeState::Failed => {
-            (format!("is down: {}", node.why.as_deref().unwrap_or("it was stopped")), Some("down".into()))
+            LifecycleFact::Down { reason: node.why.as_deref().unwrap_or("it was stopped").to_owned() }
         }
     };
-    Some(Event { node: Some(node.id), role, ..Event::new(node.since_us?, place, EventKind::Lifecycle, text) })
+    Some(Event::new(node.since_us?, Place::Node(NodeId(node.id)), fact))
 }

@@ -22,6 +22,7 @@ mod hasher;
 mod reply_cache;
 mod simple;
 mod snapshot;
+mod summary;
 
 use std::fmt::Debug;
 use std::ops::{Deref, DerefMut};
@@ -36,6 +37,7 @@ pub use hasher::Hasher;
 pub use reply_cache::{Lookup, ReplyCache, ReplyLimits};
 pub use simple::SimpleStateMachine;
 pub use snapshot::{MAX_PIECE_BYTES, MAX_SHARED_BYTES, PIECE_BYTES, Restore, RestoreError, Snapshot};
+pub use summary::{OperationPurpose, OperationSummary};
 
 use crate::{Configuration, Decode, Digest, Encode, FaultModel, Index, Proposal};
 
@@ -127,13 +129,13 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     }
 
     /// Describes the bytes of a command in a line, for traces; `None` if they are not one.
-    fn describe_command(_bytes: Bytes) -> Option<String> {
+    fn describe_command(_bytes: Bytes) -> Option<OperationSummary> {
         None
     }
 
     /// Describes a query in a line, for traces.
-    fn describe_query(query: &Self::Query) -> String {
-        format!("{query:?}")
+    fn describe_query(query: &Self::Query) -> OperationSummary {
+        OperationSummary::new(format!("{query:?}"))
     }
 }
 

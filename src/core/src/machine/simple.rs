@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::hasher::Domain;
+use super::summary::OperationSummary;
 use super::{
     Context, Hasher, PIECE_BYTES, Restore, RestoreError, Snapshot, State, StateMachine, UnknownCommand,
 };
@@ -133,8 +134,8 @@ impl<S: SimpleStateMachine> StateMachine for S {
         SimpleRestore { empty, index, digest, missing: None, content: BytesMut::new() }
     }
 
-    fn describe_command(bytes: Bytes) -> Option<String> {
-        decode_command::<S>(&bytes).ok()?.map(|command| format!("{command:?}"))
+    fn describe_command(bytes: Bytes) -> Option<OperationSummary> {
+        decode_command::<S>(&bytes).ok()?.map(|command| OperationSummary::new(format!("{command:?}")))
     }
 }
 

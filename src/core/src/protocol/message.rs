@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::Digest;
+use crate::types::{Digest, NodeId};
 
 /// A protocol's message.
 pub trait Message: Clone + Debug + Send + 'static {
@@ -116,6 +116,8 @@ pub struct Outline {
     pub digest: Option<[u8; 4]>,
     /// Whether the message answers a request with no, such as a vote that is not granted.
     pub declines: bool,
+    /// Whether a client disputes a reply with the message. [`number`](Self::number) then names the replying node.
+    pub disputes: bool,
 }
 
 /// The positions in the order that a message is about.
@@ -133,12 +135,25 @@ pub enum Scope {
 impl Outline {
     /// The outline of a message that says only `what`.
     pub const fn new(what: &'static str) -> Self {
-        Self { epoch: None, scope: Scope::None, what, number: None, digest: None, declines: false }
+        Self {
+            epoch: None,
+            scope: Scope::None,
+            what,
+            number: None,
+            digest: None,
+            declines: false,
+            disputes: false,
+        }
     }
 
     /// The outline of an answer that says no, in these words.
     pub const fn declining(what: &'static str) -> Self {
         Self { declines: true, ..Self::new(what) }
+    }
+
+    /// The outline of a client's message that disputes the reply of `node`, in these words.
+    pub const fn disputing(what: &'static str, node: NodeId) -> Self {
+        Self { disputes: true, ..Self::new(what).number(node.0) }
     }
 
     /// Adds the epoch.

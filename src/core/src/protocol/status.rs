@@ -170,6 +170,8 @@ pub enum TraceEvent {
     /// The replica obtained proof that `accused` signed `what`, such as `two PREPAREs for view 0, sequence 7`. `from`
     /// sent the proof, or is this replica if it found the proof itself.
     Convicted { accused: NodeId, from: NodeId, what: String },
+    /// The replica replaced its uncommitted entries from `index` on with those of the leader.
+    EntriesReplaced { index: Index },
     /// Any other event at an index, such as `took a snapshot`.
     Noted { what: &'static str, index: Index },
 }
@@ -187,6 +189,8 @@ pub struct QuorumReached {
     pub of: usize,
     /// What the replica does with the index, or else with the epoch, such as `commits` or `becomes leader of`.
     pub effect: &'static str,
+    /// Whether the quorum makes the replica the leader of the epoch.
+    pub elects: bool,
     /// The epoch that the votes are for.
     pub epoch: Epoch,
     /// The slot that the votes are for, if any.
@@ -203,14 +207,6 @@ impl QuorumReached {
 }
 
 impl TraceEvent {
-    /// The new role, if the replica changes it.
-    pub const fn role(&self) -> Option<Role> {
-        match self {
-            Self::Became { role, .. } => Some(*role),
-            _ => None,
-        }
-    }
-
     /// Describes the event. The arguments are the protocol's own terms for an epoch and an index.
     pub fn describe(&self, epoch_word: &str, index_word: &str) -> String {
         match self {
@@ -222,6 +218,9 @@ impl TraceEvent {
             Self::Ignored { from, kind, why } => format!("ignored {kind} from node {from}: {why}"),
             Self::Convicted { accused, from, what } => {
                 format!("node {accused} is convicted: it signed {what} (proof from node {from})")
+            }
+            Self::EntriesReplaced { index } => {
+                format!("replaced uncommitted entries at {index_word} {index}")
             }
             Self::Noted { what, index } => format!("{what} at {index_word} {index}"),
         }

@@ -17,12 +17,20 @@ pub struct Violation {
     pub invariant: &'static str,
     /// What was observed, and where.
     pub detail: String,
+    /// The slot that the violation is about, if any. The picture of the run follows this slot.
+    pub index: Option<Index>,
 }
 
 impl Violation {
     /// Creates a violation.
     pub fn new(invariant: &'static str, detail: impl Into<String>) -> Self {
-        Self { invariant, detail: detail.into() }
+        Self { invariant, detail: detail.into(), index: None }
+    }
+
+    /// Names the slot that the violation is about.
+    #[must_use]
+    pub fn at(self, index: Index) -> Self {
+        Self { index: Some(index), ..self }
     }
 }
 

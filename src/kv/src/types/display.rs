@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use consensusctl_core::machine::{OperationPurpose, OperationSummary};
 use consensusctl_core::text::{counted, joined, lease_name};
 
 use super::payload::Maintenance;
@@ -16,8 +17,7 @@ const MAX_SHOWN_CHARS: usize = 40;
 impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // Programs read this key only to get an answer.
-            Self::Range(range) if range.range_end.is_empty() && *range.key == [0] => f.write_str("probe")?,
+            Self::Range(_) if self.is_probe() => f.write_str("probe")?,
             Self::Range(range) if range.range_end.is_empty() => write!(f, "get {}", Short(&range.key))?,
             Self::Range(range) => write!(f, "range from {}", Short(&range.key))?,
             Self::Put(put) => write!(f, "put {}={}", Short(&put.key), Short(&put.value))?,
@@ -56,6 +56,44 @@ impl fmt::Display for Op {
 }
 
 impl Op {
+    /// How traces and the web UI show the operation.
+    pub fn summary(&self) -> OperationSummary {
+        let short = match self {
+            Self::Put(put) => Some(format!("{}={}", Short(&put.key), Short(&put.value))),
+            _ => None,
+        };
+        let purpose = match self {
+            Self::Auth(_) => OperationPurpose::AccessControl,
+            _ if self.is_probe() => OperationPurpose::Probe,
+            _ => OperationPurpose::Application,
+        };
+        OperationSummary { text: self.to_string(), verb: Some(self.verb().into()), short, purpose }
+    }
+
+    /// One word for the operation.
+    fn verb(&self) -> &'static str {
+        match self {
+            Self::Range(_) if self.is_probe() => "probe",
+            Self::Range(range) if range.range_end.is_empty() => "get",
+            Self::Range(_) => "range",
+            Self::Put(_) => "put",
+            Self::DeleteRange(_) => "delete",
+            Self::Txn(_) => "transaction",
+            Self::Compact(_) | Self::ContinueCompaction => "compact",
+            Self::OpenSession => "open",
+            Self::Lease(_) => "lease",
+            Self::Alarm(_) => "alarm",
+            Self::Auth(_) => "auth",
+            Self::Configure(_) => "configure",
+            Self::PinSnapshot => "pin",
+        }
+    }
+
+    /// Whether the operation reads the key that programs read only to get an answer.
+    fn is_probe(&self) -> bool {
+        matches!(self, Self::Range(range) if range.range_end.is_empty() && *range.key == [0])
+    }
+
     /// The key that the operation is mainly about, if any.
     pub fn first_key(&self) -> Option<&Bytes> {
         match self {

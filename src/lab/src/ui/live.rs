@@ -121,7 +121,7 @@ impl Live {
         let (notable, heartbeats) = split_off_heartbeats(events, status.entry().message_kinds);
         // An interval takes longer if a node does not answer.
         let took = std::mem::replace(&mut self.collected, Instant::now()).elapsed().max(UPDATE_INTERVAL);
-        let load = notable.iter().filter(|event| event.lost.is_none()).count() as u64 + skipped;
+        let load = notable.iter().filter(|event| !event.is_loss()).count() as u64 + skipped;
         let is_busy = load as f64 > BUSY_RATE * took.as_secs_f64();
         let mut updates = Vec::new();
         // The scene comes first, because it names the protocol of the events. Nobody can read the logs of a busy cluster

@@ -1,9 +1,10 @@
 //! A finished run as one page that needs nothing else.
 
-use consensusctl_core::{MessageKind, Vocabulary};
+use consensusctl_core::{Index, MessageKind, Vocabulary};
 use consensusctl_server::registry::protocols;
 use consensusctl_telemetry::Event;
 use consensusctl_telemetry::scene::{Charge, ProtocolInfo, Scene};
+use serde::Serialize;
 use serde_json::json;
 
 use super::assets::MODULES;
@@ -16,23 +17,34 @@ pub struct Caption {
     pub title: String,
     /// Paragraphs below the heading, such as the violated invariant.
     pub notes: Vec<String>,
-    /// The time to focus on, in the events' own time.
-    pub moment: Option<u64>,
+    /// The violation on which the picture opens. The first note describes the violation.
+    pub violation: Option<PicturedViolation>,
     /// The cluster at the end of the run, if that is known.
     pub scene: Option<Scene>,
     /// The evidence that the cluster's nodes held at the end of the run.
     pub evidence: Vec<Charge>,
 }
 
+/// The violated invariant on which a picture opens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct PicturedViolation {
+    /// The invariant's name.
+    pub invariant: &'static str,
+    /// When the invariant was violated, in the events' own time.
+    pub at_us: u64,
+    /// The slot that the violation is about, if any.
+    pub index: Option<Index>,
+}
+
 /// Draws the events as a page with the views of the live web UI. `kinds` are the types of messages of the run's
 /// protocol.
 pub fn html(caption: &Caption, events: &[Event], kinds: &'static [MessageKind]) -> String {
-    let Caption { title, notes, moment, scene, evidence } = caption;
+    let Caption { title, notes, violation, scene, evidence } = caption;
     let protocol = protocols().find(|entry| entry.message_kinds == kinds);
     let protocol =
         protocol.map_or_else(|| ProtocolInfo::new("", Vocabulary::NEUTRAL, false, kinds, &[]), protocol_info);
     let data = json!({
-        "title": title, "notes": notes, "moment": moment, "scene": scene, "evidence": evidence,
+        "title": title, "notes": notes, "violation": violation, "scene": scene, "evidence": evidence,
         "protocol": protocol, "events": events,
     });
     // `<` does not occur in the page's data, so nothing there can end the element.
@@ -55,7 +67,7 @@ fn inline(module: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_telemetry::EventKind;
+    use consensusctl_telemetry::{FaultFact, Place};
 
     use super::*;
 
@@ -64,7 +76,11 @@ mod tests {
         consensusctl_protocols::register();
         let evil = "</script><script>alert(1)</script>";
         let caption = Caption { title: evil.to_owned(), ..Caption::default() };
-        let page = html(&caption, &[Event::new(1, evil, EventKind::Fault, evil)], &[]);
+        let page = html(
+            &caption,
+            &[Event::new(1, Place::World, FaultFact::Scheduled { fault: evil.to_owned() })],
+            &[],
+        );
         assert!(!page.contains("<script>alert"));
         assert_eq!(page.matches("</script>").count(), 2, "only those of the page itself");
     }

@@ -7,7 +7,7 @@ use consensusctl_cluster::{
     ClusterStatus, DiskFault, LinkEffect, LinkFault, NodeState, ObservedNode, Roster,
 };
 use consensusctl_server::registry::Entry;
-use consensusctl_telemetry::Event;
+use consensusctl_telemetry::Place;
 use consensusctl_telemetry::scene::{LogView, ProtocolInfo, Scene, SceneLink, SceneNode};
 
 pub(super) fn protocol_info(entry: &Entry) -> ProtocolInfo {
@@ -26,13 +26,13 @@ pub(super) fn scene(
     status: &ClusterStatus,
     roster: &Roster,
     mut logs: BTreeMap<u64, LogView>,
-    clock_leads_us: &BTreeMap<&str, u64>,
+    clock_leads_us: &BTreeMap<Place, u64>,
 ) -> Scene {
     let node = |node: &ObservedNode| {
         let injected = roster.nodes.iter().find(|known| known.id == node.id).map(|known| known.disk);
         let is_full = node.report.as_ref().is_some_and(|report| report.disk_full);
         let disk = injected.filter(|disk| *disk != DiskFault::Ok).or(is_full.then_some(DiskFault::Full));
-        let place = Event::place_of(consensusctl_core::NodeId(node.id));
+        let place = Place::Node(consensusctl_core::NodeId(node.id));
         SceneNode {
             id: node.id,
             state: match node.state {
@@ -47,7 +47,7 @@ pub(super) fn scene(
             epoch: node.epoch().map(status.entry().show_epoch),
             log: logs.remove(&node.id),
             revision: node.report.as_ref().map(|report| report.revision),
-            facts: facts(node, clock_leads_us.get(place.as_str()).copied()),
+            facts: facts(node, clock_leads_us.get(&place).copied()),
         }
     };
     let link = |fault: &LinkFault| SceneLink {

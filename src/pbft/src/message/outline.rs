@@ -29,9 +29,7 @@ impl Message {
             Self::Reply(signed) => {
                 Outline::new("to client").number(signed.body.client.0).of(signed.body.view.0)
             }
-            Self::Disputed(signed) => {
-                Outline::new("disputes the REPLY of node").number(signed.body.replica.0)
-            }
+            Self::Disputed(signed) => Outline::disputing("disputes the REPLY of node", signed.body.replica),
             Self::Checkpoint(signed) => {
                 Outline::new("").about(Scope::UpTo(signed.body.sequence.0)).with(&signed.body.digest)
             }

@@ -33,7 +33,7 @@ impl Execution {
         }
         let detail =
             format!("nodes {first} and {node} commit different batches at sequence number {}", slot.index);
-        Err(Violation::new("agreement", detail))
+        Err(Violation::new("agreement", detail).at(slot.index))
     }
 
     /// Checks that only requests that a client sent are executed. Requests from a Byzantine replica's own client are

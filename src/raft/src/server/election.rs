@@ -334,6 +334,7 @@ impl Raft {
             voters,
             of,
             effect,
+            elects: matches!(won, Won::Election(_)),
             epoch,
             index: None,
         }));

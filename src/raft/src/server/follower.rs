@@ -97,8 +97,7 @@ impl Server {
                 Some(term) if term == entry.term => continue,
                 Some(_) => {
                     assert!(entry.index > self.commit_index, "a committed entry is never replaced");
-                    out.trace
-                        .push(TraceEvent::Noted { what: "replaced uncommitted entries", index: entry.index });
+                    out.trace.push(TraceEvent::EntriesReplaced { index: entry.index });
                     probe!(Trigger, "a follower truncates its log");
                     self.log.truncate_from(entry.index);
                     self.configurations.truncate_from(entry.index);

@@ -195,6 +195,7 @@ impl Leading<'_> {
             } else {
                 "commits"
             },
+            elects: false,
             epoch: server.term,
             index: Some(held_by_quorum),
         }));

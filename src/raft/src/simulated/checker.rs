@@ -160,7 +160,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
                 "node {node} goes back from term {} to {term}, or from commit index {} to {commit}",
                 view.term, view.commit
             );
-            return Err(Violation::new("monotonic", detail));
+            return Err(Violation::new("monotonic", detail).at(view.commit));
         }
         let led = view.leads && view.term == term;
         let before = view.commit;
@@ -178,7 +178,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
         if let Some(lost) = replica.server.lost {
             let detail =
                 format!("node {node} reports that the leader lacks the committed entry {}", lost.index);
-            return Err(Violation::new("leader-completeness", detail));
+            return Err(Violation::new("leader-completeness", detail).at(Index(lost.index)));
         }
         let view = self.view(node);
         view.term = term;

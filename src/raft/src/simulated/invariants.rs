@@ -126,7 +126,7 @@ impl RaftInvariants {
                  term {:?}",
             entry.index, entry.term, known.node, known.prev_term
         );
-        Err(Violation::new("log-matching", detail))
+        Err(Violation::new("log-matching", detail).at(entry.index))
     }
 
     /// A server that restarts executes the entries up to a recorded commit index, so they must be the committed ones.
@@ -141,7 +141,7 @@ impl RaftInvariants {
         let detail = format!(
             "node {node} records that its entry {index}@{written:?} is committed, but {committed:?} is"
         );
-        Err(Violation::new("recorded-commits-are-true", detail))
+        Err(Violation::new("recorded-commits-are-true", detail).at(index))
     }
 
     /// A leader whose entries take more memory than allowed adds no commands until it can evict some. Its last
@@ -169,7 +169,7 @@ impl RaftInvariants {
             let detail = format!(
                 "leader {node} adds entry {last} after {full_at}, but its log already exceeds {most} bytes"
             );
-            return Err(Violation::new("log-is-bounded", detail));
+            return Err(Violation::new("log-is-bounded", detail).at(last));
         }
         view.full_at = is_full.then_some(last);
         Ok(())
@@ -218,7 +218,7 @@ impl RaftInvariants {
                 "node {node} leads term {term} without the committed entry {last}@{wanted:?}: it has {found:?} \
                      there"
             );
-            return Err(Violation::new("leader-completeness", detail));
+            return Err(Violation::new("leader-completeness", detail).at(last));
         }
         self.elected(node, replica)
     }
@@ -285,7 +285,7 @@ impl RaftInvariants {
                 "node {node} leads term {} and commits entry {commit}@{term} by counting",
                 replica.term()
             );
-            return Err(Violation::new("commit-own-term", detail));
+            return Err(Violation::new("commit-own-term", detail).at(commit));
         }
         // The one that applied before this step: the leader may have appended the next one.
         let configuration = replica.configuration_at(self.views[node.prev().0 as usize].last);
@@ -304,7 +304,7 @@ impl RaftInvariants {
             "node {node} commits entry {commit}@{term}, but it is only on the disks of {}",
             those(configuration, holds)
         );
-        Err(Violation::new("durable-before-counted", detail))
+        Err(Violation::new("durable-before-counted", detail).at(commit))
     }
 
     /// A leader's match index for a follower covers only entries on the follower's disk (Figure 2: matchIndex starts at
@@ -319,7 +319,7 @@ impl RaftInvariants {
                 let detail = format!(
                     "node {node} is about to send entry {next} to node {peer}, which has confirmed those up to {index}"
                 );
-                return Err(Violation::new("matched-is-not-sent-again", detail));
+                return Err(Violation::new("matched-is-not-sent-again", detail).at(next));
             }
             let confirmed = self.overhead.confirmed(node, peer, replica.term());
             if index > confirmed {
@@ -328,7 +328,7 @@ impl RaftInvariants {
                      those up to {confirmed}",
                     replica.term()
                 );
-                return Err(Violation::new("matched-is-confirmed", detail));
+                return Err(Violation::new("matched-is-confirmed", detail).at(index));
             }
             let view = &self.views[peer.prev().0 as usize];
             let below_log = index < replica.first_index();
@@ -341,7 +341,7 @@ impl RaftInvariants {
                          that node's disk",
                     replica.term()
                 );
-                return Err(Violation::new("matched-is-held", detail));
+                return Err(Violation::new("matched-is-held", detail).at(index));
             }
         }
         Ok(())

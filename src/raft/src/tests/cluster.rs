@@ -598,6 +598,7 @@ fn describe_event(event: &TraceEvent) -> String {
         TraceEvent::Follows { leader, epoch } => format!("follows n{leader} in term {epoch}"),
         TraceEvent::Ignored { from, kind, why } => format!("ignores {kind} from n{from}: {why}"),
         TraceEvent::Quorum(_) => event.describe("term", "index"),
+        TraceEvent::EntriesReplaced { index } => format!("replaced uncommitted entries, at {index}"),
         TraceEvent::Noted { what, index } => format!("{what}, at {index}"),
         TraceEvent::Convicted { .. } => unreachable!("Raft has no convictions"),
     }

@@ -111,7 +111,7 @@ impl<'a, P: Simulated> Search<'a, P> {
             leaders: self.leaders,
             slots: self.slots.0,
             is_complete: ended.is_ok() && self.visited.len() < self.most_states,
-            counterexample: ended.err().map(|Violation { invariant, detail }| Counterexample {
+            counterexample: ended.err().map(|Violation { invariant, detail, .. }| Counterexample {
                 invariant,
                 detail,
                 steps: self

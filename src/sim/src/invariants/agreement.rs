@@ -37,7 +37,7 @@ impl Agreement {
                      epoch {epoch}",
                     slot.index, slot.epoch
                 ),
-            )),
+            ).at(slot.index)),
             None if position == self.slots.len() => {
                 self.slots.push((found.0, found.1, node));
                 self.order.push(slot.clone());
@@ -50,7 +50,7 @@ impl Agreement {
                     slot.index,
                     self.slots.len() + 1
                 ),
-            )),
+            ).at(slot.index)),
         }
     }
 
@@ -75,7 +75,7 @@ impl Agreement {
             format!(
                 "node {node} reads at index {at}, though {committed} was committed when the read was requested"
             ),
-        ))
+        ).at(at))
     }
 
     /// Checks that a snapshot has the members as of its own index, not the members that its node has learned since.
@@ -91,7 +91,7 @@ impl Agreement {
             meta.configuration.index,
             applies.map_or(Index::ZERO, |applies| applies.index)
         );
-        Err(Violation::new("snapshots-have-their-members", detail))
+        Err(Violation::new("snapshots-have-their-members", detail).at(meta.index))
     }
 
     /// Compares states at the same index by their digest.
@@ -108,7 +108,8 @@ impl Agreement {
                 digest.short(),
                 known.short()
             ),
-        ))
+        )
+        .at(index))
     }
 }
 

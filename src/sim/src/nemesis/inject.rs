@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated};
 use consensusctl_core::{FaultModel, Input, NodeId};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::{FaultFact, HealFact, Place};
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, Inspection};
 
@@ -67,7 +67,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         *self.observed.stats.injected.entry(injection.fault.name()).or_default() += 1;
-        self.trace_at(n, EventKind::Fault, || format!("✗ {scheduled}"));
+        self.trace_at(n, || FaultFact::Scheduled { fault: scheduled.to_string() });
         self.workload.on_fault(self.now, scheduled.to_string());
         self.plan.schedule[position].target = Target::Node(n);
         self.queue.at(self.now + injection.lasts, SimEvent::Heal(position));
@@ -300,7 +300,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let at = offset + rng.below(bytes);
         disk.rot(&file, at, 1 << rng.below(8));
         self.nodes[n].storage.rotten = true;
-        self.trace_at(n, EventKind::Fault, || format!("✗ byte {at} of {} changes", file.display()));
+        self.trace_at(n, || FaultFact::BitFlipped { file: file.display().to_string(), offset: at });
     }
 
     /// Ends a fault.
@@ -395,9 +395,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         self.leave_some_away(&mut rng);
         self.leave_some_faults(&mut rng);
-        if self.trace.is_on() {
-            self.trace_elsewhere("world".to_owned(), EventKind::Heal, "the faults end".to_owned());
-        }
+        self.trace_elsewhere(Place::World, || HealFact::FaultsEnd);
     }
 
     /// In some runs, some of the remaining healthy nodes stay down or cut off: at most as many as the protocol
@@ -413,7 +411,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for n in order.into_iter().take(rng.between(1, spare as u64) as usize) {
             if rng.chance(500) {
                 self.network.isolate(n);
-                self.trace_at(n, EventKind::Fault, || "✗ stays cut off".to_owned());
+                self.trace_at(n, || FaultFact::StaysCutOff);
             } else {
                 let crash = crash_by(Fault::PowerLoss, 0, rng);
                 self.crash(n, &crash);
@@ -454,7 +452,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             };
             self.network.begin(&injection, n);
             if self.will_suffice(&self.connected_nodes()) {
-                self.trace_at(n, EventKind::Fault, || format!("✗ {} stays", fault.name()));
+                self.trace_at(n, || FaultFact::NetworkStaysFaulty { fault: fault.name().to_owned() });
             } else {
                 self.network.end(LASTING_FAULT);
             }
@@ -462,7 +460,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if faults.has(Fault::SlowSync) && rng.chance(500) {
             self.nodes[n].storage.slow_sync =
                 rng.between(5_000, 40_000).min(P::slowest_sync(&self.plan.settings));
-            self.trace_at(n, EventKind::Fault, || "✗ its disk stays slow".to_owned());
+            self.trace_at(n, || FaultFact::DiskStaysSlow);
         }
         if faults.has(Fault::ClockRate) && rng.chance(500) {
             for n in 0..self.nodes.len() {

@@ -12,7 +12,7 @@ use consensusctl_scenario::{
     Action, DiskFault, Engine, Failure, Invalid, KillSignal, LinkEffect, LinkFault, Mistake, Next, NodeView,
     Partition, Process, STEP_TIMEOUT, Scenario, Script, View, Writes,
 };
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::{FaultFact, Place};
 
 use super::inject::crash_by;
 use crate::RunOptions;
@@ -275,7 +275,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn cause_for_script(&mut self, scripted: &Scripted, fault: &scenario::Fault) -> CheckResult {
         let text = fault.to_string();
         *self.observed.stats.injected.entry("steps").or_default() += 1;
-        self.trace_elsewhere("world".to_owned(), EventKind::Fault, format!("✗ {text}"));
+        self.trace_elsewhere(Place::World, || FaultFact::Scheduled { fault: text.clone() });
         self.workload.on_fault(self.now, text);
         // The clients have chosen their nodes among the honest ones.
         if let scenario::Fault::SetAttack { ids, attack: Some(_) } = fault

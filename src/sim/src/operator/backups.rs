@@ -16,7 +16,7 @@ use consensusctl_core::{
 use consensusctl_engine::{
     self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor, apply_slot,
 };
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::LifecycleFact;
 use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode};
 
 use crate::faults::Fault;
@@ -92,7 +92,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.observed.invariants.wrote(id, lsn, record)?;
             self.observed.invariants.durable(id, lsn)?;
         }
-        self.trace_at(n, EventKind::Lifecycle, || "is restored from a backup".to_owned());
+        self.trace_at(n, || LifecycleFact::Restored);
         Ok(())
     }
 

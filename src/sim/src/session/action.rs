@@ -8,7 +8,7 @@ use consensusctl_core::text::shell_word;
 use consensusctl_core::{Input, NodeId};
 use consensusctl_kv::{DeleteRangeRequest, Op, PutRequest, RangeRequest};
 use consensusctl_scenario::{DiskFault, Fault, Invalid, Partition};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::{Fact, FaultFact, HealFact, LifecycleFact, Place, ProtocolFact};
 
 use super::link::{encode, number};
 use super::user::{Answer, User};
@@ -25,6 +25,8 @@ pub(super) struct Action {
     pub(super) at_us: u64,
     /// The action's words as in a shell.
     pub(super) text: String,
+    /// The line of a shell script that does the same to a real cluster. The line is a comment if no command does that.
+    pub(super) script_line: String,
     /// The action's time and its words as in a link.
     pub(super) encoded: String,
     pub(super) effect: Effect,
@@ -44,7 +46,7 @@ impl Action {
         let node = |id| number("the node", id, 1..=nodes);
         let request = |id, op| Ok::<_, Invalid>(Effect::Request(node(id)? as usize - 1, op));
         let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
-        let text = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
+        let text = shell_words(words);
         let effect = match *words {
             ["heal"] => Effect::Heal,
             ["lead", id] if P::CHOOSES_SUCCESSOR => Effect::Lead(NodeId(node(id)?)),
@@ -75,8 +77,20 @@ impl Action {
             }
             _ => return Err(Invalid::new(format!("there is no action `{text}`")).hint(ACTIONS)),
         };
-        Ok(Self { at_us, text, encoded: encode(at_us, words), effect })
+        let script_line = match (&effect, words) {
+            (Effect::Heal | Effect::Lead(_), _) => format!("# {text}"),
+            // Only links have the option `--node`.
+            (Effect::Request(..), [command @ .., "--node", _]) => {
+                format!("consensusctl {}", shell_words(command))
+            }
+            _ => format!("consensusctl {text}"),
+        };
+        Ok(Self { at_us, text, script_line, encoded: encode(at_us, words), effect })
     }
+}
+
+fn shell_words(words: &[&str]) -> String {
+    words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
 }
 
 /// Refuses a fault that a session cannot cause.
@@ -107,39 +121,42 @@ impl<P: Simulated> World<P, User> {
 
     /// Causes a fault, and reports it as real nodes do.
     fn cause_visibly(&mut self, mut fault: Fault) -> CheckResult {
-        use EventKind::{Fault as Begin, Heal, Lifecycle};
         match &mut fault {
             // The node reports its crash and its start.
             Fault::Kill { .. } | Fault::Restart { .. } => {}
             Fault::Pause { ids } => {
                 ids.retain(|id| self.nodes[*id as usize - 1].replica.is_some());
-                self.trace_at_each(ids, Lifecycle, "is paused");
+                self.trace_at_each(ids, LifecycleFact::Paused);
             }
             Fault::Resume { ids } => {
                 ids.retain(|id| self.nodes[*id as usize - 1].pause.faults > 0);
-                self.trace_at_each(ids, Lifecycle, "resumes");
+                self.trace_at_each(ids, LifecycleFact::Resumed);
             }
             Fault::Disk { ids, fault: DiskFault::Ok } => {
-                self.trace_at_each(ids, Heal, "its disk works again");
+                self.trace_at_each(ids, HealFact::DiskWorks);
             }
             Fault::Disk { ids, fault } => {
-                self.trace_at_each(ids, Begin, &format!("its disk is faulty: {fault}"));
+                self.trace_at_each(ids, FaultFact::DiskFaulty { fault: fault.to_string() });
             }
             Fault::SetAttack { ids, attack: None } => {
-                self.trace_at_each(ids, Heal, "stops lying");
+                self.trace_at_each(ids, HealFact::StopsLying);
             }
             Fault::SetAttack { ids, attack: Some(attack) } => {
                 let name = attack.complete(P::ATTACKS[0].name, 0).attack_kind;
-                self.trace_at_each(ids, Begin, &format!("starts lying: {name}"));
+                self.trace_at_each(ids, FaultFact::StartsLying { attack: name });
             }
             Fault::Partition(partition) if partition.is_healed() => {
-                self.trace_in_world(Heal, "the network is whole again".to_owned());
+                self.trace_elsewhere(Place::World, || HealFact::NetworkWhole);
             }
             Fault::Partition(partition) => {
-                self.trace_in_world(Begin, format!("the network is split: {partition}"));
+                self.trace_elsewhere(Place::World, || FaultFact::NetworkSplit {
+                    fault: partition.to_string(),
+                });
             }
-            Fault::HealLinks => self.trace_in_world(Heal, "all links work again".to_owned()),
-            Fault::Link(link) => self.trace_in_world(Begin, format!("a link is faulty {link}")),
+            Fault::HealLinks => self.trace_elsewhere(Place::World, || HealFact::AllLinksWork),
+            Fault::Link(link) => {
+                self.trace_elsewhere(Place::World, || FaultFact::LinkFaultAdded { fault: link.to_string() });
+            }
         }
         if let Fault::SetAttack { attack: Some(attack), .. } = &mut fault {
             // As in other runs, adversaries with the same attack make the same choices, so they collude.
@@ -148,14 +165,9 @@ impl<P: Simulated> World<P, User> {
         self.cause(&fault)
     }
 
-    fn trace_at_each(&mut self, ids: &BTreeSet<u64>, kind: EventKind, text: &str) {
-        positions(ids).for_each(|n| self.trace_at(n, kind, || text.to_owned()));
-    }
-
-    fn trace_in_world(&mut self, kind: EventKind, text: String) {
-        if self.trace.is_on() {
-            self.trace_elsewhere("world".to_owned(), kind, text);
-        }
+    fn trace_at_each(&mut self, ids: &BTreeSet<u64>, fact: impl Into<Fact>) {
+        let fact: Fact = fact.into();
+        positions(ids).for_each(|n| self.trace_at(n, || fact.clone()));
     }
 
     /// The commands that end all faults and attacks, and let all nodes run.
@@ -183,7 +195,7 @@ impl<P: Simulated> World<P, User> {
                 .push(Answer { ok: false, text: "no node leads that could hand over".to_owned() });
             return Ok(());
         };
-        self.trace_at(leader, EventKind::Protocol, || format!("is asked to hand over to n{id}"));
+        self.trace_at(leader, || ProtocolFact::AskedToHandOver { to: id });
         self.observed.invariants.dismissed(self.nodes[leader].id);
         self.core(leader, Input::TransferLeadership(Some(id)))
     }

@@ -107,9 +107,9 @@ impl Link {
         Ok(())
     }
 
-    /// The time of each action in microseconds, and its words as in a shell.
+    /// The time of each action in microseconds, and the line of a shell script that does the same to a real cluster.
     pub fn actions(&self) -> impl Iterator<Item = (u64, &str)> {
-        self.actions.iter().map(|action| (action.at_us, action.text.as_str()))
+        self.actions.iter().map(|action| (action.at_us, action.script_line.as_str()))
     }
 }
 

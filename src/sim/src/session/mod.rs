@@ -22,7 +22,7 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulate
 use consensusctl_core::{Heartbeat, Message as _, MessagePhase};
 use consensusctl_scenario::Invalid;
 use consensusctl_telemetry::scene::{Charge, KeyListing, KeyQuery, Sample, Scene};
-use consensusctl_telemetry::{Event, EventKind};
+use consensusctl_telemetry::{Event, Fact, TracedMessage};
 use link::{Link, MAX_TIME_US};
 pub use user::Answer;
 use user::User;
@@ -101,17 +101,11 @@ impl<P: Simulated> Session<P> {
         let scene = self.scene();
         let is_idle = scene.leader.is_some() && !self.world.workload.is_waiting();
         let committed = scene.nodes.iter().filter_map(|node| Some(node.status.as_ref()?.committed)).max();
-        let is_notable = |event: &Event| match event.kind {
-            EventKind::Receive => is_idle || !is_heartbeat::<P>(event, committed.unwrap_or(0)),
-            EventKind::Protocol => event.role.is_some(),
-            EventKind::Send | EventKind::Timer | EventKind::Disk | EventKind::Store | EventKind::Snapshot => {
-                false
-            }
-            EventKind::Request
-            | EventKind::Client
-            | EventKind::Lifecycle
-            | EventKind::Fault
-            | EventKind::Heal => true,
+        let is_notable = |event: &Event| match &event.fact {
+            Fact::Receive(message) => is_idle || !is_heartbeat::<P>(message, committed.unwrap_or(0)),
+            Fact::Protocol(_) => event.fact.changes_role(),
+            Fact::Send(_) | Fact::Timer | Fact::Disk(_) | Fact::Store(_) | Fact::Snapshot(_) => false,
+            Fact::Request(_) | Fact::Client(_) | Fact::Lifecycle(_) | Fact::Fault(_) | Fact::Heal(_) => true,
         };
         self.run_until(began + SECOND_US, |world| {
             world.now > began && world.trace.at(world.now).any(is_notable)
@@ -224,8 +218,8 @@ impl<P: Simulated> Session<P> {
 
     /// The violation that has ended the session, if any.
     pub fn failure(&self) -> Option<Failure> {
-        let Violation { invariant, detail } = self.checked.clone().err()?;
-        Some(Failure { invariant, detail, at: self.now_us() })
+        let Violation { invariant, detail, index } = self.checked.clone().err()?;
+        Some(Failure { invariant, detail, index, at: self.now_us() })
     }
 
     /// The cluster at this moment.
@@ -265,12 +259,12 @@ impl<P: Simulated> Session<P> {
 }
 
 /// Whether a message says nothing new, if the slots up to `committed` are decided.
-fn is_heartbeat<P: Simulated>(event: &Event, committed: u64) -> bool {
-    let kind = P::Message::KINDS.iter().find(|kind| event.message.as_deref() == Some(kind.name));
+fn is_heartbeat<P: Simulated>(message: &TracedMessage, committed: u64) -> bool {
+    let kind = P::Message::KINDS.iter().find(|kind| message.name == kind.name);
     kind.is_some_and(|kind| match kind.heartbeat {
         Heartbeat::Never => kind.phase == MessagePhase::Heartbeat,
-        Heartbeat::IfNoSlots => event.slots.is_none(),
-        Heartbeat::IfOldSlots => event.slots.is_some_and(|(_, last)| last <= committed),
+        Heartbeat::IfNoSlots => message.slots.is_none(),
+        Heartbeat::IfOldSlots => message.slots.is_some_and(|(_, last)| last <= committed),
     })
 }
 

@@ -136,7 +136,7 @@ impl Workload for User {
         call.ticket = Some(ticket);
         let accepted = match (ticket, call.request()) {
             (Ticket::Command(id), ClientRequest::Command(command)) => RawEvent::Proposed { id, command },
-            (Ticket::Read(id), _) => RawEvent::Read(id, call.op.to_string().into()),
+            (Ticket::Read(id), _) => RawEvent::Read(id, call.op.summary()),
             (Ticket::Command(_), _) => unreachable!("only commands get the ticket of a command"),
         };
         world.record(node, accepted);

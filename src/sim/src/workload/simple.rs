@@ -166,7 +166,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
                 }
             };
             if !is_explained {
-                let what = what.unwrap_or_default();
+                let what = what.unwrap_or_default().text;
                 let seconds = *began as f64 / 1e6;
                 let detail = format!(
                     "no state from slot {after} to {until} gives the reply to {what}, called at {seconds:.3} s"

@@ -7,10 +7,9 @@ use consensusctl_coordination::Markers;
 use consensusctl_core::Configuration;
 use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::text::counted;
 use consensusctl_engine as engine;
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::{FoundOnDisk, LifecycleFact};
 use consensusctl_wal::{Crash, Disk as _, PeerMarkers, RollbackMarker, WalError, WalOptions};
 
 use super::event::{AttemptResult, SimEvent, Step};
@@ -137,13 +136,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.replica = Some(Box::new(Replica::new(opened, links, old_segments)));
         let incarnation = node.incarnation;
         let index = recovery.snapshot.unwrap_or_default();
-        self.trace_lifecycle(n, true, || {
-            let torn = if recovery.torn.is_some() { ", after a torn batch" } else { "" };
-            format!(
-                "starts: snapshot {index}, {} up to {last_lsn}{torn}",
-                counted(recovery.records as u64, "record", "records")
-            )
-        });
+        let is_torn = recovery.torn.is_some();
+        self.trace_start(
+            n,
+            FoundOnDisk { snapshot: index, records: recovery.records as u64, last: last_lsn, is_torn },
+        );
         if let Err(error) = self.write_markers(n, None) {
             if !self.nodes[n].storage.full {
                 return self.disk_failed(n, &error);
@@ -166,7 +163,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if std::mem::take(&mut node.storage.rotten) {
             node.availability = Availability::Damaged;
             self.observed.stats.rot_detected += 1;
-            self.trace_at(n, EventKind::Lifecycle, || format!("does not start: {error}"));
+            self.trace_at(n, || LifecycleFact::StartFailed { reason: error.to_string() });
             return Ok(());
         }
         let full = matches!(error, OpenError::Wal(error) if error.shortage().is_some());
@@ -186,7 +183,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn disk_failed(&mut self, n: usize, error: &WalError) -> CheckResult {
         match self.nodes[n].storage.armed.take() {
             Some(crash) => {
-                self.trace_at(n, EventKind::Lifecycle, || format!("stops: {error}"));
+                self.trace_at(n, || LifecycleFact::Stopping { reason: error.to_string() });
                 self.crash(n, &crash);
                 Ok(())
             }
@@ -214,7 +211,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The node loses everything that is not on its disk.
     pub(crate) fn crash(&mut self, n: usize, crash: &NodeCrash) {
         self.observed.stats.crashes += 1;
-        self.trace_lifecycle(n, false, || format!("✗ crash: {}", crash.why));
+        self.trace_at(n, || LifecycleFact::Crashed { reason: crash.why.to_owned() });
         self.crash_gateway(n);
         let node = &mut self.nodes[n];
         let unsynced = node.replica.as_ref().is_some_and(|replica| replica.log.syncing);

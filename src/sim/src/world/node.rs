@@ -12,7 +12,7 @@ use consensusctl_engine::{
     Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, SnapshotStore,
 };
 use consensusctl_scenario::DiskFault;
-use consensusctl_telemetry::Totals;
+use consensusctl_telemetry::{Place, Totals};
 use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
 
 use super::Workload;
@@ -155,6 +155,8 @@ pub(crate) struct NodeCrash {
 pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) id: NodeId,
     name: String,
+    /// Where the node's events happen. Unlike the id, the place tells a node from its twin.
+    pub(crate) place: Place,
     /// Whether the node is an adversary, to which no invariant applies.
     pub(crate) byzantine: bool,
     /// Whether the node is an adversary that behaves well until the cluster is large enough to tolerate it.
@@ -246,6 +248,7 @@ impl<P: Simulated, W: Workload> Node<P, W> {
         Self {
             id,
             name: format!("n{id}"),
+            place: Place::Node(id),
             byzantine,
             is_dormant: false,
             attack: None,
@@ -266,10 +269,10 @@ impl<P: Simulated, W: Workload> Node<P, W> {
     /// A second replica with the same id and key, but with its own disk. The two do not know about each other, and
     /// together they equivocate.
     pub(crate) fn twin(id: NodeId, shows: u64) -> Self {
-        Self { name: format!("n{id}'"), ..Self::new(id, shows, true) }
+        Self { name: format!("n{id}'"), place: Place::Twin(id), ..Self::new(id, shows, true) }
     }
 
-    /// The node's name in traces and messages.
+    /// The node's name in the details of violations.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }

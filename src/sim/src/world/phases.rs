@@ -57,7 +57,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let unfinished = self.unfinished_change(&able).filter(|_| self.suffice(&able));
         let bound = self.served_by() + CONVERGED_BOUND + self.nodes.len() as u64 * self.snapshot_time();
         let next = match unfinished {
-            Some(Violation { invariant, detail }) if self.now > bound => {
+            Some(Violation { invariant, detail, .. }) if self.now > bound => {
                 return Err(Violation::new(invariant, format!("{detail} under load; {}", self.waits())));
             }
             None if self.unserved().is_empty() => {
@@ -145,7 +145,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let since = self.now - self.progress.quiet.unwrap_or(self.now);
         // One node may have to read two snapshots for all others: the one that is under way, and its last one.
         if since > CONVERGED_BOUND + 2 * self.nodes.len() as u64 * self.snapshot_time() {
-            if let Some(Violation { invariant, detail }) = unfinished {
+            if let Some(Violation { invariant, detail, .. }) = unfinished {
                 return Err(Violation::new(invariant, format!("{detail}; {}", self.waits())));
             }
             let name = |n: usize| self.nodes[n].name();

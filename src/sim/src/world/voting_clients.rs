@@ -15,7 +15,7 @@ use consensusctl_core::{
     Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Input, Keys, Message as _, NodeId,
     Proposal, RejectReason, Rejection, RequestId, Ticket, Time, TrustedCheckpoint, WallTime,
 };
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::{ClientFact, Place};
 
 use super::event::{AttemptResult, SimEvent, Step};
 use super::network::Delivery;
@@ -170,7 +170,7 @@ impl<P: Simulated> VotingClients<P> {
             |id: &RequestId| id.origin == CLIENT && self.generations.get(&id.incarnation) != Some(&current);
         let Some(id) = slot.proposals.iter().map(|proposal| proposal.id).find(is_void) else { return Ok(()) };
         let detail = format!("{id} is executed at index {}, although its key has been replaced", slot.index);
-        Err(Violation::new("replaced-keys-are-void", detail))
+        Err(Violation::new("replaced-keys-are-void", detail).at(slot.index))
     }
 }
 
@@ -424,15 +424,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             ));
         }
         for (number, result) in out.ended {
-            if self.trace.is_on() {
-                let text =
-                    result.as_ref().map_or_else(|error| format!("{error:?}"), |_| "answered".to_owned());
-                self.trace_elsewhere(
-                    format!("process {pid}"),
-                    EventKind::Client,
-                    format!("call {number}: {text}"),
-                );
-            }
+            self.trace_elsewhere(Place::Process(pid), || ClientFact::CallEnded {
+                call: number,
+                error: result.as_ref().err().map(|error| format!("{error:?}")),
+            });
             let Caller { reply_to, reads, id, answers } =
                 process.callers.remove(&number).expect("a call ends once");
             result.iter().try_for_each(|accepted| self.recount(accepted, &answers))?;

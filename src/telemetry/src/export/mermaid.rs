@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{arrows, places};
-use crate::event::{Event, EventKind};
+use crate::event::{Event, EventKind, Place};
 
 /// The maximum number of lines in a diagram. Longer diagrams do not fit into a document, and viewers refuse them.
 const MAX_LINES: usize = 500;
@@ -13,21 +13,21 @@ const MAX_LINES: usize = 500;
 pub fn mermaid(events: &[Event]) -> String {
     let mut lines: Vec<(u64, String)> = Vec::new();
     for arrow in arrows(events) {
-        let (Some((from, to)), Some(event)) = (arrow.ends(), arrow.event()) else { continue };
-        let line = if event.lost.is_some() { "-x" } else { "->>" };
-        let what = event.message.as_deref().unwrap_or_default();
-        let slots = match event.slots {
+        let Some(event) = arrow.sent.or(arrow.received) else { continue };
+        let line = if event.is_loss() { "-x" } else { "->>" };
+        let what = plain(&arrow.message.name);
+        let slots = match arrow.message.slots {
             Some((0, last)) => format!(" up to {last}"),
             Some((first, last)) if first == last => format!(" {first}"),
             Some((first, last)) => format!(" {first}–{last}"),
             None => String::new(),
         };
-        lines.push((event.at_us, format!("{}{line}{}: {what}{slots}", name(from), name(to))));
+        lines.push((event.at_us, format!("{}{line}{}: {what}{slots}", name(arrow.from), name(arrow.to))));
     }
     for event in events {
-        let is_decision = event.kind == EventKind::Protocol && event.message.is_none();
-        if is_decision || matches!(event.kind, EventKind::Lifecycle | EventKind::Fault | EventKind::Heal) {
-            lines.push((event.at_us, format!("Note over {}: {}", name(&event.place), plain(&event.text))));
+        let is_decision = event.kind() == EventKind::Protocol && event.fact.message_name().is_none();
+        if is_decision || matches!(event.kind(), EventKind::Lifecycle | EventKind::Fault | EventKind::Heal) {
+            lines.push((event.at_us, format!("Note over {}: {}", name(event.place), plain(&event.text()))));
         }
     }
     lines.sort_by_key(|(at, _)| *at);
@@ -46,8 +46,8 @@ pub fn mermaid(events: &[Event]) -> String {
 }
 
 /// A place as an identifier.
-fn name(place: &str) -> String {
-    place.replace('\'', "_twin").replace(|c: char| !c.is_alphanumeric() && c != '_', "_")
+fn name(place: Place) -> String {
+    place.to_string().replace('\'', "_twin").replace(' ', "_")
 }
 
 /// Removes the characters that are special in Mermaid.

@@ -3,20 +3,16 @@
 mod mermaid;
 mod perfetto;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use mermaid::mermaid;
 pub use perfetto::perfetto;
 
-use super::event::{Event, EventKind, MessageId};
+use super::event::{Event, Fact, MessageKey, Place, TracedMessage};
 
 /// The events as JSON, one object a line.
 pub fn jsonl(events: &[Event]) -> String {
-    // This cannot fail: there are only strings, numbers and lists of them.
-    events
-        .iter()
-        .flat_map(|event| [serde_json::to_string(event).unwrap_or_default(), "\n".to_owned()])
-        .collect()
+    events.iter().map(|event| event.to_json() + "\n").collect()
 }
 
 /// Reads what [`jsonl`] writes, or `sim --trace --output json`, whose last line is not an event.
@@ -27,67 +23,61 @@ pub fn read_jsonl(text: &str) -> Result<Vec<Event>, String> {
         match serde_json::from_str(line) {
             Ok(event) => events.push(event),
             Err(_) if number + 1 == lines.len() && !events.is_empty() => {}
+            Err(_) if is_untyped_event(line) => {
+                return Err(format!(
+                    "line {} was recorded by an earlier version of this program",
+                    number + 1
+                ));
+            }
             Err(error) => return Err(format!("line {} is not an event: {error}", number + 1)),
         }
     }
     Ok(events)
 }
 
+/// Whether a line is an event of an earlier version, which has some facts only in its text.
+fn is_untyped_event(line: &str) -> bool {
+    let Ok(json) = serde_json::from_str::<serde_json::Value>(line) else { return false };
+    json["text"].is_string() && json["type"].is_null() && json["summary"].is_null()
+}
+
 /// All places in which something happened: first the nodes, by number.
-fn places(events: &[Event]) -> Vec<&str> {
-    let mut places: Vec<(bool, u64, &str)> = Vec::new();
-    for event in events {
-        let place = (event.node.is_none(), event.node.unwrap_or_default(), &*event.place);
-        if !places.contains(&place) {
-            places.push(place);
-        }
-    }
-    places.sort_unstable();
-    places.into_iter().map(|(.., place)| place).collect()
+fn places(events: &[Event]) -> Vec<Place> {
+    let distinct: BTreeSet<Place> = events.iter().map(|event| event.place).collect();
+    let mut places = Vec::from_iter(distinct);
+    places.sort_by_key(|place| (place.node().is_none(), place.node()));
+    places
 }
 
 /// A message, with what is known about its two ends.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct Arrow<'a> {
+    from: Place,
+    to: Place,
+    /// The message, as its first event reports it.
+    message: &'a TracedMessage,
     sent: Option<&'a Event>,
     received: Option<&'a Event>,
-}
-
-impl<'a> Arrow<'a> {
-    /// The sending or the arrival of the message, whichever is known. Both events have the message's name.
-    fn event(&self) -> Option<&'a Event> {
-        self.sent.or(self.received)
-    }
-
-    /// The places of sender and receiver.
-    fn ends(&self) -> Option<(&'a str, &'a str)> {
-        let peer = |event: &'a Event| event.peer.as_deref();
-        match (self.sent, self.received) {
-            (Some(sent), _) => Some((&sent.place, peer(sent)?)),
-            (None, Some(received)) => Some((peer(received)?, &received.place)),
-            (None, None) => None,
-        }
-    }
 }
 
 /// The messages among these events, in the order of their first event. A message that arrives twice counts once.
 fn arrows(events: &[Event]) -> Vec<Arrow<'_>> {
     let mut arrows = Vec::<Arrow<'_>>::new();
-    let mut known = BTreeMap::<(&str, &str, MessageId), usize>::new();
+    let mut known = BTreeMap::<MessageKey, usize>::new();
     for event in events {
-        let Some(peer) = event.peer.as_deref() else { continue };
-        let (from, to) = match event.kind {
-            EventKind::Send => (&*event.place, peer),
-            EventKind::Receive => (peer, &*event.place),
+        let (from, to, message) = match &event.fact {
+            Fact::Send(message) => (event.place, message.peer, message),
+            // The messages of simulated clients have no id, and are not drawn.
+            Fact::Receive(message) if message.id.is_some() => (message.peer, event.place, message),
             _ => continue,
         };
         let new = arrows.len();
-        let position = event.id.map_or(new, |id| *known.entry((from, to, id)).or_insert(new));
+        let position = event.message_key().map_or(new, |key| *known.entry(key).or_insert(new));
         if position == new {
-            arrows.push(Arrow::default());
+            arrows.push(Arrow { from, to, message, sent: None, received: None });
         }
         let arrow = &mut arrows[position];
-        let end = if event.kind == EventKind::Send { &mut arrow.sent } else { &mut arrow.received };
+        let end = if matches!(event.fact, Fact::Send(_)) { &mut arrow.sent } else { &mut arrow.received };
         end.get_or_insert(event);
     }
     arrows
@@ -96,26 +86,27 @@ fn arrows(events: &[Event]) -> Vec<Arrow<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::event::tests::{N1, N2, N3, became_candidate, message};
+    use crate::event::{HealFact, Loss};
 
     /// A vote request that is answered, and one that is lost.
     pub(super) fn run() -> Vec<Event> {
-        let message = |at, kind, place: &str, peer: &str, id, name: &'static str| Event {
-            node: place[1..].parse().ok(),
-            message: Some(name.into()),
-            id: Some(MessageId(id)),
-            peer: Some(peer.to_owned()),
-            ..Event::new(at, place, kind, format!("{name} <&> \"{peer}\"; #1"))
-        };
-        let lost = message(10, EventKind::Send, "n1", "n3", 2, "RequestVote");
+        let lost = TracedMessage { lost: Some(Loss::CutLink), ..message("RequestVote", N3, 2) };
         vec![
-            Event { node: Some(1), ..Event::new(5, "n1", EventKind::Protocol, "became candidate") },
-            message(10, EventKind::Send, "n1", "n2", 1, "RequestVote"),
-            Event { lost: Some("the link is cut".into()), ..lost },
-            message(60, EventKind::Receive, "n2", "n1", 1, "RequestVote"),
-            message(70, EventKind::Send, "n2", "n1", 1, "RequestVoteResponse"),
-            message(130, EventKind::Receive, "n1", "n2", 1, "RequestVoteResponse"),
-            Event::new(140, "world", EventKind::Fault, "the faults end"),
+            Event::new(5, N1, became_candidate()),
+            Event::new(10, N1, Fact::Send(message("RequestVote", N2, 1))),
+            Event::new(10, N1, Fact::Send(lost)),
+            Event::new(60, N2, Fact::Receive(message("RequestVote", N1, 1))),
+            Event::new(70, N2, Fact::Send(message("RequestVoteResponse", N1, 1))),
+            Event::new(130, N1, Fact::Receive(message("RequestVoteResponse", N2, 1))),
+            Event::new(140, Place::World, HealFact::FaultsEnd),
         ]
+    }
+
+    #[test]
+    fn a_recording_of_an_earlier_version_is_recognized() {
+        let line = r#"{"at_us":0,"place":"n1","node":1,"kind":"life","message":null,"text":"starts"}"#;
+        assert!(read_jsonl(line).unwrap_err().contains("an earlier version"));
     }
 
     #[test]
@@ -127,8 +118,8 @@ mod tests {
             arrows.iter().map(times).collect::<Vec<_>>(),
             [[Some(10), Some(60)], [Some(10), None], [Some(70), Some(130)]]
         );
-        assert_eq!(arrows[1].ends(), Some(("n1", "n3")));
-        assert_eq!(places(&events), ["n1", "n2", "world"]);
+        assert_eq!((arrows[1].from, arrows[1].to), (N1, N3));
+        assert_eq!(places(&events), [N1, N2, Place::World]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{arrows, places};
-use crate::event::{Event, EventKind};
+use crate::event::{Event, EventKind, Place};
 
 /// The duration that is shown for sending or receiving a message, in microseconds. These events take no time, but the
 /// viewer draws arrows only between things that last.
@@ -13,7 +13,7 @@ const MESSAGE_US: f64 = 0.9;
 /// each message.
 pub fn perfetto(events: &[Event]) -> String {
     let places = places(events);
-    let process = |place: &str| places.iter().position(|known| *known == place).unwrap_or_default() + 1;
+    let process = |place: &Place| places.iter().position(|known| known == place).unwrap_or_default() + 1;
     // Messages share a track, so that an answer is next to its request.
     let track = |kind: EventKind| if kind == EventKind::Receive { 1 } else { kind as usize + 1 };
     let mut all: Vec<Value> = places
@@ -27,18 +27,20 @@ pub fn perfetto(events: &[Event]) -> String {
         }));
     }
     for event in events {
-        let name = event.message.as_deref().filter(|_| event.id.is_some()).unwrap_or(&event.text);
+        let text = event.text();
+        let name = event.fact.message_name().unwrap_or(&text);
         all.push(json!({
-            "ph": "X", "name": name, "cat": event.kind.name(), "ts": event.at_us, "dur": MESSAGE_US,
-            "pid": process(&event.place), "tid": track(event.kind), "args": {"text": event.text, "slots": event.slots},
+            "ph": "X", "name": name, "cat": event.kind().name(), "ts": event.at_us, "dur": MESSAGE_US,
+            "pid": process(&event.place), "tid": track(event.kind()),
+            "args": {"text": text, "slots": event.fact.slots()},
         }));
     }
     for (number, arrow) in arrows(events).iter().enumerate() {
         let (Some(sent), Some(received)) = (arrow.sent, arrow.received) else { continue };
         for (phase, end) in [("s", sent), ("f", received)] {
             all.push(json!({
-                "ph": phase, "bp": "e", "id": number, "name": sent.message, "cat": "message", "ts": end.at_us,
-                "pid": process(&end.place), "tid": track(end.kind),
+                "ph": phase, "bp": "e", "id": number, "name": arrow.message.name, "cat": "message", "ts": end.at_us,
+                "pid": process(&end.place), "tid": track(end.kind()),
             }));
         }
     }

@@ -103,7 +103,7 @@ impl Screen {
     pub(super) fn add(&mut self, events: Vec<Event>) {
         for event in events {
             let wanted =
-                self.events.iter_mut().zip(FILTERS).filter(|(_, (_, kinds))| kinds.contains(&event.kind));
+                self.events.iter_mut().zip(FILTERS).filter(|(_, (_, kinds))| kinds.contains(&event.kind()));
             for (kept, _) in wanted {
                 if kept.len() == EVENTS {
                     kept.pop_front();
@@ -229,8 +229,9 @@ impl Screen {
                 format!("{time}.{:06}  ", event.at_us % 1_000_000),
                 Style::new().fg(Color::DarkGray),
             );
-            let text = format!("{:<4} {}", event.place, one_line(&event.text));
-            Line::from(vec![time, Span::styled(text, Style::new().fg(colour(event.kind)))])
+            let place = event.place.to_string();
+            let text = format!("{place:<4} {}", one_line(&event.text()));
+            Line::from(vec![time, Span::styled(text, Style::new().fg(colour(event.kind())))])
         };
         let mut lines: Vec<Line<'_>> = shown.map(line).collect();
         lines.reverse();
@@ -262,6 +263,8 @@ fn colour(kind: EventKind) -> Color {
 #[cfg(test)]
 mod tests {
     use consensusctl_cluster::status::samples::{Known, assessed, node};
+    use consensusctl_core::{Epoch, NodeId, Outline, Role, TraceEvent};
+    use consensusctl_telemetry::{Fact, Place, ProtocolFact, TracedMessage};
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
@@ -274,11 +277,20 @@ mod tests {
         terminal.backend().to_string()
     }
 
+    fn sent(at_us: u64, summary: &str) -> Event {
+        let peer = Place::Node(NodeId(1));
+        let message =
+            TracedMessage::new("AppendEntries", None, peer, &Outline::default(), summary.to_owned());
+        Event::new(at_us, Place::Node(NodeId(2)), Fact::Send(message))
+    }
+
     fn screen() -> Screen {
+        let decision = TraceEvent::Became { role: Role::Leader, epoch: Epoch(3), why: "won the election" };
+        let elected = ProtocolFact::new(&decision, |decision| decision.describe("term", "index"));
         let mut screen = Screen::new(status_of((1..=5).map(|id| node(id, Some(2))).collect()));
         screen.add(vec![
-            Event::new(3_600_000_000, "n2", EventKind::Protocol, "became leader in term 3: won the election"),
-            Event::new(3_600_000_100, "n2", EventKind::Send, "→ n1 AppendEntries\x1b[2J"),
+            Event::new(3_600_000_000, Place::Node(NodeId(2)), elected),
+            sent(3_600_000_100, "AppendEntries\x1b[2J"),
         ]);
         screen
     }
@@ -328,8 +340,7 @@ mod tests {
     #[test]
     fn messages_do_not_displace_decisions() {
         let mut screen = screen();
-        screen
-            .add(vec![Event::new(3_600_000_200, "n2", EventKind::Send, "→ n1 AppendEntries"); 10 * EVENTS]);
+        screen.add(vec![sent(3_600_000_200, "AppendEntries"); 10 * EVENTS]);
         assert!(drawn(&screen, 80, 24).contains("became leader"));
         assert!(screen.events.iter().all(|kept| kept.len() <= EVENTS));
     }

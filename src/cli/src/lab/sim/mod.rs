@@ -494,10 +494,11 @@ fn run_one(
 
 /// Whether a line passes the trace's filters.
 fn is_selected(args: &SimArgs, line: &Event) -> bool {
-    let node = args.trace_nodes.is_empty() || line.node.is_some_and(|node| args.trace_nodes.contains(&node));
+    let node = args.trace_nodes.is_empty()
+        || line.place.node().is_some_and(|node| args.trace_nodes.contains(&node.0));
     let named = |kind: &String| {
-        line.kind.name().eq_ignore_ascii_case(kind)
-            || line.message.as_ref().is_some_and(|message| message.eq_ignore_ascii_case(kind))
+        line.kind().name().eq_ignore_ascii_case(kind)
+            || line.fact.message_name().is_some_and(|message| message.eq_ignore_ascii_case(kind))
     };
     node && (args.trace_kinds.is_empty() || args.trace_kinds.iter().any(named))
 }
@@ -527,6 +528,7 @@ fn report_failure(program: Program, protocol: &str, shrunk: &Shrunk) -> FailureR
     let failure = failure.clone().unwrap_or_else(|| Failure {
         invariant: "not-repeatable",
         detail: "the run did not fail again, which is a bug in the simulator".to_owned(),
+        index: None,
         at: 0,
     });
     FailureReport {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use consensusctl_core::text::counted;
-use consensusctl_lab::ui::picture::{Caption, html};
+use consensusctl_lab::ui::picture::{Caption, PicturedViolation, html};
 use consensusctl_server::registry::Entry;
 use consensusctl_sim::{Report, RunOptions, Tracing};
 use consensusctl_telemetry::Event;
@@ -39,7 +39,11 @@ pub(super) fn write(
     let caption = Caption {
         title: format!("{protocol}, seed {}", report.seed),
         notes,
-        moment: report.failure.as_ref().map(|failure| failure.at),
+        violation: report.failure.as_ref().map(|failure| PicturedViolation {
+            invariant: failure.invariant,
+            at_us: failure.at,
+            index: failure.index,
+        }),
         scene: report.scene.clone(),
         evidence: report.evidence.clone(),
     };
@@ -60,14 +64,9 @@ fn last(report: &Report) -> Vec<Event> {
     let roles = earlier_roles
         .iter()
         .chain(earlier)
-        .filter(|event| event.role.is_some())
+        .filter(|event| event.fact.changes_role())
         .map(|event| (&event.place, event));
     let roles: BTreeMap<_, _> = roles.collect();
     let begin = shown.first().map_or(0, |event| event.at_us);
-    let earlier = |event: &Event| Event {
-        at_us: begin,
-        text: format!("earlier, at {:.6} s: {}", event.at_us as f64 / 1e6, event.text),
-        ..event.clone()
-    };
-    roles.into_values().map(earlier).chain(shown.iter().cloned()).collect()
+    roles.into_values().map(|event| event.clone().moved_to(begin)).chain(shown.iter().cloned()).collect()
 }

@@ -5,8 +5,13 @@
 import { clamp, counted, duration, el, groupsOf, joined, lastOf, required, rootFontSize, unique } from "./dom.js";
 import { layOut, travelTime } from "./layout.js";
 import { summaryOf, tell } from "./story.js";
-import { CLIENT, isFault, wording } from "./timeline.js";
+import { CLIENT, isFault } from "./timeline.js";
 
+/** Why a message is lost, unless a fault with a name of its own has dropped the message. */
+const LOSS_TEXTS = new Map([
+  ["cut-link", "the link is cut"],
+  ["no-connection", "there is no connection"],
+]);
 const BASE_FONT_SIZE = 14;
 const MIN_FONT_SIZE = 8.5;
 const MARGIN = { left: 92, right: 30, top: 38, bottom: 22 };
@@ -364,7 +369,7 @@ class Drawing {
   /** Says who has won an election: beside the quorum if there is room, or else above. */
   #drawVictories() {
     const { marks } = this.layout;
-    const victories = marks.filter(({ event }) => wording.isVictory(event));
+    const victories = marks.filter(({ event }) => event.quorum?.elects);
     return victories.map((victory) => {
       const { lane, quorum } = victory.event;
       const text = `${this.view.protocol.leader} ${lane}: votes of ${required(quorum).voters.join(", ")}`;
@@ -460,8 +465,9 @@ function arrowClasses({ arrow, conflicts, counts, isStale }) {
 
 /** @param {Arrow} arrow */
 function arrowTooltip({ sent, received, from, to, lost, refused, ignored }) {
-  const message = wording.message(required(sent ?? received));
-  const parts = [message, `from ${from} to ${to}`, lost && `lost: ${lost}`, refused && `refused: ${refused}`, ignored];
+  const { summary, text } = required(sent ?? received);
+  const loss = lost && `lost: ${LOSS_TEXTS.get(lost) ?? lost}`;
+  const parts = [summary ?? text, `from ${from} to ${to}`, loss, refused && `refused: ${refused}`, ignored];
   return joined(parts, " · ");
 }
 
@@ -495,7 +501,7 @@ function markImportance(event) {
 
 /** @param {TimelineEvent} event */
 function endsFault(event) {
-  if (event.kind === "life") return event.role !== "down" && !wording.isPause(event);
+  if (event.kind === "life") return event.role !== "down" && event.type !== "paused";
   return event.kind === "heal";
 }
 

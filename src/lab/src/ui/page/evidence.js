@@ -18,7 +18,7 @@ const NO_EVIDENCE =
 export function drawEvidence(charges, timeline) {
   if (charges.length === 0) return el("p", { class: "help" }, NO_EVIDENCE);
   // A replica that keeps lying does the same for slot after slot.
-  const groups = groupsOf(charges, ({ accused, charge }) => `${accused} ${charge.replace(/[\d.]+/g, "")}`);
+  const groups = groupsOf(charges, ({ accused, messages }) => `${accused} ${messages.map(([title]) => title)}`);
   groups.sort((a, b) => chargeRank(a[0], timeline) - chargeRank(b[0], timeline));
   return groups.map((group) => {
     const firstOfAccused = groups.find((other) => other[0].accused === group[0].accused);
@@ -39,7 +39,7 @@ function chargeRank({ messages }, timeline) {
 }
 
 /**
- * @param {Charge[]} group Charges that differ only in their numbers.
+ * @param {Charge[]} group Charges against one node that rest on the same kinds of messages.
  * @param {boolean} isFirst Whether this is the first group against its node.
  * @param {Timeline} timeline
  */
@@ -71,12 +71,12 @@ function drawComparison(charge, timeline) {
   const rows = names.map((name) => drawFieldRow(name, fieldValues(messages, name), contradictIn(messages, name)));
 
   const digests = fieldValues(messages, "digest");
-  const contents = digests.map((digest) => digest && timeline.contents.get(digest.slice(0, SHORT_DIGEST_LENGTH)));
+  const contents = digests.map((digest) => digest && timeline.contents.get(digest.slice(0, SHORT_DIGEST_LENGTH))?.text);
   if (digests.every(Boolean) && contents.some(Boolean)) {
     const batches = contents.map((text) => text ?? "another one");
     rows.push(drawFieldRow("batch", batches));
   }
-  const receivers = messages.map((message) => receiversOf(message, charge.accused, timeline));
+  const receivers = messages.map((message) => receiversOf(message, charge, timeline));
   if (receivers.every((lanes) => lanes.length > 0)) rows.push(drawFieldRow("sent to", receivers.map(nodesText)));
 
   const headings = messages.map(({ title }) => el("th", { scope: "col" }, title));
@@ -120,15 +120,14 @@ function drawFieldRow(name, values, isMarked = false) {
 
 /**
  * @param {SignedMessage} message
- * @param {NodeId} sender
+ * @param {Charge} charge
  * @param {Timeline} timeline
  */
-function receiversOf({ title, fields }, sender, timeline) {
-  const slot = `${fields.get("view")} ${fields.get("sequence")}`;
+function receiversOf({ title, fields }, { accused, epoch, index }, timeline) {
   const receivers = [];
   for (const { arrow } of timeline.notable) {
-    if (!arrow?.digest || arrow.from !== String(sender) || arrow.title !== title) continue;
-    const isSameSlot = `${arrow.epoch} ${arrow.slots?.[1]}` === slot;
+    if (!arrow?.digest || arrow.from !== String(accused) || arrow.title !== title) continue;
+    const isSameSlot = (arrow.epoch ?? null) === epoch && arrow.slots?.[1] === index;
     if (isSameSlot && fields.get("digest")?.startsWith(arrow.digest)) receivers.push(arrow.to);
   }
   return receivers;

@@ -351,7 +351,7 @@ function drawSlot(row, slot, context) {
     "div",
     { class: classes.join(" "), title: slotTooltip(slot, joined(states, ", "), context) },
     el("span", { class: "meta" }, drawEpoch(slot, context), remark),
-    el("span", { class: "command" }, slotText(slot).replace(/^put /, "")),
+    el("span", { class: "command" }, slotText(slot.short ?? slot.text, slot)),
   );
 }
 
@@ -367,8 +367,11 @@ function dangerOf({ id, divergence }, { index }, { disagreement }) {
   return divergence.isCertain ? "doomed" : "at risk";
 }
 
-/** @param {SlotView} slot */
-function slotText({ text, commands }) {
+/**
+ * @param {string} text Describes the slot's first command.
+ * @param {SlotView} slot
+ */
+function slotText(text, { commands }) {
   const first = text || "not in memory";
   return commands > 1 ? `${first} +${commands - 1}` : first;
 }
@@ -380,7 +383,7 @@ function slotText({ text, commands }) {
  */
 function slotTooltip(slot, state, { protocol }) {
   const lines = [
-    `${protocol.index} ${slot.index}: ${slotText(slot)}`,
+    `${protocol.index} ${slot.index}: ${slotText(slot.text, slot)}`,
     slot.epoch && `${protocol.epoch} ${slot.epoch}`,
     state,
     slot.digest && `digest ${slot.digest}`,

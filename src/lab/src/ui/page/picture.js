@@ -13,20 +13,11 @@ const MAX_SIMULATED_US = 1e14;
 const run = JSON.parse(byId("data").textContent);
 const app = new App({ features: [], evidence: async () => run.evidence });
 
-/**
- * The index of the slot that a violated invariant names, if any.
- * @param {string} violation
- */
-function culpritOf(violation) {
-  const match = /\b(?:index|slot|entry|sequence(?: number)?) (\d+)/.exec(violation);
-  return Number(match?.[1]) || null;
-}
-
-/** @param {number} failure_us */
-function showFailure(failure_us) {
+/** @param {PicturedViolation} violation */
+function showFailure(violation) {
   const [title] = run.notes;
-  const culprit = culpritOf(title);
-  let events = app.timeline.notable.filter(({ at_us }) => at_us <= failure_us);
+  const culprit = violation.index;
+  let events = app.timeline.notable.filter(({ at_us }) => at_us <= violation.at_us);
   if (culprit && events.some(({ slots }) => covers(slots, culprit))) events = aboutSlot(events, culprit);
   app.showSelection({ events: events.slice(-MAX_EVENTS_BEFORE_FAILURE), title, culprit });
 }
@@ -46,9 +37,9 @@ function drawEventList() {
 }
 
 function drawNotes() {
-  const { notes, moment } = run;
+  const { notes, violation } = run;
   const paragraphs = notes.map((note) => el("p", {}, note));
-  const failureButton = moment != null && button("Show the failure", () => showFailure(moment));
+  const failureButton = violation != null && button("Show the failure", () => showFailure(violation));
   return el("div", { id: "notes" }, paragraphs, failureButton, drawEventList());
 }
 
@@ -60,15 +51,14 @@ byId("details").prepend(drawNotes());
 
 if (run.scene) {
   // The notes on a failure matter more than the evidence, which would otherwise come to the front.
-  if (run.moment != null) app.tab = null;
+  if (run.violation != null) app.tab = null;
   app.showScene(run.scene);
   setTimeout(() => app.showTab(app.tab ?? "details"));
 } else {
   document.body.classList.add("only-events");
   app.showHeadline("", "unknown");
 }
-if (run.moment != null) {
-  const [headline] = run.notes[0].split(":");
-  app.showHeadline(headline, "unavailable");
-  showFailure(run.moment);
+if (run.violation != null) {
+  app.showHeadline(`${run.violation.invariant} violated`, "unavailable");
+  showFailure(run.violation);
 }

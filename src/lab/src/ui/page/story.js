@@ -2,7 +2,7 @@
 
 import { duration, grouped, groupsOf, nodesText, required, unique } from "./dom.js";
 import { slotKey, travelTime } from "./layout.js";
-import { CLIENT, isFault, ONE_FAULT_US, wording } from "./timeline.js";
+import { CLIENT, isFault, ONE_FAULT_US, quorumKey, reportKey } from "./timeline.js";
 
 /**
  * The kinds of steps, beginning with the kind that sums an episode up best.
@@ -22,6 +22,28 @@ const KINDS_BY_IMPORTANCE = [
 ];
 /** A role that begins within this time after an election's quorum gets no sentence of its own. */
 const IMPLIED_ROLE_US = 5000;
+/**
+ * The types of events in which a node does something, so that the node is the subject of the sentence.
+ * @type {Set<EventType | undefined>}
+ */
+const NODE_ACTIONS = new Set([
+  "became",
+  "quorum",
+  "entries-replaced",
+  "already-leads",
+  "asked-to-hand-over",
+  "started",
+  "start-failed",
+  "restored",
+  "paused",
+  "resumed",
+  "stopping",
+  "down",
+  "cut-off",
+  "reconnected",
+  "starts-lying",
+  "stops-lying",
+]);
 
 /**
  * Returns the steps in order.
@@ -33,7 +55,7 @@ export function tell(layout, view) {
     const sentences = tellRound(column, layout, view);
     return sentences.map((sentence) => ({ ...sentence, at: position + 0.5 }));
   });
-  const all = [...markSteps(layout), ...rounds, ...refusalSteps(layout)];
+  const all = [...markSteps(layout, view.protocol), ...rounds, ...refusalSteps(layout)];
   // If there is a false proposal, that is the lie, and later votes only cover it up.
   const lieAt = all.find(({ kind }) => kind === "conflict")?.at ?? Infinity;
   const steps = all.filter(({ kind, at }) => kind !== "false-vote" || at <= lieAt);
@@ -71,21 +93,23 @@ function mergeRepeats(steps) {
 /**
  * One step for each group of marks that say the same.
  * @param {Layout} layout
+ * @param {ProtocolInfo} protocol
  */
-function markSteps({ marks, columns }) {
+function markSteps({ marks, columns }, protocol) {
   const told = marks.filter(({ event }) => !isImpliedRole(event, marks));
   const faultNumbers = numberFaults(told);
   const groups = groupsOf(told, ({ event, at }) => {
+    if (event.lane === CLIENT) return `${event.place} ${event.at_us} ${event.type}`;
     if (isFault(event)) {
-      const topic = wording.cutOffPeers(event) ? "partition" : event.text;
+      const topic = event.type === "cut-off" ? "partition" : reportKey(event);
       return `${topic} ${faultNumbers.get(event)}`;
     }
-    if (event.accused != null) return `convicts ${event.accused}`;
-    if (event.quorum && event.slots) return `${wording.withoutIndex(event)} ${at}`;
+    if (event.type === "convicted") return reportKey(event);
+    if (event.quorum && event.slots) return `${quorumKey(event.quorum)} ${at}`;
     const lastSilence = columns.slice(0, at).findLastIndex(({ phase }) => phase === "silence");
-    return `${wording.withoutSenders(event)} ${lastSilence}`;
+    return `${reportKey(event)} ${lastSilence}`;
   });
-  return groups.map(markStep);
+  return groups.map((parts) => markStep(parts, protocol));
 }
 
 /**
@@ -124,17 +148,18 @@ function numberFaults(marks) {
 
 /**
  * @param {Mark[]} parts
+ * @param {ProtocolInfo} protocol
  * @returns {StoryStep}
  */
-function markStep(parts) {
+function markStep(parts, protocol) {
   const events = parts.map(({ event }) => event);
   let furthest = events[0];
   for (const event of events) {
     if (event.slots && furthest.slots && event.slots[1] > furthest.slots[1]) furthest = event;
   }
-  const agreeing = events.filter((event) => wording.withoutSenders(event) === wording.withoutSenders(furthest));
+  const agreeing = events.filter((event) => reportKey(event) === reportKey(furthest));
   const lanes = unique(agreeing.map(({ lane }) => lane));
-  const text = wording.cutOffPeers(furthest) ? partitionText(events) : reportText(furthest, lanes);
+  const text = furthest.type === "cut-off" ? partitionText(events) : reportText(furthest, lanes, protocol);
   return { kind: stepKindOf(furthest), text, parts, at: parts[0].at };
 }
 
@@ -143,12 +168,16 @@ function markStep(parts) {
  * @returns {StepKind}
  */
 function stepKindOf(event) {
-  if (event.accused != null) return "conviction";
-  if (wording.isVictory(event)) return "leader";
-  if (event.quorum) return "quorum";
-  if (isFault(event)) return "fault";
-  if (wording.replacesEntries(event)) return "lost";
-  return "plain";
+  switch (event.type) {
+    case "convicted":
+      return "conviction";
+    case "quorum":
+      return event.quorum?.elects ? "leader" : "quorum";
+    case "entries-replaced":
+      return "lost";
+    default:
+      return isFault(event) ? "fault" : "plain";
+  }
 }
 
 /**
@@ -156,9 +185,9 @@ function stepKindOf(event) {
  * @param {TimelineEvent[]} reports
  */
 function partitionText(reports) {
-  const sides = groupsOf(reports, (report) => String(wording.cutOffPeers(report))).map((side) => ({
+  const sides = groupsOf(reports, (report) => String(report.peers)).map((side) => ({
     lanes: side.map(({ lane }) => lane),
-    peers: wording.cutOffPeers(side[0]) ?? [],
+    peers: side[0].peers?.map(String) ?? [],
   }));
   sides.sort((a, b) => b.peers.length - a.peers.length);
 
@@ -185,12 +214,33 @@ function partitionText(reports) {
 /**
  * @param {TimelineEvent} event
  * @param {(Lane | null)[]} lanes All lanes that make the same report.
+ * @param {ProtocolInfo} protocol
  */
-function reportText(event, lanes) {
-  if (lanes[0] == null) return wording.withoutSymbol(event);
-  if (lanes[0] === CLIENT) return `${event.place} ${event.text}`;
-  if (event.accused != null) return wording.withoutSenders(event);
-  return wording.withSubject(event, nodesText(lanes), lanes.length > 1);
+function reportText(event, lanes, protocol) {
+  const { type, text } = event;
+  if (lanes[0] == null) return type === "scheduled" ? required(event.detail) : text;
+  if (lanes[0] === CLIENT) return `${event.place} ${text}`;
+  if (type === "convicted") return `node ${event.accused} is convicted: it signed ${event.charge}`;
+
+  const nodes = nodesText(lanes);
+  const isShared = lanes.length > 1;
+  if (!NODE_ACTIONS.has(type) || event.earlier_us != null) {
+    return isShared ? `each of ${nodes}: ${text}` : `${nodes}: ${text}`;
+  }
+  // What a node finds on its disk is in the tooltip of its mark.
+  const action = type === "started" ? "starts" : text;
+  return isShared ? `${nodes}: each ${sharedQuorumText(event, protocol) ?? action}` : `${nodes} ${action}`;
+}
+
+/**
+ * Tells a quorum for a slot without its voters, which differ between the nodes. Null for all other events.
+ * @param {TimelineEvent} event
+ * @param {ProtocolInfo} protocol
+ */
+function sharedQuorumText({ quorum, slots }, protocol) {
+  if (!quorum || !slots) return null;
+  const { voters, of, votes, effect } = quorum;
+  return `has ${voters.length} of ${of} ${votes} and ${effect} ${protocol.index} ${slots[1]}`;
 }
 
 /**
@@ -242,8 +292,10 @@ function tellSender(sent, round, layout, view) {
  */
 function tellClient(sent) {
   const { title, received } = sent[0].arrow;
-  const dispute = received && wording.dispute(received);
-  if (dispute) return { kind: "refusal", text: `the client ${dispute}, which the others contradict`, parts: sent };
+  if (received?.disputed != null) {
+    const text = `the client disputes the reply of node ${received.disputed}, which the others contradict`;
+    return { kind: "refusal", text, parts: sent };
+  }
   return plain(`a client sends its ${title} to ${receiversText(sent)}`, sent);
 }
 
@@ -325,11 +377,11 @@ function plain(text, parts) {
 }
 
 /** @param {Arrow} call */
-function callText({ from, to, title, sent }) {
+function callText({ from, to, sent }) {
   const event = required(sent);
-  if (from === CLIENT) return `a client asks node ${to}: ${wording.request(event)}`;
-  if (title === "answer") return `node ${from} answers the client`;
-  const caveat = wording.isAboutRead(event) ? "" : "; if it is in a log, it may still be executed";
+  if (from === CLIENT) return `a client asks node ${to}: ${event.operation?.text ?? event.text}`;
+  if (event.type !== "rejected") return `node ${from} answers the client`;
+  const caveat = event.request?.is_read ? "" : "; if it is in a log, it may still be executed";
   return `node ${from} gives up on the request${caveat}`;
 }
 
@@ -354,7 +406,7 @@ function commandNote(proposals, { contents }) {
   const { digest } = proposals[0].arrow;
   const command = digest && contents.get(digest);
   if (!command || proposals.some(({ arrow }) => arrow.digest !== digest)) return "";
-  return command === "probe" ? " (the probe with which a new client begins)" : ` (${command})`;
+  return command.purpose === "probe" ? " (the probe with which a new client begins)" : ` (${command.text})`;
 }
 
 /**
@@ -362,7 +414,8 @@ function commandNote(proposals, { contents }) {
  * @param {DiagramView} view
  */
 function digestText(digest, { contents }) {
-  return contents.has(digest) ? `“${contents.get(digest)}”` : `digest ${digest.slice(0, 4)}`;
+  const content = contents.get(digest);
+  return content ? `“${content.text}”` : `digest ${digest.slice(0, 4)}`;
 }
 
 /** @param {PlacedArrow[]} arrows */

@@ -2,6 +2,8 @@
 //
 // Most events of a cluster are heartbeats and retries. The others are *notable*, and are kept for longer. An *episode*
 // is a cause, such as a put or a fault, with the notable events that follow from it.
+//
+// An event's `text` is only shown. All decisions rest on the event's `kind`, its `type`, and the fields of that type.
 
 import { lastOf } from "./dom.js";
 
@@ -28,119 +30,29 @@ const MAX_ROLE_CHANGES = 200;
 const MAX_PAST_ACTIONS = 100;
 const FAULT_KINDS = new Set(["fault", "heal", "life"]);
 
-/** Everything that depends on the wording of an event's text. Other code only shows or compares whole texts. */
-export const wording = {
-  /**
-   * Whether a real node starts. Unlike a simulated node, it does not say in which role.
-   * @param {ReportedEvent} event
-   */
-  isBareStart: ({ kind, text }) => kind === "life" && text === "starts",
+/**
+ * Identifies what a node reports, whichever node it is and whoever has told the node. Equal reports have equal keys.
+ * @param {TimelineEvent} event
+ */
+export function reportKey(event) {
+  const { type, lane, role, epoch, index, slots, quorum, accused } = event;
+  if (type === "convicted") return `convicted ${accused}`;
+  // Each candidate counts its own votes.
+  if (quorum) return slots ? `${quorumKey(quorum)} ${slots}` : `election ${lane} ${epoch} ${quorum.elects}`;
+  return JSON.stringify([type, role, epoch, index, event.peers, event.detail, event.earlier_us]);
+}
 
-  /** @param {ReportedEvent} event */
-  isPause: ({ text }) => text.includes("pause"),
-
-  /**
-   * Whether a request is a read that nodes and clients make for themselves when they start.
-   * @param {ReportedEvent} event
-   */
-  isHousekeeping: ({ text }) => /^accepts read \S+ (a request about users|probe)/.test(text),
-
-  /** @param {ReportedEvent} event */
-  isRejection: ({ text }) => text.startsWith("rejects"),
-
-  /** @param {ReportedEvent} event */
-  isAboutRead: ({ text }) => text.includes(" read "),
-
-  /**
-   * Whether a node only says whom it follows.
-   * @param {ReportedEvent} event
-   */
-  namesLeader: ({ text }) => /^(follows|the \w+ of) /.test(text),
-
-  /**
-   * Whether a quorum makes its node the leader.
-   * @param {ReportedEvent} event
-   */
-  isVictory: ({ quorum, text }) => quorum?.phase === "election" && text.includes(" becomes "),
-
-  /** @param {ReportedEvent} event */
-  replacesEntries: ({ text }) => text.startsWith("replaced"),
-
-  /** @param {ReportedEvent} event */
-  startsLying: ({ text }) => text.startsWith("starts lying"),
-
-  /** @param {ReportedEvent} event */
-  stopsLying: ({ text }) => text.startsWith("stops lying"),
-
-  /**
-   * The peers from which a node is cut off, if the event reports a partition.
-   * @param {ReportedEvent} event
-   */
-  cutOffPeers: ({ text }) => /^is cut off from (.*)/.exec(text)?.[1].split(", "),
-
-  /**
-   * The first word of a client's request, such as "put".
-   * @param {ReportedEvent} event
-   */
-  requestVerb: ({ text }) => /: (\S+)/.exec(text)?.[1],
-
-  /**
-   * What a client asks for.
-   * @param {ReportedEvent} event
-   */
-  request: ({ text }) => text.replace(/^[^:]*: /, ""),
-
-  /**
-   * The words "disputes …", if a client's message has them.
-   * @param {ReportedEvent} event
-   */
-  dispute: ({ text }) => /: (disputes .*)/.exec(text)?.[1],
-
-  /**
-   * A message without its direction and its peer.
-   * @param {ReportedEvent} event
-   */
-  message: ({ text }) => text.replace(/^[→←] (client )?\S+( \(lies\))? /, ""),
-
-  /**
-   * A report without the senders of its votes or its proof, which differ between the nodes that make the report.
-   * @param {{ text: string }} event
-   */
-  withoutSenders: ({ text }) => text.replace(/ \((proof )?from [^)]*\)/, ""),
-
-  /**
-   * The report of a quorum without its senders and its index.
-   * @param {ReportedEvent} event
-   * @returns {string}
-   */
-  withoutIndex: (event) => wording.withoutSenders(event).replace(/\d+$/, ""),
-
-  /**
-   * An event of the world without its leading symbol.
-   * @param {ReportedEvent} event
-   */
-  withoutSymbol: ({ text }) => text.replace(/^[✗✓] /, ""),
-
-  /**
-   * A report as a sentence about the nodes that make it.
-   * @param {ReportedEvent} event
-   * @param {string} subject
-   * @param {boolean} isPlural
-   * @returns {string}
-   */
-  withSubject(event, subject, isPlural) {
-    // What a node finds on its disk is in the tooltip of its mark.
-    const text = event.text.replace(/^starts: .*/, "starts");
-    const beginsWithVerb = /^(?!its )(\w+(s|ed)|became|took|could)\b/.test(text);
-    if (!isPlural) return beginsWithVerb ? `${subject} ${text}` : `${subject}: ${text}`;
-    const shared = wording.withoutSenders({ text }).replace(/^its /, "each one's ");
-    return beginsWithVerb ? `${subject}: each ${shared}` : `${subject}: ${shared}`;
-  },
-};
+/**
+ * Identifies the phase and the size of a quorum, but neither its voters nor its slot.
+ * @param {EventQuorum} quorum
+ */
+export function quorumKey({ phase, voters, of }) {
+  return `${phase} ${voters.length}/${of}`;
+}
 
 /**
  * Whether a fault begins or ends, which includes that a node starts or stops.
- * @param {ReportedEvent} event
+ * @param {TimelineEvent} event
  */
 export function isFault(event) {
   return FAULT_KINDS.has(event.kind);
@@ -154,7 +66,7 @@ export function covers(slots, index) {
   return slots != null && slots[0] <= index && index <= slots[1];
 }
 
-/** @typedef {{ lane: Lane | null, role?: string, at_us: number }} RoleChange */
+/** @typedef {{ lane: Lane | null, role?: LaneRole, at_us: number }} RoleChange */
 
 export class Timeline {
   /** @type {TimelineEvent[]} */
@@ -170,7 +82,7 @@ export class Timeline {
   liars = new Set();
   /**
    * What digests stand for, as far as logs and events have shown it.
-   * @type {Map<string, string>}
+   * @type {Map<string, OperationSummary>}
    */
   contents = new Map();
 
@@ -251,8 +163,8 @@ export class Timeline {
 
   /** @param {SlotView[]} slots */
   #learnContents(slots) {
-    for (const { digest, text } of slots) {
-      if (digest && text) this.contents.set(digest, text);
+    for (const { digest, text, purpose } of slots) {
+      if (digest && text) this.contents.set(digest, { text, purpose });
     }
   }
 
@@ -260,7 +172,7 @@ export class Timeline {
    * Compares a lane's role with a scene, which may be a moment behind the events. If they differ for longer, the event
    * of the change was left out.
    * @param {Lane} lane
-   * @param {string | undefined} role
+   * @param {LaneRole | undefined} role
    */
   #confirmRole(lane, role) {
     const last = this.#roles.get(lane)?.at(-1);
@@ -299,10 +211,10 @@ export class Timeline {
    */
   wasLying(lane, at_us) {
     const own = this.notable.filter((event) => event.lane === lane);
-    const changes = own.filter((event) => wording.startsLying(event) || wording.stopsLying(event));
+    const changes = own.filter(({ type }) => type === "starts-lying" || type === "stops-lying");
     if (changes.length === 0) return true;
     const last = changes.findLast((change) => change.at_us <= at_us);
-    return last != null && wording.startsLying(last);
+    return last?.type === "starts-lying";
   }
 
   /**
@@ -312,7 +224,7 @@ export class Timeline {
    */
   addGap(to_us, text) {
     for (const lane of this.#roles.keys()) this.#addRole({ lane, role: "unknown", at_us: this.end });
-    this.add([{ at_us: to_us, place: "world", kind: "life", text }]);
+    this.add([{ at_us: to_us, place: "world", kind: "life", type: "gap", text }]);
   }
 
   /**
@@ -328,13 +240,14 @@ export class Timeline {
   #addEvent(reported) {
     const event = newEvent(reported);
     const { lies, digest, content } = reported;
-    if (wording.isBareStart(event)) event.role ??= "unknown";
     if (lies) this.liars.add(event.lane);
     if (event.role) this.#addRole(event);
-    if (digest && content && !this.contents.has(digest)) this.contents.set(digest, content);
+    if (digest && content && !this.contents.has(digest)) {
+      this.contents.set(digest, { text: content, purpose: "application" });
+    }
     // After a fault, what arrives is news again. What is still lost, or still decided, is not.
     if (isFault(event)) this.#lastDelivered.clear();
-    if (event.kind === "protocol") this.#connectCause(event);
+    if (reported.cause) this.#connectCause(event, reported.cause);
     event.arrow = this.#arrowOf(event);
 
     insertInOrder(this.events, event);
@@ -355,10 +268,13 @@ export class Timeline {
     }
   }
 
-  /** @param {TimelineEvent} decision */
-  #connectCause(decision) {
-    decision.cause = this.#arrows.get(`${decision.peer}>${decision.place}:${decision.id}`) ?? null;
-    if (decision.cause && decision.message) decision.cause.ignored = decision.text;
+  /**
+   * @param {TimelineEvent} decision
+   * @param {DecisionCause} cause
+   */
+  #connectCause(decision, { from, id }) {
+    decision.cause = this.#arrows.get(`${from}>${decision.place}:${id}`) ?? null;
+    if (decision.cause && decision.type === "ignored") decision.cause.ignored = decision.text;
   }
 
   /**
@@ -366,11 +282,12 @@ export class Timeline {
    * @param {TimelineEvent} event
    */
   #arrowOf(event) {
-    const { kind, node, place, peer } = event;
+    const { kind, node, place, peer, id } = event;
     if (kind === "request" && node != null) return this.#requestArrow(event);
     if (kind === "client" && node != null) return this.#answerArrow(event);
     if (kind === "send" && peer) return this.#messageArrow(event, place, peer);
-    if (kind === "receive" && peer) return this.#messageArrow(event, peer, place);
+    // The messages of simulated clients have no id, and are not drawn.
+    if (kind === "receive" && peer && id) return this.#messageArrow(event, peer, place);
     return null;
   }
 
@@ -415,22 +332,23 @@ export class Timeline {
 
   /** @param {TimelineEvent} event */
   #requestArrow(event) {
-    const id = event.commands?.[0];
-    if (wording.isHousekeeping(event)) this.#housekeeping.add(id);
-    const arrow = newCallArrow(event, CLIENT, laneOf(event.place), wording.requestVerb(event) ?? "request");
-    arrow.isNotable = !this.#housekeeping.has(id);
-    if (arrow.isNotable && hasReadId(event)) this.#pendingRead = event;
+    const { request, operation } = event;
+    const isHousekeeping = request?.is_read && operation?.purpose !== "application";
+    if (isHousekeeping) this.#housekeeping.add(request.id);
+    const arrow = newCallArrow(event, CLIENT, laneOf(event.place), operation?.verb ?? "request");
+    arrow.isNotable = !isHousekeeping;
+    if (arrow.isNotable && request?.is_read) this.#pendingRead = event;
     return arrow;
   }
 
   /** @param {TimelineEvent} event */
   #answerArrow(event) {
-    const wasHousekeeping = this.#housekeeping.delete(event.commands?.[0]);
+    const wasHousekeeping = this.#housekeeping.delete(event.request?.id);
     // A node that has died only breaks the connection.
     const isDown = this.#roles.get(event.lane)?.at(-1)?.role === "down";
-    const arrow = newCallArrow(event, laneOf(event.place), CLIENT, wording.isRejection(event) ? "failure" : "answer");
+    const arrow = newCallArrow(event, laneOf(event.place), CLIENT, event.type === "rejected" ? "failure" : "answer");
     arrow.isNotable = !wasHousekeeping && !isDown;
-    if (arrow.isNotable && hasReadId(event)) this.#pendingRead = null;
+    if (arrow.isNotable && event.request?.is_read) this.#pendingRead = null;
     return arrow;
   }
 
@@ -492,9 +410,9 @@ export class Timeline {
     if (event.arrow) return event.arrow.isNotable;
     if (event.kind !== "protocol") return isFault(event) || event.kind === "client";
     // The arrows show what a node ignores, and whom it follows.
-    if (event.message || wording.namesLeader(event)) return false;
+    if (event.type === "ignored" || event.type === "follows") return false;
     if (event.quorum) return true;
-    return !this.#isRetry(`${event.place} ${event.accused ?? event.text}`, event);
+    return !this.#isRetry(`${event.place} ${reportKey(event)}`, event);
   }
 
   /**
@@ -539,7 +457,7 @@ export class Timeline {
    */
   #isNewCause(event, episode) {
     if (overflows(episode, event)) return true;
-    const isCampaign = event.role?.endsWith("candidate");
+    const isCampaign = event.role === "candidate" || event.role === "pre-candidate";
     if (!isFromClient(event) && !isCampaign && !isFault(event)) return false;
 
     const action = this.#actions.findLast(({ from_us }) => from_us <= event.at_us);
@@ -613,9 +531,24 @@ function isFromClient({ arrow }) {
   return arrow?.from === CLIENT;
 }
 
-/** @param {TimelineEvent} event */
-function hasReadId({ commands }) {
-  return commands?.[0]?.startsWith("read ");
+/**
+ * The role that a node has from an event on, if the event changes the role.
+ * @param {ReportedEvent} event
+ * @returns {LaneRole | undefined}
+ */
+function roleAfter({ type, role }) {
+  switch (type) {
+    case "crashed":
+    case "down":
+      return "down";
+    case "already-leads":
+      return "leader";
+    // Unlike a simulated node, a real node does not say in which role it starts.
+    case "started":
+      return role ?? "unknown";
+    default:
+      return role ?? undefined;
+  }
 }
 
 /** @param {TimelineEvent} event */
@@ -625,7 +558,7 @@ function proposes(event) {
 
 /**
  * The band that a role has in the diagram, if any.
- * @param {string | undefined} role
+ * @param {LaneRole | undefined} role
  */
 function bandOf(role) {
   return role === "leader" || role === "down" ? role : null;
@@ -702,16 +635,25 @@ function insertInOrder(events, event) {
 function newEvent(reported) {
   return {
     at_us: reported.at_us,
+    earlier_us: reported.earlier_us,
     place: reported.place,
     node: reported.node,
     kind: reported.kind,
+    type: reported.type,
     message: reported.message,
     id: reported.id,
     peer: reported.peer,
     lost: reported.lost,
-    slots: reported.slots,
-    commands: reported.commands,
-    role: reported.role,
+    slots: reported.slots ?? undefined,
+    index: reported.index,
+    request: reported.request,
+    operation: reported.operation,
+    peers: reported.peers,
+    charge: reported.charge,
+    disputed: reported.disputed,
+    summary: reported.summary,
+    detail: reported.reason ?? reported.note ?? reported.fault ?? reported.attack,
+    role: roleAfter(reported),
     text: reported.text,
     epoch: reported.epoch,
     digest: reported.digest,

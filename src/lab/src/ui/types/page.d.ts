@@ -29,8 +29,19 @@ interface Point {
 /** A row of the diagram: a node, such as `3`, its twin `3'`, or `client` for all clients. */
 type Lane = string;
 
+/** A node's role in the diagram. A node may also be down, or may not have reported its role. */
+type LaneRole = Role | "down" | "unknown";
+
+/** The fields of a reported event that the timeline does not keep as they are. */
+type ConvertedFields = "lies" | "content" | "cause" | "role" | "slots" | "reason" | "note" | "fault" | "attack";
+
 /** A reported event, with its connections to other events. */
-interface TimelineEvent extends Omit<ReportedEvent, "lies" | "content"> {
+interface TimelineEvent extends Omit<ReportedEvent, ConvertedFields> {
+  slots?: SlotRange;
+  /** The node's role from this event on, if the event changes the role. */
+  role?: LaneRole;
+  /** The event's reason, note, fault or attack. The detail tells two reports of one type apart. */
+  detail?: string;
   /** The lane on which the event happens; null for the world. */
   lane: Lane | null;
   /** The message whose sending or arrival this event is. */
@@ -40,7 +51,7 @@ interface TimelineEvent extends Omit<ReportedEvent, "lies" | "content"> {
 }
 
 /** A message with both of its ends, as far as they were reported. */
-interface Arrow extends Pick<ReportedEvent, "epoch" | "slots" | "digest" | "declines" | "lost" | "refused"> {
+interface Arrow extends Pick<TimelineEvent, "epoch" | "slots" | "digest" | "declines" | "lost" | "refused"> {
   /** Identifies the message; null for a client's call and its answer, which only the node reports. */
   key: string | null;
   from: Lane;
@@ -89,7 +100,7 @@ interface DiagramView extends EventSelection {
   /** The lanes that have ever lied. */
   liars: Set<Lane | null>;
   /** What each digest stands for. */
-  contents: Map<string, string>;
+  contents: Map<string, OperationSummary>;
   protocol: ProtocolInfo;
 }
 

@@ -45,28 +45,92 @@ type EventKind =
 
 type SlotRange = [first: number, last: number];
 
-/** `telemetry::Event`, with its `EventDetails`. */
-interface ReportedEvent {
+/** `core::Role`. */
+type Role = "leader" | "follower" | "pre-candidate" | "candidate";
+
+/** The variants of the enums in `telemetry::Fact` that the page tells apart. Only the page itself makes a `gap`. */
+type EventType =
+  | "became"
+  | "follows"
+  | "quorum"
+  | "ignored"
+  | "convicted"
+  | "entries-replaced"
+  | "already-leads"
+  | "asked-to-hand-over"
+  | "rejected"
+  | "started"
+  | "start-failed"
+  | "restored"
+  | "paused"
+  | "resumed"
+  | "stopping"
+  | "crashed"
+  | "down"
+  | "cut-off"
+  | "starts-lying"
+  | "scheduled"
+  | "reconnected"
+  | "stops-lying"
+  | "gap";
+
+/** `telemetry::Event`. Its `kind` and its `type` determine which of the fields of a fact it has. */
+interface ReportedEvent extends Partial<TracedMessage>, Partial<FactFields> {
   at_us: number;
+  earlier_us?: number;
   place: string;
   node?: NodeId | null;
   lies?: boolean;
+  cause?: DecisionCause;
   kind: EventKind;
-  message?: string | null;
-  id?: string;
-  peer?: string;
-  lost?: string;
-  slots?: SlotRange;
-  commands?: string[];
-  role?: string;
+  type?: EventType;
   text: string;
+}
+
+/** `telemetry::TracedMessage`. Decisions of the protocol can also have `message`, `epoch`, `slots` and `summary`. */
+interface TracedMessage {
+  message: string;
+  id?: string;
+  peer: string;
   epoch?: number;
+  slots?: SlotRange | null;
   digest?: string;
   content?: string;
   declines?: boolean;
+  disputed?: NodeId;
+  lost?: string;
   refused?: string;
-  quorum?: EventQuorum;
-  accused?: NodeId;
+  summary: string;
+}
+
+/** The fields of the enums in `telemetry::Fact`. */
+interface FactFields {
+  role: Role | null;
+  index: number;
+  quorum: EventQuorum;
+  accused: NodeId;
+  charge: string;
+  request: { is_read: boolean; id: string };
+  operation: OperationSummary | null;
+  peers: NodeId[];
+  reason: string;
+  note: string;
+  fault: string;
+  attack: string;
+}
+
+/** `telemetry::DecisionCause`. */
+interface DecisionCause {
+  from: string;
+  id: string;
+}
+
+/** `core::machine::OperationSummary`. */
+interface OperationSummary {
+  text: string;
+  verb?: string;
+  short?: string;
+  purpose: "application" | "probe" | "access-control";
 }
 
 /** `telemetry::EventQuorum`. */
@@ -74,6 +138,9 @@ interface EventQuorum {
   phase: Phase;
   voters: NodeId[];
   of: number;
+  elects: boolean;
+  votes: string;
+  effect: string;
 }
 
 /** `telemetry::scene::Scene`. */
@@ -114,7 +181,7 @@ interface SceneNode {
 
 /** `core::Status`. */
 interface Status {
-  role: "leader" | "follower" | "pre-candidate" | "candidate";
+  role: Role;
   last: number;
   committed: number;
   applied: number;
@@ -140,10 +207,9 @@ interface LogView {
 }
 
 /** `telemetry::scene::SlotView`. */
-interface SlotView {
+interface SlotView extends OperationSummary {
   index: number;
   epoch: string | null;
-  text: string;
   commands: number;
   digest: string | null;
   is_unsynced: boolean;
@@ -167,6 +233,8 @@ type SamplesByNode = Record<string, Sample[]>;
 interface Charge {
   accused: NodeId;
   charge: string;
+  epoch: number | null;
+  index: number | null;
   held_by: NodeId[];
   messages: [title: string, fields: [name: string, value: string][]][];
 }
@@ -289,11 +357,18 @@ interface LessonVerdict {
   because: string | null;
 }
 
+/** `PicturedViolation` in `picture.rs`. */
+interface PicturedViolation {
+  invariant: string;
+  at_us: number;
+  index: number | null;
+}
+
 /** The data that `picture.rs` puts into a picture. */
 interface FinishedRun {
   title: string;
   notes: string[];
-  moment: number | null;
+  violation: PicturedViolation | null;
   scene: Scene | null;
   evidence: Charge[];
   protocol: ProtocolInfo;
@@ -329,7 +404,7 @@ interface Frame {
   events: ReportedEvent[];
   samples: SamplesByNode;
   answers: { ok: boolean; text: string }[];
-  actions: [at_us: number, action: string][];
+  actions: [at_us: number, line: string][];
   failure: { invariant: string; detail: string } | null;
   commands: string[];
 }

@@ -19,8 +19,9 @@ async fn both_ends_of_a_link_know_a_message_by_the_same_id() {
     }
     let sent = |replica: &super::rig::Replica| -> Vec<_> {
         let events = replica.events();
-        assert!(events.iter().all(|event| event.kind == EventKind::Send));
-        events.into_iter().map(|event| (event.message.unwrap(), event.id.unwrap())).collect()
+        assert!(events.iter().all(|event| event.kind() == EventKind::Send));
+        let messages = events.iter().filter_map(|event| event.fact.message());
+        messages.map(|message| (message.name.clone(), message.id.unwrap())).collect()
     };
     let mut arrived = Vec::new();
     for _ in 0..6 {
@@ -59,13 +60,17 @@ async fn faults_do_not_mix_up_the_ids() {
     for _ in 0..5 {
         let received = two.receive_with_id().await;
         let number = received.message.get().number();
-        let sent = one.events().into_iter().find(|event| event.id == Some(received.id)).unwrap();
-        assert!(sent.text.ends_with(&format!("Ask: number {number}")), "{}", sent.text);
+        let sent = one
+            .events()
+            .into_iter()
+            .find(|event| event.message_key().is_some_and(|key| key.id == received.id))
+            .unwrap();
+        assert!(sent.text().ends_with(&format!("Ask: number {number}")), "{}", sent.text());
     }
     until("the others are lost", || two.events().len() == 5).await;
     for lost in two.events() {
-        assert!(lost.lost.is_some() && lost.kind == EventKind::Receive, "{lost:?}");
-        let sent = one.events().into_iter().find(|event| event.id == lost.id).unwrap();
-        assert_eq!(sent.message.as_deref(), Some("Tell"));
+        assert!(lost.is_loss() && lost.kind() == EventKind::Receive, "{lost:?}");
+        let sent = one.events().into_iter().find(|event| event.message_key() == lost.message_key()).unwrap();
+        assert_eq!(sent.fact.message_name(), Some("Tell"));
     }
 }

@@ -289,6 +289,7 @@ impl Ordering {
             voters,
             of: ctx.quorum.n(),
             effect: "prepares",
+            elects: false,
             epoch: view.into(),
             index: Some(Index(sequence.0)),
         }));
@@ -352,6 +353,7 @@ impl Ordering {
             voters: slot.committers((view, digest)),
             of: quorum.n(),
             effect: "commits",
+            elects: false,
             epoch: view.into(),
             index: Some(Index(sequence.0)),
         }));

@@ -266,6 +266,7 @@ impl Views {
             voters: view_changes.iter().map(|signed| signed.body.replica).collect(),
             of: ctx.quorum.n(),
             effect: "becomes the primary of",
+            elects: true,
             epoch: view.into(),
             index: None,
         }));

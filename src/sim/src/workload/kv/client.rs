@@ -12,7 +12,7 @@ use consensusctl_core::{Encode as _, NodeId, Rejection, Time};
 use consensusctl_kv::{
     Command, Generator, KvError, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
 };
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::{ClientFact, Place};
 
 use super::Kv;
 use super::gateway_reads::GatewayRead;
@@ -187,10 +187,11 @@ impl<P: Simulated> World<P, Kv> {
         // A few reads are sent as commands, as some clients do.
         let is_ordered = client.rng.chance(50);
         let mut abuse = client.rng.chance(100).then(|| Rng::new(client.rng.any(), 0));
-        if self.trace.is_on() {
-            let text = format!("→ n{} {}", node + 1, Requests::describe(&command.op, command.session));
-            self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
-        }
+        let to = self.nodes[node].id;
+        self.trace_elsewhere(Place::Client(c as u64), || ClientFact::Called {
+            to,
+            summary: Requests::describe(&command.op, command.session),
+        });
         let caller = ReplyTo::Client { client: c, attempt };
         if let Some(process) = self.workload.clients[c].process {
             let credential = self.credential_for(CLIENT, node, user, abuse.as_mut());
@@ -270,15 +271,12 @@ impl<P: Simulated> World<P, Kv> {
             CallOutcome::Refused(_) => &mut stats.refused,
             CallOutcome::Unknown(_) => &mut stats.unknown,
         } += 1;
-        if self.trace.is_on() {
-            let text = match &outcome {
-                CallOutcome::Ok(response) => format!("done, at revision {}", response.revision()),
-                CallOutcome::Error(error) => format!("error: {error}"),
-                CallOutcome::Refused(why) => format!("not done: {why}"),
-                CallOutcome::Unknown(why) => format!("unknown: {why}"),
-            };
-            self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
-        }
+        self.trace_elsewhere(Place::Client(c as u64), || match &outcome {
+            CallOutcome::Ok(response) => ClientFact::Succeeded { revision: response.revision() },
+            CallOutcome::Error(error) => ClientFact::Failed { error: error.to_string() },
+            CallOutcome::Refused(reason) => ClientFact::NotExecuted { reason: reason.clone() },
+            CallOutcome::Unknown(reason) => ClientFact::OutcomeUnknown { reason: reason.clone() },
+        });
         if let CallOutcome::Ok(response) = &outcome {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
             self.workload.clients[c].requests.learn(response);

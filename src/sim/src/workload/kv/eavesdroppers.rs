@@ -140,7 +140,7 @@ impl Eavesdropper {
             "{credential:?} has lost a permission by index {}, but its stream is not checked again",
             store.applied()
         );
-        Err(Violation::new("permissions-hold", detail))
+        Err(Violation::new("permissions-hold", detail).at(store.applied()))
     }
 
     /// Takes the next step of the eavesdropper's stream, or ends it.
@@ -153,7 +153,7 @@ impl Eavesdropper {
             Stage::CatchingUp(_) if store.applied() < *since => {
                 let detail =
                     format!("index {} decides about a caller, but {since} was committed", store.applied());
-                return Err(Violation::new("access-rests-on-fresh-state", detail));
+                return Err(Violation::new("access-rests-on-fresh-state", detail).at(store.applied()));
             }
             Stage::CatchingUp(_) => {
                 let check = WatchAccess::before_creating(keys[0].clone(), events);
@@ -238,7 +238,7 @@ impl<'a> OpenSights<'a> {
                 let detail = format!(
                     "{credential:?} is sent revision {revision}, but fails `{op}` from index {since} on"
                 );
-                return Err(Violation::new("permissions-hold", detail));
+                return Err(Violation::new("permissions-hold", detail).at(*since));
             }
             self.0.push(sight);
         }

@@ -428,7 +428,7 @@ impl Summaries {
         let detail = format!(
             "after index {applied}, revision and memory are {summary:?} at node {node}, but {known:?} at node {first}"
         );
-        Err(Violation::new("equal-states", detail))
+        Err(Violation::new("equal-states", detail).at(applied))
     }
 }
 

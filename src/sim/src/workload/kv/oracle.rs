@@ -73,7 +73,7 @@ impl Answers {
         }
         let detail =
             format!("a read is served at index {applied}, though {committed} was committed when it arrived");
-        Err(Violation::new("read-points-are-fresh", detail))
+        Err(Violation::new("read-points-are-fresh", detail).at(applied))
     }
 
     pub(super) fn answered(&mut self, node: usize, ticket: Ticket, answer: &AttemptResult<Reply>) {
@@ -121,7 +121,7 @@ fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expect
         if is_denial(found) == is_denial(expected) { "answers-are-right" } else { "permissions-hold" };
     let detail =
         format!("in the answer to `{request}` at index {index}, {}", first_difference(found, expected));
-    Err(Violation::new(invariant, detail))
+    Err(Violation::new(invariant, detail).at(index))
 }
 
 /// Replays the agreed slots on the model, to judge the answers.
@@ -165,7 +165,8 @@ impl Oracle<'_> {
             return Err(Violation::new(
                 "at-most-once",
                 format!("`{payload}` is executed again at index {index}"),
-            ));
+            )
+            .at(index));
         }
         let request = std::fmt::from_fn(|f| match &payload {
             Payload::Client(Credential::Delegation(by), _) => write!(f, "{payload}, as {}", by.user()),
@@ -251,7 +252,7 @@ impl<P: Simulated> World<P, Kv> {
                         "at index {}, bytes and memory are {found:?}, but should be {expected:?}",
                         slot.index
                     );
-                    return Err(Violation::new("sizes-are-right", detail));
+                    return Err(Violation::new("sizes-are-right", detail).at(slot.index));
                 }
             }
         }

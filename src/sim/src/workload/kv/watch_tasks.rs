@@ -3,7 +3,7 @@
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::text::counted;
 use consensusctl_kv::{Changes, Compacted, WatchResponse, WatchResponseKind};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::ClientFact;
 
 use super::watchers::WatchStream;
 use super::{Kv, Task};
@@ -110,7 +110,7 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Delivers a watch response to the client.
     fn tell(&mut self, n: usize, response: WatchResponse) -> CheckResult {
-        self.trace_at(n, EventKind::Client, || describe(&response));
+        self.trace_at(n, || describe(&response));
         match self.workload.programs[n].watcher.on_response(response) {
             Ok(None) => Ok(()),
             Ok(Some(request)) => {
@@ -147,13 +147,13 @@ impl<P: Simulated> World<P, Kv> {
     }
 }
 
-fn describe(response: &WatchResponse) -> String {
+fn describe(response: &WatchResponse) -> ClientFact {
     let WatchResponse { id, revision, what } = response;
-    let what = match what {
+    let summary = match what {
         WatchResponseKind::Changes { changes, .. } => {
             format!("{} up to revision {revision}", counted(changes.len() as u64, "change", "changes"))
         }
         what => format!("{what:?} at revision {revision}"),
     };
-    format!("tells watch {id}: {what}")
+    ClientFact::WatchNotified { watch: *id, summary }
 }

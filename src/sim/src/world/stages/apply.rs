@@ -6,7 +6,7 @@
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{Digest, Index, Input, RejectReason, Rejection, StateMachine as _, Ticket};
 use consensusctl_engine::{Event, Executed, ExecutorWork, Query};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::FaultFact;
 
 use crate::world::event::{AttemptResult, SimEvent, Step};
 use crate::world::node::WrongState;
@@ -193,7 +193,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.nodes[n].wrong_state == WrongState::Due {
             self.nodes[n].wrong_state = WrongState::Reported;
             digest.0[0] ^= 0xff;
-            self.trace_at(n, EventKind::Fault, || format!("✗ its state at index {index} is damaged"));
+            self.trace_at(n, || FaultFact::StateDamaged { index });
         }
         digest
     }

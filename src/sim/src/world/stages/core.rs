@@ -9,7 +9,7 @@ use consensusctl_core::{
     TraceEvent,
 };
 use consensusctl_engine::{Effects, Event, ExecutorWork};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::{DecisionCause, DiskFact, EventKind};
 
 use super::traces::is_traced;
 use crate::coverage;
@@ -94,7 +94,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !self.nodes[n].byzantine {
             self.observed.invariants.arrived(self.nodes[n].id, from, message.get());
         }
-        self.trace.cause = self.trace.is_on().then(|| (sent.id, self.nodes[sent.by].name().to_owned()));
+        self.trace.cause =
+            self.trace.is_on().then(|| DecisionCause { from: self.nodes[sent.by].place, id: sent.id });
         let handled = self.core(n, Input::Message { from, message });
         self.trace.cause = None;
         handled
@@ -302,7 +303,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Violation::new("records-decode", format!("node {}, record {lsn}: {error}", node.id))
             })?;
             if self.trace.is_on() && is_traced::<W>(EventKind::Disk) {
-                told.push(format!("writes {lsn}: {}", P::describe_record(&record)));
+                told.push(DiskFact::Written { record: *lsn, summary: P::describe_record(&record) });
             }
             if !node.byzantine {
                 replica.log.lasting.extend(P::lasting_subject(&record).map(|subject| (subject, *lsn)));
@@ -327,7 +328,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             .most_undurable(&self.plan.settings, self.plan.participants.nodes)
             .filter(|_| !node.byzantine);
         for what in told {
-            self.trace_at(n, EventKind::Disk, || what);
+            self.trace_at(n, || what);
         }
         if let Some(most) = most.filter(|most| waiting > *most) {
             return Err(Violation::new(

@@ -2,7 +2,7 @@
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
 use consensusctl_core::{Input, Pressure, RecordRequest};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::DiskFact;
 use consensusctl_wal::Preparation;
 
 use super::FULL_DISK_RETRY;
@@ -64,7 +64,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Ok(logged) => logged,
             Err(error) => return self.disk_failed(n, &error),
         };
-        self.trace_at(n, EventKind::Disk, || format!("durable up to {}", logged.durable));
+        self.trace_at(n, || DiskFact::Synced { up_to: logged.durable, took_us: None });
         self.mix(logged.durable.0);
         self.observed.syncs += u64::from(!self.nodes[n].byzantine);
         self.nodes[n].storage.highest_lsn = logged.durable;

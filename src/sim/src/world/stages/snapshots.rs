@@ -3,7 +3,7 @@
 use consensusctl_core::Input;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_engine::{ExecutorWork, SnapshotResult, SnapshotWork};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::SnapshotFact;
 
 use super::FULL_DISK_RETRY;
 use crate::world::event::Step;
@@ -73,9 +73,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     self.observed.agreement.snapshot(id, &meta)?;
                     self.observed.invariants.snapshot(id, &meta);
                 }
-                self.trace_at(n, EventKind::Snapshot, || {
-                    format!("snapshot of index {} is durable", meta.index)
-                });
+                self.trace_at(n, || SnapshotFact::Saved { index: meta.index });
                 self.report(n, Input::Saved(meta));
             }
             SnapshotResult::Piece(piece) => self.report(n, Input::Piece(piece)),
@@ -85,9 +83,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     self.observed.agreement.snapshot(id, &meta)?;
                     self.observed.invariants.snapshot(id, &meta);
                 }
-                self.trace_at(n, EventKind::Snapshot, || {
-                    format!("received the snapshot of index {}", meta.index)
-                });
+                self.trace_at(n, || SnapshotFact::Received { index: meta.index });
                 self.give_executor(n, ExecutorWork::Replace { meta, state, repair });
             }
             SnapshotResult::Shrunk => {}

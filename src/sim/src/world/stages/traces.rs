@@ -1,51 +1,49 @@
-//! The texts of trace lines.
+//! Turns what happens in the world into the events of the trace.
 
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::text::joined;
 use consensusctl_core::{Input, InstallProgress, Message as _, NodeId, Pressure, TraceEvent};
 use consensusctl_engine::{Event, ExecutorWork};
 use consensusctl_telemetry as telemetry;
-use consensusctl_telemetry::{EventKind, MessageId};
+use consensusctl_telemetry::{
+    DiskFact, EventKind, Fact, FoundOnDisk, LifecycleFact, Loss, MessageId, Place, ProtocolFact, RequestFact,
+    SnapshotFact, StoreFact, TracedMessage,
+};
 
 use crate::faults::Fault;
-use crate::trace::marked;
 use crate::world::event::Sent;
 use crate::world::network::Delivery;
 use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Adds a trace line for an event at a node.
-    pub(crate) fn trace_at(&mut self, n: usize, kind: EventKind, what: impl FnOnce() -> String) {
-        if self.trace.is_on() && is_traced::<W>(kind) {
-            let event = self.event_at(n, kind, what());
-            self.trace.push(event);
+    pub(crate) fn trace_at<F: Into<Fact>>(&mut self, n: usize, fact: impl FnOnce() -> F) {
+        if self.trace.is_on() {
+            let event = self.event_at(n, fact().into());
+            if is_traced::<W>(event.kind()) {
+                self.trace.push(event);
+            }
         }
     }
 
-    /// Adds a trace line for a node that has just started or crashed, with its role from now on. The protocol reports
-    /// only later changes.
-    pub(crate) fn trace_lifecycle(&mut self, n: usize, runs: bool, what: impl FnOnce() -> String) {
+    /// Adds a trace line for a node that has started, with its first role. The protocol reports only later changes.
+    pub(crate) fn trace_start(&mut self, n: usize, found: FoundOnDisk) {
         if self.trace.is_on() {
-            let replica = self.nodes[n].replica.as_ref().filter(|_| runs);
-            let role = replica.map_or("down", |replica| replica.sequencer.status().role.name());
-            let event = self.event_at(n, EventKind::Lifecycle, what());
-            self.trace.push(telemetry::Event { role: Some(role.into()), ..event });
+            let role = self.nodes[n].replica.as_ref().map(|replica| replica.sequencer.status().role);
+            self.trace_at(n, || LifecycleFact::Started { found: Some(found), role });
         }
     }
 
     /// An event at a node.
-    fn event_at(&self, n: usize, kind: EventKind, text: String) -> telemetry::Event {
+    fn event_at(&self, n: usize, fact: Fact) -> telemetry::Event {
         let node = &self.nodes[n];
-        telemetry::Event {
-            node: Some(node.id.0),
-            lies: node.is_lying(),
-            ..telemetry::Event::new(self.now, node.name(), kind, text)
-        }
+        telemetry::Event { lies: node.is_lying(), ..telemetry::Event::new(self.now, node.place, fact) }
     }
 
     /// Adds a trace line for an event that does not belong to a node.
-    pub(crate) fn trace_elsewhere(&mut self, place: String, kind: EventKind, text: String) {
-        self.trace.push(telemetry::Event::new(self.now, place, kind, text));
+    pub(crate) fn trace_elsewhere<F: Into<Fact>>(&mut self, place: Place, fact: impl FnOnce() -> F) {
+        if self.trace.is_on() {
+            self.trace.push(telemetry::Event::new(self.now, place, fact()));
+        }
     }
 
     /// Adds a trace line for a message that a node sends, and for what the network will do with it.
@@ -60,135 +58,118 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !self.trace.is_on() {
             return;
         }
-        let (lost, end) = match delivery {
-            Delivery::Lost(Fault::Isolate) => (Some("the link is cut"), ", lost: the link is cut"),
-            Delivery::Lost(fault) => (Some(fault.name()), ", lost"),
-            Delivery::Unconnected => (Some("there is no connection"), ", lost: there is no connection"),
-            Delivery::At(_) => (None, ""),
-            Delivery::Twice(..) => (None, ", twice"),
-        };
-        let name = self.nodes[to].name().to_owned();
-        let lies = self.nodes[to].is_lying();
-        let text = format!("→ {} {}{end}", marked(&name, lies), P::describe(message));
-        let event =
-            self.event_at(from, EventKind::Send, text).with_message(message.kind(), &message.outline());
-        self.trace.push(telemetry::Event {
-            id: Some(id),
-            peer: Some(name),
-            lost: lost.map(Into::into),
-            ..event
-        });
+        let mut traced = traced::<P>(message, Some(id), self.nodes[to].place);
+        traced.peer_lies = self.nodes[to].is_lying();
+        match delivery {
+            Delivery::Lost(Fault::Isolate) => traced.lost = Some(Loss::CutLink),
+            Delivery::Lost(fault) => traced.lost = Some(Loss::Fault(fault.name().to_owned())),
+            Delivery::Unconnected => traced.lost = Some(Loss::NoConnection),
+            Delivery::At(_) => {}
+            Delivery::Twice(..) => traced.duplicated = true,
+        }
+        self.trace_at(from, || Fact::Send(traced));
     }
 
     /// Adds a trace line for a message that has failed a check.
     pub(super) fn trace_refused(&mut self, n: usize, sent: Sent, message: &P::Message, why: &str) {
-        let peer = self.nodes[sent.by].name().to_owned();
-        let text = format!("← {} {}, refused: {why}", marked(&peer, true), P::describe(message));
-        let mut event =
-            self.event_at(n, EventKind::Receive, text).with_message(message.kind(), &message.outline());
-        event.details.refused = Some(why.to_owned());
-        self.trace.push(telemetry::Event { id: Some(sent.id), peer: Some(peer), ..event });
+        let peer = self.nodes[sent.by].place;
+        self.trace_at(n, || {
+            let traced = traced::<P>(message, Some(sent.id), peer);
+            Fact::Receive(TracedMessage { peer_lies: true, refused: Some(why.to_owned()), ..traced })
+        });
     }
 
     /// Adds a trace line for slots that a node commits.
     pub(super) fn trace_commit(&mut self, n: usize, work: &ExecutorWork<W::Machine>) {
         let ExecutorWork::Commit(slots) = work else { return };
         let (Some(first), Some(last)) = (slots.first(), slots.last()) else { return };
+        let proposals = slots.iter().flat_map(|slot| &slot.proposals);
+        self.trace_at(n, || StoreFact::CommandsCommitted {
+            slots: (first.index.0, last.index.0),
+            commands: proposals.map(|proposal| proposal.id.to_string()).collect(),
+            unit: P::VOCABULARY.index.to_owned(),
+        });
+    }
+
+    /// Adds a trace line for a decision of the protocol, with the message that led to it.
+    pub(super) fn trace_decision(&mut self, n: usize, decision: &TraceEvent) {
         if self.trace.is_on() {
-            let first = first.index;
-            let last = last.index;
-            let commands =
-                slots.iter().flat_map(|slot| &slot.proposals).map(|proposal| proposal.id.to_string());
-            let commands: Vec<String> = commands.collect();
-            let text = format!("commits {} {first} to {last}: {}", P::VOCABULARY.index, commands.join(" "));
-            let slots = Some((first.0, last.0));
-            let event = telemetry::Event { slots, commands, ..self.event_at(n, EventKind::Store, text) };
+            let mut event = self.event_at(n, ProtocolFact::new(decision, P::describe_event).into());
+            event.cause = self.trace.cause;
             self.trace.push(event);
         }
     }
 
-    /// Adds a trace line for a decision of the protocol, with the message that led to it.
-    pub(super) fn trace_decision(&mut self, n: usize, event: &TraceEvent) {
-        if self.trace.is_on() {
-            let (id, peer) = self.trace.cause.clone().unzip();
-            let event = self.event_at(n, EventKind::Protocol, P::describe_event(event)).with_decision(event);
-            self.trace.push(telemetry::Event { id, peer, ..event });
-        }
-    }
-
-    /// A node's name, with a mark if it lies.
-    fn called(&self, id: NodeId) -> String {
-        let lies = self.nodes.iter().any(|node| node.id == id && node.is_lying());
-        marked(&format!("n{id}"), lies)
-    }
-
+    /// Adds a trace line for what a node's protocol is about to handle.
     pub(super) fn trace_event(&mut self, n: usize, event: &Event<P::Message>) {
-        let input = match event {
-            Event::Input(input) => input,
-            Event::Installed(installed) => &Input::Install(InstallProgress::Done(installed.meta.clone())),
+        let fact = match event {
+            Event::Input(input) => self.fact_of(input),
+            Event::Installed(installed) if installed.repair => {
+                SnapshotFact::Repaired { index: installed.meta.index }.into()
+            }
+            Event::Installed(installed) => SnapshotFact::Installed { index: installed.meta.index }.into(),
         };
-        if !is_traced::<W>(kind_of(input)) {
-            return;
-        }
-        let repairs = matches!(event, Event::Installed(installed) if installed.repair);
-        let text = match input {
+        self.trace_at(n, || fact);
+    }
+
+    fn fact_of(&self, input: &Input<P::Message>) -> Fact {
+        let lies = |id: NodeId| self.nodes.iter().any(|node| node.id == id && node.is_lying());
+        match input {
             Input::Message { from, message } => {
-                format!("← {} {}", self.called(*from), P::describe(message.get()))
+                let id = self.trace.cause.map(|cause| cause.id);
+                let peer = self.trace.cause.map_or(Place::of(*from), |cause| cause.from);
+                Fact::Receive(TracedMessage {
+                    peer_lies: lies(*from),
+                    ..traced::<P>(message.get(), id, peer)
+                })
             }
             Input::Propose(proposals) => {
-                format!("accepts commands {}", joined(proposals.iter().map(|proposal| proposal.id)))
+                let commands = proposals.iter().map(|proposal| proposal.id.to_string()).collect();
+                RequestFact::CommandsAccepted { commands }.into()
             }
-            Input::Read(reads) => format!("accepts reads {}", joined(reads)),
-            Input::Timeout => "timeout".to_owned(),
-            Input::Durable(lsn) => format!("learns that record {lsn} is durable"),
-            Input::Applied { index, .. } => format!("executed up to {index}"),
+            Input::Read(reads) => RequestFact::ReadsAccepted { reads: reads.clone() }.into(),
+            Input::TransferLeadership(to) => RequestFact::TransferRequested { to: *to }.into(),
+            Input::Timeout => Fact::Timer,
+            Input::Durable(lsn) => DiskFact::SyncReported { up_to: *lsn }.into(),
+            Input::Records(read) => {
+                let peer = Place::Node(read.peer);
+                DiskFact::RecordsRead { peer, peer_lies: lies(read.peer), records: read.records.len() }.into()
+            }
+            Input::Storage(Pressure::Ok) => DiskFact::KeepsUp.into(),
+            Input::Storage(Pressure::Slow) => DiskFact::Slow.into(),
+            Input::Storage(Pressure::Full(shortage)) => {
+                DiskFact::Full { shortage: shortage.in_words().to_owned() }.into()
+            }
+            Input::Applied { index, .. } => StoreFact::ExecutionReported { up_to: *index }.into(),
             Input::RequestStatuses(requests) => {
-                format!(
-                    "learns what the store knows about commands {}",
-                    joined(requests.iter().map(|(id, _)| id))
-                )
+                let commands = requests.iter().map(|(id, _)| id.to_string()).collect();
+                StoreFact::StatusesReported { commands }.into()
             }
             Input::Checkpointed { index, digest } => {
-                format!("checkpoint of index {index}: {}", digest.short())
+                SnapshotFact::Checkpointed { index: *index, digest: digest.short() }.into()
             }
-            Input::Saved(meta) => format!("learns that the snapshot of index {} is durable", meta.index),
-            Input::SnapshotSize(size) => format!("learns that its snapshot has {} bytes", size.0),
-            Input::Records(read) => {
-                format!("read records for {}: {}", self.called(read.peer), read.records.len())
+            Input::Saved(meta) => SnapshotFact::SaveReported { index: meta.index }.into(),
+            Input::SnapshotSize(size) => SnapshotFact::SizeReported { bytes: size.0 }.into(),
+            Input::Piece(piece) => {
+                SnapshotFact::PieceRead { index: piece.meta.index, piece: piece.number }.into()
             }
-            Input::Storage(room) => match room {
-                Pressure::Ok => "the disk has space and keeps up".to_owned(),
-                Pressure::Slow => "the disk does not keep up".to_owned(),
-                Pressure::Full(what) => what.in_words().to_owned(),
-            },
-            Input::Piece(piece) => format!("read piece {} of snapshot {}", piece.number, piece.meta.index),
-            Input::Install(progress) => match progress {
-                InstallProgress::Stored { index, next } => {
-                    format!("stored snapshot {index} up to piece {next}")
-                }
-                InstallProgress::Shared { index, .. } => format!("compared its state with snapshot {index}"),
-                InstallProgress::Done(meta) => {
-                    let again = if repairs { ", to repair the store" } else { "" };
-                    format!("installed the snapshot of index {}{again}", meta.index)
-                }
-                InstallProgress::Failed { index, why } => format!("cannot install snapshot {index}: {why}"),
-            },
-            Input::TransferLeadership(Some(to)) => format!("is asked to transfer the leadership to n{to}"),
-            Input::TransferLeadership(None) => "is asked to transfer the leadership".to_owned(),
-        };
-        let mut line = self.event_at(n, kind_of(input), text);
-        match input {
-            Input::Message { message, .. } => {
-                (line.id, line.peer) = self.trace.cause.clone().unzip();
-                line = line.with_message(message.get().kind(), &message.get().outline());
-            }
-            Input::Propose(proposals) => {
-                line.commands = proposals.iter().map(|proposal| proposal.id.to_string()).collect();
-            }
-            Input::Applied { index, .. } => line.slots = Some((0, index.0)),
-            _ => {}
+            Input::Install(progress) => install_fact(progress).into(),
         }
-        self.trace.push(line);
+    }
+}
+
+fn traced<P: Simulated>(message: &P::Message, id: Option<MessageId>, peer: Place) -> TracedMessage {
+    TracedMessage::new(message.kind(), id, peer, &message.outline(), P::describe(message))
+}
+
+fn install_fact(progress: &InstallProgress) -> SnapshotFact {
+    match progress {
+        InstallProgress::Stored { index, next } => SnapshotFact::PiecesStored { index: *index, next: *next },
+        InstallProgress::Shared { index, .. } => SnapshotFact::Compared { index: *index },
+        InstallProgress::Done(meta) => SnapshotFact::Installed { index: meta.index },
+        InstallProgress::Failed { index, why } => {
+            SnapshotFact::InstallFailed { index: *index, reason: why.clone() }
+        }
     }
 }
 
@@ -196,19 +177,4 @@ impl<P: Simulated, W: Workload> World<P, W> {
 /// reports the user's requests itself.
 pub(super) fn is_traced<W: Workload>(kind: EventKind) -> bool {
     !W::IS_INTERACTIVE || !matches!(kind, EventKind::Timer | EventKind::Disk | EventKind::Request)
-}
-
-fn kind_of<M>(input: &Input<M>) -> EventKind {
-    match input {
-        Input::Message { .. } => EventKind::Receive,
-        Input::Propose(_) | Input::Read(_) | Input::TransferLeadership(_) => EventKind::Request,
-        Input::Timeout => EventKind::Timer,
-        Input::Durable(_) | Input::Storage(_) | Input::Records(_) => EventKind::Disk,
-        Input::Applied { .. } | Input::RequestStatuses(_) => EventKind::Store,
-        Input::Checkpointed { .. }
-        | Input::Saved(_)
-        | Input::SnapshotSize(_)
-        | Input::Piece(_)
-        | Input::Install(_) => EventKind::Snapshot,
-    }
 }
