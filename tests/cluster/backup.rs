@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use consensusctl_cluster::{free_ports, read_backup};
-use consensusctl_core::{Scheme, SecretKey};
+use consensusctl_core::{NodeId, Scheme, SecretKey};
 use consensusctl_engine::{write_attestation, write_backup};
 
 use crate::support::{Lab, Mode, Running, eventually, files, free_port, signal};
@@ -195,7 +195,7 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
     learning.keep_bootstrap_members();
     learning
         .members
-        .extend((5..=7).map(|id| consensusctl_cluster::config::MemberConfig::new(id, "learner:1")));
+        .extend((5..=7).map(|id| consensusctl_cluster::config::MemberConfig::new(NodeId(id), "learner:1")));
     consensusctl_cluster::check_attestation(&learning, &read(&first)).unwrap();
 
     let mut state = read(&first);

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{free_ports, host_folder};
+use consensusctl_core::NodeId;
 use consensusctl_wal::{Identity, PeerMarkers, RealDisk, RollbackMarker};
 
 use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually};
@@ -54,7 +55,7 @@ impl Hosts {
     }
 
     fn owner(&self, id: u64) -> Identity {
-        ClusterConfig::load(&self.config).unwrap().identity_of(id)
+        ClusterConfig::load(&self.config).unwrap().identity_of(NodeId(id))
     }
 
     fn install(&mut self, id: u64, how: &str) {

@@ -1,5 +1,6 @@
 //! What the registry derives for the built-in protocols.
 
+use consensusctl_core::Role;
 use consensusctl_protocols::{PBFT, RAFT};
 use consensusctl_server::registry::Entry;
 
@@ -24,7 +25,7 @@ fn the_tolerance_of_a_cluster_is_a_sentence() {
 fn roles_are_translated_to_the_protocols_terms() {
     let words = PBFT.vocabulary;
     assert_eq!(
-        [words.role("leader"), words.role("candidate"), words.role("other")],
-        ["primary", "changing view", "other"]
+        [words.role(Role::Leader), words.role(Role::Candidate), words.role(Role::PreCandidate)],
+        ["primary", "changing view", "pre-candidate"]
     );
 }

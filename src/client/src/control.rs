@@ -125,12 +125,12 @@ impl ControlClient {
     }
 
     /// Returns the members of the node's cluster with their ids and addresses, as in its configuration.
-    pub async fn members(&self) -> Result<Vec<(u64, String)>, Error> {
+    pub async fn members(&self) -> Result<Vec<(NodeId, String)>, Error> {
         let mut etcd = ClusterClient::new(self.endpoint.connection());
         let answer = self.call(etcd.member_list(MemberListRequest::default())).await?;
         let member = |member: Member| {
             let url = member.peer_ur_ls.into_iter().next()?;
-            Some((member.id, url.strip_prefix("https://").unwrap_or(&url).to_owned()))
+            Some((NodeId(member.id), url.strip_prefix("https://").unwrap_or(&url).to_owned()))
         };
         Ok(answer.members.into_iter().filter_map(member).collect())
     }
@@ -233,7 +233,8 @@ impl ControlClient {
             if_configuration: change.if_index.map(|index| index.0),
         };
         let response = client.call(client.client().change_members(request)).await?;
-        Ok(response.configuration.unwrap_or_default().into())
+        let configuration = response.configuration.unwrap_or_default();
+        configuration.try_into().map_err(|message| Error::Unknown { message })
     }
 
     /// Asks the leader to transfer leadership to `to`, or to a node of its choice, and returns the new leader. The

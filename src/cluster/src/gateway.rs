@@ -12,7 +12,7 @@ use consensusctl_server::GatewayConfig;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::config::{ClusterConfig, FIRST_CLIENT};
+use crate::config::ClusterConfig;
 use crate::pki::gateway::{GatewayTls, follow_trust};
 use crate::pki::keys::{self, Claim};
 use crate::{Access, ClusterDir, Connector, Error, Result};
@@ -27,7 +27,7 @@ pub fn gateway_connector(
 ) -> Result<(Connector, Option<Claim>)> {
     if !config.entry().signs {
         // No key is read, so its path does not matter.
-        return Ok((Connector::open(config, FIRST_CLIENT, &PathBuf::new(), access)?, None));
+        return Ok((Connector::open(config, NodeId::FIRST_CLIENT, &PathBuf::new(), access)?, None));
     }
     let mut in_use = Vec::new();
     for (id, file) in candidates(config, dir) {
@@ -39,7 +39,7 @@ pub fn gateway_connector(
     if in_use.is_empty() {
         return Err(Error::usage(format!(
             "a gateway needs the key of a client, but the only one is that of {}, which `kv` uses",
-            keys::owner(FIRST_CLIENT)
+            keys::owner(NodeId::FIRST_CLIENT)
         ))
         .hint(
             "name a key file with --key FILE, or with `key_file` in a [[client]] section; docs/how-to/gateway.md shows \
@@ -54,8 +54,8 @@ pub fn gateway_connector(
 }
 
 /// The client ids that a gateway may use, with their private keys. The first client is reserved for `kv`.
-fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(u64, PathBuf)> {
-    let others = config.clients.iter().filter(|client| client.id != FIRST_CLIENT);
+fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(NodeId, PathBuf)> {
+    let others = config.clients.iter().filter(|client| client.id != NodeId::FIRST_CLIENT);
     let named = others.filter_map(|client| {
         let file = match (&client.key_file, dir) {
             (Some(file), _) => file.clone(),
@@ -92,7 +92,7 @@ pub async fn serve_gateway(
         watcher,
         settings: connector.api,
         cluster_id: connector.cluster_id().unwrap_or(0),
-        id: NodeId(connector.client().unwrap_or(0)),
+        id: connector.client().unwrap_or(NodeId::ZERO),
     };
     api::serve_gateway(config, port, listener, shutdown, grace)
         .await

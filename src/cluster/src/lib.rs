@@ -12,7 +12,7 @@
 //!
 //! // `SupervisedCluster::partition` injects such a fault into a running cluster.
 //! let ids = config.members.iter().map(|member| member.id).collect();
-//! let partition = Partition::isolate(&ids, &[1].into())?;
+//! let partition = Partition::isolate(&ids, &[config.members[0].id].into())?;
 //! assert_eq!(partition.to_string(), "1 | 2, 3");
 //! # Ok::<(), consensusctl_cluster::Error>(())
 //! ```

@@ -28,7 +28,7 @@ use crate::{DiskFault, Error, ErrorKind, LinkFault, Result};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NodeStart {
     /// The id of a member in the configuration.
-    pub id: u64,
+    pub id: NodeId,
     /// The directory with the node's log and snapshots.
     pub data_dir: PathBuf,
     /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
@@ -42,7 +42,7 @@ pub struct NodeStart {
     /// Whether faults can be injected.
     pub laboratory: bool,
     /// The peers from which the node is cut off.
-    pub blocked: BTreeSet<u64>,
+    pub blocked: BTreeSet<NodeId>,
     /// The faults of all links, not only of this node's.
     pub links: Vec<LinkFault>,
     /// The fault of the node's disk.
@@ -79,7 +79,7 @@ pub struct ServerConfig {
     call_memory: u64,
 }
 
-fn local_settings(config: &ClusterConfig, id: u64) -> LocalSettings {
+fn local_settings(config: &ClusterConfig, id: NodeId) -> LocalSettings {
     LocalSettings {
         limits: config.store_limits(),
         slow_request: config.slow_request,
@@ -91,10 +91,8 @@ fn local_settings(config: &ClusterConfig, id: u64) -> LocalSettings {
 /// The configuration of one node of a cluster. Fails if the node's private key or certificate cannot be
 /// used.
 pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerConfig> {
-    let member = |member: &crate::config::MemberConfig| Member {
-        id: NodeId(member.id),
-        address: member.address.clone(),
-    };
+    let member =
+        |member: &crate::config::MemberConfig| Member { id: member.id, address: member.address.clone() };
     // Attacks are allowed only in laboratory mode.
     let attack = start.malicious.filter(|_| start.laboratory);
     let keys = match &start.key_file {
@@ -103,11 +101,11 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
     };
     let advertised = config.members.iter().map(|member| {
         let Endpoints { name, client_address, .. } = member.endpoints.clone();
-        (NodeId(member.id), Advertised { name, client_address })
+        (member.id, Advertised { name, client_address })
     });
     let source = CredentialSource::new(config, start.id, &start.certificate);
     let node = NodeConfig {
-        id: NodeId(start.id),
+        id: start.id,
         cluster_name: config.name.clone(),
         cluster_id: config.cluster_id,
         members: config.members.iter().map(member).collect(),
@@ -125,7 +123,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         request_timeout: config.request_timeout,
         wal: WalOptions::with_segment_bytes(config.segment_bytes),
         options: config.protocol_options(),
-        blocked: start.blocked.into_iter().map(NodeId).collect(),
+        blocked: start.blocked.into_iter().collect(),
         link_rules: rules_of(&start.links, start.id),
         disk_fault: start.disk.into(),
         attack,
@@ -225,8 +223,8 @@ impl NodeServer {
     /// Applies the settings that can [change](ClusterConfig::reload) while the node runs.
     pub fn reload(&mut self, config: &ClusterConfig) {
         let ServerConfig { node, local, source, .. } = &mut self.started.1;
-        *local = local_settings(config, node.id.0);
-        *source = CredentialSource::new(config, node.id.0, &source.file);
+        *local = local_settings(config, node.id);
+        *source = CredentialSource::new(config, node.id, &source.file);
         self.node.handle.reload(local.clone());
         self.source.send_replace(source.clone());
     }

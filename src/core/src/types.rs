@@ -1,6 +1,8 @@
 //! The basic types of the contract: one newtype for each counter, so that counters cannot be mixed up.
 
 use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -79,6 +81,29 @@ impl NodeId {
 
     /// The lowest id of clients that sign their requests.
     pub const FIRST_CLIENT: Self = Self(1001);
+
+    /// The ids of a new cluster of `count` nodes: 1 to `count`.
+    pub fn up_to(count: u64) -> impl Iterator<Item = Self> + Clone {
+        (1..=count).map(Self)
+    }
+
+    /// The id of the node at `position` in a list of nodes whose ids are 1, 2, 3 and so on.
+    pub const fn from_position(position: usize) -> Self {
+        Self(position as u64 + 1)
+    }
+
+    /// The position of this node in a list of nodes whose ids are 1, 2, 3 and so on.
+    pub const fn position(self) -> usize {
+        self.prev().0 as usize
+    }
+}
+
+impl FromStr for NodeId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        text.parse().map(Self)
+    }
 }
 
 impl DataId {

@@ -89,8 +89,8 @@ impl NodeConfig {
     /// data in a folder below `dir`. It generates a cluster id, a CA with a certificate for each member, and signing
     /// keys if `P` needs them. A member must get the same settings at every restart.
     pub fn bootstrap<P: Protocol>(addresses: &[String], dir: &Path) -> io::Result<Vec<Self>> {
-        let member = |(id, address): (u64, &String)| Member { id: NodeId(id), address: address.clone() };
-        let members: Vec<_> = (1..).zip(addresses).map(member).collect();
+        let member = |(id, address): (NodeId, &String)| Member { id, address: address.clone() };
+        let members: Vec<_> = (1..).map(NodeId).zip(addresses).map(member).collect();
         let cluster_id = rand::random_range(1..=u64::MAX >> 1);
         let ca = CertificateAuthority::generate().map_err(io::Error::other)?;
         let new_key = |member: &Member| (member.id, SecretKey::from_seed(Scheme::Ed25519, rand::random()));

@@ -303,7 +303,7 @@ impl<M: StateMachine> Handle<M> {
         let (left, validity) = config.credentials.time_left();
         let (revoked, revoked_in_lists) = config.credentials.revoked();
         Ok(NodeStatus {
-            id: config.id.0,
+            id: config.id,
             cluster_id: config.cluster_id,
             cluster_name: config.cluster_name.clone(),
             protocol: parts.protocol.to_owned(),
@@ -320,7 +320,7 @@ impl<M: StateMachine> Handle<M> {
             digest: digest.map(|(_, digest)| digest.to_string()),
             digest_at: digest.map(|(at, _)| at.0),
             configuration: (&*configuration).into(),
-            blocked: blocked.iter().map(|id| id.0).collect(),
+            blocked,
             ..status
         })
     }
@@ -359,7 +359,7 @@ impl<M: StateMachine> Handle<M> {
             .advertised
             .clone()
             .into_iter()
-            .chain(heard.map(|link| (NodeId(link.peer), link.advertised)))
+            .chain(heard.map(|link| (link.peer, link.advertised)))
             .collect())
     }
 

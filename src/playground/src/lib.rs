@@ -25,6 +25,7 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Simulated;
 use consensusctl_core::text::joined;
 use consensusctl_pbft::Pbft;
@@ -92,7 +93,7 @@ struct Frame {
     digest: String,
     scene: Scene,
     events: Vec<Event>,
-    samples: BTreeMap<u64, VecDeque<Sample>>,
+    samples: BTreeMap<NodeId, VecDeque<Sample>>,
     answers: Vec<Answer>,
     /// All actions of the link, also those that are still scheduled: the time of each, and its line in a shell script.
     actions: Vec<(u64, String)>,

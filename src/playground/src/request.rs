@@ -1,7 +1,7 @@
 //! [`Request`]: what the web UI asks a cluster to do.
 
-use consensusctl_core::Attack;
 use consensusctl_core::text::shell_word;
+use consensusctl_core::{Attack, NodeId};
 use consensusctl_scenario::{AttackSpec, Fault, Invalid};
 use serde::Deserialize;
 use serde_json::Value;
@@ -12,19 +12,19 @@ use serde_json::Value;
 pub(crate) enum Request {
     Heal,
     Lead {
-        id: u64,
+        id: NodeId,
     },
     Put {
-        node: u64,
+        node: NodeId,
         key: String,
         value: String,
     },
     Get {
-        node: u64,
+        node: NodeId,
         key: String,
     },
     Delete {
-        node: u64,
+        node: NodeId,
         key: String,
     },
     #[serde(skip)]

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use consensusctl_core::NodeId;
+
 use crate::{DiskFault, Fault, Partition, Process, View};
 
 /// A fault with its duration, for reports.
@@ -22,10 +24,10 @@ pub struct Span {
 enum Affected {
     Partition,
     Links(String),
-    Disk(u64),
-    Paused(u64),
-    Down(u64),
-    Attack(u64),
+    Disk(NodeId),
+    Paused(NodeId),
+    Down(NodeId),
+    Attack(NodeId),
 }
 
 #[derive(Debug, Default)]
@@ -34,7 +36,7 @@ pub(crate) struct ActiveFaults {
     active: BTreeMap<Affected, (String, Duration)>,
     ended: Vec<Span>,
     /// The nodes that may have stopped because of a disk fault, and were not restarted since.
-    may_have_failed: BTreeSet<u64>,
+    may_have_failed: BTreeSet<NodeId>,
 }
 
 impl ActiveFaults {
@@ -93,7 +95,7 @@ impl ActiveFaults {
     /// The commands that end all faults. A node that has failed without a reason stays down, so that the failure is
     /// noticed.
     pub(crate) fn healing(&self, view: &View, ends_attacks: bool) -> Vec<Fault> {
-        let is_down = |id: &u64| match view.process(*id) {
+        let is_down = |id: &NodeId| match view.process(*id) {
             Some(Process::Failed) if self.may_have_failed.contains(id) => true,
             _ => self.active.contains_key(&Affected::Down(*id)),
         };
@@ -113,7 +115,7 @@ impl ActiveFaults {
         };
         let mut faults: Vec<Fault> = self.active.keys().filter_map(healing).collect();
         faults.dedup();
-        let ids: BTreeSet<u64> = view.ids().into_iter().filter(is_down).collect();
+        let ids: BTreeSet<NodeId> = view.ids().into_iter().filter(is_down).collect();
         faults.extend((!ids.is_empty()).then_some(Fault::Restart { ids, rolling: false }));
         faults
     }

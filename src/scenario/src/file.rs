@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::text::joined;
-use consensusctl_core::{FaultModel, RemovedOption};
+use consensusctl_core::{FaultModel, NodeId, RemovedOption};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use toml::Spanned;
@@ -61,7 +61,7 @@ pub struct ClusterSpec {
     nodes: Option<Size>,
     /// The initial adversaries, with their attacks.
     #[serde(default, deserialize_with = "adversaries")]
-    pub malicious: BTreeMap<u64, String>,
+    pub malicious: BTreeMap<NodeId, String>,
     /// Settings of the protocol, as in its section of `cluster.toml`.
     #[serde(default)]
     pub settings: toml::Table,
@@ -105,7 +105,7 @@ impl ClusterSpec {
     }
 }
 
-fn adversaries<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<u64, String>, D::Error> {
+fn adversaries<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<NodeId, String>, D::Error> {
     let mut adversaries = BTreeMap::new();
     for text in Vec::<String>::deserialize(deserializer)? {
         let parsed =
@@ -200,7 +200,7 @@ pub struct Expectations {
     #[serde(deserialize_with = "some_time")]
     pub(crate) available_within: Option<Duration>,
     /// The nodes against which there must be evidence after the steps.
-    pub(crate) convicted: Vec<u64>,
+    pub(crate) convicted: Vec<NodeId>,
 }
 
 impl Default for Expectations {
@@ -234,7 +234,7 @@ pub struct ReplayedFault {
     /// The fault's name, as in `sim --faults`.
     pub fault: String,
     /// The node that the fault affects; `None` for the leader.
-    pub node: Option<u64>,
+    pub node: Option<NodeId>,
     /// When the fault begins, or begins to wait.
     #[serde(deserialize_with = "time")]
     pub at: Duration,

@@ -5,7 +5,7 @@
 //! real clusters, the simulator and other systems give a file the same meaning.
 //!
 //! ```
-//! use consensusctl_core::FaultModel;
+//! use consensusctl_core::{FaultModel, NodeId};
 //! use consensusctl_scenario::{Action, Engine, Next, Scenario, Script, View};
 //!
 //! let scenario = Scenario::parse("example", "steps = 'kill leader'")?;
@@ -13,7 +13,7 @@
 //! scenario.check(&engine, &|_| Ok(()))?;
 //!
 //! let mut script = Script::new(&scenario, engine, 1);
-//! let Ok(Next::Do(Action::Fault(fault))) = script.next(&View::of_idle(3, 2)) else { panic!() };
+//! let Ok(Next::Do(Action::Fault(fault))) = script.next(&View::of_idle(3, NodeId(2))) else { panic!() };
 //! assert_eq!(fault.to_string(), "kill 2");
 //! # Ok::<(), consensusctl_scenario::Mistake>(())
 //! ```
@@ -38,6 +38,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub use active::Span;
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 pub use faults::attack::AttackSpec;
 pub use faults::disk::DiskFault;
@@ -75,7 +76,7 @@ impl Invalid {
     }
 
     /// The error for an id that is not among `nodes`.
-    pub fn no_such_node(id: u64, nodes: impl IntoIterator<Item: ToString>) -> Self {
+    pub fn no_such_node(id: NodeId, nodes: impl IntoIterator<Item: ToString>) -> Self {
         Self::new(format!("there is no node {id}")).hint(format!("the nodes are {}", joined(nodes)))
     }
 

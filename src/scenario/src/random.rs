@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
 
 use crate::View;
@@ -35,7 +36,7 @@ impl RandomFault {
     /// Steps that begin such a fault, end it, and let the cluster recover. They take `every` on average. The fault
     /// affects up to `tolerated` nodes, and the leader is among them in at least half of the cases.
     pub(crate) fn steps(self, view: &View, tolerated: usize, every: Duration, rng: &mut Rng) -> [String; 4] {
-        let mut ids: Vec<u64> = view.ids().into_iter().collect();
+        let mut ids: Vec<NodeId> = view.ids().into_iter().collect();
         rng.shuffle(&mut ids);
         if rng.chance(500) {
             ids.sort_by_key(|id| Some(*id) != view.leader);

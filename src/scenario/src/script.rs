@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::vec;
 
 use consensusctl_core::simulation::Rng;
-use consensusctl_core::{AttackKind, FaultModel, MessageKind};
+use consensusctl_core::{AttackKind, FaultModel, MessageKind, NodeId};
 
 use crate::active::ActiveFaults;
 use crate::faults::list;
@@ -91,7 +91,7 @@ pub struct Script {
     /// The open loops: the position of the first step, the variable, and its remaining values.
     loops: Vec<(usize, String, vec::IntoIter<String>)>,
     variables: BTreeMap<String, String>,
-    last_leader: Option<u64>,
+    last_leader: Option<NodeId>,
     actions: VecDeque<Action>,
     /// The condition that the script waits for, when the wait began, and the wait's timeout.
     waiting: Option<(Condition, Duration, Duration)>,
@@ -302,7 +302,8 @@ impl Scenario {
         let nodes = self.cluster.nodes(engine.fault_model);
         self.check_protocol(&engine.name)?;
         for (id, attack) in &self.cluster.malicious {
-            let exists = (1..=nodes).contains(id).then_some(()).ok_or(Invalid::no_such_node(*id, 1..=nodes));
+            let exists =
+                (1..=nodes).contains(&id.0).then_some(()).ok_or(Invalid::no_such_node(*id, 1..=nodes));
             let checked = engine.check_attack(&AttackSpec::always(Some(attack.clone()))).and(exists);
             checked.map_err(|why| self.at("malicious", why))?;
         }
@@ -310,8 +311,8 @@ impl Scenario {
             return Err(self.at("malicious", Invalid::new("at least one node must be honest")));
         }
         // Whether a step such as `partition leader 1` makes sense depends on who leads.
-        let mut mistakes =
-            (1..=nodes).map(|leader| self.rehearse(engine, View::of_idle(nodes, leader), accepts).err());
+        let mut mistakes = NodeId::up_to(nodes)
+            .map(|leader| self.rehearse(engine, View::of_idle(nodes, leader), accepts).err());
         let all: Option<Vec<Mistake>> = mistakes.by_ref().collect();
         all.and_then(|all| all.into_iter().rev().max_by_key(|mistake| mistake.line)).map_or(Ok(()), Err)
     }
@@ -325,7 +326,7 @@ impl Scenario {
     }
 
     /// The nodes that the steps turn into adversaries; `None` if the answer depends on which node leads.
-    pub fn later_adversaries(&self, engine: &Engine) -> Option<BTreeSet<u64>> {
+    pub fn later_adversaries(&self, engine: &Engine) -> Option<BTreeSet<NodeId>> {
         let nodes = self.cluster.nodes(engine.fault_model);
         let with = |leader| {
             let adversaries = std::cell::RefCell::new(BTreeSet::new());
@@ -337,7 +338,7 @@ impl Scenario {
             };
             self.rehearse(engine, View::of_idle(nodes, leader), &note).ok().map(|()| adversaries.take())
         };
-        let mut outcomes: BTreeSet<BTreeSet<u64>> = (1..=nodes).filter_map(with).collect();
+        let mut outcomes: BTreeSet<BTreeSet<NodeId>> = NodeId::up_to(nodes).filter_map(with).collect();
         outcomes.pop_first().filter(|_| outcomes.is_empty())
     }
 
@@ -382,7 +383,7 @@ impl Scenario {
                     }
                     _ => size,
                 };
-                view = View::of_idle(size.min(REHEARSED_NODES), view.leader.unwrap_or(1));
+                view = View::of_idle(size.min(REHEARSED_NODES), view.leader.unwrap_or(NodeId(1)));
             }
             Ok(())
         };

@@ -5,8 +5,8 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use consensusctl_core::Role;
 use consensusctl_core::text::{counted, joined};
+use consensusctl_core::{NodeId, Role};
 
 use crate::args::{self, AttackArgs, DiskArgs, KillArgs, LinkArgs, PartitionArgs, RestartArgs, TargetArgs};
 use crate::faults::list;
@@ -65,13 +65,13 @@ pub enum Action {
     /// Adds or removes nodes until the cluster has the given number of voters.
     Scale(u64),
     /// Replaces this node by a new one.
-    Replace(u64),
+    Replace(NodeId),
     /// Starts the given number of additional clients of one kind.
     Start(ClientKind, u64),
     /// Checks that each of these nodes serves a client.
-    ExpectServed(Vec<u64>),
+    ExpectServed(Vec<NodeId>),
     /// Checks that none of these nodes acknowledges a write.
-    ExpectRefused(Vec<u64>),
+    ExpectRefused(Vec<NodeId>),
     /// Runs one of the engine's routines: its name, and then its arguments.
     Run(Vec<String>),
 }
@@ -147,14 +147,14 @@ pub(crate) struct Context<'a> {
     pub(crate) view: &'a View,
     pub(crate) engine: &'a Engine,
     /// The node that `leader` stood for the last time.
-    pub(crate) last_leader: &'a mut Option<u64>,
+    pub(crate) last_leader: &'a mut Option<NodeId>,
 }
 
 impl Engine {
     /// The faults of a single command such as `kill 1`, in a cluster with the ids 1 to `nodes`. It cannot name nodes by
     /// their roles.
     pub fn parse_faults(&self, words: &[&str], nodes: u64) -> Result<Vec<Fault>> {
-        let view = View { leader: None, ..View::of_idle(nodes, 1) };
+        let view = View { leader: None, ..View::of_idle(nodes, NodeId(1)) };
         let mut context = Context { view: &view, engine: self, last_leader: &mut None };
         let command = Command::try_parse_from(words).map_err(|error| of_clap(&error, words))?;
         let no_fault = || Invalid::new(format!("`{}` is not a fault", words.join(" ")));
@@ -174,7 +174,7 @@ impl Context<'_> {
         let words: Vec<&str> = text.split_whitespace().collect();
         let act = |action| Instruction::Do(vec![action]);
         let usage = |usage: &str| Err(Invalid::new(format!("expected `{usage}`")).into());
-        let texts = |ids: Vec<u64>| ids.iter().map(u64::to_string).collect();
+        let texts = |ids: Vec<NodeId>| ids.iter().map(NodeId::to_string).collect();
         Ok(match words[..] {
             ["wait", ref condition @ .., "--timeout", limit] => {
                 match (duration(limit)?, self.condition(condition)) {
@@ -188,9 +188,10 @@ impl Context<'_> {
             ["let", name, "=", ref nodes @ ..] => Instruction::Let(variable(name)?, list(self.nodes(nodes)?)),
             ["let", ..] => return usage("let NAME = NODES"),
             ["repeat", rounds] => match number(rounds)? {
-                rounds @ 1..=MAX_ROUNDS => {
-                    Instruction::Loop("round".to_owned(), texts((1..=rounds).collect()))
-                }
+                rounds @ 1..=MAX_ROUNDS => Instruction::Loop(
+                    "round".to_owned(),
+                    (1..=rounds).map(|round| round.to_string()).collect(),
+                ),
                 _ => return Err(Invalid::new(format!("a loop can have 1 to {MAX_ROUNDS} rounds")).into()),
             },
             ["repeat", ..] => return usage("repeat N"),
@@ -303,7 +304,7 @@ impl Context<'_> {
     }
 
     /// The nodes that `TARGETS [except TARGETS] [take N|f|f+1]` names, in their order.
-    fn nodes(&mut self, words: &[&str]) -> Result<Vec<u64>, Unclear> {
+    fn nodes(&mut self, words: &[&str]) -> Result<Vec<NodeId>, Unclear> {
         let tolerated = self.engine.fault_model.max_faulty(self.view.nodes.len());
         let (words, take) = match *words {
             [ref rest @ .., "take", "f"] => (rest, tolerated),
@@ -325,11 +326,11 @@ impl Context<'_> {
         if ids.is_empty() { Err(Invalid::new("this leaves no node").into()) } else { Ok(ids) }
     }
 
-    fn set(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>, Unclear> {
+    fn set(&mut self, targets: &[Target]) -> Result<BTreeSet<NodeId>, Unclear> {
         Ok(self.resolve(targets)?.into_iter().collect())
     }
 
-    fn resolve(&mut self, targets: &[Target]) -> Result<Vec<u64>, Unclear> {
+    fn resolve(&mut self, targets: &[Target]) -> Result<Vec<NodeId>, Unclear> {
         let view = self.view;
         let nodes: Vec<_> =
             view.nodes.iter().map(|node| (node.id, node.process == Process::Running)).collect();
@@ -393,7 +394,7 @@ pub(crate) enum Condition {
     /// The lock is taken often enough. The fields are the count when the wait began, and how many more are needed.
     Locks(u64, u64),
     /// A node leads that is not in the list.
-    Leader(Vec<u64>),
+    Leader(Vec<NodeId>),
     /// The cluster has a leader, and a reference node against which the progress of the other nodes is measured.
     Reference,
     Candidate,
@@ -402,9 +403,9 @@ pub(crate) enum Condition {
     /// The leader's log no longer reaches back to this index.
     Snapshot(u64),
     /// These nodes have applied this index.
-    CaughtUp(Vec<u64>, u64),
-    Failed(Vec<u64>),
-    Convicted(Vec<u64>),
+    CaughtUp(Vec<NodeId>, u64),
+    Failed(Vec<NodeId>),
+    Convicted(Vec<NodeId>),
 }
 
 impl Condition {
@@ -465,9 +466,13 @@ impl fmt::Display for Condition {
             Self::Agreement => f.write_str("exactly one node leads, and all follow it in the same epoch"),
             Self::Healthy => f.write_str("the cluster is healthy"),
             Self::Snapshot(index) => write!(f, "the leader has a snapshot well beyond index {index}"),
-            Self::CaughtUp(ids, index) => write!(f, "each of {ids:?} has executed up to index {index}"),
-            Self::Failed(ids) => write!(f, "each of {ids:?} stops because of an error"),
-            Self::Convicted(ids) => write!(f, "an honest node holds evidence against each of {ids:?}"),
+            Self::CaughtUp(ids, index) => {
+                write!(f, "each of [{}] has executed up to index {index}", joined(ids))
+            }
+            Self::Failed(ids) => write!(f, "each of [{}] stops because of an error", joined(ids)),
+            Self::Convicted(ids) => {
+                write!(f, "an honest node holds evidence against each of [{}]", joined(ids))
+            }
         }
     }
 }

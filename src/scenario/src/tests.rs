@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use consensusctl_core::FaultModel;
+use consensusctl_core::{FaultModel, NodeId};
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn scenario(steps: &str, sections: &str) -> Result<Scenario, Mistake> {
 fn run(steps: &str, sections: &str, seed: u64) -> (Vec<String>, Result<(), Failure>) {
     let scenario = scenario(steps, &format!("[cluster]\nnodes = 5\n{sections}")).unwrap();
     let mut script = Script::new(&scenario, engine(), seed);
-    let mut view = View::of_idle(5, 2);
+    let mut view = View::of_idle(5, NodeId(2));
     let mut faults = Vec::new();
     loop {
         match script.next(&view) {
@@ -154,7 +154,8 @@ fn mistakes_are_reported_with_their_lines() {
 #[test]
 fn a_leader_that_reports_nothing_does_not_make_a_step_wait_for_ever() {
     let mut script = Script::new(&scenario("wait caught-up 1 --timeout 2s", "").unwrap(), engine(), 1);
-    let view = |seconds| View { now: Duration::from_secs(seconds), reference: None, ..View::of_idle(3, 2) };
+    let view =
+        |seconds| View { now: Duration::from_secs(seconds), reference: None, ..View::of_idle(3, NodeId(2)) };
     assert_eq!([0, 1, 2].map(|seconds| script.next(&view(seconds))), [const { Ok(Next::Wait) }; 3]);
     assert_eq!(script.next(&view(3)).unwrap_err().expected, "a node leads, and reports its progress");
 }

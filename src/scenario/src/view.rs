@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use consensusctl_core::{Role, Status};
+use consensusctl_core::{NodeId, Role, Status};
 
 /// The cluster and its clients at one moment.
 #[derive(Clone, Debug, Default)]
@@ -13,13 +13,13 @@ pub struct View {
     /// The members, in ascending order of ids.
     pub nodes: Vec<NodeView>,
     /// The leader that a quorum follows.
-    pub leader: Option<u64>,
+    pub leader: Option<NodeId>,
     /// The node whose progress the others are compared with: the leader, unless it lies.
-    pub reference: Option<u64>,
+    pub reference: Option<NodeId>,
     /// Why the cluster is not healthy; empty if it is.
     pub why: Vec<String>,
     /// The nodes against which an honest node holds evidence.
-    pub convicted: BTreeSet<u64>,
+    pub convicted: BTreeSet<NodeId>,
     /// The acknowledged writes.
     pub writes: Writes,
     /// How often clients have taken the lock.
@@ -30,7 +30,7 @@ pub struct View {
 #[derive(Clone, Debug)]
 pub struct NodeView {
     /// The node's id.
-    pub id: u64,
+    pub id: NodeId,
     /// Whether the node runs.
     pub process: Process,
     /// What the node reports, if it answers.
@@ -72,14 +72,14 @@ impl Writes {
 
 impl View {
     /// A healthy cluster of this size, with this leader, in which nothing has happened.
-    pub fn of_idle(nodes: u64, leader: u64) -> Self {
+    pub fn of_idle(nodes: u64, leader: NodeId) -> Self {
         let node = |id| NodeView { id, process: Process::Running, status: Some(Status::default()) };
         let leader = Some(leader);
-        Self { nodes: (1..=nodes).map(node).collect(), leader, reference: leader, ..Self::default() }
+        Self { nodes: NodeId::up_to(nodes).map(node).collect(), leader, reference: leader, ..Self::default() }
     }
 
     /// The node that says that it leads, and that `quorum` nodes follow in its epoch, itself included.
-    pub fn followed_leader(&self, quorum: usize) -> Option<u64> {
+    pub fn followed_leader(&self, quorum: usize) -> Option<NodeId> {
         let statuses = || self.nodes.iter().filter_map(|node| Some((node.id, node.status.as_ref()?)));
         let followers =
             |id, epoch| statuses().filter(|(_, it)| (it.leader, it.epoch) == (Some(id), epoch)).count();
@@ -88,15 +88,15 @@ impl View {
             .map(|(id, _)| id)
     }
 
-    pub(crate) fn ids(&self) -> BTreeSet<u64> {
+    pub(crate) fn ids(&self) -> BTreeSet<NodeId> {
         self.nodes.iter().map(|node| node.id).collect()
     }
 
-    pub(crate) fn process(&self, id: u64) -> Option<Process> {
+    pub(crate) fn process(&self, id: NodeId) -> Option<Process> {
         Some(self.nodes.iter().find(|node| node.id == id)?.process)
     }
 
-    pub(crate) fn status(&self, id: u64) -> Option<&Status> {
+    pub(crate) fn status(&self, id: NodeId) -> Option<&Status> {
         self.nodes.iter().find(|node| node.id == id)?.status.as_ref()
     }
 }

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, joined};
 use serde::{Deserialize, Serialize};
 
@@ -76,7 +77,7 @@ impl std::fmt::Display for Latency {
 #[serde(default)]
 pub struct LinkReport {
     /// The sender of the heartbeats.
-    pub peer: u64,
+    pub peer: NodeId,
     /// The time since the peer's last heartbeat, or since the peer became known.
     pub silent_ms: u64,
     /// Whether packets of the peer went on arriving after its heartbeats had stopped. Then TCP is waiting for this node's
@@ -181,10 +182,10 @@ pub struct Problem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "`NodeStatus::problems` has the condition and the text of each")]
 pub enum ProblemKind {
-    PeerLost(u64),
-    SlowLink(u64),
-    LossyLink(u64),
-    ClockSkew(u64),
+    PeerLost(NodeId),
+    SlowLink(NodeId),
+    LossyLink(NodeId),
+    ClockSkew(NodeId),
     SlowDisk,
     StalledDisk,
     FullDisk,
@@ -335,7 +336,7 @@ pub struct AlarmReport {
     /// etcd's name for the alarm.
     pub name: String,
     /// The member that the alarm is about. `None` if the alarm concerns the whole cluster, and so refuses writes.
-    pub member: Option<u64>,
+    pub member: Option<NodeId>,
 }
 
 impl AlarmReport {

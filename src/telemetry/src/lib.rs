@@ -52,5 +52,7 @@ pub use health::{
 pub use histogram::Histogram;
 pub use raw_event::{MessageRecord, RawEvent, Terms};
 pub use recorder::{Position, Recorded, Recorder};
-pub use status::{ALARM, ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Totals, is_alarm};
+pub use status::{
+    ALARM, ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Standing, Totals, is_alarm,
+};
 pub use version::{Version, WireVersions};

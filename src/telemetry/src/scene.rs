@@ -9,11 +9,12 @@ use bytes::Bytes;
 use consensusctl_core::machine::OperationSummary;
 use consensusctl_core::{
     AttackKind, FullProtocol, InspectedSlot, InspectedTimer, Inspection, Judgement, Message as _,
-    MessageKind, Status, Vocabulary,
+    MessageKind, NodeId, Status, Vocabulary,
 };
 use serde::{Deserialize, Serialize};
 
 use super::status::Totals;
+use crate::Standing;
 
 /// What the page needs to know about a protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -64,13 +65,13 @@ pub struct Scene {
     /// Whether the cluster has no supervisor, so that its nodes cannot be killed, paused or started.
     pub is_unsupervised: bool,
     /// The node that a quorum follows.
-    pub leader: Option<u64>,
+    pub leader: Option<NodeId>,
     /// The groups of the injected partition; empty if there is none. A node in several groups is a bridge.
-    pub partition: Vec<BTreeSet<u64>>,
+    pub partition: Vec<BTreeSet<NodeId>>,
     /// The injected link faults.
     pub links: Vec<SceneLink>,
     /// The convicted nodes, each with the number of pieces of evidence against it.
-    pub convicted: BTreeMap<u64, u64>,
+    pub convicted: BTreeMap<NodeId, u64>,
     /// The nodes, sorted by id.
     pub nodes: Vec<SceneNode>,
 }
@@ -79,9 +80,9 @@ pub struct Scene {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SceneLink {
     /// The senders.
-    pub from: BTreeSet<u64>,
+    pub from: BTreeSet<NodeId>,
     /// The receivers.
-    pub to: BTreeSet<u64>,
+    pub to: BTreeSet<NodeId>,
     /// Whether no message of any kind arrives.
     pub is_cut: bool,
     /// The fault in words, such as `from 1 to 2: delayed by 50ms`.
@@ -92,12 +93,11 @@ pub struct SceneLink {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SceneNode {
     /// The node's member id.
-    pub id: u64,
+    pub id: NodeId,
     /// The node's state: `running`, `paused`, `stopped`, `failed`, or `silent` if it should answer and does not.
     pub state: &'static str,
-    /// The node's role as a member: `voter`, another name of a [`MemberRole`](consensusctl_core::MemberRole), or
-    /// `none`; `None` if unknown.
-    pub member_role: Option<String>,
+    /// Whether the node is a member, and in which role; `None` if unknown.
+    pub member_role: Option<Standing>,
     /// The name of the node's attack, if it is an injected adversary.
     pub attack: Option<String>,
     /// The node's disk fault, such as `slow:500`, if it has one.
@@ -123,9 +123,9 @@ pub struct LogView {
     /// The timer's name, the milliseconds until it expires, and the longest time that it is set to.
     pub timer: Option<(String, u64, u64)>,
     /// On a leader, the next index for each peer.
-    pub next: BTreeMap<u64, u64>,
+    pub next: BTreeMap<NodeId, u64>,
     /// The node that the replica has voted for in its epoch.
-    pub voted_for: Option<u64>,
+    pub voted_for: Option<NodeId>,
 }
 
 /// An [`InspectedSlot`] in words.
@@ -146,7 +146,7 @@ pub struct SlotView {
     /// Whether the slot is known not to be on disk yet.
     pub is_unsynced: bool,
     /// For each round of votes, its name and the voters.
-    pub votes: Vec<(String, BTreeSet<u64>)>,
+    pub votes: Vec<(String, BTreeSet<NodeId>)>,
 }
 
 impl LogView {
@@ -171,7 +171,7 @@ impl LogView {
             digest: digest.map(|digest| digest.to_string().chars().take(8).collect()),
             votes: votes
                 .into_iter()
-                .map(|(name, ids)| (name.to_owned(), ids.iter().map(|id| id.0).collect()))
+                .map(|(name, ids)| (name.to_owned(), ids.into_iter().collect()))
                 .collect(),
         };
         let timer = |InspectedTimer { name, left, of }| {
@@ -180,8 +180,8 @@ impl LogView {
         Self {
             slots: inspection.slots.into_iter().map(slot).collect(),
             timer: inspection.timer.map(timer),
-            next: inspection.next.into_iter().map(|(id, index)| (id.0, index.0)).collect(),
-            voted_for: inspection.voted_for.map(|id| id.0),
+            next: inspection.next.into_iter().map(|(id, index)| (id, index.0)).collect(),
+            voted_for: inspection.voted_for,
         }
     }
 }
@@ -211,7 +211,7 @@ pub struct NodeInspection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Charge {
     /// The node that signed the messages.
-    pub accused: u64,
+    pub accused: NodeId,
     /// What the accused node signed, such as `two PREPAREs for view 0, sequence 7`.
     pub charge: String,
     /// The epoch that the charge is about, if any.
@@ -219,20 +219,20 @@ pub struct Charge {
     /// The index that the charge is about, if any.
     pub index: Option<u64>,
     /// The nodes that hold this piece.
-    pub held_by: Vec<u64>,
+    pub held_by: Vec<NodeId>,
     /// The messages that contradict each other: the kind of each, and the names and values of its fields.
     pub messages: Vec<(&'static str, Vec<(&'static str, String)>)>,
 }
 
 impl Charge {
     /// Describes what a piece of evidence proves.
-    pub fn new(judgement: Judgement, held_by: Vec<u64>) -> Self {
+    pub fn new(judgement: Judgement, held_by: Vec<NodeId>) -> Self {
         let messages = judgement.statements.into_iter().map(|statement| {
             let fields = statement.fields.into_iter().map(|(name, value)| (name, value.to_string()));
             (statement.title, fields.collect())
         });
         Self {
-            accused: judgement.accused.0,
+            accused: judgement.accused,
             charge: judgement.charge,
             epoch: judgement.epoch,
             index: judgement.index,
@@ -247,7 +247,7 @@ impl Charge {
 #[serde(default)]
 pub struct KeyQuery {
     /// The node whose own store is read, without asking the others.
-    pub node: u64,
+    pub node: NodeId,
     /// Lists only the keys that begin with this prefix.
     pub prefix: String,
     /// The position of the key whose history is wanted, among the listed keys.

@@ -28,7 +28,7 @@ pub fn is_alarm(why: &str) -> bool {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct NodeStatus {
     /// The id of the reporting node.
-    pub id: u64,
+    pub id: NodeId,
     /// The cluster id in the node's data directory.
     pub cluster_id: u64,
     /// The cluster's name, for display.
@@ -97,7 +97,7 @@ pub struct NodeStatus {
     /// What the node has done since it started.
     pub counters: Totals,
     /// The peers that a partition cuts the node off from.
-    pub blocked: Vec<u64>,
+    pub blocked: Vec<NodeId>,
     /// The attack that the node performs; `None` if it is honest.
     #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
@@ -208,47 +208,65 @@ pub struct ConfigurationReport {
     pub members: Vec<MemberReport>,
     /// The ids of former members, which are never used again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub removed: BTreeSet<u64>,
+    pub removed: BTreeSet<NodeId>,
     /// The public keys that membership changes have set, in hexadecimal: those of members, clients and the operator.
     /// `None` for a client whose key was revoked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub keys: BTreeMap<u64, Option<String>>,
+    pub keys: BTreeMap<NodeId, Option<String>>,
 }
 
 /// A member of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberReport {
     /// The member's node id, which is never reused.
-    pub id: u64,
+    pub id: NodeId,
     /// The member's address, as `host:port`.
     pub address: String,
-    /// The member's role: `voter`, or another name of a [`MemberRole`].
+    /// The member's role.
     #[serde(rename = "standing")]
-    pub member_role: String,
+    pub member_role: MemberRole,
+}
+
+/// Whether a node is a member of its cluster, and in which role. As JSON, a standing is its [name](Self::name).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub enum Standing {
+    /// The configuration does not list the node.
+    #[serde(rename = "none")]
+    NotAMember,
+    /// The node is a member with this role.
+    #[serde(untagged)]
+    Member(MemberRole),
+}
+
+impl Standing {
+    /// The name of the member's role, or `none` for a node that is not a member.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NotAMember => "none",
+            Self::Member(role) => role.name(),
+        }
+    }
 }
 
 impl ConfigurationReport {
     /// The members with this role.
-    pub fn with(&self, member_role: MemberRole) -> impl Iterator<Item = u64> {
-        self.members
-            .iter()
-            .filter(move |member| member.member_role == member_role.name())
-            .map(|member| member.id)
+    pub fn with(&self, member_role: MemberRole) -> impl Iterator<Item = NodeId> {
+        self.members.iter().filter(move |member| member.member_role == member_role).map(|member| member.id)
     }
 
     /// The members that vote now.
-    pub fn voters(&self) -> impl Iterator<Item = u64> {
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> {
         [MemberRole::Voter, MemberRole::Leaving].into_iter().flat_map(|member_role| self.with(member_role))
     }
 
     /// Whether no membership change is in progress.
     pub fn is_settled(&self) -> bool {
-        let settled = [MemberRole::Voter, MemberRole::Learner].map(MemberRole::name);
-        !self.joint && self.members.iter().all(|member| settled.contains(&&*member.member_role))
+        let settled = [MemberRole::Voter, MemberRole::Learner];
+        !self.joint && self.members.iter().all(|member| settled.contains(&member.member_role))
     }
 
     /// A member; `None` if there is none with this id.
-    pub fn get(&self, id: u64) -> Option<&MemberReport> {
+    pub fn get(&self, id: NodeId) -> Option<&MemberReport> {
         self.members.iter().find(|member| member.id == id)
     }
 }
@@ -256,16 +274,16 @@ impl ConfigurationReport {
 impl From<&Configuration> for ConfigurationReport {
     fn from(configuration: &Configuration) -> Self {
         let member = |(id, member): (NodeId, &Member)| MemberReport {
-            id: id.0,
+            id,
             address: member.address.clone(),
-            member_role: member.role().name().to_owned(),
+            member_role: member.role(),
         };
         let members = configuration.members().map(member).collect();
         let of_members = configuration.members().filter_map(|(id, member)| Some((id, Some(member.key?))));
         let keys = of_members
             .chain(configuration.keys.clone())
-            .map(|(id, key)| (id.0, key.map(|key| key.to_string())));
-        let removed = configuration.removed().iter().map(|id| id.0).collect();
+            .map(|(id, key)| (id, key.map(|key| key.to_string())));
+        let removed = configuration.removed().clone();
         Self {
             index: configuration.index.0,
             joint: configuration.is_joint(),

@@ -58,7 +58,7 @@ async fn a_node_reports_its_status() {
     let report = control.status(false).await.unwrap();
     assert_eq!(
         (report.id, report.replica.role.name(), report.replica.leader, report.revision),
-        (1, "leader", Some(1), 2)
+        (NodeId(1), "leader", Some(NodeId(1)), 2)
     );
     assert_eq!(report.digest.unwrap().len(), 64);
     assert_eq!(control.status(true).await.unwrap().digest, None, "a brief report");
@@ -76,7 +76,7 @@ async fn a_partition_is_set_by_ids_and_addresses_and_all_or_nothing() {
         let error = control.set_partition(&[NodeId(3), NodeId(wrong)]).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { message, .. } if message.contains(text)), "{error}");
     }
-    assert_eq!(control.status(true).await.unwrap().blocked, [2], "unchanged");
+    assert_eq!(control.status(true).await.unwrap().blocked, [NodeId(2)], "unchanged");
     let mut raw = raw(&node);
     let by_address = |address: &str| SetPartitionRequest {
         blocked_node_ids: vec![2],

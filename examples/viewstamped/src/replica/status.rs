@@ -29,7 +29,7 @@ impl Replica {
         Status {
             role,
             epoch: self.view.0,
-            leader: leader.map(|id| id.0),
+            leader,
             last: self.log.op_number().0,
             committed: self.commit_number.0,
             applied: self.applied.0,
@@ -43,7 +43,7 @@ impl Replica {
     fn describe_backup(&self, id: NodeId) -> PeerStatus {
         let active = self.is_following(id);
         PeerStatus {
-            id: id.0,
+            id,
             matched: self.acknowledged_by(id).0,
             active,
             state: if active { "following" } else { "silent" }.into(),

@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, Read as _, Write};
 
+use consensusctl_core::NodeId;
 use consensusctl_kv as kv;
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +56,7 @@ struct Line {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     session: Option<kv::SessionTag>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    node: Option<u64>,
+    node: Option<NodeId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     invoked: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -5,6 +5,7 @@ mod jepsen;
 mod rebase;
 pub(crate) mod record;
 
+use consensusctl_core::NodeId;
 use consensusctl_kv::{Change, KvError, Op, Response, SessionTag, WatchRequest};
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +50,7 @@ pub struct Operation {
     /// The consistency that a read requested.
     pub consistency: Consistency,
     /// The node that answered, or the last one that was asked.
-    pub node: Option<u64>,
+    pub node: Option<NodeId>,
     /// When the call began, in microseconds since the run began.
     pub invoked: u64,
     /// When the call returned; `None` if it never did.
@@ -108,7 +109,7 @@ pub struct WatchRecord {
     pub line: usize,
     /// The node that served the watch. Only shown to people.
     #[serde(default)]
-    pub node: Option<u64>,
+    pub node: Option<NodeId>,
     /// The watch's keys and options.
     pub request: WatchRequest,
     /// The revision in the response that confirmed the watch.

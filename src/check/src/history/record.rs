@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use consensusctl_core::NodeId;
 use consensusctl_kv::{Op, SessionTag};
 
 use super::{CallOutcome, Consistency, Fact, Header, History, Operation, WatchRecord};
@@ -73,7 +74,7 @@ impl Recorder {
 
     /// Records that an operation ended; `node` is the node that answered. Call this after the answer has arrived.
     #[expect(clippy::needless_pass_by_value, reason = "a ticket is valid for one completion")]
-    pub fn complete(&self, now: u64, ticket: Ticket, node: Option<u64>, outcome: CallOutcome) {
+    pub fn complete(&self, now: u64, ticket: Ticket, node: Option<NodeId>, outcome: CallOutcome) {
         let mut inner = self.lock();
         if let Some(operation) = inner.open.remove(&ticket.0) {
             inner.history.operations.push(Operation { node, completed: Some(now), outcome, ..operation });

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use consensusctl_core::NodeId;
 use consensusctl_kv::{
     Change, CompactionRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyRange, LeaseOp,
     Op, PutRequest, RangeRequest, Response, Store, TxnOp, TxnRequest,
@@ -162,7 +163,7 @@ impl World {
             session: None,
             op,
             consistency,
-            node: Some(self.rng.random_range(1..=3)),
+            node: Some(NodeId(self.rng.random_range(1..=3))),
             invoked: now,
             completed: Some(returns),
             outcome: CallOutcome::Unknown("timed out".to_owned()),

@@ -12,6 +12,7 @@ use consensusctl_cluster::{
     Connector, FirstStarts, RevisionBump, check_attestation, collect_attestation, node_list, read_backup,
     restore,
 };
+use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 use consensusctl_engine::{Attestation, Backup, BackupOrigin, write_attestation};
 use consensusctl_kv::{RangeRequest, Store};
@@ -54,7 +55,7 @@ pub(crate) enum BackupCommand {
         /// Save what this node has in its memory, without a quorum. This needs the operator's certificate, and the backup
         /// is marked as possibly behind
         #[arg(long, value_name = "NODE", conflicts_with_all = ["user", "kv_key"])]
-        from: Option<u64>,
+        from: Option<NodeId>,
         /// The backup file to write; it must not exist yet
         file: PathBuf,
     },
@@ -184,17 +185,13 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
             "too few nodes have signed the backup in time, so it cannot be proved later that it is genuine",
         );
     }
-    let signers = backup
-        .attestation
-        .iter()
-        .flat_map(|attestation| attestation.signatures.keys())
-        .map(|id| id.0)
-        .collect();
+    let signers =
+        backup.attestation.iter().flat_map(|attestation| attestation.signatures.keys()).copied().collect();
     describe(context, "saved ", file, &backup, &signers)
 }
 
 /// Saves the state of one node, which no quorum confirms.
-async fn save_from(context: &mut Context<'_>, id: u64, timeout: Duration, file: &Path) -> CliResult {
+async fn save_from(context: &mut Context<'_>, id: NodeId, timeout: Duration, file: &Path) -> CliResult {
     let interrupted = interrupted()?;
     let mut cluster = context.cluster().await?;
     let status = cluster.status(true).await?;
@@ -309,7 +306,7 @@ fn describe(
     done: &str,
     file: &Path,
     backup: &Backup<Store>,
-    signers: &BTreeSet<u64>,
+    signers: &BTreeSet<NodeId>,
 ) -> CliResult {
     let Backup { origin, state: store, .. } = backup;
     let first = vec![0].into();

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Subcommand;
 use consensusctl_client::Options;
 use consensusctl_cluster::{ClusterStatus, node_list};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 use consensusctl_kv::{Setting, SettingChange};
 use serde::Serialize;
@@ -98,7 +99,7 @@ struct Row<'a> {
     value: String,
     /// Where the value comes from: `cluster`, `votes` or `file`, which includes defaults.
     source: &'static str,
-    nodes: Vec<u64>,
+    nodes: Vec<NodeId>,
 }
 
 async fn show(context: &mut Context<'_>) -> CliResult {
@@ -139,7 +140,7 @@ fn rows(status: &ClusterStatus) -> Vec<Row<'_>> {
         .into_iter()
         .chain(local.into_iter().map(|(_, name)| name).filter(|name| !shared.contains(name)))
     {
-        let mut values: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+        let mut values: BTreeMap<_, Vec<NodeId>> = BTreeMap::new();
         for report in status.reports() {
             let value = match report.cluster_settings.get(setting) {
                 Some(value) => (value.to_string(), "cluster"),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use consensusctl_cluster::{ChangeProgress, Cluster, DesiredMembers, PendingChange};
-use consensusctl_core::Index;
 use consensusctl_core::text::counted;
+use consensusctl_core::{Index, NodeId};
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::{ConfigurationReport, MemberReport};
 use indicatif::ProgressBar;
@@ -69,13 +69,13 @@ enum MemberCommand {
     Remove {
         /// The members to remove
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
-        ids: Vec<u64>,
+        ids: Vec<NodeId>,
     },
     /// Replace a member with a new one
     Replace {
         /// The member to replace
         #[arg(value_name = "ID", value_parser = parse::member)]
-        old: u64,
+        old: NodeId,
         /// The new member, as ID, ID=HOST:PORT or HOST:PORT [default: the next free id, on this machine]
         #[arg(value_name = "MEMBER", value_parser = new_member)]
         new: Option<NewMember>,
@@ -84,7 +84,7 @@ enum MemberCommand {
     Move {
         /// The member to move
         #[arg(value_name = "ID", value_parser = parse::member)]
-        id: u64,
+        id: NodeId,
         /// Its new address
         #[arg(value_name = "HOST:PORT", value_parser = parse::address)]
         address: String,
@@ -93,26 +93,26 @@ enum MemberCommand {
     Promote {
         /// The learners to promote
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
-        ids: Vec<u64>,
+        ids: Vec<NodeId>,
     },
     /// Set the voters, adding and removing members as needed
     Set {
         /// All desired voters
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
-        ids: Vec<u64>,
+        ids: Vec<NodeId>,
     },
     /// Bring back a member that has lost its data, or whose data is damaged
     Recover {
         /// The member to recover
         #[arg(value_name = "ID", value_parser = parse::member)]
-        id: u64,
+        id: NodeId,
     },
 }
 
 /// A member to add.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct NewMember {
-    id: Option<u64>,
+    id: Option<NodeId>,
     address: Option<String>,
 }
 
@@ -146,7 +146,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResul
 fn plan(
     command: MemberCommand,
     now: &ConfigurationReport,
-    leftovers: &BTreeSet<u64>,
+    leftovers: &BTreeSet<NodeId>,
 ) -> CliResult<DesiredMembers> {
     let mut desired = DesiredMembers::from(now);
     match command {
@@ -189,7 +189,7 @@ fn plan(
 /// `cluster scale`: adds or removes nodes until the cluster has `nodes` voters.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
     let cluster = Cluster::Supervised(context.supervised().await?);
-    let plan = |now: &ConfigurationReport, _: &BTreeSet<u64>| {
+    let plan = |now: &ConfigurationReport, _: &BTreeSet<NodeId>| {
         let mut desired = DesiredMembers::from(now);
         desired.scale(nodes, now)?;
         Ok(desired)
@@ -203,7 +203,7 @@ async fn change(
     mut cluster: Cluster,
     command: &str,
     ChangeOptions { force, if_config, timeout }: ChangeOptions,
-    plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<DesiredMembers>,
+    plan: impl FnOnce(&ConfigurationReport, &BTreeSet<NodeId>) -> CliResult<DesiredMembers>,
 ) -> CliResult {
     let now = &cluster.members().await?;
     let file = cluster.file();
@@ -290,13 +290,13 @@ async fn within(
 }
 
 /// The quorums before, during and after a change of the voters.
-fn quorums(entry: &Entry, now: &ConfigurationReport, desired: &BTreeSet<u64>) -> String {
+fn quorums(entry: &Entry, now: &ConfigurationReport, desired: &BTreeSet<NodeId>) -> String {
     let size = |voters: usize| {
         let voters = voters as u64;
         let faults = counted(entry.max_faults(voters), "fault", "faults");
         format!("{} of {voters} ({faults} tolerated)", entry.quorum(voters))
     };
-    let before: BTreeSet<u64> = now.voters().collect();
+    let before: BTreeSet<NodeId> = now.voters().collect();
     if before == *desired {
         return format!("the voters stay the same; a quorum is {}", size(before.len()));
     }
@@ -317,7 +317,7 @@ fn quorums(entry: &Entry, now: &ConfigurationReport, desired: &BTreeSet<u64>) ->
 async fn recover(
     context: &mut Context<'_>,
     mut cluster: Cluster,
-    id: u64,
+    id: NodeId,
     timeout: Option<Duration>,
 ) -> CliResult {
     let entry = cluster.status(false).await?.entry();
@@ -336,7 +336,7 @@ async fn list(context: &mut Context<'_>, cluster: &mut Cluster) -> CliResult {
         return context.out.document(&members);
     }
     let row = |member: &MemberReport| {
-        vec![member.id.to_string(), member.address.clone(), member.member_role.clone()]
+        vec![member.id.to_string(), member.address.clone(), member.member_role.name().to_owned()]
     };
     context.out.table(&["id", "address", "member"], members.members.iter().map(row).collect())?;
     let change = if members.is_settled() { "" } else { "; a change is in progress" };
@@ -354,22 +354,18 @@ mod tests {
     #[test]
     fn new_members_are_given_by_id_or_address() {
         let parsed = |text| new_member(text).map(|new| (new.id, new.address));
-        assert_eq!(parsed("4"), Ok((Some(4), None)));
-        assert_eq!(parsed("4=b:1"), Ok((Some(4), Some("b:1".to_owned()))));
+        assert_eq!(parsed("4"), Ok((Some(NodeId(4)), None)));
+        assert_eq!(parsed("4=b:1"), Ok((Some(NodeId(4)), Some("b:1".to_owned()))));
         assert_eq!(parsed("b:1"), Ok((None, Some("b:1".to_owned()))));
         assert!(new_member("0").is_err() && new_member("x=b:1").is_err() && new_member("b").is_err());
     }
 
     #[test]
     fn the_quorums_are_explained() {
-        let member = |id| MemberReport {
-            id,
-            member_role: MemberRole::Voter.name().to_owned(),
-            ..MemberReport::default()
-        };
-        let members = [1, 2, 3].map(member).to_vec();
+        let member = |id| MemberReport { id, member_role: MemberRole::Voter, ..MemberReport::default() };
+        let members = [1, 2, 3].map(NodeId).map(member).to_vec();
         let now = ConfigurationReport { index: 7, members, ..ConfigurationReport::default() };
-        let five = BTreeSet::from([1, 2, 3, 4, 5]);
+        let five = NodeId::up_to(5).collect();
         assert_eq!(
             quorums(raft(), &now, &five),
             "a quorum is 2 of 3 (1 fault tolerated) now, and will be 3 of 5 (2 faults tolerated); for a moment in \

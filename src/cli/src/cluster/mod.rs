@@ -22,7 +22,7 @@ use consensusctl_cluster::{
     Adversaries, AdversaryChoice, Boot, ClusterDir, ClusterStatus, Fault, Info, LaunchOptions, Lock,
     NodeState, ObservedNode, Request, SupervisedCluster, UpOutcome, remove,
 };
-use consensusctl_core::Role;
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 use consensusctl_scenario::args::RestartArgs;
 use consensusctl_wal::bytes_on_disk;
@@ -259,7 +259,7 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
             node.address.clone(),
             status::or_dash(node.pid.as_ref()),
             node.state.name().to_owned(),
-            status::or_dash(node.role().map(Role::name).map(|role| vocabulary.role(role)).as_ref()),
+            status::or_dash(node.role().map(|role| vocabulary.role(role)).as_ref()),
             status::or_dash(node.log.as_ref().map(|log| log.display()).as_ref()),
         ]
     });
@@ -402,7 +402,7 @@ struct ClusterRow {
     protocol: String,
     nodes: usize,
     tolerates: u64,
-    malicious: BTreeMap<u64, String>,
+    malicious: BTreeMap<NodeId, String>,
     supervisor: Option<u32>,
     directory: PathBuf,
 }

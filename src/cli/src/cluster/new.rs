@@ -12,6 +12,7 @@ use consensusctl_cluster::config::{
 use consensusctl_cluster::{
     CA_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders, refuse_foreign_ca,
 };
+use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, shell_path};
 use consensusctl_node::wall_time;
 use consensusctl_server::registry;
@@ -180,7 +181,7 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     }
     let known = !args.member.is_empty();
     let members: Addresses = if known {
-        (1..).zip(args.member.iter().map(|(_, address)| address.clone())).collect()
+        (1..).map(NodeId).zip(args.member.iter().map(|(_, address)| address.clone())).collect()
     } else {
         placeholder_addresses(args.nodes.unwrap_or(entry.default_nodes), entry)?
     };
@@ -195,8 +196,8 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         // The nodes choose the quota, because they run on other machines.
         ClusterConfig { quota_bytes: None, ..ClusterConfig::generated(entry) }.store_settings()
     );
-    let unsigned = |members: &[(u64, String)]| -> String {
-        let section = |(id, address): &(u64, String)| {
+    let unsigned = |members: &[(NodeId, String)]| -> String {
+        let section = |(id, address): &(NodeId, String)| {
             format!("[[member]]\nid = {id}\naddress = {}", toml::Value::String(address.clone()))
         };
         members.iter().map(section).collect::<Vec<_>>().join("\n\n")

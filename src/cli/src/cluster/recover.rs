@@ -8,7 +8,7 @@ use clap::Args;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{ClusterDir, Lock, RevisionBump, salvage};
 use consensusctl_core::text::{counted, joined, shell_path};
-use consensusctl_core::{Incomplete, Tally};
+use consensusctl_core::{Incomplete, NodeId, Tally};
 use consensusctl_engine::Salvage;
 use consensusctl_kv::Store;
 use consensusctl_wal::{RealDisk, directory_owner, in_use};
@@ -33,7 +33,7 @@ otherwise, start them again, and use `member recover` for the others.";
 pub(crate) struct RecoverArgs {
     /// Use only the data of this node [default: that of all nodes]
     #[arg(long, value_name = "NODE")]
-    from: Option<u64>,
+    from: Option<NodeId>,
     /// A surviving data directory, whose node may still run; can be repeated [default: those of the cluster on this
     /// machine]
     #[arg(long, value_name = "DIR", conflicts_with = "from")]
@@ -154,8 +154,8 @@ fn candidates(
     context: &Context<'_>,
     dir: Option<&ClusterDir>,
     config: &ClusterConfig,
-    from: Option<u64>,
-) -> CliResult<BTreeMap<u64, PathBuf>> {
+    from: Option<NodeId>,
+) -> CliResult<BTreeMap<NodeId, PathBuf>> {
     let members = config.members.iter().map(|member| member.id);
     if let Some(id) = from.filter(|id| config.member(*id).is_none()) {
         return Err(CliError::usage(format!("the cluster {} has no node {id}", config.name))
@@ -177,7 +177,7 @@ fn candidates(
 }
 
 /// Data directories by their nodes. Two copies of one directory must not count as two nodes of a quorum.
-fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<u64, PathBuf>> {
+fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<NodeId, PathBuf>> {
     let mut owners = BTreeMap::new();
     for dir in dirs {
         let refuse = |why: String| Err(CliError::usage(format!("{} {why}", dir.display())));
@@ -191,7 +191,7 @@ fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<u64, P
                 "belongs to the cluster {found:#018x}, but the configuration is that of {wanted:#018x}"
             ));
         }
-        if let Some(other) = owners.insert(owner.node.0, dir.clone()) {
+        if let Some(other) = owners.insert(owner.node, dir.clone()) {
             return refuse(format!("and {} both belong to node {}", other.display(), owner.node));
         }
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use consensusctl_cluster::{Request, SupervisedCluster, Target};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 
 use crate::inspect::status;
@@ -42,7 +43,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResu
 }
 
 /// Refuses to restart a node that has lost files, unless a quorum still has intact files.
-pub(crate) async fn keep_last_copy(cluster: &mut SupervisedCluster, ids: &BTreeSet<u64>) -> CliResult {
+pub(crate) async fn keep_last_copy(cluster: &mut SupervisedCluster, ids: &BTreeSet<NodeId>) -> CliResult {
     let status = cluster.status(false).await?;
     let Some(id) = status.last_copies().find(|id| ids.contains(id)) else { return Ok(()) };
     Err(CliError::failed(format!(

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use consensusctl_cluster::{
     Cluster, DiskFault, Error, Fault, NodeInfo, NodeState, Roster, Target, node_list,
 };
+use consensusctl_core::NodeId;
 pub(crate) use consensusctl_scenario::args::{DiskArgs, KillArgs, PartitionArgs, TargetArgs};
 
 use crate::{CliResult, Context};
@@ -62,7 +63,7 @@ fn warn_of_silent(context: &mut Context<'_>, cluster: &Cluster) {
 }
 
 /// The chosen cluster and nodes, for a command that needs a supervisor.
-async fn processes(context: &mut Context<'_>, args: &TargetArgs) -> CliResult<(Cluster, BTreeSet<u64>)> {
+async fn processes(context: &mut Context<'_>, args: &TargetArgs) -> CliResult<(Cluster, BTreeSet<NodeId>)> {
     let mut cluster = Cluster::Supervised(context.supervised().await?);
     let ids = cluster.resolve(&args.targets()).await?;
     Ok((cluster, ids))
@@ -105,9 +106,9 @@ fn show_partition(context: &mut Context<'_>, info: &Roster) -> CliResult {
 async fn change(
     context: &mut Context<'_>,
     mut cluster: Cluster,
-    ids: BTreeSet<u64>,
+    ids: BTreeSet<NodeId>,
     unchanged: &str,
-    fault: impl FnOnce(BTreeSet<u64>) -> Fault,
+    fault: impl FnOnce(BTreeSet<NodeId>) -> Fault,
 ) -> CliResult {
     let before = cluster.roster().await?.nodes;
     let mut nodes = cluster.inject(fault(ids.clone())).await?.nodes;

@@ -9,7 +9,7 @@ use consensusctl_cluster::{
     Cluster, HeldEvidence, MAX_EVIDENCE_BYTES, SuspectedNode, VerifiedEvidence, collect_evidence,
 };
 use consensusctl_core::text::{counted, joined};
-use consensusctl_core::{Attack, FieldValue};
+use consensusctl_core::{Attack, FieldValue, NodeId};
 use serde::Serialize;
 
 use crate::shell::files;
@@ -84,12 +84,12 @@ pub(crate) struct VerifyArgs {
 #[derive(Serialize)]
 struct ConvictionRow<'a> {
     id: String,
-    accused: u64,
+    accused: NodeId,
     charge: &'a str,
     epoch: Option<u64>,
     index: Option<u64>,
     provided: Option<&'a str>,
-    held_by: &'a [u64],
+    held_by: &'a [NodeId],
 }
 
 #[derive(Serialize)]
@@ -102,7 +102,7 @@ struct List<'a> {
 /// A Byzantine replica that no other node has detected: it may not have had an opportunity yet.
 #[derive(Serialize)]
 struct UndetectedAdversary<'a> {
-    id: u64,
+    id: NodeId,
     #[serde(rename = "misbehaviour")]
     attack: &'a Attack,
 }
@@ -131,7 +131,7 @@ async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
     let status = cluster.status(false).await?;
     let suspicions = &status.suspicions;
     let detected = |id| {
-        held.iter().any(|held| held.evidence.judgement.accused.0 == id)
+        held.iter().any(|held| held.evidence.judgement.accused == id)
             || suspicions.iter().any(|one| one.id == id)
     };
     let unseen =
@@ -177,7 +177,7 @@ fn conviction_row(held: &HeldEvidence) -> ConvictionRow<'_> {
     let judgement = &held.evidence.judgement;
     ConvictionRow {
         id: held.evidence.id(),
-        accused: judgement.accused.0,
+        accused: judgement.accused,
         charge: &judgement.charge,
         epoch: judgement.epoch,
         index: judgement.index,

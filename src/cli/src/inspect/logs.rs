@@ -9,6 +9,7 @@ use clap::Args;
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{SupervisedCluster, Target};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 
 use crate::shell::files;
@@ -96,7 +97,7 @@ async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<LogFi
     let wanted =
         Target::parse_list(target).map_err(|why| CliError::usage(format!("{why}; or `supervisor`")))?;
     let config = ClusterConfig::load(&dir.config())?;
-    let mut ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
+    let mut ids: Vec<NodeId> = config.members.iter().map(|member| member.id).collect();
     if wanted != [Target::All] {
         let all = ids.clone();
         ids = wanted

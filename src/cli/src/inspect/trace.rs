@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use consensusctl_cluster::{ClusterStatus, EventCollector, EventLimits};
+use consensusctl_core::MessageKind;
 use consensusctl_core::text::counted;
-use consensusctl_core::{MessageKind, NodeId};
 use consensusctl_lab::ui::picture;
 use consensusctl_lab::ui::picture::Caption;
 use consensusctl_server::registry;
@@ -154,7 +154,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
             "record for longer, or under load; it takes the operator's certificate, and no `record_events = false`",
         ));
     }
-    if let Some(leader) = leader.map(NodeId) {
+    if let Some(leader) = leader {
         let leads = Event::new(events[0].at_us, Place::Node(leader), ProtocolFact::AlreadyLeads);
         events.insert(0, leads);
     }

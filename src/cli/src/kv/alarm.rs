@@ -17,7 +17,7 @@ pub(super) enum AlarmCommand {
     Disarm {
         /// Only those about this node; 0 for those about the whole cluster
         #[arg(long, value_name = "ID")]
-        node: Option<u64>,
+        node: Option<NodeId>,
     },
 }
 
@@ -30,7 +30,7 @@ pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output
         AlarmCommand::Disarm { node } => {
             let mut disarmed = Vec::new();
             // The alarm of a full disk cannot be disarmed. It clears when there is space again.
-            for alarm in alarms.into_iter().filter(|alarm| node.is_none_or(|id| id == alarm.member.0)) {
+            for alarm in alarms.into_iter().filter(|alarm| node.is_none_or(|id| id == alarm.member)) {
                 disarmed.extend(client.alarm(AlarmOp::Disarm(alarm)).await?);
             }
             print(out, &disarmed, |alarm| format!("disarmed {}", name(alarm.kind)))?;
@@ -41,7 +41,7 @@ pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output
 
 fn print(out: &mut Output, alarms: &[Alarm], line: impl Fn(&Alarm) -> String) -> CliResult {
     if out.is_json() {
-        let to_json = |alarm: &Alarm| json!({ "alarm": name(alarm.kind), "node": alarm.member.0 });
+        let to_json = |alarm: &Alarm| json!({ "alarm": name(alarm.kind), "node": alarm.member });
         return out.document(&json!({ "alarms": alarms.iter().map(to_json).collect::<Vec<_>>() }));
     }
     alarms.iter().try_for_each(|alarm| out.line(&line(alarm)))

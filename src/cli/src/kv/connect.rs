@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use consensusctl_cluster::config::{ClusterConfig, FIRST_CLIENT, key_file};
+use consensusctl_cluster::config::{ClusterConfig, key_file};
 use consensusctl_cluster::{Access, Connector, keys};
+use consensusctl_core::NodeId;
 use consensusctl_server::registry;
 use tokio::task::JoinSet;
 
@@ -99,7 +100,7 @@ pub(crate) fn with_key(config: &ClusterConfig, file: &Path, access: Access) -> C
     let keys = config.public_keys();
     let owner = keys.iter().find(|(_, key)| **key == secret.public()).map(|(id, _)| *id);
     match owner {
-        Some(id) if id >= FIRST_CLIENT => Ok(Connector::open(config, id, file, access)?),
+        Some(id) if id >= NodeId::FIRST_CLIENT => Ok(Connector::open(config, id, file, access)?),
         owner => {
             let message = match owner {
                 Some(id) => format!("holds the private key of {}, not of a client", keys::owner(id)),
@@ -115,7 +116,7 @@ pub(crate) fn with_key(config: &ClusterConfig, file: &Path, access: Access) -> C
 fn with_named_key(config: &ClusterConfig, access: Access) -> CliResult<Connector> {
     if !config.entry().signs {
         // The key file is never read.
-        return Ok(Connector::open(config, FIRST_CLIENT, Path::new(""), access)?);
+        return Ok(Connector::open(config, NodeId::FIRST_CLIENT, Path::new(""), access)?);
     }
     let named = config.clients.iter().find_map(|client| Some((client.id, client.key_file.as_ref()?)));
     let (id, file) = named.ok_or_else(|| {

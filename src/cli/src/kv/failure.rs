@@ -185,6 +185,8 @@ fn quorum_hint(local: Option<&ClusterDir>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_core::NodeId;
+
     use super::*;
     use crate::Exit;
 
@@ -199,7 +201,7 @@ mod tests {
     fn report(id: u64, why: &[&str], disk_full: bool) -> NodeStatus {
         let why = why.iter().map(|&why| why.to_owned()).collect();
         NodeStatus {
-            id,
+            id: NodeId(id),
             replica: consensusctl_core::Status { why, ..Default::default() },
             disk_full,
             ..NodeStatus::default()

@@ -10,6 +10,7 @@ use consensusctl_cluster::config::{ClusterConfig, Draft, is_valid_name};
 use consensusctl_cluster::{
     CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
 };
+use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 use serde_json::json;
 
@@ -141,7 +142,7 @@ pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliRes
     }
     cluster::certify(&config, dir, &args.terms(true))?;
     let failed = hand_out_certificates(&config, dir).await?;
-    let renewed: Vec<u64> =
+    let renewed: Vec<NodeId> =
         config.members.iter().map(|member| member.id).filter(|id| !failed.contains_key(id)).collect();
     let nodes = counted(config.members.len() as u64, "node", "nodes");
     let text = format!("renewed the certificates of {} of {nodes}", renewed.len());
@@ -161,7 +162,7 @@ pub(crate) async fn revoke(context: &mut Context<'_>, name: &str) -> CliResult {
     context.out.result(&json!({ "client": name, "revoked": count }), &text)
 }
 
-fn all_handed_out(failed: &BTreeMap<u64, String>, config: &ClusterConfig, dir: &Path) -> CliResult {
+fn all_handed_out(failed: &BTreeMap<NodeId, String>, config: &ClusterConfig, dir: &Path) -> CliResult {
     if failed.is_empty() {
         return Ok(());
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use consensusctl_cluster::config::key_file::KeyFileError;
-use consensusctl_cluster::config::{Draft, FIRST_CLIENT, MAX_NODES, key_file, new_cluster_id};
+use consensusctl_cluster::config::{Draft, MAX_NODES, key_file, new_cluster_id};
 use consensusctl_cluster::keys::{file_name, owner};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
@@ -97,7 +97,7 @@ Examples:
     Revoke {
         /// The id of a PBFT client
         #[arg(value_parser = consensusctl_cluster::config::parse_key_owner)]
-        owner: Option<u64>,
+        owner: Option<NodeId>,
         /// The name in the certificates
         #[arg(long, value_name = "NAME", value_parser = certificates::client_name)]
         client: Option<String>,
@@ -118,12 +118,12 @@ pub(crate) struct GenerateArgs {
 }
 
 /// Ids of members, and where they listen.
-pub(crate) type Addresses = Vec<(u64, String)>;
+pub(crate) type Addresses = Vec<(NodeId, String)>;
 
 /// A new key pair, as printed in JSON.
 #[derive(Debug, Serialize)]
 pub(crate) struct KeyPair {
-    id: u64,
+    id: NodeId,
     #[serde(skip_serializing_if = "Option::is_none")]
     address: Option<String>,
     public_key: String,
@@ -143,8 +143,9 @@ impl KeyPairs {
     /// Overwrites nothing.
     pub(crate) fn generate(dir: &Path, members: Addresses, clients: u64) -> CliResult<Self> {
         let members: Vec<_> = members.into_iter().map(|(id, address)| (id, Some(address))).collect();
-        let clients: Vec<_> = (FIRST_CLIENT..FIRST_CLIENT + clients).map(|id| (id, None)).collect();
-        let ids = members.iter().chain(&clients).map(|(id, _)| *id).chain([NodeId::OPERATOR.0]);
+        let clients: Vec<_> =
+            (NodeId::FIRST_CLIENT.0..).take(clients as usize).map(|id| (NodeId(id), None)).collect();
+        let ids = members.iter().chain(&clients).map(|(id, _)| *id).chain([NodeId::OPERATOR]);
         // Check all files before writing the first.
         for file in ids.map(|id| dir.join(file_name(id))) {
             if file.exists() {
@@ -157,7 +158,7 @@ impl KeyPairs {
         }
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created.map_err(|error| CliError::cannot("create", dir, error))?;
-        let operator = generate(dir, vec![(NodeId::OPERATOR.0, None)])?.remove(0);
+        let operator = generate(dir, vec![(NodeId::OPERATOR, None)])?.remove(0);
         Ok(Self { members: generate(dir, members)?, clients: generate(dir, clients)?, operator })
     }
 
@@ -208,7 +209,7 @@ pub(crate) fn placeholder_addresses(nodes: u64, entry: &Entry) -> CliResult<Addr
     if !(1..=MAX_NODES as u64).contains(&nodes) {
         return Err(CliError::usage(format!("a cluster can have 1 to {MAX_NODES} nodes, not {nodes}")));
     }
-    Ok((1..=nodes).map(|id| (id, format!("host-{id}:{}", entry.default_port))).collect())
+    Ok(NodeId::up_to(nodes).map(|id| (id, format!("host-{id}:{}", entry.default_port))).collect())
 }
 
 /// The ids and addresses of the members that get keys, and the cluster's id if the configuration has one.
@@ -242,7 +243,7 @@ fn members(args: &GenerateArgs, file: Option<&Path>) -> CliResult<(Addresses, Op
     Ok((config.members.into_iter().map(|member| (member.id, member.address)).collect(), named_id))
 }
 
-fn generate(dir: &Path, owners: Vec<(u64, Option<String>)>) -> CliResult<Vec<KeyPair>> {
+fn generate(dir: &Path, owners: Vec<(NodeId, Option<String>)>) -> CliResult<Vec<KeyPair>> {
     let generate = |(id, address)| {
         let key_file = dir.join(file_name(id));
         let public_key = key_file::create(&key_file, &owner(id))?.public().to_string();
@@ -280,13 +281,13 @@ mod tests {
     #[test]
     fn the_printed_sections_are_a_valid_configuration_with_matching_keys() {
         let temp = tempfile::tempdir().unwrap();
-        let members = vec![(1, "a:1".to_owned()), (2, "b:1".to_owned())];
+        let members = vec![(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:1".to_owned())];
         let text = KeyPairs::generate(temp.path(), members, 1).unwrap().sections(Path::new(""));
         let config = Draft::parse(&text, Path::new("cluster.toml"), Some(pbft())).unwrap().into_new();
         assert_eq!(config.members[1].address, "b:1");
         for member in &config.members {
             ring(&config, member.id, member.key_file.as_ref().unwrap()).unwrap();
         }
-        ring(&config, FIRST_CLIENT, config.clients[0].key_file.as_ref().unwrap()).unwrap();
+        ring(&config, NodeId::FIRST_CLIENT, config.clients[0].key_file.as_ref().unwrap()).unwrap();
     }
 }

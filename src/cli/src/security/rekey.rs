@@ -5,6 +5,7 @@ use std::path::Path;
 use clap::Args;
 use consensusctl_cluster::config::parse_key_owner;
 use consensusctl_cluster::keys::owner;
+use consensusctl_core::NodeId;
 use serde_json::json;
 
 use crate::{CliResult, Context};
@@ -14,7 +15,7 @@ use crate::{CliResult, Context};
 pub(crate) struct RekeyArgs {
     /// The key's owner: the id of a client, or `operator`
     #[arg(value_parser = parse_key_owner)]
-    owner: u64,
+    owner: NodeId,
 }
 
 pub(crate) async fn add(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
@@ -27,7 +28,7 @@ pub(crate) async fn replace(context: &mut Context<'_>, args: &RekeyArgs) -> CliR
     report(context, args.owner, &file, "the old key is revoked, and the new one")
 }
 
-fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResult {
+fn report(context: &mut Context<'_>, id: NodeId, file: &Path, key: &str) -> CliResult {
     let owner = owner(id);
     if context.out.is_json() {
         return context.out.document(&json!({ "owner": owner, "key_file": file }));
@@ -37,7 +38,7 @@ fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResu
     Ok(())
 }
 
-pub(crate) async fn revoke(context: &mut Context<'_>, id: u64) -> CliResult {
+pub(crate) async fn revoke(context: &mut Context<'_>, id: NodeId) -> CliResult {
     context.cluster().await?.revoke_key(id).await?;
     let owner = owner(id);
     context.out.result(&json!({ "owner": owner, "revoked": true }), &format!("{owner}: the key is revoked"))

@@ -2,7 +2,8 @@
 
 use std::num::NonZeroU16;
 
-use consensusctl_cluster::config::{FIRST_CLIENT, check_address, check_listen_address};
+use consensusctl_cluster::config::{check_address, check_listen_address};
+use consensusctl_core::NodeId;
 pub(crate) use consensusctl_scenario::args::{duration, positive_duration};
 use serde::de::DeserializeOwned;
 
@@ -22,9 +23,9 @@ pub(crate) fn port(text: &str) -> Result<u16, String> {
 }
 
 /// Parses the id of a member.
-pub(crate) fn member(text: &str) -> Result<u64, String> {
-    let id = text.parse().ok().filter(|id| (1..FIRST_CLIENT).contains(id));
-    id.ok_or_else(|| format!("a node's id is a number from 1 to {}", FIRST_CLIENT - 1))
+pub(crate) fn member(text: &str) -> Result<NodeId, String> {
+    let id = text.parse().ok().filter(|id| (NodeId(1)..NodeId::FIRST_CLIENT).contains(id));
+    id.ok_or_else(|| format!("a node's id is a number from 1 to {}", NodeId::FIRST_CLIENT.prev()))
 }
 
 /// Parses JSON. Only for what this program passes to itself.

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
 use consensusctl_cluster::{Access, Cluster, ClusterDir, SupervisedCluster, needs_supervisor, operator_file};
+use consensusctl_core::NodeId;
 
 use super::candidates;
 use crate::{CliError, CliResult, Context};
@@ -290,7 +291,11 @@ impl Context<'_> {
 }
 
 /// The default data directory of a node of this configuration.
-pub(crate) fn default_data_dir(context: &Context<'_>, config: &ClusterConfig, id: u64) -> CliResult<PathBuf> {
+pub(crate) fn default_data_dir(
+    context: &Context<'_>,
+    config: &ClusterConfig,
+    id: NodeId,
+) -> CliResult<PathBuf> {
     let name = context.select.cluster.as_deref().unwrap_or(&config.name);
     Ok(match &config.data_dir {
         Some(dir) => dir.join(format!("node-{id}")),

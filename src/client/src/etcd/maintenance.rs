@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use consensusctl_coordination::{AttemptFailure, Retry};
+use consensusctl_core::NodeId;
 use consensusctl_kv::RangeRequest;
 use consensusctl_net::tls::Revocations;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
@@ -118,7 +119,7 @@ impl Maintenance {
 
     /// Makes `target` the leader. `voters` must be sorted. Under BFT, leadership rotates among the voters, so it passes
     /// through each voter in between.
-    pub async fn move_leader(&self, voters: &[u64], target: u64) -> Result<(), Status> {
+    pub async fn move_leader(&self, voters: &[NodeId], target: NodeId) -> Result<(), Status> {
         let (mut epoch, mut leader) = self.agreed(leadership_at).await?;
         let ahead = |leader| voters.iter().filter(move |id| **id > leader).chain(voters).copied();
         let distance = |leader| ahead(leader).position(|id| id == target);
@@ -143,9 +144,9 @@ impl Maintenance {
 
     /// Asks the leader of `epoch` to transfer its leadership, and returns a later epoch with its leader. A node that lags
     /// behind names another leader, too.
-    async fn transfer(&self, epoch: u64, target_id: u64) -> Result<(u64, u64), Status> {
+    async fn transfer(&self, epoch: u64, target: NodeId) -> Result<(u64, NodeId), Status> {
         self.agreed(|node| async move {
-            match maintenance(node.clone()).move_leader(pb::MoveLeaderRequest { target_id }).await {
+            match maintenance(node.clone()).move_leader(pb::MoveLeaderRequest { target_id: target.0 }).await {
                 Err(refusal) if refusal.code() == Code::PermissionDenied => {
                     let why = "for this, the gateway needs the operator's certificate";
                     Err(Status::permission_denied(format!("{}: {why}", refusal.message())))
@@ -159,7 +160,7 @@ impl Maintenance {
     }
 
     /// Passes a membership change on to one node. Returns the id of the member.
-    pub async fn change(&self, request: &MemberRequest) -> Result<u64, Status> {
+    pub async fn change(&self, request: &MemberRequest) -> Result<NodeId, Status> {
         if self.is_bft {
             return Err(Status::permission_denied(
                 "a membership change needs the operator's signature: use `consensusctl member`",
@@ -177,7 +178,7 @@ impl Maintenance {
             };
             match answer {
                 Err(status) if classify(&status) == AttemptFailure::NotConnected => Err(status),
-                answer => Ok(Response::new(answer)),
+                answer => Ok(Response::new(answer.map(NodeId))),
             }
         };
         let answer = self.nodes.nodes.call(Retry::IfNotExecuted, self.nodes.timeouts(), send).await;
@@ -239,9 +240,9 @@ fn cluster(node: Connection) -> ClusterClient<Connection> {
 }
 
 /// The epoch and its leader, as one node reports them.
-async fn leadership_at(node: Connection) -> Result<(u64, u64), Status> {
+async fn leadership_at(node: Connection) -> Result<(u64, NodeId), Status> {
     let pb::StatusResponse { raft_term, leader, .. } = status(node).await?;
-    if leader == 0 { Err(Status::unavailable("no leader")) } else { Ok((raft_term, leader)) }
+    if leader == 0 { Err(Status::unavailable("no leader")) } else { Ok((raft_term, NodeId(leader))) }
 }
 
 async fn status(node: Connection) -> Result<pb::StatusResponse, Status> {

@@ -1,6 +1,6 @@
 //! Conversions of a node's status, attack and events to and from the messages of `ControlService`.
 
-use consensusctl_core::Attack;
+use consensusctl_core::{Attack, MemberRole, NodeId};
 use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{ConfigurationReport, Event, MemberReport, NodeStatus};
 
@@ -26,17 +26,27 @@ impl From<&NodeInspection> for pb::InspectResponse {
 
 impl From<ConfigurationReport> for pb::Configuration {
     fn from(configuration: ConfigurationReport) -> Self {
-        let member = |MemberReport { id, address, member_role }| pb::Member { id, address, member_role };
+        let member = |MemberReport { id, address, member_role }| pb::Member {
+            id: id.0,
+            address,
+            member_role: member_role.name().to_owned(),
+        };
         let ConfigurationReport { index, joint, members, .. } = configuration;
         Self { index, joint, members: members.into_iter().map(member).collect() }
     }
 }
 
-impl From<pb::Configuration> for ConfigurationReport {
-    fn from(configuration: pb::Configuration) -> Self {
-        let member = |pb::Member { id, address, member_role }| MemberReport { id, address, member_role };
+impl TryFrom<pb::Configuration> for ConfigurationReport {
+    type Error = String;
+
+    fn try_from(configuration: pb::Configuration) -> Result<Self, String> {
+        let member = |pb::Member { id, address, member_role }| match MemberRole::named(&member_role) {
+            Some(member_role) => Ok(MemberReport { id: NodeId(id), address, member_role }),
+            None => Err(format!("node {id} has the unknown role {member_role:?}")),
+        };
         let pb::Configuration { index, joint, members } = configuration;
-        Self { index, joint, members: members.into_iter().map(member).collect(), ..Self::default() }
+        let members = members.into_iter().map(member).collect::<Result<_, _>>()?;
+        Ok(Self { index, joint, members, ..Self::default() })
     }
 }
 

@@ -51,7 +51,7 @@ pub async fn collect_attestation(
 }
 
 /// Checks that enough members of the cluster in `config` have signed a backup, and returns their ids.
-pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Result<BTreeSet<u64>> {
+pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Result<BTreeSet<NodeId>> {
     if backup.origin.cluster_id != config.cluster_id {
         let found = backup.origin.cluster_id;
         let expected = config.cluster_id;
@@ -74,13 +74,12 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
         )?;
     let trusted = trusted_cluster(config);
     let statement = Attestation::statement(config.cluster_id, &backup.digest);
-    let ids = |signers: BTreeSet<NodeId>| signers.into_iter().map(|id| id.0).collect();
     // The file vouches for the keys of its own members, whatever the cluster was like when they signed.
     let adversaries = config.entry().adversaries(config.members.len()).max(config.trusted().min_faults);
-    let current = config.members.iter().filter_map(|member| Some((NodeId(member.id), member.public_key?)));
+    let current = config.members.iter().filter_map(|member| Some((member.id, member.public_key?)));
     let signers = attestation.signers(&statement, &current.collect());
     if signers.len() > adversaries {
-        return Ok(ids(signers));
+        return Ok(signers);
     }
     // Some of the file's members may be learners. The checkpoint has the f of the voters, and only these count from
     // here on.
@@ -105,7 +104,7 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
             format!("the backup is signed by {nodes}, but {adversaries} of the current members may lie");
         return Err(Error::failed(message).hint(older));
     }
-    Ok(ids(signers))
+    Ok(signers)
 }
 
 /// Combines the answers of single replicas, some of which may be Byzantine, into a valid attestation. The configuration

@@ -9,6 +9,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_path;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +29,7 @@ pub struct FirstStarts {
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
     cluster_id: u64,
-    node: u64,
+    node: NodeId,
     /// The member's address for clients. Clients cannot tell two clusters at the same address apart.
     client_address: String,
     restore: Option<Revisions>,
@@ -55,7 +56,7 @@ impl Revisions {
 }
 
 impl Record {
-    fn new(config: &ClusterConfig, node: u64, restore: Option<Revisions>) -> Self {
+    fn new(config: &ClusterConfig, node: NodeId, restore: Option<Revisions>) -> Self {
         let client_address =
             config.member(node).map(|member| member.client_address().to_owned()).unwrap_or_default();
         Self { cluster_id: config.cluster_id, node, client_address, restore }
@@ -74,7 +75,7 @@ impl FirstStarts {
     }
 
     /// Refuses to give a member the empty data of a new cluster if it has had data before.
-    pub fn check_creation(&self, config: &ClusterConfig, node: u64) -> Result<()> {
+    pub fn check_creation(&self, config: &ClusterConfig, node: NodeId) -> Result<()> {
         let new = Record::new(config, node, None);
         self.refuse(
             |earlier| earlier.is_of_same_member(&new),
@@ -87,7 +88,7 @@ impl FirstStarts {
     pub(super) fn check_restore(
         &self,
         config: &ClusterConfig,
-        node: u64,
+        node: NodeId,
         revisions: Revisions,
     ) -> Result<()> {
         let new = Record::new(config, node, Some(revisions));
@@ -111,11 +112,11 @@ impl FirstStarts {
     }
 
     /// Records that a member has the data of a new, empty cluster.
-    pub fn record_creation(&self, config: &ClusterConfig, node: u64) {
+    pub fn record_creation(&self, config: &ClusterConfig, node: NodeId) {
         self.write(&Record::new(config, node, None));
     }
 
-    pub(super) fn record_restore(&self, config: &ClusterConfig, node: u64, revisions: Revisions) {
+    pub(super) fn record_restore(&self, config: &ClusterConfig, node: NodeId, revisions: Revisions) {
         self.write(&Record::new(config, node, Some(revisions)));
     }
 

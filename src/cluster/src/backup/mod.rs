@@ -66,7 +66,7 @@ pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Res
 #[derive(Clone, Debug)]
 pub struct RestoreTarget {
     /// The member's id in the new cluster's configuration.
-    pub id: u64,
+    pub id: NodeId,
     /// The member's data directory, which must be empty or missing.
     pub data_dir: PathBuf,
     /// The file with the member's private key, if the protocol signs.
@@ -120,7 +120,7 @@ pub fn restore(
     for RestoreTarget { id, data_dir, key_file } in targets {
         let keys =
             key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;
-        let member = BootstrapMember { id: NodeId(*id), cluster_id: config.cluster_id, keys };
+        let member = BootstrapMember { id: *id, cluster_id: config.cluster_id, keys };
         let options = WalOptions::with_segment_bytes(config.segment_bytes);
         restore_into(&RealDisk, data_dir, &config.identity_of(*id), backup.digest, || {
             (entry.write_bootstrap)(&mut backup, data_dir, (&member, &bootstrap), options)
@@ -135,11 +135,11 @@ pub fn restore(
 pub fn salvage(
     config: &ClusterConfig,
     supervised: Option<&ClusterDir>,
-    dirs: &BTreeMap<u64, PathBuf>,
+    dirs: &BTreeMap<NodeId, PathBuf>,
     report: SalvageReport<'_, Store>,
 ) -> Option<Salvage<Store>> {
-    let survivor = |(&id, dir): (&u64, &PathBuf)| Survivor {
-        id: NodeId(id),
+    let survivor = |(&id, dir): (&NodeId, &PathBuf)| Survivor {
+        id,
         dir: dir.clone(),
         marker: supervised.map(|cluster| cluster.node_marker(id)).unwrap_or_default(),
         key: config.member(id).and_then(|member| member.public_key),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use consensusctl_core::TrustedCheckpoint;
+use consensusctl_core::{NodeId, TrustedCheckpoint};
 use consensusctl_wal::{RealDisk, replace_file};
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, value};
 
@@ -11,7 +11,7 @@ use super::keys::key_owner;
 use super::{ClusterConfig, ConfigError, Draft, MemberConfig};
 
 /// The id of a member or client, and the string values in its section.
-type Section = (u64, Vec<(&'static str, Option<String>)>);
+type Section = (NodeId, Vec<(&'static str, Option<String>)>);
 
 impl ClusterConfig {
     /// Writes the members and keys of this configuration to the file at `path`, unless that would make it invalid. The
@@ -86,9 +86,9 @@ fn unchanged(path: &Path, why: impl std::fmt::Display) -> ConfigError {
 fn set_sections(document: &mut Table, name: &str, wanted: impl Iterator<Item = Section>) {
     let old = document.get(name).and_then(Item::as_array_of_tables);
     let section = |(id, texts): Section| {
-        let is_same = |table: &&Table| table.get("id").and_then(Item::as_integer) == Some(id as i64);
+        let is_same = |table: &&Table| table.get("id").and_then(Item::as_integer) == Some(id.0 as i64);
         let table = old.into_iter().flatten().find(is_same).cloned();
-        let mut table = table.unwrap_or_else(|| Table::from_iter([("id", id as i64)]));
+        let mut table = table.unwrap_or_else(|| Table::from_iter([("id", id.0 as i64)]));
         for (key, text) in texts {
             set(&mut table, key, text);
         }
@@ -120,11 +120,11 @@ mod tests {
             "# Ours.\ncluster_id = 7\n\n# In the cellar.\n[[member]]\nid = 1\naddress = 'a:1' # by name\n";
         fs::write(&path, format!("{kept}\n[[member]]\nid = 2\naddress = 'b:1'\n")).unwrap();
         let mut config = ClusterConfig::load(&path).unwrap();
-        config.members[1] = MemberConfig::new(3, "c:1");
+        config.members[1] = MemberConfig::new(NodeId(3), "c:1");
         config.update_file(&path).unwrap();
         let expected = format!("{kept}\n[[member]]\nid = 3\naddress = \"c:1\"\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), expected);
-        config.members.push(MemberConfig::new(4, "c:1"));
+        config.members.push(MemberConfig::new(NodeId(4), "c:1"));
         assert_eq!(
             config.update_file(&path).unwrap_err().message,
             "cannot be changed: duplicate address c:1"

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use consensusctl_core::InvalidOption;
 use consensusctl_core::text::counted;
+use consensusctl_core::{InvalidOption, NodeId};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_net::transport::is_wildcard;
 use consensusctl_node::drop_removed_options;
@@ -99,7 +99,7 @@ struct FileClientTls {
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FileMember {
-    id: Spanned<u64>,
+    id: Spanned<NodeId>,
     address: Spanned<String>,
     public_key: Option<Spanned<String>>,
     key_file: Option<Spanned<PathBuf>>,
@@ -373,7 +373,7 @@ fn listed(sections: &[FileMember], keys: &mut KeyReader) -> Result<Vec<MemberCon
     let mut addresses = BTreeSet::new();
     let mut members = Vec::new();
     for section @ FileMember { id, address, public_key, key_file, .. } in sections {
-        if *id.get_ref() == 0 {
+        if *id.get_ref() == NodeId::ZERO {
             return Err(error_at(id, "ids start at 1"));
         }
         if !ids.insert(*id.get_ref()) {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::error::{ParseError, error_at};
-use super::{ClientConfig, ClusterConfig, FIRST_CLIENT, MemberConfig};
+use super::{ClientConfig, ClusterConfig, MemberConfig};
 
 /// The hint for missing keys.
 pub(crate) const MAKE_KEYS: &str = "generate keys with: consensusctl keys generate --config FILE --out DIR";
@@ -22,7 +22,7 @@ const OPERATOR: &str = "operator";
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FileClient {
-    id: Spanned<u64>,
+    id: Spanned<NodeId>,
     public_key: Spanned<String>,
     key_file: Option<Spanned<PathBuf>>,
 }
@@ -71,10 +71,10 @@ impl KeyReader {
         let mut all = Vec::new();
         for FileClient { id, public_key, key_file } in clients {
             let client = *id.get_ref();
-            if client < FIRST_CLIENT {
+            if client < NodeId::FIRST_CLIENT {
                 return Err(error_at(
                     id,
-                    format!("client ids start at {FIRST_CLIENT}; lower ids are for members"),
+                    format!("client ids start at {}; lower ids are for members", NodeId::FIRST_CLIENT),
                 ));
             }
             if !ids.insert(client) {
@@ -92,7 +92,7 @@ impl KeyReader {
     pub(super) fn first_keys(
         &mut self,
         section: &BTreeMap<String, Spanned<String>>,
-    ) -> Result<BTreeMap<u64, PublicKey>, ParseError> {
+    ) -> Result<BTreeMap<NodeId, PublicKey>, ParseError> {
         let mut all = BTreeMap::new();
         for (owner, text) in section {
             let id = parse_key_owner(owner).map_err(|why| error_at(text, why))?;
@@ -103,17 +103,19 @@ impl KeyReader {
 }
 
 /// Parses `operator`, or the id of a client.
-pub fn parse_key_owner(text: &str) -> Result<u64, String> {
+pub fn parse_key_owner(text: &str) -> Result<NodeId, String> {
     if text == OPERATOR {
-        return Ok(NodeId::OPERATOR.0);
+        return Ok(NodeId::OPERATOR);
     }
-    let id = text.parse::<u32>().map(u64::from).ok().filter(|id| *id >= FIRST_CLIENT);
-    id.ok_or_else(|| format!("expected `{OPERATOR}` or the id of a client, which is at least {FIRST_CLIENT}"))
+    let id = text.parse::<u32>().map(|id| NodeId(id.into())).ok().filter(|id| *id >= NodeId::FIRST_CLIENT);
+    id.ok_or_else(|| {
+        format!("expected `{OPERATOR}` or the id of a client, which is at least {}", NodeId::FIRST_CLIENT)
+    })
 }
 
 /// The opposite of [`parse_key_owner`].
-pub(super) fn key_owner(id: u64) -> String {
-    if id == NodeId::OPERATOR.0 { OPERATOR.to_owned() } else { id.to_string() }
+pub(super) fn key_owner(id: NodeId) -> String {
+    if id == NodeId::OPERATOR { OPERATOR.to_owned() } else { id.to_string() }
 }
 
 /// Checks that either all members have a key, or none has one because the keys are not generated yet.
@@ -121,10 +123,11 @@ pub(super) fn check_members(entry: &Entry, members: &[MemberConfig]) -> Result<(
     if !entry.signs {
         return Ok(());
     }
-    if let Some(member) = members.iter().find(|member| member.id >= FIRST_CLIENT) {
+    if let Some(member) = members.iter().find(|member| member.id >= NodeId::FIRST_CLIENT) {
         return Err(format!(
-            "member id {} is too high: ids from {FIRST_CLIENT} on are for clients",
-            member.id
+            "member id {} is too high: ids from {} on are for clients",
+            member.id,
+            NodeId::FIRST_CLIENT
         ));
     }
     let without = members.iter().find(|member| member.public_key.is_none());
@@ -179,13 +182,13 @@ impl ClusterConfig {
     }
 
     /// The public keys of the operator and of all members and clients, by id.
-    pub fn public_keys(&self) -> BTreeMap<u64, PublicKey> {
+    pub fn public_keys(&self) -> BTreeMap<NodeId, PublicKey> {
         let members = self.members.iter().filter_map(|member| Some((member.id, member.public_key?)));
         members.chain(self.other_keys()).collect()
     }
 
     /// The keys that the cluster started with. All later keys are proved from these keys.
-    pub fn bootstrap_keys(&self) -> BTreeMap<u64, PublicKey> {
+    pub fn bootstrap_keys(&self) -> BTreeMap<NodeId, PublicKey> {
         let bootstrap_members =
             if self.bootstrap_members.is_empty() { &self.members } else { &self.bootstrap_members };
         let bootstrap_members =
@@ -195,11 +198,11 @@ impl ClusterConfig {
     }
 
     /// Gives a client or the operator another key. If `key` is `None`, the client is removed.
-    pub(crate) fn set_key(&mut self, id: u64, key: Option<(PublicKey, PathBuf)>) {
+    pub(crate) fn set_key(&mut self, id: NodeId, key: Option<(PublicKey, PathBuf)>) {
         if self.first_keys.is_empty() {
             self.first_keys = self.other_keys().collect();
         }
-        if id == NodeId::OPERATOR.0 {
+        if id == NodeId::OPERATOR {
             self.operator_key = key.map(|(public_key, _)| public_key);
             return;
         }
@@ -212,8 +215,8 @@ impl ClusterConfig {
         self.clients.sort_by_key(|client| client.id);
     }
 
-    fn other_keys(&self) -> impl Iterator<Item = (u64, PublicKey)> + '_ {
-        let operator = self.operator_key.map(|key| (NodeId::OPERATOR.0, key));
+    fn other_keys(&self) -> impl Iterator<Item = (NodeId, PublicKey)> + '_ {
+        let operator = self.operator_key.map(|key| (NodeId::OPERATOR, key));
         self.clients.iter().map(|client| (client.id, client.public_key)).chain(operator)
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use consensusctl_core::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterConfig, MemberConfig, check_address, check_listen_address, host_of, is_valid_name};
@@ -110,7 +111,7 @@ pub enum LogFormat {
 
 impl ClusterConfig {
     /// The settings of a node by name, such as `raft.heartbeat_interval_ms`, in TOML's syntax. Members and keys are left out.
-    pub fn settings_of(&self, id: u64) -> BTreeMap<String, String> {
+    pub fn settings_of(&self, id: NodeId) -> BTreeMap<String, String> {
         // The id may be too large for a table.
         let mut table: toml::Table =
             Self { cluster_id: 1, created_ms: None, ..self.clone() }.to_toml().parse().unwrap_or_default();
@@ -139,7 +140,7 @@ impl ClusterConfig {
 
     /// Takes those settings from `new` that can change while a node runs. Returns the names of the other settings that
     /// differ.
-    pub fn reload(&mut self, new: &Self, id: u64) -> Vec<String> {
+    pub fn reload(&mut self, new: &Self, id: NodeId) -> Vec<String> {
         self.quota_bytes = new.quota_bytes;
         self.history = new.history;
         self.slow_request = new.slow_request;

@@ -59,14 +59,11 @@ const MAX_KEEP_MINUTES: u64 = *Setting::KeepMinutes.range().end();
 /// The default request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The lowest client id. Clients that sign have higher ids than all members.
-pub const FIRST_CLIENT: u64 = NodeId::FIRST_CLIENT.0;
-
 /// A member of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberConfig {
     /// The member's id, starting at 1.
-    pub id: u64,
+    pub id: NodeId,
     /// Where others reach the member, as `host:port`.
     pub address: String,
     /// The member's name and further addresses.
@@ -79,7 +76,7 @@ pub struct MemberConfig {
 
 impl MemberConfig {
     /// A member without a key.
-    pub fn new(id: u64, address: impl Into<String>) -> Self {
+    pub fn new(id: NodeId, address: impl Into<String>) -> Self {
         Self {
             id,
             address: address.into(),
@@ -125,8 +122,8 @@ pub(crate) fn host_of(address: &str) -> &str {
 /// A client that signs its requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientConfig {
-    /// The client's id, starting at [`FIRST_CLIENT`].
-    pub id: u64,
+    /// The client's id, starting at [`NodeId::FIRST_CLIENT`].
+    pub id: NodeId,
     /// The key that verifies the client's signatures.
     pub public_key: PublicKey,
     /// The file with the client's private key, if configured.
@@ -156,7 +153,7 @@ pub struct ClusterConfig {
     /// The clients whose signed requests are accepted, sorted by id. Empty if the protocol does not sign.
     pub clients: Vec<ClientConfig>,
     /// The keys of the clients and of the operator that the cluster started with, if they have changed since.
-    pub first_keys: BTreeMap<u64, PublicKey>,
+    pub first_keys: BTreeMap<NodeId, PublicKey>,
     /// The newest configuration that the operator has verified; `None` until the members or keys first change. See
     /// [`trusted`](Self::trusted).
     pub checkpoint: Option<TrustedCheckpoint>,
@@ -263,9 +260,7 @@ impl ClusterConfig {
     pub fn bootstrap(&self) -> Configuration {
         let bootstrap_members =
             if self.bootstrap_members.is_empty() { &self.members } else { &self.bootstrap_members };
-        Configuration::bootstrap(
-            bootstrap_members.iter().map(|member| (NodeId(member.id), member.address.clone())),
-        )
+        Configuration::bootstrap(bootstrap_members.iter().map(|member| (member.id, member.address.clone())))
     }
 
     /// The trusted checkpoint: the one in the file, or else the bootstrap members.
@@ -297,12 +292,12 @@ impl ClusterConfig {
     }
 
     /// The identity that this member's files record as their owner.
-    pub fn identity_of(&self, id: u64) -> Identity {
-        Identity { cluster_id: self.cluster_id, node: NodeId(id), protocol: self.protocol.to_owned() }
+    pub fn identity_of(&self, id: NodeId) -> Identity {
+        Identity { cluster_id: self.cluster_id, node: id, protocol: self.protocol.to_owned() }
     }
 
     /// The member with this id.
-    pub fn member(&self, id: u64) -> Option<&MemberConfig> {
+    pub fn member(&self, id: NodeId) -> Option<&MemberConfig> {
         self.members.iter().find(|member| member.id == id)
     }
 }
@@ -313,7 +308,8 @@ pub fn new_cluster_id() -> u64 {
 }
 
 fn local_members(host: &str, base_port: u16, count: usize) -> Vec<MemberConfig> {
-    let member = |i| MemberConfig::new(i as u64 + 1, format!("{host}:{}", usize::from(base_port) + i));
+    let member =
+        |i| MemberConfig::new(NodeId::from_position(i), format!("{host}:{}", usize::from(base_port) + i));
     (0..count).map(member).collect()
 }
 

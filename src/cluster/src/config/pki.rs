@@ -66,7 +66,7 @@ struct Server {
 
 impl Pki {
     /// Checks the rules of the section that parsing cannot enforce, for a cluster with these members.
-    pub(super) fn check(&self, mut ids: impl Iterator<Item = u64>) -> std::result::Result<(), String> {
+    pub(super) fn check(&self, mut ids: impl Iterator<Item = NodeId>) -> std::result::Result<(), String> {
         let Members { subject, subjects, .. } = &self.members;
         let clients = self
             .clients
@@ -79,7 +79,7 @@ impl Pki {
             Err(format!("the subject {name:?} is not a name: wildcards are not supported"))
         } else if subject.as_ref().is_some_and(|pattern| pattern.matches(ID).count() != 1) {
             Err(format!("the members' `subject` must contain {ID} once"))
-        } else if let Some(id) = subjects.keys().find(|id| id.parse::<u64>().is_err()) {
+        } else if let Some(id) = subjects.keys().find(|id| id.parse::<NodeId>().is_err()) {
             Err(format!("`{id}` in the members' `subjects` is not an id"))
         } else if subjects.values().map(|name| name.to_ascii_lowercase()).collect::<BTreeSet<_>>().len()
             < subjects.len()
@@ -114,21 +114,21 @@ impl Pki {
     }
 
     /// The files that the host of a node needs.
-    pub(crate) fn files_of(&self, id: u64) -> BTreeSet<PathBuf> {
+    pub(crate) fn files_of(&self, id: NodeId) -> BTreeSet<PathBuf> {
         self.clone().node_paths().map(|path| for_node(path, id)).collect()
     }
 
-    pub(crate) fn member_certificate(&self, id: u64) -> PathBuf {
+    pub(crate) fn member_certificate(&self, id: NodeId) -> PathBuf {
         for_node(&self.members.cert, id)
     }
 
     /// Reads the files of a node.
-    pub(crate) fn read(&self, id: u64) -> Result<CredentialFiles> {
+    pub(crate) fn read(&self, id: NodeId) -> Result<CredentialFiles> {
         let Self { crls, revoked, members, operators, clients, server } = self;
         let public = |path: &PathBuf| read_public(&for_node(path, id));
         let pair = |cert, key| read_pair(&for_node(cert, id), &for_node(key, id));
         let listed =
-            members.subjects.iter().filter_map(|(id, name)| Some((NodeId(id.parse().ok()?), name.clone())));
+            members.subjects.iter().filter_map(|(id, name)| Some((id.parse::<NodeId>().ok()?, name.clone())));
         let subjects = Subjects {
             member_pattern: members.subject.clone(),
             members: listed.collect(),
@@ -185,7 +185,7 @@ impl Pki {
 }
 
 /// A path with the id of a node in place of `{id}`.
-pub fn for_node(path: &Path, id: u64) -> PathBuf {
+pub fn for_node(path: &Path, id: NodeId) -> PathBuf {
     path.to_str().map_or_else(|| path.to_owned(), |path| path.replace(ID, &id.to_string()).into())
 }
 

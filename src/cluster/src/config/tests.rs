@@ -214,7 +214,7 @@ fn written_keys_are_read_back_unchanged() {
         client(1001, 3),
     ];
     let config = signing(&text.concat()).unwrap();
-    assert_eq!(config.public_keys().into_keys().collect::<Vec<_>>(), [1, 2, 1001, 1002]);
+    assert_eq!(config.public_keys().into_keys().collect::<Vec<_>>(), [1, 2, 1001, 1002].map(NodeId));
     assert_eq!(config.members[1].public_key.unwrap().to_string(), key(2));
     assert_eq!(signing(&config.to_toml()).unwrap(), config);
 }

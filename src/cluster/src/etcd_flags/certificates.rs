@@ -111,7 +111,7 @@ impl EtcdFlags {
     pub(super) fn issue_certificates(
         &mut self,
         config: &ClusterConfig,
-        id: u64,
+        id: NodeId,
         dir: &Path,
         state: Option<&StateDir>,
     ) -> Result<()> {
@@ -128,7 +128,7 @@ impl EtcdFlags {
             CertificateAuthority::generate().map_err(|error| cannot_issue(&error))?
         };
         create_private(&dir.join(KEYS))?;
-        let node = ca.issue_to_node(NodeId(id), config.member(id).map(MemberConfig::host));
+        let node = ca.issue_to_node(id, config.member(id).map(MemberConfig::host));
         let files = [
             (CA, ca.certificate().to_owned()),
             (NODE, node.map_err(|error| cannot_issue(&error))?),

@@ -17,7 +17,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use consensusctl_core::DataId;
+use consensusctl_core::{DataId, NodeId};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_node::{new_data_id, wall_time};
 use consensusctl_server::{ApiSettings, registry};
@@ -76,7 +76,7 @@ impl EtcdFlags {
                 config.members = earlier.members;
                 config.created_ms = earlier.created_ms;
                 config.cluster_id = identity.cluster_id;
-                (identity.node.0, None)
+                (identity.node, None)
             }
             None => (self.found(&mut config)?, Some(self.data_id(&config)?)),
         };
@@ -144,7 +144,7 @@ impl EtcdFlags {
         } else {
             config.cluster_id == identity.cluster_id
         };
-        if is_same_cluster && id == identity.node.0 {
+        if is_same_cluster && id == identity.node {
             return Ok(config);
         }
         Err(error.hint("pass the --name, --initial-cluster and --initial-cluster-token of the first start"))
@@ -155,7 +155,7 @@ impl EtcdFlags {
     }
 
     /// Sets the members and the id of the cluster. Returns the id of this member.
-    fn found(&self, config: &mut ClusterConfig) -> Result<u64> {
+    fn found(&self, config: &mut ClusterConfig) -> Result<NodeId> {
         let own = self.text("name");
         let invalid = |why: &str| self.invalid("initial-cluster", why);
         let mut members = BTreeMap::new();
@@ -171,15 +171,15 @@ impl EtcdFlags {
             .keys()
             .position(|name| *name == own)
             .ok_or_else(|| invalid(&format!("it lacks --name={own}")))?;
-        let member = |(id, (name, urls)): (u64, (&&str, &Urls))| {
+        let member = |(id, (name, urls)): (NodeId, (&&str, &Urls))| {
             let mut member = MemberConfig::new(id, urls.reachable());
             member.endpoints.name = Some((*name).to_owned());
             member
         };
-        config.members = (1..).zip(&members).map(member).collect();
+        config.members = (1..).map(NodeId).zip(&members).map(member).collect();
         if members.len() == 1 {
             config.created_ms = Some(wall_time().0);
-            return Ok(1);
+            return Ok(NodeId(1));
         }
         if members.values().any(|urls| urls.uses_tls != listening.uses_tls) {
             return Err(invalid("all its URLs need the scheme of --listen-peer-urls"));
@@ -194,7 +194,7 @@ impl EtcdFlags {
         let digest =
             members.iter().fold(Sha256::new_with_prefix(self.text("initial-cluster-token")), add).finalize();
         config.cluster_id = (digest.first_chunk().copied().map_or(0, u64::from_be_bytes) >> 1).max(1);
-        Ok(id as u64 + 1)
+        Ok(NodeId::from_position(id))
     }
 
     fn bump(&self, config: &ClusterConfig) -> Result<RevisionBump> {
@@ -227,7 +227,7 @@ impl EtcdFlags {
         }
     }
 
-    fn add_addresses(&self, config: &mut ClusterConfig, id: u64) -> Result<()> {
+    fn add_addresses(&self, config: &mut ClusterConfig, id: NodeId) -> Result<()> {
         let both = format!("{},{}", self.text("listen-client-urls"), self.text("listen-client-http-urls"));
         let clients = Urls::parse(&both).map_err(|why| self.invalid("listen-client-urls", why))?;
         let peers = self.urls("listen-peer-urls")?;

@@ -37,7 +37,7 @@ fn members_agree_on_their_ids_whatever_the_order_of_the_list() {
     };
     let (first, cluster) = ids("--name a --initial-cluster a=http://localhost:1,b=http://localhost:2");
     let second = "--name b --initial-cluster b=http://localhost:2,a=http://localhost:1";
-    assert_eq!((first, ids(second)), (1, (2, cluster)));
+    assert_eq!((first, ids(second)), (NodeId(1), (NodeId(2), cluster)));
     assert_ne!(ids(&format!("{second} --initial-cluster-token other")).1, cluster);
 }
 

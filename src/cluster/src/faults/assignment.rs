@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::{fmt, fs};
 
-use consensusctl_core::Attack;
 use consensusctl_core::text::counted;
+use consensusctl_core::{Attack, NodeId};
 use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
 
@@ -25,14 +25,14 @@ pub enum AdversaryChoice {
     None,
     /// The node `id` runs an attack: `attack_kind`, or the protocol's default if that is `None`.
     Node {
-        id: u64,
+        id: NodeId,
         #[serde(rename = "behaviour")]
         attack_kind: Option<String>,
     },
 }
 
 impl AdversaryChoice {
-    fn node(&self) -> Option<(u64, Option<&str>)> {
+    fn node(&self) -> Option<(NodeId, Option<&str>)> {
         match self {
             Self::None => None,
             Self::Node { id, attack_kind } => Some((*id, attack_kind.as_deref())),
@@ -69,7 +69,7 @@ impl fmt::Display for AdversaryChoice {
 /// The Byzantine nodes, each with its attack.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Adversaries(BTreeMap<u64, Attack>);
+pub struct Adversaries(BTreeMap<NodeId, Attack>);
 
 impl Adversaries {
     /// The nodes chosen by the user. Fails if a node does not exist, or if the protocol does not support an attack.
@@ -115,12 +115,12 @@ impl Adversaries {
     }
 
     /// The attack of a node, or `None` if it is honest.
-    pub fn attack(&self, id: u64) -> Option<&Attack> {
+    pub fn attack(&self, id: NodeId) -> Option<&Attack> {
         self.0.get(&id)
     }
 
     /// Sets the attack of a node, or makes it honest if `attack` is `None`.
-    pub(crate) fn set(&mut self, id: u64, attack: Option<Attack>) {
+    pub(crate) fn set(&mut self, id: NodeId, attack: Option<Attack>) {
         match attack {
             Some(attack) => self.0.insert(id, attack),
             None => self.0.remove(&id),
@@ -128,7 +128,7 @@ impl Adversaries {
     }
 
     /// The name of each node's attack.
-    pub fn attacks(&self) -> BTreeMap<u64, String> {
+    pub fn attacks(&self) -> BTreeMap<NodeId, String> {
         self.0.iter().map(|(id, how)| (*id, how.attack_kind.clone())).collect()
     }
 
@@ -163,9 +163,12 @@ mod tests {
     fn adversaries_are_named_with_or_without_an_attack() {
         let adversaries = choose("4,1=silent").unwrap();
         let first = consensusctl_protocols::pbft().attacks[0].name;
-        assert_eq!(adversaries.attacks(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
+        assert_eq!(
+            adversaries.attacks(),
+            [(NodeId(1), "silent".to_owned()), (NodeId(4), first.to_owned())].into()
+        );
         let attack_kind = |id| adversaries.attack(id).map(|how| how.attack_kind.as_str());
-        assert_eq!((attack_kind(1), attack_kind(2)), (Some("silent"), None));
+        assert_eq!((attack_kind(NodeId(1)), attack_kind(NodeId(2))), (Some("silent"), None));
         assert_eq!(choose("none").unwrap().count(), 0);
         for text in ["4", "4=silent", "none"] {
             assert_eq!(text.parse::<AdversaryChoice>().unwrap().to_string(), text);

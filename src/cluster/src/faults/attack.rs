@@ -1,6 +1,6 @@
 //! Completes and checks an [`AttackSpec`].
 
-use consensusctl_core::Attack;
+use consensusctl_core::{Attack, NodeId};
 use consensusctl_server::registry::{Entry, byzantine_protocols};
 use sha2::{Digest, Sha256};
 
@@ -8,15 +8,16 @@ use crate::{AttackSpec, Error, Result};
 
 /// The complete settings of an attack for one node. Fails if the protocol does not support them. Without a seed, a node
 /// makes the same choices in every run of the cluster, but different ones from other nodes.
-pub fn attack_for(spec: &AttackSpec, entry: &Entry, cluster_id: u64, id: u64) -> Result<Attack> {
+pub fn attack_for(spec: &AttackSpec, entry: &Entry, cluster_id: u64, id: NodeId) -> Result<Attack> {
     let default = entry.attacks.first().ok_or_else(|| only_crashes(entry))?.name;
     let attack = spec.complete(default, seed_of(cluster_id, id));
     check(&attack, entry)?;
     Ok(attack)
 }
 
-fn seed_of(cluster_id: u64, id: u64) -> u64 {
-    let hash = Sha256::new().chain_update(cluster_id.to_le_bytes()).chain_update(id.to_le_bytes()).finalize();
+fn seed_of(cluster_id: u64, id: NodeId) -> u64 {
+    let hash =
+        Sha256::new().chain_update(cluster_id.to_le_bytes()).chain_update(id.0.to_le_bytes()).finalize();
     let mut seed = [0; 8];
     seed.copy_from_slice(&hash[..8]);
     // Small enough to stay a number in JSON.
@@ -58,19 +59,24 @@ mod tests {
         let seed = |cluster, id| {
             attack_for(&AttackSpec::always(None), consensusctl_protocols::pbft(), cluster, id).unwrap().seed
         };
-        assert_eq!(seed(7, 4), seed(7, 4));
-        assert!(seed(7, 4) != seed(7, 3) && seed(7, 4) != seed(8, 4));
+        assert_eq!(seed(7, NodeId(4)), seed(7, NodeId(4)));
+        assert!(seed(7, NodeId(4)) != seed(7, NodeId(3)) && seed(7, NodeId(4)) != seed(8, NodeId(4)));
         let attack = AttackSpec { seed: Some(5), ..AttackSpec::always(None) };
-        assert_eq!(attack_for(&attack, consensusctl_protocols::pbft(), 7, 4).unwrap().seed, 5);
+        assert_eq!(attack_for(&attack, consensusctl_protocols::pbft(), 7, NodeId(4)).unwrap().seed, 5);
     }
 
     #[test]
     fn an_unsupported_attack_is_refused_with_a_list_of_alternatives() {
-        let rude =
-            attack_for(&AttackSpec::always(Some("rude".to_owned())), consensusctl_protocols::pbft(), 1, 1)
-                .unwrap_err();
+        let rude = attack_for(
+            &AttackSpec::always(Some("rude".to_owned())),
+            consensusctl_protocols::pbft(),
+            1,
+            NodeId(1),
+        )
+        .unwrap_err();
         assert!(rude.hint.unwrap().contains(consensusctl_protocols::pbft().attacks[1].summary));
-        let raft = attack_for(&AttackSpec::always(None), consensusctl_protocols::raft(), 1, 1).unwrap_err();
+        let raft =
+            attack_for(&AttackSpec::always(None), consensusctl_protocols::raft(), 1, NodeId(1)).unwrap_err();
         assert!(raft.message.contains("tolerates crashes only"), "{raft}");
         assert!(raft.hint.unwrap().contains(consensusctl_protocols::pbft().name));
     }

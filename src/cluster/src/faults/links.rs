@@ -43,8 +43,8 @@ fn of_effect(effect: Effect) -> LinkEffect {
 }
 
 /// The fault that a rule of node `id` stands for.
-pub(crate) fn of_rule(id: u64, rule: Rule, members: &BTreeSet<u64>) -> LinkFault {
-    let to = rule.peer.map_or_else(|| members.clone(), |peer| [peer.0].into());
+pub(crate) fn of_rule(id: NodeId, rule: Rule, members: &BTreeSet<NodeId>) -> LinkFault {
+    let to = rule.peer.map_or_else(|| members.clone(), |peer| [peer].into());
     LinkFault {
         from: [id].into(),
         to,
@@ -54,20 +54,20 @@ pub(crate) fn of_rule(id: u64, rule: Rule, members: &BTreeSet<u64>) -> LinkFault
 }
 
 /// Checks that the links and types of messages exist.
-pub(crate) fn check(fault: &LinkFault, entry: &Entry, members: &BTreeSet<u64>) -> Result<()> {
+pub(crate) fn check(fault: &LinkFault, entry: &Entry, members: &BTreeSet<NodeId>) -> Result<()> {
     let known: Vec<&str> = entry.message_kinds.iter().map(|kind| kind.name).collect();
     Ok(fault.check(entry.name, &known, members)?)
 }
 
 /// The rules of all these faults for messages sent by node `id`.
-pub(crate) fn rules_of(faults: &[LinkFault], id: u64) -> Vec<Rule> {
+pub(crate) fn rules_of(faults: &[LinkFault], id: NodeId) -> Vec<Rule> {
     let mut rules = Vec::new();
     for fault in faults {
         let kinds: Vec<Option<String>> =
             if fault.kinds.is_empty() { vec![None] } else { fault.kinds.iter().cloned().map(Some).collect() };
         for peer in fault.to.iter().filter(|peer| fault.affects(id, **peer)) {
             rules.extend(kinds.iter().map(|kind| Rule {
-                peer: Some(NodeId(*peer)),
+                peer: Some(*peer),
                 direction: Some(Direction::Out),
                 kind: kind.clone(),
                 effect: to_effect(fault.effect),
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     fn fault(from: &[u64], to: &[u64], kinds: &[&str], effect: LinkEffect) -> LinkFault {
-        let ids = |ids: &[u64]| ids.iter().copied().collect();
+        let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
         let kinds = kinds.iter().map(|kind| (*kind).to_owned()).collect();
         LinkFault { from: ids(from), to: ids(to), kinds, effect }
     }
@@ -108,12 +108,12 @@ mod tests {
             rule(3, Some("AppendEntries"), twice),
             rule(3, Some("PreVote"), twice),
         ];
-        assert_eq!(rules_of(&faults, 1), expected);
+        assert_eq!(rules_of(&faults, NodeId(1)), expected);
         assert_eq!(
-            rules_of(&faults, 2),
+            rules_of(&faults, NodeId(2)),
             [rule(1, None, Effect::Drop(1.0)), rule(3, None, Effect::Drop(1.0))]
         );
-        assert_eq!(rules_of(&faults, 3), []);
+        assert_eq!(rules_of(&faults, NodeId(3)), []);
     }
 
     #[test]
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn unknown_links_and_message_types_are_refused() {
-        let members = BTreeSet::from([1, 2, 3]);
+        let members = NodeId::up_to(3).collect();
         for entry in [raft(), pbft()] {
             let kind = entry.message_kinds[0].name;
             let check = |from: &[u64], to: &[u64], kinds: &[&str]| {

@@ -5,10 +5,11 @@ pub(crate) mod assignment;
 pub(crate) mod attack;
 pub(crate) mod links;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 
 /// Ids as a list with a noun, for example `node 1` or `nodes 1, 2, 3`.
-pub fn node_list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
+pub fn node_list<'a>(ids: impl IntoIterator<Item = &'a NodeId>) -> String {
     let list = joined(ids);
     if list.contains(", ") { format!("nodes {list}") } else { format!("node {list}") }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use consensusctl_client::CheckpointStore;
-use consensusctl_core::{Configuration, Digest, Index, NodeId, TrustedCheckpoint, unhex};
+use consensusctl_core::{Configuration, Digest, Index, TrustedCheckpoint, unhex};
 use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterConfig;
@@ -67,7 +67,7 @@ impl CheckpointStore for CheckpointFiles {
 
     fn given(&self) -> Option<(TrustedCheckpoint, Configuration)> {
         let config = ClusterConfig::load(self.config.as_ref()?).ok()?;
-        let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
+        let members = config.members.iter().map(|member| (member.id, member.address.clone()));
         (config.cluster_id == self.cluster_id).then(|| (config.trusted(), Configuration::bootstrap(members)))
     }
 

@@ -10,7 +10,7 @@ use consensusctl_server::ApiSettings;
 use consensusctl_server::registry::{Connect, Entry};
 
 use super::checkpoint_file::CheckpointFiles;
-use crate::config::{ClusterConfig, FIRST_CLIENT};
+use crate::config::ClusterConfig;
 use crate::observe::evidence_file::trusted_cluster;
 use crate::pki::keys;
 use crate::{Access, ClusterDir, Result};
@@ -47,17 +47,17 @@ impl Connector {
     /// A connector to the cluster in this directory. If the protocol signs, it uses the key of this machine's client.
     pub fn to_local(dir: &ClusterDir) -> Result<Self> {
         let config = ClusterConfig::load(&dir.config())?;
-        let file = keys::file_of(&config, dir.path(), FIRST_CLIENT);
+        let file = keys::file_of(&config, dir.path(), NodeId::FIRST_CLIENT);
         let access = Access::of(&config, dir.path())?;
         Ok(Self {
             local: Some(dir.clone()),
-            ..Self::open(&config, FIRST_CLIENT, &file, access)?.following(&dir.config())
+            ..Self::open(&config, NodeId::FIRST_CLIENT, &file, access)?.following(&dir.config())
         })
     }
 
     /// A connector to the cluster of `config` for the client `id`, whose private key is in `file`. If the protocol does
     /// not sign, `id` and `file` are ignored.
-    pub fn open(config: &ClusterConfig, id: u64, file: &Path, access: Access) -> Result<Self> {
+    pub fn open(config: &ClusterConfig, id: NodeId, file: &Path, access: Access) -> Result<Self> {
         let addresses = config.members.iter().map(|member| member.client_address().to_owned()).collect();
         let entry = config.entry();
         let any_node = Self {
@@ -66,12 +66,12 @@ impl Connector {
             ..Self::to_any_node(addresses, access)
         };
         let Some(connect) = entry.connect else { return Ok(any_node) };
-        let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
+        let members = config.members.iter().map(|member| (member.id, member.address.clone()));
         let quorum = QuorumConfig {
             cluster_id: config.cluster_id,
             members: members.collect(),
             bootstrap: config.bootstrap(),
-            id: NodeId(id),
+            id,
             keys: keys::ring(config, id, file)?,
             checkpoints: None,
             votes: entry.max_faults(config.members.len() as u64) as usize + 1,
@@ -120,10 +120,10 @@ impl Connector {
     /// Claims to be the client `id` but signs with this key, which may belong to another client. Has no effect if
     /// clients do not sign.
     #[must_use]
-    pub fn impersonating(mut self, id: u64, secret: SecretKey) -> Self {
+    pub fn impersonating(mut self, id: NodeId, secret: SecretKey) -> Self {
         if let Some((_, QuorumConfig { id: name, keys, .. })) = &mut self.quorum {
             let public = keys.ids().filter_map(|id| Some((id, *keys.public(id)?))).collect();
-            *name = NodeId(id);
+            *name = id;
             *keys = Keys::new(secret, public);
         }
         self
@@ -150,8 +150,8 @@ impl Connector {
     }
 
     /// The id of the client, if clients have ids.
-    pub fn client(&self) -> Option<u64> {
-        self.quorum.as_ref().map(|(_, quorum)| quorum.id.0)
+    pub fn client(&self) -> Option<NodeId> {
+        self.quorum.as_ref().map(|(_, quorum)| quorum.id)
     }
 
     /// How many nodes must agree on an answer.

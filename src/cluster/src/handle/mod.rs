@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use consensusctl_client::{ControlClient, Error as ClientError};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
 use consensusctl_telemetry::NodeStatus;
 
@@ -164,7 +165,7 @@ impl Cluster {
             ))
             .hint("name nodes of only one cluster"));
         }
-        let mut addresses: BTreeMap<u64, String> = members.into_iter().collect();
+        let mut addresses: BTreeMap<NodeId, String> = members.into_iter().collect();
         // An address that worked from here is better than the one that the members use among themselves.
         addresses.extend(found.iter().map(|(endpoint, (report, _))| (report.id, (*endpoint).clone())));
         let roster = Roster::unsupervised(report.cluster_name, report.protocol, report.cluster_id, addresses);
@@ -211,7 +212,7 @@ impl Cluster {
     }
 
     /// The ids of the nodes that `targets` name. Waits a few seconds for a leader if a target needs one.
-    pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
+    pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<NodeId>> {
         let status = if targets.iter().any(|target| target.is_role())
             && let Ok(status) = self.wait(&[Condition::Leader], LEADER_TIMEOUT).await
         {
@@ -247,7 +248,7 @@ impl Cluster {
             let status = self.status(false).await?;
             let failed =
                 status.nodes.iter().filter(|node| node.quarantine().is_some() && !node.has_lost_files());
-            let ids: BTreeSet<u64> = failed.map(|node| node.id).collect();
+            let ids: BTreeSet<NodeId> = failed.map(|node| node.id).collect();
             if !ids.is_empty() {
                 let restart = Fault::Restart { ids, rolling: false };
                 done.push(restart.to_string());
@@ -258,7 +259,7 @@ impl Cluster {
     }
 }
 
-type MemberAddresses = Vec<(u64, String)>;
+type MemberAddresses = Vec<(NodeId, String)>;
 
 async fn identify(client: &ControlClient) -> std::result::Result<(NodeStatus, MemberAddresses), String> {
     let explain = |error: ClientError| match error {

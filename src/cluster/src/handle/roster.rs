@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use consensusctl_core::NodeId;
 use consensusctl_telemetry::NodeStatus;
 use serde::Serialize;
 
@@ -48,7 +49,7 @@ impl Roster {
         name: String,
         protocol: String,
         cluster_id: u64,
-        members: impl IntoIterator<Item = (u64, String)>,
+        members: impl IntoIterator<Item = (NodeId, String)>,
     ) -> Self {
         let node = |(id, address)| NodeInfo { id, address, ..NodeInfo::default() };
         let mut nodes: Vec<NodeInfo> = members.into_iter().map(node).collect();
@@ -58,13 +59,13 @@ impl Roster {
     }
 
     /// The ids of all nodes.
-    pub fn ids(&self) -> BTreeSet<u64> {
+    pub fn ids(&self) -> BTreeSet<NodeId> {
         self.nodes.iter().map(|node| node.id).collect()
     }
 
     /// The commands that end all faults and attacks, and let all nodes run.
     pub fn healing(&self) -> Vec<Fault> {
-        let with = |is: &dyn Fn(&NodeInfo) -> bool| -> BTreeSet<u64> {
+        let with = |is: &dyn Fn(&NodeInfo) -> bool| -> BTreeSet<NodeId> {
             self.nodes.iter().filter(|node| is(node)).map(|node| node.id).collect()
         };
         let down = |node: &NodeInfo| matches!(node.state, NodeState::Stopped | NodeState::Failed);
@@ -91,7 +92,7 @@ impl Roster {
     /// Checks that an answer came from node `id` of this cluster.
     pub(crate) fn recognize(
         &self,
-        id: u64,
+        id: NodeId,
         answer: Result<NodeStatus, String>,
     ) -> Result<NodeStatus, String> {
         let report = answer?;

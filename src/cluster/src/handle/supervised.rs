@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use consensusctl_core::NodeId;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
@@ -127,7 +128,7 @@ impl SupervisedCluster {
     }
 
     /// The ids of the nodes that `targets` name. See [`Cluster::resolve`].
-    pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
+    pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<NodeId>> {
         Cluster::Supervised(self.clone()).resolve(targets).await
     }
 
@@ -137,24 +138,24 @@ impl SupervisedCluster {
     }
 
     /// Kills nodes and leaves them down.
-    pub async fn kill(&self, ids: BTreeSet<u64>, signal: KillSignal) -> Result<Info> {
+    pub async fn kill(&self, ids: BTreeSet<NodeId>, signal: KillSignal) -> Result<Info> {
         self.inject(Fault::Kill { ids, signal }).await
     }
 
     /// Freezes nodes.
-    pub async fn pause(&self, ids: BTreeSet<u64>) -> Result<Info> {
+    pub async fn pause(&self, ids: BTreeSet<NodeId>) -> Result<Info> {
         self.inject(Fault::Pause { ids }).await
     }
 
     /// Resumes paused nodes.
-    pub async fn resume(&self, ids: BTreeSet<u64>) -> Result<Info> {
+    pub async fn resume(&self, ids: BTreeSet<NodeId>) -> Result<Info> {
         self.inject(Fault::Resume { ids }).await
     }
 
     /// Stops nodes that are running, then starts them.
     pub async fn restart(
         &self,
-        ids: BTreeSet<u64>,
+        ids: BTreeSet<NodeId>,
         rolling: bool,
         progress: impl FnMut(&str),
     ) -> Result<Info> {
@@ -177,18 +178,18 @@ impl SupervisedCluster {
     }
 
     /// Replaces the disk fault of nodes.
-    pub async fn disk(&self, ids: BTreeSet<u64>, fault: DiskFault) -> Result<Info> {
+    pub async fn disk(&self, ids: BTreeSet<NodeId>, fault: DiskFault) -> Result<Info> {
         self.inject(Fault::Disk { ids, fault }).await
     }
 
     /// Restarts a node that has lost its data, with an empty data directory.
-    pub async fn recover(&self, id: u64, progress: impl FnMut(&str)) -> Result<Info> {
+    pub async fn recover(&self, id: NodeId, progress: impl FnMut(&str)) -> Result<Info> {
         self.call(Request::Recover { id }, progress).await
     }
 
     /// Sets the attack of running nodes, or makes nodes honest if `attack` is `None`. This also applies after
     /// restarts.
-    pub async fn set_attack(&self, ids: BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<Info> {
+    pub async fn set_attack(&self, ids: BTreeSet<NodeId>, attack: Option<AttackSpec>) -> Result<Info> {
         self.inject(Fault::SetAttack { ids, attack }).await
     }
 

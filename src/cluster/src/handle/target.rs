@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 
 use crate::{ClusterStatus, Error, NodeState, Result, Target};
@@ -12,7 +13,7 @@ pub(crate) fn resolve(
     targets: &[Target],
     status: &ClusterStatus,
     command: &dyn Fn(String) -> String,
-) -> Result<BTreeSet<u64>> {
+) -> Result<BTreeSet<NodeId>> {
     let nodes: Vec<_> = status.nodes.iter().map(|node| (node.id, node.state == NodeState::Running)).collect();
     let words = status.entry().vocabulary;
     match Target::resolve(targets, &nodes, status.leader) {
@@ -42,7 +43,7 @@ mod tests {
     use super::*;
     use crate::observe::status::samples::{Known, assessed, node};
 
-    fn ids(text: &str, status: &ClusterStatus) -> Result<Vec<u64>> {
+    fn ids(text: &str, status: &ClusterStatus) -> Result<Vec<NodeId>> {
         let targets = Target::parse_list(text).map_err(Error::usage)?;
         resolve(&targets, status, &|words| words).map(|ids| ids.into_iter().collect())
     }
@@ -54,13 +55,13 @@ mod tests {
     #[test]
     fn targets_are_resolved_by_id_and_role() {
         let status = status_of((1..=5).map(|id| node(id, Some(2))).collect());
-        assert_eq!(ids("3", &status).unwrap(), [3]);
-        assert_eq!(ids("leader", &status).unwrap(), [2]);
-        assert_eq!(ids("primary,1", &status).unwrap(), [1, 2]);
-        assert_eq!(ids("follower", &status).unwrap(), [5]);
-        assert_eq!(ids("backup", &status).unwrap(), [5]);
-        assert_eq!(ids("follower,follower", &status).unwrap(), [4, 5]);
-        assert_eq!(ids("all", &status).unwrap(), [1, 2, 3, 4, 5]);
+        assert_eq!(ids("3", &status).unwrap(), [NodeId(3)]);
+        assert_eq!(ids("leader", &status).unwrap(), [NodeId(2)]);
+        assert_eq!(ids("primary,1", &status).unwrap(), [1, 2].map(NodeId));
+        assert_eq!(ids("follower", &status).unwrap(), [NodeId(5)]);
+        assert_eq!(ids("backup", &status).unwrap(), [NodeId(5)]);
+        assert_eq!(ids("follower,follower", &status).unwrap(), [4, 5].map(NodeId));
+        assert_eq!(ids("all", &status).unwrap(), [1, 2, 3, 4, 5].map(NodeId));
     }
 
     #[test]

@@ -44,18 +44,18 @@ pub struct UnsupervisedCluster {
     /// The newest members that the cluster's nodes have reported.
     members: ConfigurationReport,
     /// The members that did not answer at their listed address, and have another address.
-    moved: BTreeSet<u64>,
+    moved: BTreeSet<NodeId>,
     /// The former members that did not answer last time.
-    gone: BTreeSet<u64>,
+    gone: BTreeSet<NodeId>,
     partition: Partition,
     /// The faults of the nodes in laboratory mode that answered last time.
-    faults: BTreeMap<u64, NodeFaults>,
-    silent: BTreeSet<u64>,
+    faults: BTreeMap<NodeId, NodeFaults>,
+    silent: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct NodeFaults {
-    blocked: Vec<u64>,
+    blocked: Vec<NodeId>,
     links: Vec<LinkFault>,
     disk: DiskFault,
     attack: Option<Attack>,
@@ -86,7 +86,7 @@ impl UnsupervisedCluster {
     }
 
     /// The nodes whose faults are unknown, because they did not answer last time.
-    pub fn silent(&self) -> &BTreeSet<u64> {
+    pub fn silent(&self) -> &BTreeSet<NodeId> {
         &self.silent
     }
 
@@ -100,9 +100,9 @@ impl UnsupervisedCluster {
             .iter()
             .filter(|node| !self.moved.contains(&node.id))
             .map(|node| (node.id, &node.address));
-        let addresses: BTreeMap<u64, &String> =
+        let addresses: BTreeMap<NodeId, &String> =
             members.chain(listed).filter(|(id, _)| !self.gone.contains(id)).collect();
-        let node = |(id, address): (u64, &String)| {
+        let node = |(id, address): (NodeId, &String)| {
             let NodeFaults { disk, attack, .. } = self.faults.get(&id).cloned().unwrap_or_default();
             NodeInfo { id, address: address.clone(), disk, attack, ..NodeInfo::default() }
         };
@@ -267,11 +267,11 @@ impl UnsupervisedCluster {
     }
 
     /// Applies a fault to `roster`, and returns the nodes that must carry it out.
-    fn plan(&self, fault: Fault, status: &ClusterStatus, roster: &mut Roster) -> Result<BTreeSet<u64>> {
+    fn plan(&self, fault: Fault, status: &ClusterStatus, roster: &mut Roster) -> Result<BTreeSet<NodeId>> {
         let entry = status.entry();
         let all = roster.ids();
         // Nodes that are down or refuse faults have none to remove.
-        let accepting: BTreeSet<u64> = self.faults.keys().copied().collect();
+        let accepting: BTreeSet<NodeId> = self.faults.keys().copied().collect();
         Ok(match fault {
             Fault::Partition(partition) => {
                 // One end suffices to cut a link.
@@ -326,9 +326,7 @@ pub(crate) async fn hand_faults(
     let hand = async {
         let client = access.control_client(&node.address)?.with_timeout(INJECT_TIMEOUT);
         if let Some(partition) = partition {
-            client
-                .set_partition(&partition.blocked(node.id).into_iter().map(NodeId).collect::<Vec<_>>())
-                .await?;
+            client.set_partition(&partition.blocked(node.id).into_iter().collect::<Vec<_>>()).await?;
         }
         client.set_link_faults(&rules_of(links, node.id)).await?;
         client.set_misbehaviour(node.attack.as_ref()).await?;
@@ -349,8 +347,8 @@ mod tests {
         let listed = (&ClusterConfig::defaults(pbft())).into();
         let mut cluster = UnsupervisedCluster::new(listed, Access::default(), None);
         let report = |index, ids: [u64; 4], removed: &[u64]| {
-            let members = ids.map(|id| MemberReport { id, ..MemberReport::default() }).into();
-            let removed = removed.iter().copied().collect();
+            let members = ids.map(|id| MemberReport { id: NodeId(id), ..MemberReport::default() }).into();
+            let removed = removed.iter().copied().map(NodeId).collect();
             let configuration =
                 ConfigurationReport { index, members, removed, ..ConfigurationReport::default() };
             NodeStatus { configuration, ..NodeStatus::default() }
@@ -360,7 +358,7 @@ mod tests {
         let forged = report(7, [3, 6, 7, 8], &[1, 2]);
         let mut after = |reports: &[&NodeStatus]| {
             cluster.follow_members(reports);
-            cluster.members.members.iter().map(|member| member.id).collect::<Vec<_>>()
+            cluster.members.members.iter().map(|member| member.id.0).collect::<Vec<_>>()
         };
         assert_eq!(after(&[&old, &old, &forged, &new]), [1, 2, 3, 4]);
         assert_eq!(after(&[&old, &new, &forged, &new]), [1, 2, 3, 5]);

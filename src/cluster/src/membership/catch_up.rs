@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use consensusctl_core::Receiving;
 use consensusctl_core::text::counted;
+use consensusctl_core::{NodeId, Receiving};
 use indicatif::HumanBytes;
 use tokio::time::Instant;
 
@@ -13,7 +13,7 @@ use crate::ObservedNode;
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpEstimator {
     /// By node and snapshot: how many pieces or entries were missing at the first poll, and when that was.
-    first: BTreeMap<(u64, Option<u64>), (u64, Instant)>,
+    first: BTreeMap<(NodeId, Option<u64>), (u64, Instant)>,
 }
 
 impl CatchUpEstimator {
@@ -23,7 +23,7 @@ impl CatchUpEstimator {
         Some(self.describe(node.id, behind, node.replica()?.receiving, Instant::now()))
     }
 
-    fn describe(&mut self, id: u64, behind: u64, snapshot: Option<Receiving>, now: Instant) -> String {
+    fn describe(&mut self, id: NodeId, behind: u64, snapshot: Option<Receiving>, now: Instant) -> String {
         let mut parts = vec![format!("{} behind", counted(behind, "entry", "entries"))];
         let mut missing = behind;
         if let Some(Receiving { bytes, pieces, total, .. }) = snapshot {
@@ -57,7 +57,7 @@ mod tests {
                 pieces,
                 total: 50,
             });
-            catch_up.describe(4, behind, snapshot, start + Duration::from_secs(seconds))
+            catch_up.describe(NodeId(4), behind, snapshot, start + Duration::from_secs(seconds))
         };
         assert_eq!(at(0, 900, Some(10)), "900 entries behind, has 10.00 MiB of a snapshot (20 %)");
         assert_eq!(

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use consensusctl_coordination::{DesiredMembers, InvalidEdit};
-use consensusctl_core::MembershipRequest;
 use consensusctl_core::text::joined;
+use consensusctl_core::{MembershipRequest, NodeId};
 use consensusctl_telemetry::ConfigurationReport;
 use serde::{Deserialize, Serialize};
 
@@ -39,17 +39,17 @@ impl ClusterStatus {
             return Err(Error::usage(format!("node {id} was removed, and its id cannot be used again"))
                 .hint(format!("the next free id is {}", desired.next_id(now))));
         }
-        let before: BTreeSet<u64> = now.voters().collect();
+        let before: BTreeSet<NodeId> = now.voters().collect();
         let after = desired.voters();
-        let is_down = |id: &u64| self.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
+        let is_down = |id: &NodeId| self.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
         // The evidence is not checked here, so an adversary must not be its only witness. Honest replicas pass it on at
         // once.
         let adversaries = self.entry().adversaries(before.len());
         let is_convicted =
-            |id: &u64| self.convicted.iter().any(|one| one.id == *id && one.held_by.len() > adversaries);
-        let faulty: BTreeSet<u64> =
+            |id: &NodeId| self.convicted.iter().any(|one| one.id == *id && one.held_by.len() > adversaries);
+        let faulty: BTreeSet<NodeId> =
             before.iter().copied().filter(|id| is_down(id) || is_convicted(id)).collect();
-        let spare = |voters: &BTreeSet<u64>| {
+        let spare = |voters: &BTreeSet<NodeId>| {
             self.entry().max_faults(voters.len() as u64).checked_sub((voters & &faulty).len() as u64)
         };
         let staying = &after & &faulty;
@@ -95,8 +95,8 @@ impl PendingChange {
         desired: &DesiredMembers,
     ) -> Result<()> {
         let MembershipRequest { set, remove, .. } = desired.change(now, None);
-        let members = set.into_iter().map(|member| (member.id.0, (member.address, member.votes))).collect();
-        let removed = remove.iter().map(|id| id.0).chain(desired.removed.iter().copied()).collect();
+        let members = set.into_iter().map(|member| (member.id, (member.address, member.votes))).collect();
+        let removed = remove.iter().copied().chain(desired.removed.iter().copied()).collect();
         let pending = Self { command: command.to_owned(), difference: DesiredMembers { members, removed } };
         replace(&Self::file(config), &serde_json::to_string(&pending).unwrap_or_default())
     }
@@ -120,7 +120,7 @@ impl PendingChange {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_core::Conviction;
+    use consensusctl_core::{Conviction, MemberRole};
     use consensusctl_protocols::pbft;
     use consensusctl_telemetry::MemberReport;
 
@@ -128,11 +128,11 @@ mod tests {
     use crate::Partition;
     use crate::observe::status::samples as status;
 
-    fn members(roles: &[(u64, &str)]) -> ConfigurationReport {
-        let member = |(id, member_role): &(u64, &str)| MemberReport {
-            id: *id,
+    fn members(roles: &[(u64, MemberRole)]) -> ConfigurationReport {
+        let member = |(id, member_role): &(u64, MemberRole)| MemberReport {
+            id: NodeId(*id),
             address: format!("127.0.0.1:{}", 5000 + id),
-            member_role: (*member_role).to_owned(),
+            member_role: *member_role,
         };
         ConfigurationReport {
             index: 7,
@@ -143,13 +143,13 @@ mod tests {
 
     #[test]
     fn an_adversary_cannot_prevent_its_removal_by_accusing_the_others() {
-        let now = members(&[1, 2, 3, 4].map(|id| (id, "voter")));
+        let now = members(&[1, 2, 3, 4].map(|id| (id, MemberRole::Voter)));
         let mut desired = DesiredMembers::from(&now);
-        desired.remove(4).unwrap();
+        desired.remove(NodeId(4)).unwrap();
         let is_allowed = |witnesses: &[usize]| {
             let mut nodes: Vec<_> = (1..=4).map(|id| status::node(id, Some(1))).collect();
             for id in witnesses {
-                let conviction = Conviction { id: 2, pieces: 1, newest: String::new() };
+                let conviction = Conviction { id: NodeId(2), pieces: 1, newest: String::new() };
                 status::report(&mut nodes[id - 1]).replica.convicted.push(conviction);
             }
             status::assessed(pbft(), nodes, Partition::default()).check_change(&desired, &now, true).is_ok()
@@ -161,12 +161,12 @@ mod tests {
     fn an_interrupted_command_adds_the_same_node_again() {
         let temp = tempfile::tempdir().unwrap();
         let config = temp.path().join("cluster.toml");
-        let before = members(&[(1, "voter"), (2, "voter")]);
+        let before = members(&[(1, MemberRole::Voter), (2, MemberRole::Voter)]);
         let mut desired = DesiredMembers::from(&before);
-        desired.remove(2).unwrap();
+        desired.remove(NodeId(2)).unwrap();
         desired.add(None, None, true, &before).unwrap();
         PendingChange::begin(&config, "replace 2", &before, &desired).unwrap();
-        let now = members(&[(1, "voter"), (2, "learner"), (3, "voter")]);
+        let now = members(&[(1, MemberRole::Voter), (2, MemberRole::Learner), (3, MemberRole::Voter)]);
         assert_eq!(PendingChange::resume(&config, "replace 2", &now).unwrap().members, desired.members);
         assert_eq!(PendingChange::resume(&config, "replace 1", &now), None);
         PendingChange::end(&config).unwrap();

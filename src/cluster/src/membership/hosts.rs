@@ -9,7 +9,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::text::shell_path;
-use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipRequest};
+use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipRequest, NodeId};
 
 use crate::config::{ClusterConfig, Endpoints, MemberConfig};
 use crate::os::files::{create_private, remove_if_there};
@@ -46,7 +46,7 @@ pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
 
 /// The files that the host of a node may need, relative to the directory of the configuration `file`. The configuration
 /// file comes first.
-pub fn host_files(config: &ClusterConfig, file: &Path, id: u64) -> Vec<PathBuf> {
+pub fn host_files(config: &ClusterConfig, file: &Path, id: NodeId) -> Vec<PathBuf> {
     let dir = std::path::absolute(file).unwrap_or_default().with_file_name("");
     let below = |path: PathBuf| {
         Some(path.strip_prefix(&dir).ok().filter(|it| it.iter().all(|part| part != ".."))?.to_owned())
@@ -65,7 +65,7 @@ pub fn host_files(config: &ClusterConfig, file: &Path, id: u64) -> Vec<PathBuf> 
 }
 
 /// What an operator has to do to start a node that joins.
-pub(crate) fn how_to_join(config: &Path, id: u64) -> String {
+pub(crate) fn how_to_join(config: &Path, id: NodeId) -> String {
     format!(
         "copy {} to the host of node {id} with `scp -r`, and run in it `node install --join`, or: consensusctl node --id {id} --config {} --join",
         host_folder(config, id).display(),
@@ -81,19 +81,19 @@ impl Cluster {
         let before = config.members.clone();
         config.keep_bootstrap_members();
         for DesiredMember { id, address, .. } in &change.set {
-            let known = config.member(id.0).cloned();
+            let known = config.member(*id).cloned();
             let address = address.clone().or_else(|| known.as_ref().map(|known| known.address.clone()));
             let address = address.ok_or_else(|| {
                 Error::usage(InvalidMembershipRequest::NoAddress(*id).to_string())
                     .hint(format!("write it as {id}=HOST:PORT"))
             })?;
             if let Some(other) =
-                config.members.iter().find(|other| other.id != id.0 && other.address == address)
+                config.members.iter().find(|other| other.id != *id && other.address == address)
             {
                 return Err(Error::usage(format!("node {} already has the address {address}", other.id)));
             }
             let mut member =
-                MemberConfig { address, ..known.clone().unwrap_or_else(|| MemberConfig::new(id.0, "")) };
+                MemberConfig { address, ..known.clone().unwrap_or_else(|| MemberConfig::new(*id, "")) };
             let models = if known.is_some() { known.as_slice() } else { &before };
             if known.as_ref().is_none_or(|known| known.host() != member.host()) {
                 member.endpoints = Endpoints {
@@ -105,11 +105,11 @@ impl Cluster {
                 certify_node(&dir, &member, &CertificateTerms::like(models, &dir))?;
             }
             if config.entry().signs && member.public_key.is_none() {
-                let file = keys::file_of(&config, &dir, id.0);
-                member.public_key = Some(keys::create_key(&file, id.0)?);
+                let file = keys::file_of(&config, &dir, *id);
+                member.public_key = Some(keys::create_key(&file, *id)?);
                 member.key_file = Some(file);
             }
-            config.members.retain(|other| other.id != id.0);
+            config.members.retain(|other| other.id != *id);
             config.members.push(member);
         }
         config.members.sort_by_key(|member| member.id);
@@ -120,7 +120,7 @@ impl Cluster {
     }
 
     /// Removes nodes that have left from the configuration file, and deletes their keys.
-    pub(crate) fn forget_hosts(&mut self, left: &BTreeSet<u64>) -> Result<()> {
+    pub(crate) fn forget_hosts(&mut self, left: &BTreeSet<NodeId>) -> Result<()> {
         let (mut config, dir) = self.config()?;
         let file = self.required_file()?;
         for id in left {

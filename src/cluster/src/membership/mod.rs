@@ -16,8 +16,8 @@ use catch_up::CatchUpEstimator;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::Reason;
 use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
-use consensusctl_core::{Index, MembershipRequest};
-use consensusctl_telemetry::ConfigurationReport;
+use consensusctl_core::{Index, MemberRole, MembershipRequest, NodeId};
+use consensusctl_telemetry::{ConfigurationReport, Standing};
 use hosts::{how_to_join, link_host_folders};
 use tokio::time::Instant;
 
@@ -80,7 +80,7 @@ impl Cluster {
 
     /// The nodes in the configuration file that are not members. An interrupted command leaves such nodes behind: they
     /// are new, or have left the cluster.
-    pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<u64>> {
+    pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<NodeId>> {
         let nodes = self.listed_nodes().await?.nodes;
         Ok(nodes.iter().map(|node| node.id).filter(|id| now.get(*id).is_none()).collect())
     }
@@ -103,7 +103,7 @@ impl Cluster {
         }
         let entry = self.status(false).await?.entry();
         self.prepare_new(now, desired, progress).await?;
-        let ids: BTreeSet<u64> = desired.members.keys().copied().collect();
+        let ids: BTreeSet<NodeId> = desired.members.keys().copied().collect();
         if entry.signs {
             self.change_signed(desired, if_index, progress).await?;
         } else {
@@ -112,7 +112,7 @@ impl Cluster {
             self.await_members(&mut change, progress).await?;
         }
         let nodes = self.listed_nodes().await?.nodes;
-        let mut left: BTreeSet<u64> =
+        let mut left: BTreeSet<NodeId> =
             nodes.iter().map(|node| node.id).filter(|id| !ids.contains(id)).collect();
         if matches!(self, Self::Unsupervised(_)) {
             // The file may also name nodes that will be added later.
@@ -140,7 +140,7 @@ impl Cluster {
         if file.is_some() && !change.set.is_empty() {
             self.prepare_hosts(change).await?;
         }
-        for id in change.set.iter().map(|member| member.id.0).filter(|id| now.get(*id).is_none()) {
+        for id in change.set.iter().map(|member| member.id).filter(|id| now.get(*id).is_none()) {
             progress(ChangeProgress::Instruction(match &file {
                 Some(file) => how_to_join(file, id),
                 None => format!(
@@ -152,7 +152,7 @@ impl Cluster {
     }
 
     /// Stops the nodes that have left, or removes the files for their hosts.
-    async fn remove_old(&mut self, left: BTreeSet<u64>, progress: OnProgress<'_>) -> Result<()> {
+    async fn remove_old(&mut self, left: BTreeSet<NodeId>, progress: OnProgress<'_>) -> Result<()> {
         let nodes = node_list(&left);
         if let Self::Supervised(cluster) = self {
             cluster
@@ -202,7 +202,7 @@ impl Cluster {
         let unreachable = |error: Error| ClientError::Unreachable { message: error.to_string() };
         let roster = self.listed_nodes().await.map_err(unreachable)?;
         for member in change.set.iter_mut().filter(|member| member.address.is_none()) {
-            let node = roster.nodes.iter().find(|node| node.id == member.id.0);
+            let node = roster.nodes.iter().find(|node| node.id == member.id);
             member.address = node.map(|node| node.address.clone());
         }
         let status = self.wait(&[Condition::Leader], LEADER_TIMEOUT).await.map_err(unreachable)?;
@@ -238,9 +238,9 @@ async fn start_new(
     progress: OnProgress<'_>,
 ) -> Result<()> {
     let nodes = cluster.info().await?.nodes;
-    let runs = |id: u64| nodes.iter().any(|node| node.id == id && node.state == NodeState::Running);
-    let new = change.set.iter().filter(|member| now.get(member.id.0).is_none() && !runs(member.id.0));
-    let new: BTreeMap<_, _> = new.map(|member| (member.id.0, member.address.clone())).collect();
+    let runs = |id: NodeId| nodes.iter().any(|node| node.id == id && node.state == NodeState::Running);
+    let new = change.set.iter().filter(|member| now.get(member.id).is_none() && !runs(member.id));
+    let new: BTreeMap<_, _> = new.map(|member| (member.id, member.address.clone())).collect();
     if !new.is_empty() {
         let request = Request::AddNodes { nodes: new.into_iter().collect() };
         cluster.call(request, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
@@ -251,7 +251,7 @@ async fn start_new(
 impl Cluster {
     /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it
     /// can be started if it is on another host.
-    pub async fn recover_member(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
+    pub async fn recover_member(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
         // Without a leader, the checks below explain why the node cannot be recovered.
         let _ = self.await_leader().await;
         let Self::Supervised(cluster) = self else { return self.recover_host(id, progress).await };
@@ -276,7 +276,7 @@ impl Cluster {
         }
     }
 
-    async fn recover_host(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
+    async fn recover_host(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
         DesiredMembers::from(&self.members().await?).remove(id)?;
         let status = self.status(false).await?;
         let file = self.required_file()?;
@@ -311,14 +311,13 @@ impl Cluster {
 /// What a change is waiting for.
 fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUpEstimator) -> String {
     let is_fetching = |node: &ObservedNode| node.replica().is_some_and(|replica| replica.receiving.is_some());
-    let waits = status
-        .nodes
-        .iter()
-        .filter(|node| !node.votes() && node.member_role.as_deref() != Some("learner") || is_fetching(node));
+    let waits = status.nodes.iter().filter(|node| {
+        !node.votes() && node.standing != Some(Standing::Member(MemberRole::Learner)) || is_fetching(node)
+    });
     let each = |node: &ObservedNode| {
         let what = match node.why.first() {
             Some(why) => format!("node {} {why}", node.id),
-            None => format!("node {} is {}", node.id, node.member_role.as_deref().unwrap_or_default()),
+            None => format!("node {} is {}", node.id, node.standing.map_or("", Standing::name)),
         };
         catch_up.of(node).map_or(what.clone(), |lag| format!("{what}: {lag}"))
     };

@@ -24,7 +24,7 @@ pub(crate) async fn proven_members(
     let ask = |address: String| async move {
         access.control_client(&address)?.with_timeout(ANSWER_TIMEOUT).member_proofs().await
     };
-    let asked = search.provers().into_iter().filter_map(|id| status.node(id.0));
+    let asked = search.provers().into_iter().filter_map(|id| status.node(id));
     let mut answers: FuturesUnordered<_> = asked.map(|node| ask(node.address.clone())).collect();
     let trusted = trusted_cluster(config);
     while !search.is_done()
@@ -48,5 +48,5 @@ fn claim_of(node: &ObservedNode) -> Option<(NodeId, Claim)> {
         applied: Index(report.replica.applied),
         can_vote: !report.replica.needs_key && !report.disk_full,
     };
-    Some((NodeId(node.id), claim))
+    Some((node.id, claim))
 }

@@ -83,7 +83,7 @@ impl Cluster {
                 ChangeStep::Spread(behind) => {
                     let why = format!(
                         "the cluster tolerates more faults only once the new configuration has reached {}",
-                        node_list(&behind.iter().map(|id| id.0).collect::<BTreeSet<_>>())
+                        node_list(&behind)
                     );
                     let since = waiting_since.get_or_insert(Some(Instant::now()));
                     progress(match since.take_if(|since| since.elapsed() > EFFECT_TIMEOUT) {
@@ -96,7 +96,7 @@ impl Cluster {
                 }
                 ChangeStep::Done => return Ok(()),
                 ChangeStep::CatchUp(lacking) => {
-                    let each = lacking.iter().map(|id| lag_of(&status, &mut catch_up, id.0));
+                    let each = lacking.iter().map(|id| lag_of(&status, &mut catch_up, *id));
                     progress(ChangeProgress::Waits(each.collect::<Vec<_>>().join("; ")));
                     tokio::time::sleep(POLL).await;
                 }
@@ -110,23 +110,23 @@ impl Cluster {
     }
 
     /// Has the cluster replace the key of a member, a client or the operator, unless it has done so already.
-    pub(crate) async fn order_key(&mut self, id: u64, key: Option<PublicKey>) -> Result<()> {
+    pub(crate) async fn order_key(&mut self, id: NodeId, key: Option<PublicKey>) -> Result<()> {
         loop {
             let proven = self.await_proven(Index::ZERO).await?;
-            let change = self.record(proven)?.key_change((NodeId(id), key), &self.listed()?);
+            let change = self.record(proven)?.key_change((id, key), &self.listed()?);
             let Some(change) = change.map_err(unlisted)? else { return Ok(()) };
             self.order(change).await?;
         }
     }
 
     /// Waits until a member has caught up.
-    pub(crate) async fn await_caught_up(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
+    pub(crate) async fn await_caught_up(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
         self.await_proven(Index::ZERO).await?;
         let mut catch_up = CatchUpEstimator::default();
         loop {
             let status = self.status(false).await?;
             match proven_members(&self.config()?.0, self.access(), &status).await {
-                Ok(now) if now.is_caught_up(NodeId(id)) => return Ok(()),
+                Ok(now) if now.is_caught_up(id) => return Ok(()),
                 Ok(_) => progress(ChangeProgress::Waits(lag_of(&status, &mut catch_up, id))),
                 Err(why) => progress(ChangeProgress::Waits(why)),
             }
@@ -173,7 +173,7 @@ impl Cluster {
 
     fn listed(&self) -> Result<ListedNodes> {
         let nodes = self.config()?.0.members.into_iter();
-        Ok(nodes.map(|node| (NodeId(node.id), (node.address, node.public_key))).collect())
+        Ok(nodes.map(|node| (node.id, (node.address, node.public_key))).collect())
     }
 
     /// The operator as a client, and the private key with which the operator signs changes.
@@ -181,7 +181,7 @@ impl Cluster {
     /// Changes are also submitted under the operator's key. With a client's key, a thief could block that key's replacement.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
         let (config, dir) = self.config()?;
-        let id = NodeId::OPERATOR.0;
+        let id = NodeId::OPERATOR;
         if config.operator_key.is_none() {
             return Err(Error::failed("the configuration has no operator_key, so nobody can sign a change")
                 .hint("use the newest copy of the file, or move the data to a new cluster with `backup save` and `backup restore`"));
@@ -198,16 +198,16 @@ fn unlisted(id: NodeId) -> Error {
 }
 
 /// Describes the lag of a node.
-fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUpEstimator, id: u64) -> String {
+fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUpEstimator, id: NodeId) -> String {
     let lag = status.node(id).and_then(|node| catch_up.of(node).or_else(|| node.why.first().cloned()));
     format!("node {id}: {}", lag.as_deref().unwrap_or("gets the data"))
 }
 
 /// Describes the voters and learners.
 fn describe(members: &BTreeMap<NodeId, bool>) -> String {
-    let with = |votes: bool| members.iter().filter(|(_, it)| **it == votes).map(|(id, _)| id.0).collect();
-    let voters: BTreeSet<u64> = with(true);
-    let learners: BTreeSet<u64> = with(false);
+    let with = |votes: bool| members.iter().filter(|(_, it)| **it == votes).map(|(id, _)| *id).collect();
+    let voters: BTreeSet<NodeId> = with(true);
+    let learners: BTreeSet<NodeId> = with(false);
     let vote = if voters.len() == 1 { "votes" } else { "vote" };
     match learners.len() {
         0 => format!("{} {vote}", node_list(&voters)),

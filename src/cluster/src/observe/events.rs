@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_millis(400);
 pub struct EventCollector {
     access: Access,
     /// The source of each member's events. A member that is down keeps its source, so that it continues where it was.
-    sources: BTreeMap<u64, Source>,
+    sources: BTreeMap<NodeId, Source>,
     clocks: Clocks,
     has_begun: bool,
 }
@@ -67,7 +67,7 @@ impl EventCollector {
             let client = source.client.clone();
             let position = source.position;
             let limit = if source.has_older { limits.first } else { limits.later };
-            asked.spawn(async move { (id, client.events(NodeId(id), position, limit).await) });
+            asked.spawn(async move { (id, client.events(id, position, limit).await) });
         }
         let mut told = Vec::new();
         let mut left_out = 0;
@@ -89,7 +89,7 @@ impl EventCollector {
 
     /// The logs of the nodes that answer, and their samples since the last call. Asks the nodes that
     /// [`collect`](Self::collect) has asked last.
-    pub async fn inspect(&mut self) -> BTreeMap<u64, NodeInspection> {
+    pub async fn inspect(&mut self) -> BTreeMap<NodeId, NodeInspection> {
         let mut asked = JoinSet::new();
         for (id, source) in self.sources.iter().filter(|(_, source)| source.state.may_answer()) {
             let id = *id;
@@ -150,5 +150,5 @@ fn change_of(before: NodeState, node: &NodeInfo) -> Option<Event> {
             LifecycleFact::Down { reason: node.why.as_deref().unwrap_or("it was stopped").to_owned() }
         }
     };
-    Some(Event::new(node.since_us?, Place::Node(NodeId(node.id)), fact))
+    Some(Event::new(node.since_us?, Place::Node(node.id), fact))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use consensusctl_core::Proofs;
+use consensusctl_core::{NodeId, Proofs};
 
 use crate::config::ClusterConfig;
 use crate::{Cluster, Result, VerifiedEvidence};
@@ -15,7 +15,7 @@ pub struct HeldEvidence {
     /// The evidence, verified against the configuration.
     pub evidence: VerifiedEvidence,
     /// The ids of the nodes that returned the evidence.
-    pub nodes: Vec<u64>,
+    pub nodes: Vec<NodeId>,
 }
 
 /// Collects the evidence of all nodes that may be running, and verifies it with the keys in the configuration. Warns
@@ -25,7 +25,7 @@ pub async fn collect_evidence(
     cluster: &mut Cluster,
     mut warn: impl FnMut(String),
 ) -> Result<Vec<HeldEvidence>> {
-    let mut all: BTreeMap<(u64, Bytes), HeldEvidence> = BTreeMap::new();
+    let mut all: BTreeMap<(NodeId, Bytes), HeldEvidence> = BTreeMap::new();
     let roster = cluster.current_roster().await?;
     for node in roster.nodes.iter().filter(|node| node.state.may_answer()) {
         let reply = async { cluster.access().control_client(&node.address)?.evidence().await };
@@ -39,7 +39,7 @@ pub async fn collect_evidence(
         for piece in pieces {
             match VerifiedEvidence::judge(config, members.clone(), piece.clone()) {
                 Ok(evidence) => {
-                    let key = (evidence.judgement.accused.0, piece);
+                    let key = (evidence.judgement.accused, piece);
                     let held = all.entry(key).or_insert(HeldEvidence { evidence, nodes: Vec::new() });
                     held.nodes.push(node.id);
                 }

@@ -35,7 +35,7 @@ struct EvidenceFile<'a> {
     format: &'static str,
     protocol: &'static str,
     cluster_id: String,
-    accused: u64,
+    accused: NodeId,
     charge: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     provided: Option<&'a str>,
@@ -98,7 +98,7 @@ impl VerifiedEvidence {
             format: FORMAT,
             protocol: config.protocol,
             cluster_id: cluster_id(config),
-            accused: accused.0,
+            accused: *accused,
             charge,
             provided: *provided,
             messages: statements.iter().map(JsonStatement).collect(),
@@ -119,7 +119,7 @@ impl VerifiedEvidence {
 
 /// The part of a configuration that a verifier trusts.
 pub(crate) fn trusted_cluster(config: &ClusterConfig) -> TrustedCluster {
-    let keys = config.bootstrap_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
+    let keys = config.bootstrap_keys();
     TrustedCluster {
         cluster_id: config.cluster_id,
         members: config.bootstrap().ids().collect(),

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use consensusctl_core::NodeId;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -161,17 +162,17 @@ impl ClusterDir {
     }
 
     /// The data directory of a node.
-    pub fn node_dir(&self, id: u64) -> PathBuf {
+    pub fn node_dir(&self, id: NodeId) -> PathBuf {
         self.path.join(format!("node-{id}"))
     }
 
     /// The file in which a node records its durable position; see [`RollbackMarker`](consensusctl_wal::RollbackMarker).
-    pub fn node_marker(&self, id: u64) -> PathBuf {
+    pub fn node_marker(&self, id: NodeId) -> PathBuf {
         self.path.join(format!("node-{id}.anchor"))
     }
 
     /// The log of a node.
-    pub fn node_log(&self, id: u64) -> PathBuf {
+    pub fn node_log(&self, id: NodeId) -> PathBuf {
         self.path.join(format!("node-{id}.log"))
     }
 

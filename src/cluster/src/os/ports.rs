@@ -190,6 +190,8 @@ fn reserve(dir: &std::path::Path, port: u16) -> Option<File> {
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_core::NodeId;
+
     use super::*;
 
     #[test]
@@ -197,7 +199,7 @@ mod tests {
         let reserved = free_ports(1).unwrap();
         let listener = TcpListener::bind(("127.0.0.1", reserved.first())).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let error = check_free(&[MemberConfig::new(2, address.clone())]).unwrap_err();
+        let error = check_free(&[MemberConfig::new(NodeId(2), address.clone())]).unwrap_err();
         assert!(error.message.starts_with(&format!("node 2: {address} is in use by ")), "{error}");
         if cfg!(target_os = "linux") {
             assert!(error.message.contains(&format!("(pid {})", std::process::id())), "{error}");
@@ -206,13 +208,13 @@ mod tests {
         assert!(error.message.starts_with(&format!("the gateway: {address} is in use by ")), "{error}");
         assert!(error.hint.unwrap().contains("--listen ADDRESS"));
         drop(listener);
-        check_free(&[MemberConfig::new(2, address)]).unwrap();
+        check_free(&[MemberConfig::new(NodeId(2), address)]).unwrap();
     }
 
     #[test]
     fn an_address_of_another_machine_is_refused_with_a_command_to_run_there() {
         // 192.0.2.0/24 is reserved for documentation (RFC 5737).
-        let error = check_free(&[MemberConfig::new(3, "192.0.2.1:5001")]).unwrap_err();
+        let error = check_free(&[MemberConfig::new(NodeId(3), "192.0.2.1:5001")]).unwrap_err();
         assert!(error.message.contains("is not an address of this machine"), "{error}");
         assert!(error.hint.unwrap().contains("node --id 3"));
     }
@@ -230,7 +232,7 @@ mod tests {
         // The side that closes first enters TIME_WAIT.
         drop((accepted, server));
         drop(client);
-        let error = check_free(&[MemberConfig::new(2, address.to_string())]).unwrap_err();
+        let error = check_free(&[MemberConfig::new(NodeId(2), address.to_string())]).unwrap_err();
         assert_eq!(
             error.message,
             format!("node 2: {address} is still occupied by a closed connection, for at most a minute")

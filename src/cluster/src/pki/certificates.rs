@@ -84,7 +84,7 @@ impl CertificateTerms {
 }
 
 /// The file with the certificate of a node. `dir` is the directory of the cluster's configuration.
-pub fn certificate_file(dir: &Path, id: u64) -> PathBuf {
+pub fn certificate_file(dir: &Path, id: NodeId) -> PathBuf {
     dir.join(KEYS).join(format!("node-{id}.pem"))
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &Certificat
     let further = last.iter().flat_map(|last| &last.hosts).chain(&terms.hosts);
     let hosts =
         [member.host(), host_of(member.client_address())].into_iter().chain(further.map(String::as_str));
-    let certificate = load_ca(dir, terms)?.issue_to_node(NodeId(member.id), hosts);
+    let certificate = load_ca(dir, terms)?.issue_to_node(member.id, hosts);
     let certificate = certificate.map_err(|error| cannot_issue(&error))?;
     replace(&certificate_file(dir, member.id), &with_revocations(dir, &certificate)?)
 }
@@ -292,7 +292,7 @@ pub(crate) fn cannot_issue(error: &rcgen::Error) -> Error {
 /// Where the credentials of a node are.
 #[derive(Clone, Debug)]
 pub struct CredentialSource {
-    id: u64,
+    id: NodeId,
     /// The file with the node's certificate.
     pub file: PathBuf,
     pki: Option<Box<Pki>>,
@@ -300,15 +300,15 @@ pub struct CredentialSource {
 
 impl CredentialSource {
     /// The files in the configuration's `[pki]`, or else `issued`, a file from the cluster's own CA.
-    pub fn new(config: &ClusterConfig, id: u64, issued: &Path) -> Self {
+    pub fn new(config: &ClusterConfig, id: NodeId, issued: &Path) -> Self {
         let file = config.pki.as_ref().map_or_else(|| issued.to_owned(), |pki| pki.member_certificate(id));
         Self { id, file, pki: config.pki.clone() }
     }
 
     /// Reads and checks the credentials.
     pub fn load(&self) -> Result<Credentials> {
-        let credentials = Credentials::new(Subject::Node(NodeId(self.id)), &self.read()?)
-            .map_err(|why| self.invalid(why))?;
+        let credentials =
+            Credentials::new(Subject::Node(self.id), &self.read()?).map_err(|why| self.invalid(why))?;
         Ok(if self.pki.is_some() { credentials } else { credentials.stored_in(&self.file) })
     }
 
@@ -341,7 +341,7 @@ pub(crate) fn issued(file: &Path) -> Option<Issued> {
 pub(crate) fn is_certificate(name: &str) -> bool {
     let name = final_name(name);
     let owner = name.strip_suffix(".pem").unwrap_or_default();
-    let id = owner.strip_prefix("node-").map(str::parse::<u64>);
+    let id = owner.strip_prefix("node-").map(str::parse::<NodeId>);
     [CA_CERTIFICATE, CA_KEY, CLIENTS, NEXT_KEY, PREVIOUS].contains(&name)
         || owner == "operator"
         || owner.starts_with(CLIENT_PREFIX)

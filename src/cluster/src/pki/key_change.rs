@@ -11,13 +11,13 @@ use consensusctl_core::{Index, NodeId};
 use consensusctl_telemetry::ConfigurationReport;
 
 use super::keys;
-use crate::config::{ClusterConfig, FIRST_CLIENT};
+use crate::config::ClusterConfig;
 use crate::os::files::remove_if_there;
 use crate::{Cluster, Error, Result};
 
 impl Cluster {
     /// Adds a client, and returns the file of its key.
-    pub async fn add_key(&mut self, id: u64) -> Result<PathBuf> {
+    pub async fn add_key(&mut self, id: NodeId) -> Result<PathBuf> {
         let (config, dir) = self.signing_config()?;
         let taken = Error::usage(format!("{} already has a key", keys::owner(id)));
         if has_key(&config, id) {
@@ -38,7 +38,7 @@ impl Cluster {
     }
 
     /// Gives a client or the operator a new key, and returns its file.
-    pub async fn replace_key(&mut self, id: u64) -> Result<PathBuf> {
+    pub async fn replace_key(&mut self, id: NodeId) -> Result<PathBuf> {
         let (config, _) = self.signing_config()?;
         if !has_key(&config, id) {
             return Err(Error::usage(format!("there is no client {id}"))
@@ -48,7 +48,7 @@ impl Cluster {
     }
 
     /// Issues a new key to a member, a client or the operator, and returns its file.
-    pub(crate) async fn issue_key(&mut self, id: u64) -> Result<PathBuf> {
+    pub(crate) async fn issue_key(&mut self, id: NodeId) -> Result<PathBuf> {
         let (mut config, dir) = self.signing_config()?;
         let file = keys::file_of(&config, &dir, id);
         let next = keys::successor_of(&file);
@@ -65,12 +65,12 @@ impl Cluster {
     }
 
     /// Revokes the key of a client.
-    pub async fn revoke_key(&mut self, id: u64) -> Result<()> {
+    pub async fn revoke_key(&mut self, id: NodeId) -> Result<()> {
         let (mut config, dir) = self.signing_config()?;
         if config.clients.iter().all(|client| client.id != id) {
             return Err(Error::usage("only the key of a client can be revoked").hint(clients(&config)));
         }
-        if id == FIRST_CLIENT || config.clients.len() == 1 {
+        if id == NodeId::FIRST_CLIENT || config.clients.len() == 1 {
             return Err(Error::usage(format!("the commands of consensusctl need the key of client {id}"))
                 .hint("use `keys replace` instead"));
         }
@@ -91,8 +91,8 @@ impl Cluster {
 }
 
 /// Whether `id` is that of the operator or of a client.
-fn has_key(config: &ClusterConfig, id: u64) -> bool {
-    id == NodeId::OPERATOR.0 || config.clients.iter().any(|client| client.id == id)
+fn has_key(config: &ClusterConfig, id: NodeId) -> bool {
+    id == NodeId::OPERATOR || config.clients.iter().any(|client| client.id == id)
 }
 
 /// Lists the clients, for a hint.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use consensusctl_client::Error as ClientError;
+use consensusctl_core::NodeId;
 use consensusctl_net::tls::{RELOAD, VALIDITY};
 use consensusctl_server::Handle;
 use consensusctl_telemetry::ConfigurationReport;
@@ -120,7 +121,7 @@ fn follow_majority(
 ) -> Result<Vec<String>> {
     let agreed = agreed_members(config, reports);
     let reported = reports.iter().flat_map(|report| &report.members).map(|member| member.id);
-    let lacking: BTreeSet<u64> = reported.filter(|id| config.member(*id).is_none()).collect();
+    let lacking: BTreeSet<NodeId> = reported.filter(|id| config.member(*id).is_none()).collect();
     let Some(agreed) = agreed else {
         if lacking.is_empty() {
             return Ok(vec![format!("too few nodes confirm the members, so {file} must list all of them")]);
@@ -148,7 +149,7 @@ fn follow_majority(
 
 /// Sends each node the certificate that was issued for it next to the configuration in `dir`. Returns the nodes that
 /// did not take their certificates, with the reasons.
-pub async fn hand_out_certificates(config: &ClusterConfig, dir: &Path) -> Result<BTreeMap<u64, String>> {
+pub async fn hand_out_certificates(config: &ClusterConfig, dir: &Path) -> Result<BTreeMap<NodeId, String>> {
     let access = Access::of(config, dir)?;
     let hand = async |member: &MemberConfig| {
         let pem = read_private(&certificate_file(dir, member.id)).map_err(|error| error.to_string())?;
@@ -169,8 +170,8 @@ mod tests {
     #[test]
     fn only_a_majority_changes_who_gets_a_certificate() {
         let report = |ids: [u64; 5], removed: &[u64]| ConfigurationReport {
-            members: ids.map(|id| MemberReport { id, ..MemberReport::default() }).into(),
-            removed: removed.iter().copied().collect(),
+            members: ids.map(|id| MemberReport { id: NodeId(id), ..MemberReport::default() }).into(),
+            removed: removed.iter().copied().map(NodeId).collect(),
             ..ConfigurationReport::default()
         };
         let recipients = |old: usize, new: usize| {
@@ -178,7 +179,7 @@ mod tests {
                 [vec![report([1, 2, 3, 4, 5], &[]); old], vec![report([2, 3, 4, 5, 9], &[1]); new]].concat();
             let mut config = ClusterConfig::defaults(consensusctl_protocols::raft());
             follow_majority(&mut config, &reports, "").ok()?;
-            Some(config.members.iter().map(|member| member.id).collect::<Vec<_>>())
+            Some(config.members.iter().map(|member| member.id.0).collect::<Vec<_>>())
         };
         assert_eq!(recipients(3, 2), Some(vec![1, 2, 3, 4, 5]));
         assert_eq!(recipients(2, 3), Some(vec![2, 3, 4, 5, 9]));

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_core::PublicKey;
+use consensusctl_core::{NodeId, PublicKey};
 use consensusctl_telemetry::ConfigurationReport;
 use consensusctl_wal::{
     Identity, RealDisk, clean, file_owners, in_use, is_spent, small_file_owner, verify_as,
@@ -32,14 +32,14 @@ impl Supervisor {
     /// gets the next free port. Nodes that exist already are started if they are down.
     pub(crate) async fn add_nodes(
         self: &Arc<Self>,
-        nodes: BTreeMap<u64, Option<String>>,
+        nodes: BTreeMap<NodeId, Option<String>>,
         progress: Progress<'_>,
     ) -> Result<()> {
         self.require_reconfigurable()?;
         let mut config = self.config()?;
         config.keep_bootstrap_members();
         let mut new: Vec<MemberConfig> = Vec::new();
-        let ids: BTreeSet<u64> = nodes.keys().copied().collect();
+        let ids: BTreeSet<NodeId> = nodes.keys().copied().collect();
         for (id, address) in nodes.into_iter().filter(|(id, _)| config.member(*id).is_none()) {
             let taken = || config.members.iter().chain(&new);
             let address = match address {
@@ -51,7 +51,7 @@ impl Supervisor {
         if config.members.len() + new.len() > MAX_NODES {
             return Err(Error::usage(format!("a cluster can have at most {MAX_NODES} nodes")));
         }
-        let started: BTreeSet<u64> = new.iter().map(|member| member.id).collect();
+        let started: BTreeSet<NodeId> = new.iter().map(|member| member.id).collect();
         check_free(&new).map_err(|error| error.hint("choose another address for the new node"))?;
         if !new.is_empty() {
             let terms = CertificateTerms::like(&config.members, self.setup.dir.path());
@@ -76,10 +76,10 @@ impl Supervisor {
     }
 
     /// Stops nodes that are no longer members, and deletes their data.
-    pub(crate) async fn remove_nodes(&self, ids: &BTreeSet<u64>, progress: Progress<'_>) -> Result<()> {
+    pub(crate) async fn remove_nodes(&self, ids: &BTreeSet<NodeId>, progress: Progress<'_>) -> Result<()> {
         self.require_reconfigurable()?;
         let members = self.members_now().await?;
-        let ids: BTreeSet<u64> = ids.iter().copied().filter(|id| self.ids().contains(id)).collect();
+        let ids: BTreeSet<NodeId> = ids.iter().copied().filter(|id| self.ids().contains(id)).collect();
         if let Some(member) = ids.iter().find(|id| members.get(**id).is_some()) {
             return Err(Error::failed(format!("node {member} is still a member of the cluster")));
         }
@@ -105,7 +105,7 @@ impl Supervisor {
 
     /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What
     /// was in the directory is kept next to it. A node that only lacks a new key keeps its data.
-    pub(crate) async fn recover_node(self: &Arc<Self>, id: u64, progress: Progress<'_>) -> Result<()> {
+    pub(crate) async fn recover_node(self: &Arc<Self>, id: NodeId, progress: Progress<'_>) -> Result<()> {
         self.require_reconfigurable()?;
         let one = BTreeSet::from([id]);
         let status = self.require_quorum_without(id).await?;
@@ -149,7 +149,7 @@ impl Supervisor {
         Ok(())
     }
 
-    fn refuse_foreign_marker(&self, id: u64) -> Result<()> {
+    fn refuse_foreign_marker(&self, id: NodeId) -> Result<()> {
         let marker = self.setup.dir.node_marker(id);
         match small_file_owner(&RealDisk, &marker) {
             Some(found) if found != self.setup.config.identity_of(id) => {
@@ -208,7 +208,7 @@ impl Supervisor {
 
     /// Fails unless the other nodes can decide that node `id` no longer counts. If that node was the leader, they first
     /// elect a new leader.
-    async fn require_quorum_without(&self, id: u64) -> Result<ClusterStatus> {
+    async fn require_quorum_without(&self, id: NodeId) -> Result<ClusterStatus> {
         let status = self.after_election(|status| status.has_quorum_without(id)).await;
         if status.has_quorum_without(id) {
             return Ok(status);

@@ -48,7 +48,7 @@ fn add_cluster(metrics: &mut Metrics, info: &Info, status: &ClusterStatus) {
     metrics.gauge(
         "consensusctl_cluster_leader",
         "The leader that a quorum follows, or 0",
-        status.leader.unwrap_or(0),
+        status.leader.map_or(0, |leader| leader.0),
     );
     metrics.gauge(
         "consensusctl_cluster_available",

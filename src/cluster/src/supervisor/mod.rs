@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use consensusctl_core::DataId;
+use consensusctl_core::{DataId, NodeId};
 use consensusctl_node::{NodeFailure, new_data_id, unix_micros};
 use node_handle::{NodeHandle, RunState};
 use programs::Programs;
@@ -75,7 +75,7 @@ struct SupervisorState {
     /// The nodes and their addresses, as in the configuration file.
     members: Vec<MemberConfig>,
     programs: Programs,
-    slots: BTreeMap<u64, NodeSlot>,
+    slots: BTreeMap<NodeId, NodeSlot>,
     partition: Partition,
     links: Vec<LinkFault>,
     adversaries: Adversaries,
@@ -192,14 +192,14 @@ impl Supervisor {
     }
 
     /// Notes that these nodes have a data directory now, which must not get lost unnoticed.
-    pub(crate) fn has_joined(&self, ids: &BTreeSet<u64>) {
+    pub(crate) fn has_joined(&self, ids: &BTreeSet<NodeId>) {
         for (_, slot) in self.state().slots.iter_mut().filter(|(id, _)| ids.contains(id)) {
             slot.joins = false;
         }
     }
 
     /// The ids of all members.
-    pub(crate) fn ids(&self) -> BTreeSet<u64> {
+    pub(crate) fn ids(&self) -> BTreeSet<NodeId> {
         self.state().slots.keys().copied().collect()
     }
 
@@ -238,13 +238,13 @@ impl Supervisor {
     }
 
     /// The log file of a node. Tasks share the supervisor's.
-    fn log_of(&self, id: u64) -> PathBuf {
+    fn log_of(&self, id: NodeId) -> PathBuf {
         let dir = &self.setup.dir;
         if self.setup.in_process { dir.supervisor_log() } else { dir.node_log(id) }
     }
 
     /// Starts a node if it is not running. Does not wait until the node serves; use [`Self::watch`] for that.
-    pub(crate) fn spawn_node(self: &Arc<Self>, id: u64) -> Result<()> {
+    pub(crate) fn spawn_node(self: &Arc<Self>, id: NodeId) -> Result<()> {
         let mut state = self.state();
         // A shutdown orders nodes to stop under the same lock. So this node is either not started at all, or started in
         // time to be stopped.
@@ -319,7 +319,7 @@ impl Supervisor {
     }
 
     /// Waits until a member has exited, then clears its handle and records why.
-    async fn notice_end(self: Arc<Self>, id: u64, watch: watch::Receiver<RunState>) {
+    async fn notice_end(self: Arc<Self>, id: NodeId, watch: watch::Receiver<RunState>) {
         let RunState::Ended(why) = node_handle::wait(watch, |_| false).await else { return };
         let mut state = self.state();
         if let Some(slot) = state.slots.get_mut(&id) {
@@ -331,9 +331,9 @@ impl Supervisor {
             slot.since_us = Some(unix_micros());
             slot.why = Some(slot.ended_by.clone().unwrap_or_else(|| why.clone()));
             if let Some(by) = &slot.ended_by {
-                tracing::info!(node = id, "node stopped: {by}");
+                tracing::info!(node = id.0, "node stopped: {by}");
             } else {
-                tracing::error!(node = id, "node failed: {why}");
+                tracing::error!(node = id.0, "node failed: {why}");
             }
         }
         if let Err(error) = self.record_children(&state) {
@@ -353,14 +353,14 @@ impl Supervisor {
     }
 
     /// Watches the state of a node; `None` if the node is down.
-    pub(crate) fn watch(&self, id: u64) -> Option<watch::Receiver<RunState>> {
+    pub(crate) fn watch(&self, id: NodeId) -> Option<watch::Receiver<RunState>> {
         Some(self.state().slots.get(&id)?.member.as_ref()?.watch())
     }
 
     /// Gives an order to a node if it is running. `by` is set if the order stops it on purpose, and says what did so.
     pub(crate) fn order(
         &self,
-        id: u64,
+        id: NodeId,
         order: node_handle::Order,
         by: Option<&str>,
     ) -> Option<watch::Receiver<RunState>> {
@@ -387,7 +387,7 @@ impl Supervisor {
 }
 
 /// Why a former member does not run.
-fn removed(dir: &ClusterDir, id: u64) -> String {
+fn removed(dir: &ClusterDir, id: NodeId) -> String {
     format!("removed from the cluster; delete its data with: {}", dir.command(format!("member remove {id}")))
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 use futures_util::future::join_all;
 
@@ -71,7 +72,7 @@ impl Supervisor {
     }
 
     /// Stops nodes in parallel, and waits until they have exited.
-    pub(crate) async fn end(&self, ids: &BTreeSet<u64>, signal: KillSignal, by: &str) -> Result<()> {
+    pub(crate) async fn end(&self, ids: &BTreeSet<NodeId>, signal: KillSignal, by: &str) -> Result<()> {
         let order =
             if signal == KillSignal::Term && *ids == self.ids() { Order::Quit } else { Order::End(signal) };
         let watches: Vec<_> =
@@ -92,14 +93,14 @@ impl Supervisor {
         Ok(())
     }
 
-    async fn resume(&self, ids: &BTreeSet<u64>) -> Result<()> {
+    async fn resume(&self, ids: &BTreeSet<NodeId>) -> Result<()> {
         self.order_and_wait(ids, Order::Resume, &RunState::Running, "resumed").await?;
         self.hand_out_faults(ids).await
     }
 
     async fn order_and_wait(
         &self,
-        ids: &BTreeSet<u64>,
+        ids: &BTreeSet<NodeId>,
         order: Order,
         wanted: &RunState,
         done: &str,
@@ -117,12 +118,12 @@ impl Supervisor {
         Ok(())
     }
 
-    fn require_running(&self, ids: &BTreeSet<u64>, done: &str) -> Result<()> {
-        let down: BTreeSet<u64> = ids.iter().copied().filter(|id| self.watch(*id).is_none()).collect();
+    fn require_running(&self, ids: &BTreeSet<NodeId>, done: &str) -> Result<()> {
+        let down: BTreeSet<NodeId> = ids.iter().copied().filter(|id| self.watch(*id).is_none()).collect();
         self.require_none(&down, "not running", done, "cluster restart")
     }
 
-    fn require_not_paused(&self, ids: &BTreeSet<u64>, done: &str) -> Result<()> {
+    fn require_not_paused(&self, ids: &BTreeSet<NodeId>, done: &str) -> Result<()> {
         let is_paused = |node: &NodeInfo| ids.contains(&node.id) && node.state == NodeState::Paused;
         let paused = self.info().nodes.iter().filter(|node| is_paused(node)).map(|node| node.id).collect();
         self.require_none(&paused, "paused", done, "resume")
@@ -130,7 +131,7 @@ impl Supervisor {
 
     /// Fails unless `ids` is empty. The error says that these nodes are in a `state` in which something cannot be
     /// `done`, and suggests the command `remedy`.
-    fn require_none(&self, ids: &BTreeSet<u64>, state: &str, done: &str, remedy: &str) -> Result<()> {
+    fn require_none(&self, ids: &BTreeSet<NodeId>, state: &str, done: &str, remedy: &str) -> Result<()> {
         if ids.is_empty() {
             return Ok(());
         }
@@ -140,11 +141,15 @@ impl Supervisor {
             .hint(format!("first run: {remedy}")))
     }
 
-    pub(crate) async fn restart(self: &Arc<Self>, ids: &BTreeSet<u64>, progress: Progress<'_>) -> Result<()> {
+    pub(crate) async fn restart(
+        self: &Arc<Self>,
+        ids: &BTreeSet<NodeId>,
+        progress: Progress<'_>,
+    ) -> Result<()> {
         self.end(ids, KillSignal::Term, "stopped by `restart`").await?;
         progress(format!("stopped {}", node_list(ids)));
         let failed = self.start(ids).await;
-        let started: BTreeSet<u64> = ids.iter().copied().filter(|id| !failed.contains_key(id)).collect();
+        let started: BTreeSet<NodeId> = ids.iter().copied().filter(|id| !failed.contains_key(id)).collect();
         if !started.is_empty() {
             progress(format!("started {}", node_list(&started)));
         }
@@ -155,7 +160,7 @@ impl Supervisor {
 
     pub(crate) async fn restart_rolling(
         self: &Arc<Self>,
-        ids: &BTreeSet<u64>,
+        ids: &BTreeSet<NodeId>,
         progress: Progress<'_>,
     ) -> Result<()> {
         for id in ids {
@@ -172,7 +177,7 @@ impl Supervisor {
 
     /// Transfers leadership away from a node if it leads. If that fails, the node is restarted anyway, and the others
     /// elect a new leader.
-    async fn hand_over(&self, id: u64, progress: Progress<'_>) {
+    async fn hand_over(&self, id: NodeId, progress: Progress<'_>) {
         let status = self.collector().collect(&self.info().into(), false).await;
         let Some(node) = status.node(id).filter(|_| status.leader == Some(id)) else { return };
         let Ok(client) = self.access().control_client(&node.address) else { return };
@@ -182,7 +187,7 @@ impl Supervisor {
         }
     }
 
-    async fn await_caught_up(&self, id: u64) -> Result<()> {
+    async fn await_caught_up(&self, id: NodeId) -> Result<()> {
         let mut collector = self.collector();
         let mut last = String::new();
         let caught_up = async {
@@ -231,7 +236,7 @@ impl Supervisor {
         self.hand_out_faults(&self.ids()).await
     }
 
-    async fn disk(&self, ids: &BTreeSet<u64>, fault: DiskFault) -> Result<()> {
+    async fn disk(&self, ids: &BTreeSet<NodeId>, fault: DiskFault) -> Result<()> {
         for id in ids {
             self.state().slots.entry(*id).and_modify(|slot| slot.disk = fault);
         }
@@ -240,7 +245,7 @@ impl Supervisor {
 
     /// Sets the attack of running nodes, or makes any nodes honest. If a node refuses, the change is undone for all of
     /// them.
-    async fn set_attack(&self, ids: &BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<()> {
+    async fn set_attack(&self, ids: &BTreeSet<NodeId>, attack: Option<AttackSpec>) -> Result<()> {
         let entry = self.setup.config.entry();
         let cluster_id = self.setup.config.cluster_id;
         if entry.attacks.is_empty() {
@@ -266,7 +271,7 @@ impl Supervisor {
 
     /// Sends the current faults to the running nodes in parallel, and waits until each has confirmed. Nodes that are
     /// down or paused get them when they start or resume.
-    async fn hand_out_faults(&self, ids: &BTreeSet<u64>) -> Result<()> {
+    async fn hand_out_faults(&self, ids: &BTreeSet<NodeId>) -> Result<()> {
         let access = &self.access();
         let info = &self.info();
         let mut handed = Vec::new();

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use consensusctl_core::NodeId;
+
 /// The programs of a cluster's nodes. They differ only during an upgrade.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
     /// The program for nodes that were not upgraded, and for new nodes.
     usual: PathBuf,
-    upgraded: BTreeMap<u64, PathBuf>,
+    upgraded: BTreeMap<NodeId, PathBuf>,
 }
 
 impl Programs {
@@ -18,13 +20,13 @@ impl Programs {
     }
 
     /// The program of a node.
-    pub(crate) fn of(&self, id: u64) -> &Path {
+    pub(crate) fn of(&self, id: NodeId) -> &Path {
         self.upgraded.get(&id).unwrap_or(&self.usual)
     }
 
     /// The programs after the nodes `ids` have changed to `program`. Once `all` nodes run `program`, new nodes will,
     /// too.
-    pub(crate) fn with(&self, ids: &BTreeSet<u64>, program: &Path, all: &BTreeSet<u64>) -> Self {
+    pub(crate) fn with(&self, ids: &BTreeSet<NodeId>, program: &Path, all: &BTreeSet<NodeId>) -> Self {
         let mut next = self.clone();
         next.upgraded.extend(ids.iter().map(|id| (*id, program.to_owned())));
         if all.iter().all(|id| next.of(*id) == program) { Self::new(program.to_owned()) } else { next }

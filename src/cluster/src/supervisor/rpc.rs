@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use consensusctl_core::Attack;
+use consensusctl_core::{Attack, NodeId};
 use consensusctl_server::registry::{self, Entry};
 use serde::{Deserialize, Serialize};
 
@@ -35,14 +35,14 @@ pub enum Request {
     /// Serve the web UI on `port` (0 for any), unless the supervisor does so already. [`Info::page`] then says where.
     Page { port: u16 },
     /// Restart these nodes with another program, given by its absolute path; one at a time if `rolling`.
-    Upgrade { ids: BTreeSet<u64>, program: PathBuf, rolling: bool },
+    Upgrade { ids: BTreeSet<NodeId>, program: PathBuf, rolling: bool },
     /// Start new nodes, given by id and address, which wait until the cluster adds them. A node without an address gets
     /// the next free port.
-    AddNodes { nodes: Vec<(u64, Option<String>)> },
+    AddNodes { nodes: Vec<(NodeId, Option<String>)> },
     /// Stop nodes that are no longer members, and delete their data.
-    RemoveNodes { ids: BTreeSet<u64> },
+    RemoveNodes { ids: BTreeSet<NodeId> },
     /// Restart a node that has lost its data, with an empty data directory.
-    Recover { id: u64 },
+    Recover { id: NodeId },
     /// Stop the cluster and the supervisor. The data is kept.
     Down,
     /// Inject a fault, or end one.
@@ -164,7 +164,7 @@ impl NodeState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// The member id, starting at 1.
-    pub id: u64,
+    pub id: NodeId,
     /// Where the node listens.
     pub address: String,
     /// The pid of the node's process, if it has one.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::{Consistency, Options};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 use consensusctl_kv::RangeRequest;
 
@@ -27,7 +28,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The nodes that could not be started, with the reasons.
-pub(crate) type Failed = BTreeMap<u64, String>;
+pub(crate) type Failed = BTreeMap<NodeId, String>;
 
 impl Supervisor {
     /// Starts as many nodes as possible, and waits until the cluster serves.
@@ -50,7 +51,7 @@ impl Supervisor {
 
     /// Starts nodes in parallel, unless they are already running, and waits until they serve. Returns the nodes that
     /// failed.
-    pub(crate) async fn start(self: &Arc<Self>, ids: &BTreeSet<u64>) -> Failed {
+    pub(crate) async fn start(self: &Arc<Self>, ids: &BTreeSet<NodeId>) -> Failed {
         let mut failed = Failed::new();
         for id in ids {
             if let Err(error) = self.spawn_node(*id) {
@@ -66,7 +67,7 @@ impl Supervisor {
         failed
     }
 
-    async fn await_start(&self, id: u64, limit: tokio::time::Instant) -> std::result::Result<(), String> {
+    async fn await_start(&self, id: NodeId, limit: tokio::time::Instant) -> std::result::Result<(), String> {
         let Some(watch) = self.watch(id) else {
             let node = self.info().nodes.into_iter().find(|node| node.id == id);
             return Err(node.and_then(|node| node.why).unwrap_or_default());
@@ -108,9 +109,13 @@ impl Supervisor {
     /// everything that its log contained when it was first seen leading, including its own no-op, and all running,
     /// honest nodes in `ids` follow that leader. If that takes long, a test read is enough. A quorum can serve while a
     /// node lags behind, and a silent primary is replaced only once there is a request.
-    pub(crate) async fn await_leader(&self, ids: &BTreeSet<u64>, limit: Duration) -> Result<ClusterStatus> {
+    pub(crate) async fn await_leader(
+        &self,
+        ids: &BTreeSet<NodeId>,
+        limit: Duration,
+    ) -> Result<ClusterStatus> {
         let mut collector = self.collector();
-        let mut seen: Option<(u64, Option<u64>, Option<u64>)> = None;
+        let mut seen: Option<(NodeId, Option<u64>, Option<u64>)> = None;
         let mut last = None;
         let settles = tokio::time::Instant::now() + SETTLE_TIMEOUT;
         let served = async {

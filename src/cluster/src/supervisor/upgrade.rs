@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use consensusctl_core::NodeId;
 use consensusctl_telemetry::Version;
 use tokio::process::Command;
 
@@ -20,7 +21,7 @@ impl Supervisor {
     /// back.
     pub(crate) async fn upgrade(
         self: &Arc<Self>,
-        ids: &BTreeSet<u64>,
+        ids: &BTreeSet<NodeId>,
         program: &Path,
         rolling: bool,
         progress: Progress<'_>,
@@ -33,11 +34,11 @@ impl Supervisor {
         let status = self.collector().collect(&self.info().into(), false).await;
         check(&status, &new, rolling || *ids != self.ids())?;
         // The leader comes last, so that the leadership moves only once.
-        let mut order: Vec<u64> = ids.iter().copied().collect();
+        let mut order: Vec<NodeId> = ids.iter().copied().collect();
         order.sort_by_key(|id| status.leader == Some(*id));
         for group in order.chunks(if rolling { 1 } else { order.len().max(1) }) {
             let before = self.state().programs.clone();
-            let group: BTreeSet<u64> = group.iter().copied().collect();
+            let group: BTreeSet<NodeId> = group.iter().copied().collect();
             let after = before.with(&group, program, &self.ids());
             self.state().programs = after;
             let restarted = if rolling {

@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use consensusctl_core::{FaultModel, Time};
+use consensusctl_core::{FaultModel, NodeId, Time};
 use consensusctl_telemetry::{NodeStatus, ProblemKind};
 
 /// How long an obstacle may last before streams end. An election takes less time.
@@ -276,7 +276,7 @@ struct ClusterProgress {
 
 impl ClusterProgress {
     fn of(status: &NodeStatus, fault_model: FaultModel) -> Self {
-        let voters: Vec<u64> = status.configuration.voters().collect();
+        let voters: Vec<NodeId> = status.configuration.voters().collect();
         let links = status.measurements.links.iter();
         let mut heard: Vec<_> = links.filter(|link| link.is_heard() && voters.contains(&link.peer)).collect();
         heard.sort_unstable_by_key(|link| Reverse(link.applied));

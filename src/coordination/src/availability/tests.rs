@@ -13,9 +13,9 @@ fn at(seconds: u64) -> Time {
 /// The status of node 1 of four, given what each node has executed.
 fn status(own: u64, peers: [u64; 3]) -> NodeStatus {
     let members = Configuration::without_addresses((1..=4).map(NodeId));
-    let mut status = NodeStatus { id: 1, configuration: (&members).into(), ..NodeStatus::default() };
+    let mut status = NodeStatus { id: NodeId(1), configuration: (&members).into(), ..NodeStatus::default() };
     status.replica.applied = own;
-    let link = |(peer, applied)| LinkReport { peer, applied, ..LinkReport::default() };
+    let link = |(peer, applied)| LinkReport { peer: NodeId(peer), applied, ..LinkReport::default() };
     status.measurements.links = (2..).zip(peers).map(link).collect();
     status
 }

@@ -10,25 +10,25 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InvalidEdit {
     /// The node is already among the desired members.
-    IsMember(u64),
+    IsMember(NodeId),
     /// The node with this id is not among the listed members.
-    IsNoMember(u64, Vec<u64>),
+    IsNoMember(NodeId, Vec<NodeId>),
 }
 
 /// The members that a cluster should have after a membership change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredMembers {
     /// For each member: its address, if the address is new or changes, and whether the member should vote.
-    pub members: BTreeMap<u64, (Option<String>, bool)>,
+    pub members: BTreeMap<NodeId, (Option<String>, bool)>,
     /// The nodes that an interrupted command has removed, but whose files are still there.
-    pub removed: BTreeSet<u64>,
+    pub removed: BTreeSet<NodeId>,
 }
 
 impl DesiredMembers {
     /// The current members, or those after the membership change in progress.
     pub fn from(now: &ConfigurationReport) -> Self {
-        let stays = now.members.iter().filter(|member| member.member_role != MemberRole::Leaving.name());
-        let votes = |member: &MemberReport| member.member_role != MemberRole::Learner.name();
+        let stays = now.members.iter().filter(|member| member.member_role != MemberRole::Leaving);
+        let votes = |member: &MemberReport| member.member_role != MemberRole::Learner;
         Self {
             members: stays.map(|member| (member.id, (None, votes(member)))).collect(),
             removed: BTreeSet::new(),
@@ -36,20 +36,21 @@ impl DesiredMembers {
     }
 
     /// The lowest id above all that are or were in use.
-    pub fn next_id(&self, now: &ConfigurationReport) -> u64 {
+    pub fn next_id(&self, now: &ConfigurationReport) -> NodeId {
         let taken = self.members.keys().copied().chain(now.members.iter().map(|member| member.id));
-        taken.chain(now.removed.iter().copied()).max().unwrap_or_default().saturating_add(1)
+        let highest = taken.chain(now.removed.iter().copied()).max().unwrap_or_default();
+        NodeId(highest.0.saturating_add(1))
     }
 
     /// Adds a member, and returns its id: `id`, or else the next free one. If an earlier command was interrupted, the
     /// member may be there already, without its vote.
     pub fn add(
         &mut self,
-        id: Option<u64>,
+        id: Option<NodeId>,
         address: Option<String>,
         votes: bool,
         now: &ConfigurationReport,
-    ) -> Result<u64, InvalidEdit> {
+    ) -> Result<NodeId, InvalidEdit> {
         let id = id.unwrap_or_else(|| self.next_id(now));
         let is_there = self.members.get(&id).is_some_and(|(_, has_vote)| *has_vote || !votes);
         if is_there {
@@ -60,7 +61,7 @@ impl DesiredMembers {
     }
 
     /// Removes a member, and returns whether it would have voted.
-    pub fn remove(&mut self, id: u64) -> Result<bool, InvalidEdit> {
+    pub fn remove(&mut self, id: NodeId) -> Result<bool, InvalidEdit> {
         let removed = self.members.remove(&id).map(|(_, votes)| votes);
         removed.ok_or_else(|| InvalidEdit::IsNoMember(id, self.members.keys().copied().collect()))
     }
@@ -75,16 +76,16 @@ impl DesiredMembers {
 
     /// The members, and whether each votes.
     pub fn roles(&self) -> BTreeMap<NodeId, bool> {
-        self.members.iter().map(|(id, (_, votes))| (NodeId(*id), *votes)).collect()
+        self.members.iter().map(|(id, (_, votes))| (*id, *votes)).collect()
     }
 
     /// The ids of the desired voters.
-    pub fn voters(&self) -> BTreeSet<u64> {
+    pub fn voters(&self) -> BTreeSet<NodeId> {
         self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
     }
 
     /// The id of a former member that would be reused, if there is one.
-    pub fn reused_id(&self, now: &ConfigurationReport) -> Option<u64> {
+    pub fn reused_id(&self, now: &ConfigurationReport) -> Option<NodeId> {
         self.members.keys().copied().find(|id| now.removed.contains(id))
     }
 
@@ -97,15 +98,15 @@ impl DesiredMembers {
     /// The request that leads from the members `now` to the desired ones.
     pub fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MembershipRequest {
         let before = Self::from(now).members;
-        let differs = |(id, desired): &(&u64, &(Option<String>, bool))| before.get(id) != Some(desired);
-        let desired = |(id, (address, votes)): (&u64, &(Option<String>, bool))| DesiredMember {
-            id: NodeId(*id),
+        let differs = |(id, desired): &(&NodeId, &(Option<String>, bool))| before.get(id) != Some(desired);
+        let desired = |(id, (address, votes)): (&NodeId, &(Option<String>, bool))| DesiredMember {
+            id: *id,
             address: address.clone(),
             votes: *votes,
         };
         MembershipRequest {
             set: self.members.iter().filter(differs).map(desired).collect(),
-            remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().map(NodeId).collect(),
+            remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().collect(),
             if_index,
         }
     }
@@ -115,11 +116,11 @@ impl DesiredMembers {
 pub(super) mod tests {
     use super::*;
 
-    pub(crate) fn members(index: u64, roles: &[(u64, &str)]) -> ConfigurationReport {
-        let member = |(id, member_role): &(u64, &str)| MemberReport {
-            id: *id,
+    pub(crate) fn members(index: u64, roles: &[(u64, MemberRole)]) -> ConfigurationReport {
+        let member = |(id, member_role): &(u64, MemberRole)| MemberReport {
+            id: NodeId(*id),
             address: format!("127.0.0.1:{}", 5000 + id),
-            member_role: (*member_role).to_owned(),
+            member_role: *member_role,
         };
         ConfigurationReport {
             index,
@@ -130,16 +131,28 @@ pub(super) mod tests {
 
     #[test]
     fn a_change_names_only_what_differs() {
-        let now = members(7, &[(1, "voter"), (2, "leaving"), (3, "voter"), (5, "learner")]);
+        let now = members(
+            7,
+            &[
+                (1, MemberRole::Voter),
+                (2, MemberRole::Leaving),
+                (3, MemberRole::Voter),
+                (5, MemberRole::Learner),
+            ],
+        );
         let mut desired = DesiredMembers::from(&now);
-        assert_eq!(desired.voters(), BTreeSet::from([1, 3]));
-        assert_eq!(desired.add(None, None, true, &now).unwrap(), 6);
-        desired.remove(3).unwrap();
+        assert_eq!(desired.voters(), BTreeSet::from([NodeId(1), NodeId(3)]));
+        assert_eq!(desired.add(None, None, true, &now).unwrap(), NodeId(6));
+        desired.remove(NodeId(3)).unwrap();
         let change = desired.change(&now, None);
         let set: Vec<_> = change.set.iter().map(|member| (member.id.0, member.votes)).collect();
         assert_eq!((set, change.remove), (vec![(6, true)], vec![NodeId(3)]));
-        assert!(desired.add(Some(1), None, true, &now).is_err());
-        assert!(desired.add(Some(5), None, false, &now).is_err(), "a learner");
-        assert_eq!(desired.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
+        assert!(desired.add(Some(NodeId(1)), None, true, &now).is_err());
+        assert!(desired.add(Some(NodeId(5)), None, false, &now).is_err(), "a learner");
+        assert_eq!(
+            desired.add(Some(NodeId(5)), None, true, &now).unwrap(),
+            NodeId(5),
+            "which should vote now"
+        );
     }
 }

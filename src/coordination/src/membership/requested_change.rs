@@ -1,6 +1,6 @@
 //! Membership changes under crash faults: the operator requests a change, and the cluster completes it by itself.
 
-use consensusctl_core::{Index, MembershipRequest, probe};
+use consensusctl_core::{Index, MembershipRequest, NodeId, probe};
 use consensusctl_telemetry::ConfigurationReport;
 
 use super::desired::DesiredMembers;
@@ -50,7 +50,7 @@ impl RequestedChange {
             return RequestStep::Wait;
         }
         // Another command may have promoted a learner in the meantime.
-        let has = |(id, (_, votes)): (&u64, &(_, bool))| {
+        let has = |(id, (_, votes)): (&NodeId, &(_, bool))| {
             now.get(*id).is_some() && (!votes || now.voters().any(|voter| voter == *id))
         };
         let is_done = now.members.len() == self.desired.members.len() && self.desired.members.iter().all(has);
@@ -60,12 +60,14 @@ impl RequestedChange {
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_core::MemberRole;
+
     use super::*;
     use crate::membership::desired::tests::members;
 
     /// A change that gives node 1 a companion, and the members before it.
     fn adding() -> (RequestedChange, ConfigurationReport) {
-        let before = members(7, &[(1, "voter")]);
+        let before = members(7, &[(1, MemberRole::Voter)]);
         let mut desired = DesiredMembers::from(&before);
         desired.add(None, Some("127.0.0.1:5002".to_owned()), true, &before).unwrap();
         (RequestedChange::new(desired, Some(Index(7))), before)
@@ -76,15 +78,21 @@ mod tests {
         let (mut change, before) = adding();
         assert!(matches!(change.next_step(&before), RequestStep::Request(_)));
         assert!(matches!(change.next_step(&before), RequestStep::Request(_)));
-        assert_eq!(change.next_step(&members(8, &[(1, "voter"), (2, "joining")])), RequestStep::Wait);
-        assert_eq!(change.next_step(&members(9, &[(1, "voter"), (2, "voter")])), RequestStep::Done);
+        assert_eq!(
+            change.next_step(&members(8, &[(1, MemberRole::Voter), (2, MemberRole::Joining)])),
+            RequestStep::Wait
+        );
+        assert_eq!(
+            change.next_step(&members(9, &[(1, MemberRole::Voter), (2, MemberRole::Voter)])),
+            RequestStep::Done
+        );
     }
 
     #[test]
     fn older_members_are_ignored_and_later_ones_end_the_wait() {
         let (mut change, before) = adding();
-        change.on_begun(&members(8, &[(1, "voter"), (2, "joining")]));
+        change.on_begun(&members(8, &[(1, MemberRole::Voter), (2, MemberRole::Joining)]));
         assert_eq!(change.next_step(&before), RequestStep::Wait);
-        assert_eq!(change.next_step(&members(9, &[(1, "voter")])), RequestStep::Superseded);
+        assert_eq!(change.next_step(&members(9, &[(1, MemberRole::Voter)])), RequestStep::Superseded);
     }
 }

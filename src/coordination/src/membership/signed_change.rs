@@ -197,7 +197,7 @@ impl CurrentMembers {
         let spec = |(id, votes): (&NodeId, &bool)| {
             let (address, key) = file.get(id).ok_or(*id)?;
             let current = self.configuration.get(*id);
-            let moved = desired.members.get(&id.0).and_then(|(address, _)| address.as_ref());
+            let moved = desired.members.get(id).and_then(|(address, _)| address.as_ref());
             let address = moved.or(current.map(|member| &member.address)).unwrap_or(address).clone();
             let key = current.and_then(|member| member.key).or(*key);
             Ok((*id, MemberSpec { address, votes: *votes, key }))
@@ -298,7 +298,7 @@ mod tests {
     }
 
     fn desired(voters: &[u64], learners: &[u64]) -> DesiredMembers {
-        let members = roles(voters, learners).into_iter().map(|(id, votes)| (id.0, (None, votes))).collect();
+        let members = roles(voters, learners).into_iter().map(|(id, votes)| (id, (None, votes))).collect();
         DesiredMembers { members, ..DesiredMembers::default() }
     }
 

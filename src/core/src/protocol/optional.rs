@@ -79,7 +79,7 @@ pub trait FailureDetection: Protocol {
     /// The leader, unless the replica knows that it cannot make progress. Called after every input, so it is worth
     /// overriding.
     fn working_leader(&self) -> Option<NodeId> {
-        self.status().leader.map(NodeId)
+        self.status().leader
     }
 }
 

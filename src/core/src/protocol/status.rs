@@ -18,7 +18,7 @@ pub struct Status {
     /// The current term (Raft) or view (PBFT).
     pub epoch: u64,
     /// The leader, as far as the replica knows.
-    pub leader: Option<u64>,
+    pub leader: Option<NodeId>,
     /// The highest index in the replica's log, committed or not.
     pub last: u64,
     /// The highest index that the replica knows to be committed.
@@ -88,7 +88,7 @@ pub struct Receiving {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conviction {
     /// The node id of the Byzantine replica.
-    pub id: u64,
+    pub id: NodeId,
     /// The number of pieces of evidence kept against the replica.
     pub pieces: u64,
     /// What the newest piece proves, such as `two PREPAREs for view 0, sequence 7`.
@@ -99,7 +99,7 @@ pub struct Conviction {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspicion {
     /// The suspected replica.
-    pub id: u64,
+    pub id: NodeId,
     /// The kind of suspicion, such as `silent`.
     pub what: Cow<'static, str>,
     /// What was observed, and since when.
@@ -144,7 +144,7 @@ impl Role {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// The peer's node id.
-    pub id: u64,
+    pub id: NodeId,
     /// The highest index that the peer is known to have stored.
     pub matched: u64,
     /// Whether the peer sent anything within the last election timeout.

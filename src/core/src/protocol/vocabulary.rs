@@ -32,16 +32,13 @@ impl Vocabulary {
         details: &[],
     };
 
-    /// The protocol's term for a role, given the neutral one. Unknown terms are returned unchanged.
-    pub fn role<'a>(&self, neutral: &'a str) -> &'a str {
-        if neutral == Role::Leader.name() {
-            self.leader
-        } else if neutral == Role::Follower.name() {
-            self.follower
-        } else if neutral == Role::Candidate.name() {
-            self.candidate
-        } else {
-            neutral
+    /// The protocol's term for a role.
+    pub const fn role(&self, role: Role) -> &'static str {
+        match role {
+            Role::Leader => self.leader,
+            Role::Follower => self.follower,
+            Role::Candidate => self.candidate,
+            Role::PreCandidate => role.name(),
         }
     }
 }

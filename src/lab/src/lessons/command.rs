@@ -1,5 +1,6 @@
 //! [`Command`]: a command line of a lesson, and what it must do.
 
+use consensusctl_core::NodeId;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -81,7 +82,7 @@ const ENDPOINTS: &str = "--endpoints";
 pub(super) const LIAR: &str = "{liar}";
 
 /// The placeholder for the address of a node.
-pub(super) fn place_of(id: u64) -> String {
+pub(super) fn place_of(id: NodeId) -> String {
     format!("{{node {id}}}")
 }
 
@@ -136,7 +137,7 @@ pub(super) fn check(line: &str, placeholders: &[String]) -> Result<(), String> {
             return Err(format!("`{line}`: a lesson cannot read a file"));
         }
         if *word == ENDPOINTS && words.get(place + 1) != Some(&ADDRESS) {
-            return Err(format!("`{line}`: write the address of a node as {}", place_of(1)));
+            return Err(format!("`{line}`: write the address of a node as {}", place_of(NodeId(1))));
         }
     }
     if line.starts_with("member") && line.contains([':', '=']) {

@@ -1,6 +1,7 @@
 //! The format of lessons.
 
 use consensusctl_cluster::config::MAX_NODES;
+use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 use consensusctl_server::registry;
 use serde::{Deserialize, Serialize};
@@ -189,7 +190,7 @@ impl ClusterSpec {
 
     fn check_command(&self, line: &str) -> Result<(), String> {
         let liar = self.liar.as_ref().map(|_| LIAR.to_owned());
-        command::check(line, &(1..=self.nodes as u64).map(place_of).chain(liar).collect::<Vec<_>>())
+        command::check(line, &NodeId::up_to(self.nodes as u64).map(place_of).chain(liar).collect::<Vec<_>>())
     }
 }
 

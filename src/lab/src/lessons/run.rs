@@ -11,6 +11,7 @@ use consensusctl_cluster::{
     Boot, ClusterDir, Error, FreePorts, LaunchOptions, Result, StateDir, SupervisedCluster, Tether,
     free_ports,
 };
+use consensusctl_core::NodeId;
 use futures_util::future::join_all;
 use serde::Serialize;
 use serde_json::Value;
@@ -228,7 +229,7 @@ impl LessonCluster {
         Ok(nodes.chain(liar).fold(line.to_owned(), |line, (place, address)| line.replace(&place, &address)))
     }
 
-    async fn addresses(&self) -> Result<Vec<(u64, String)>> {
+    async fn addresses(&self) -> Result<Vec<(NodeId, String)>> {
         let info = SupervisedCluster::open(self.dir.clone()).await?.info().await?;
         Ok(info.nodes.into_iter().map(|node| (node.id, node.address)).collect())
     }

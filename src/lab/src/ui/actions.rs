@@ -24,13 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[serde(tag = "do", rename_all = "kebab-case")]
 enum DirectAction {
     /// Write a key through a node.
-    Put { node: u64, key: String, value: String },
+    Put { node: NodeId, key: String, value: String },
     /// Read a key through a node.
-    Get { node: u64, key: String },
+    Get { node: NodeId, key: String },
     /// Delete a key through a node.
-    Delete { node: u64, key: String },
+    Delete { node: NodeId, key: String },
     /// Hand leadership to a node.
-    Lead { id: u64 },
+    Lead { id: NodeId },
     /// End all faults and attacks, and let all nodes run.
     Heal,
 }
@@ -72,7 +72,7 @@ async fn act_alone(cluster: &mut Cluster, request: DirectAction) -> Result<Done>
             let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
             let leader = leader.ok_or_else(|| Error::failed("no node leads that could hand over"))?;
             let client = cluster.access().control_client(&leader.address).map_err(failed)?;
-            let leader = client.transfer_leadership(Some(NodeId(id))).await.map_err(failed)?;
+            let leader = client.transfer_leadership(Some(id)).await.map_err(failed)?;
             Ok(Done { commands: Vec::new(), text: Some(format!("node {leader} leads")) })
         }
         DirectAction::Put { node, key, value } => {
@@ -121,7 +121,7 @@ fn done(cluster: &Cluster, (command, words): (&str, Vec<String>), began: Instant
 
 /// A client that asks only this node, so that the user can see what the node does. The client opens no session, which
 /// would be a write of its own.
-pub(super) async fn client(cluster: &mut Cluster, node: u64) -> Result<consensusctl_client::Client> {
+pub(super) async fn client(cluster: &mut Cluster, node: NodeId) -> Result<consensusctl_client::Client> {
     let status = cluster.status(false).await?;
     let node = status.node(node).ok_or_else(|| Error::usage("there is no such node"))?;
     let connector = Connector::to_any_node(vec![node.client_address().to_owned()], cluster.access().clone());

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::SystemTime;
 
 use consensusctl_cluster::{Cluster, Error, Result, this_program};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
 use serde::Deserialize;
 use tokio::process::Command;
@@ -17,10 +18,10 @@ const CHANGE_TIMEOUT: &str = "5m";
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub(super) enum UiCommand {
     AddMember { learner: bool },
-    PromoteMember { id: u64 },
-    RemoveMember { id: u64 },
-    ReplaceMember { id: u64 },
-    RecoverMember { id: u64 },
+    PromoteMember { id: NodeId },
+    RemoveMember { id: NodeId },
+    ReplaceMember { id: NodeId },
+    RecoverMember { id: NodeId },
     SaveBackup,
 }
 

@@ -6,6 +6,7 @@ use consensusctl_cluster::status::Health;
 use consensusctl_cluster::{
     ClusterStatus, DiskFault, LinkEffect, LinkFault, NodeState, ObservedNode, Roster,
 };
+use consensusctl_core::NodeId;
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::Place;
 use consensusctl_telemetry::scene::{LogView, ProtocolInfo, Scene, SceneLink, SceneNode};
@@ -25,14 +26,14 @@ pub(super) fn protocol_info(entry: &Entry) -> ProtocolInfo {
 pub(super) fn scene(
     status: &ClusterStatus,
     roster: &Roster,
-    mut logs: BTreeMap<u64, LogView>,
+    mut logs: BTreeMap<NodeId, LogView>,
     clock_leads_us: &BTreeMap<Place, u64>,
 ) -> Scene {
     let node = |node: &ObservedNode| {
         let injected = roster.nodes.iter().find(|known| known.id == node.id).map(|known| known.disk);
         let is_full = node.report.as_ref().is_some_and(|report| report.disk_full);
         let disk = injected.filter(|disk| *disk != DiskFault::Ok).or(is_full.then_some(DiskFault::Full));
-        let place = Place::Node(consensusctl_core::NodeId(node.id));
+        let place = Place::Node(node.id);
         SceneNode {
             id: node.id,
             state: match node.state {
@@ -40,7 +41,7 @@ pub(super) fn scene(
                 NodeState::Running | NodeState::Unknown => "silent",
                 other => other.name(),
             },
-            member_role: node.member_role.clone(),
+            member_role: node.standing,
             attack: node.malicious.clone(),
             disk: disk.map(|disk| disk.to_string()),
             status: node.replica().cloned(),

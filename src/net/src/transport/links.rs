@@ -178,7 +178,7 @@ impl<P: Wire> Links<P> {
 
     /// The measurements of the link from a peer.
     pub fn measure(&self, peer: NodeId) -> Option<LinkReport> {
-        Some(self.shared.peers.get(peer)?.heartbeats.report(peer.0))
+        Some(self.shared.peers.get(peer)?.heartbeats.report(peer))
     }
 
     /// Tells the peers this replica's name, and its address for clients.

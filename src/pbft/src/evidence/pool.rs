@@ -123,7 +123,7 @@ impl EvidencePool {
         let describe = |id: NodeId| {
             let pieces = self.against(id);
             let newest = pieces.last()?.verdict.charge.clone();
-            Some(Conviction { id: id.0, pieces: pieces.len() as u64, newest })
+            Some(Conviction { id, pieces: pieces.len() as u64, newest })
         };
         self.convicted().filter_map(describe).collect()
     }

@@ -11,7 +11,7 @@ impl Replica {
         Status {
             role: self.views.role(&self.ctx),
             epoch: self.view().0,
-            leader: (self.views.is_active() && !self.ctx.is_recovering()).then(|| self.primary().0),
+            leader: (self.views.is_active() && !self.ctx.is_recovering()).then(|| self.primary()),
             last: self.ordering.last().0,
             committed: self.ordering.executed().0,
             applied: self.ordering.applied().0,
@@ -72,7 +72,7 @@ impl Replica {
             };
             let matched = status.map_or(0, |status| status.committed.0);
             let active = self.peers.hears(id, &self.ctx);
-            PeerStatus { id: id.0, matched, active, state: state.into(), why: None }
+            PeerStatus { id, matched, active, state: state.into(), why: None }
         };
         self.peers.all().map(describe).collect()
     }

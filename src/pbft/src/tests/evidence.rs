@@ -37,8 +37,11 @@ fn inject_votes(cluster: &mut Cluster, to: u64, number: u64) {
 fn evidence_reaches_all_other_replicas_and_survives_restarts() {
     let mut cluster = Cluster::new(4);
     inject_votes(&mut cluster, 2, 3);
-    let wanted =
-        Conviction { id: BYZANTINE, pieces: 1, newest: "two PREPAREs for view 0, sequence 3".to_owned() };
+    let wanted = Conviction {
+        id: NodeId(BYZANTINE),
+        pieces: 1,
+        newest: "two PREPAREs for view 0, sequence 3".to_owned(),
+    };
     for id in 1..=3 {
         assert_eq!(convicted(&cluster, id), std::slice::from_ref(&wanted), "n{id}");
         cluster.restart(id);
@@ -82,7 +85,7 @@ fn contradictions_inside_other_replicas_messages_count() {
     let change = cluster.signers.view_change(3, view(1), Stable::default(), vec![other]);
     cluster.inject(3, 2, Message::ViewChange(change));
     cluster.deliver_kinds(&["PrePrepare", "ViewChange"]);
-    assert_eq!(convicted(&cluster, 2)[0].id, 1);
+    assert_eq!(convicted(&cluster, 2)[0].id, NodeId(1));
 }
 
 #[test]
@@ -135,7 +138,7 @@ fn votes_for_many_views_push_out_only_votes_of_the_same_signer() {
         cluster.inject(BYZANTINE, 2, message);
     }
     cluster.settle();
-    let ids: Vec<u64> = convicted(&cluster, 2).iter().map(|conviction| conviction.id).collect();
+    let ids: Vec<u64> = convicted(&cluster, 2).iter().map(|conviction| conviction.id.0).collect();
     assert_eq!(ids, [3, BYZANTINE], "the votes for distant views were dropped first");
 }
 
@@ -209,7 +212,7 @@ fn evidence_is_sent_again_to_replicas_that_stay_with_a_convicted_primary() {
     cluster.heal();
     let left = |cluster: &Cluster| (1..=4).all(|id| cluster.view(id) == 1 && cluster.is_active(id));
     cluster.wait_until("all replicas to leave the view", left);
-    assert_eq!([2, 4].map(|id| convicted(&cluster, id)[0].id), [1, 1]);
+    assert_eq!([2, 4].map(|id| convicted(&cluster, id)[0].id), [NodeId(1); 2]);
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn put_all_slowly(
 
 fn suspected(cluster: &Cluster, by: u64) -> Vec<(u64, String)> {
     let suspicions = cluster.status(by).suspicions;
-    suspicions.iter().map(|suspicion| (suspicion.id, suspicion.what.to_string())).collect()
+    suspicions.iter().map(|suspicion| (suspicion.id.0, suspicion.what.to_string())).collect()
 }
 
 #[test]

@@ -147,7 +147,7 @@ fn a_disputed_reply_is_compared_with_the_stores_answer() {
         cluster.inject(CLIENT, to, Message::Disputed(reply));
         cluster.settle();
         let suspicions = cluster.status(to).suspicions;
-        suspicions.iter().map(|suspicion| (suspicion.id, suspicion.what.to_string())).collect::<Vec<_>>()
+        suspicions.iter().map(|suspicion| (suspicion.id.0, suspicion.what.to_string())).collect::<Vec<_>>()
     };
     let lie = Outcome::Answered(Bytes::from_static(b"lie"));
     assert_eq!(dispute(2, 1, right), [], "a correct reply is not suspicious, even if a client disputes it");

@@ -237,7 +237,7 @@ fn timers_double_until_something_is_executed() {
     // The next silent primary is replaced as quickly as the first one.
     cluster.restart(1);
     cluster.wait_executed(&["a"]);
-    let primary = cluster.status(2).leader.expect("a primary");
+    let primary = cluster.status(2).leader.expect("a primary").0;
     let before = cluster.now;
     cluster.crash(primary);
     let request = cluster.sign(2, "b");

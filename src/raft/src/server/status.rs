@@ -24,7 +24,7 @@ impl Raft {
         Status {
             role: self.role(),
             epoch: server.term.0,
-            leader: server.election.leader.map(|leader| leader.0),
+            leader: server.election.leader,
             last: server.log.last_index().0,
             committed: server.commit_index.0,
             applied: server.applied.0,
@@ -116,7 +116,7 @@ impl Server {
 
     fn describe_peers(&self, leader: &Leader) -> Vec<PeerStatus> {
         let describe = |(id, peer): (&NodeId, &Progress)| PeerStatus {
-            id: id.0,
+            id: *id,
             matched: peer.match_index.0,
             active: self.is_active(peer),
             state: peer.state().into(),

@@ -1,6 +1,6 @@
 //! Elections: §5.2, §5.4.1, Diss. §4.2.3, §6.2, §9.6.
 
-use consensusctl_core::{DataId, Epoch, Index, Message as _, Protocol as _, Role};
+use consensusctl_core::{DataId, Epoch, Index, Message as _, NodeId, Protocol as _, Role};
 
 use super::cluster::Cluster;
 use crate::{AppendEntries, Body, RequestVote, RequestVoteResponse};
@@ -10,7 +10,7 @@ fn a_quorum_elects_a_leader_and_its_noop_commits_everywhere() {
     let cluster = Cluster::led(5);
     for id in 1..=5 {
         assert_eq!((cluster.commit(id), cluster.raft(id).term()), (1, Epoch(1)), "n{id}");
-        assert_eq!(cluster.node(id).status().leader, Some(1), "n{id}");
+        assert_eq!(cluster.node(id).status().leader, Some(NodeId(1)), "n{id}");
         assert!(cluster.node(id).status().why.is_empty(), "n{id}: {:?}", cluster.node(id).status().why);
     }
 }
@@ -115,7 +115,7 @@ fn a_server_that_returns_from_isolation_does_not_disrupt_the_cluster() {
     cluster.heal();
     cluster.advance(2_000);
     assert_eq!((cluster.role(1), cluster.raft(1).term()), (Role::Leader, Epoch(1)));
-    assert_eq!(cluster.node(3).status().leader, Some(1));
+    assert_eq!(cluster.node(3).status().leader, Some(NodeId(1)));
 }
 
 #[test]

@@ -212,7 +212,7 @@ fn a_server_that_cannot_send_queues_no_messages() {
     cluster.node_mut(3).disk_on = false;
     cluster.handle(1, Input::TransferLeadership(Some(NodeId(2))));
     cluster.advance(1_000);
-    assert_eq!(cluster.node(3).status().leader, Some(2));
+    assert_eq!(cluster.node(3).status().leader, Some(NodeId(2)));
     for number in 0..100 {
         cluster.propose(3, "a");
         cluster.read(3, number);

@@ -1,6 +1,6 @@
 //! Replication: §5.3, §5.4.2, Diss. §10.2.
 
-use consensusctl_core::{DataId, Epoch, Index, Input, Role};
+use consensusctl_core::{DataId, Epoch, Index, Input, NodeId, Role};
 
 use super::cluster::{Cluster, Envelope};
 use crate::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body, Entry, Payload};
@@ -233,7 +233,7 @@ fn a_leader_forgets_what_it_knew_about_followers_in_earlier_terms() {
     cluster.settle();
     assert_eq!(cluster.role(1), Role::Leader);
     let status = cluster.node(1).status();
-    let peer = status.peers.iter().find(|peer| peer.id == other).expect("a peer");
+    let peer = status.peers.iter().find(|peer| peer.id == NodeId(other)).expect("a peer");
     assert_eq!(peer.matched, 0, "it matched entries only in term 1");
 }
 

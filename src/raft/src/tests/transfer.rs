@@ -16,7 +16,7 @@ fn leadership_moves_immediately_although_the_followers_hear_from_a_leader() {
     transfer(&mut cluster, 1, Some(3));
     cluster.settle();
     assert_eq!((cluster.role(3), cluster.now), (Role::Leader, before));
-    assert_eq!(cluster.node(1).status().leader, Some(3));
+    assert_eq!(cluster.node(1).status().leader, Some(NodeId(3)));
 }
 
 #[test]

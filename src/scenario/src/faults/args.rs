@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use consensusctl_core::Attack;
+use consensusctl_core::{Attack, NodeId};
 
 use crate::{AttackSpec, DiskFault, Invalid, KillSignal, LinkEffect, LinkFault, Partition, Target};
 
@@ -183,8 +183,8 @@ struct EffectArgs {
 
 impl LinkArgs {
     /// The faults that the arguments describe, given the nodes that `from` and `to` stand for.
-    pub fn faults(&self, from: &BTreeSet<u64>, to: &BTreeSet<u64>) -> Vec<LinkFault> {
-        let fault = |(from, to): (&BTreeSet<u64>, &BTreeSet<u64>)| LinkFault {
+    pub fn faults(&self, from: &BTreeSet<NodeId>, to: &BTreeSet<NodeId>) -> Vec<LinkFault> {
+        let fault = |(from, to): (&BTreeSet<NodeId>, &BTreeSet<NodeId>)| LinkFault {
             from: from.clone(),
             to: to.clone(),
             kinds: self.kinds.iter().cloned().collect(),
@@ -223,7 +223,7 @@ pub struct AttackArgs {
     aim: Option<String>,
     /// Short for --aim client=ID
     #[arg(long, value_name = "ID", conflicts_with = "aim")]
-    client: Option<u64>,
+    client: Option<NodeId>,
     /// Short for --aim key=PREFIX
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["aim", "client"])]
     key: Option<String>,
@@ -262,7 +262,11 @@ impl PartitionArgs {
     }
 
     /// The partition of `members`, given the nodes that each of its [groups of targets](Self::targets) stands for.
-    pub fn partition(&self, members: &BTreeSet<u64>, groups: Vec<BTreeSet<u64>>) -> crate::Result<Partition> {
+    pub fn partition(
+        &self,
+        members: &BTreeSet<NodeId>,
+        groups: Vec<BTreeSet<NodeId>>,
+    ) -> crate::Result<Partition> {
         let first = groups.iter().flatten().next().copied();
         match (&self.shape, first) {
             (ShapeArgs { ring: true, .. }, _) => Partition::ring(members),

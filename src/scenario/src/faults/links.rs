@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 use serde::{Deserialize, Serialize};
 
@@ -13,9 +14,9 @@ use crate::{Invalid, Result};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkFault {
     /// The ids of the sending nodes, which apply the fault.
-    pub from: BTreeSet<u64>,
+    pub from: BTreeSet<NodeId>,
     /// The receivers. A node has no link to itself.
-    pub to: BTreeSet<u64>,
+    pub to: BTreeSet<NodeId>,
     /// The types of messages affected, by their names in the protocol. If empty, all types.
     pub kinds: BTreeSet<String>,
     /// What happens to the affected messages.
@@ -58,7 +59,7 @@ impl LinkEffect {
 
 impl LinkFault {
     /// Checks that the fault's links exist, and that its types of messages are among the `known` types of `protocol`.
-    pub fn check(&self, protocol: &str, known: &[&str], members: &BTreeSet<u64>) -> Result<()> {
+    pub fn check(&self, protocol: &str, known: &[&str], members: &BTreeSet<NodeId>) -> Result<()> {
         if let Some(id) = self.from.union(&self.to).find(|id| !members.contains(id)) {
             return Err(Invalid::no_such_node(*id, members));
         }
@@ -73,7 +74,7 @@ impl LinkFault {
     }
 
     /// Whether the fault affects the link from one node to another.
-    pub fn affects(&self, from: u64, to: u64) -> bool {
+    pub fn affects(&self, from: NodeId, to: NodeId) -> bool {
         from != to && self.from.contains(&from) && self.to.contains(&to)
     }
 

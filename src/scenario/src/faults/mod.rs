@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
 use serde::{Deserialize, Serialize};
 
@@ -23,14 +24,14 @@ use crate::{AttackSpec, DiskFault, LinkEffect, LinkFault, Partition};
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Fault {
     /// Stop these nodes and leave them down.
-    Kill { ids: BTreeSet<u64>, signal: KillSignal },
+    Kill { ids: BTreeSet<NodeId>, signal: KillSignal },
     /// Freeze these nodes.
-    Pause { ids: BTreeSet<u64> },
+    Pause { ids: BTreeSet<NodeId> },
     /// Resume these paused nodes.
-    Resume { ids: BTreeSet<u64> },
+    Resume { ids: BTreeSet<NodeId> },
     /// Stop these nodes if they are running, then start them. If `rolling`, restart one node at a time, each only once
     /// the previous one is healthy again.
-    Restart { ids: BTreeSet<u64>, rolling: bool },
+    Restart { ids: BTreeSet<NodeId>, rolling: bool },
     /// Replace the partition.
     Partition(Partition),
     /// Add a link fault.
@@ -38,11 +39,11 @@ pub enum Fault {
     /// Remove all link faults.
     HealLinks,
     /// Replace the disk fault of these nodes.
-    Disk { ids: BTreeSet<u64>, fault: DiskFault },
+    Disk { ids: BTreeSet<NodeId>, fault: DiskFault },
     /// Set the attack of these nodes; `None` makes them honest.
     #[serde(rename = "lie")]
     SetAttack {
-        ids: BTreeSet<u64>,
+        ids: BTreeSet<NodeId>,
         #[serde(rename = "lie")]
         attack: Option<AttackSpec>,
     },

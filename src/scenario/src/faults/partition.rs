@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, joined};
 use serde::{Deserialize, Serialize};
 
@@ -14,13 +15,13 @@ use crate::{Invalid, Result};
 pub struct Partition {
     /// The groups, for example `1,2 | 3,4,5`. Nodes in the same group can communicate; a node in several groups is a
     /// bridge between them. If empty, there is no partition.
-    pub groups: Vec<BTreeSet<u64>>,
+    pub groups: Vec<BTreeSet<NodeId>>,
 }
 
 impl Partition {
     /// Splits the nodes into groups. Nodes not named in any group form one more group, so that `partition 1` cuts off
     /// only node 1.
-    pub fn groups(members: &BTreeSet<u64>, groups: Vec<BTreeSet<u64>>) -> Result<Self> {
+    pub fn groups(members: &BTreeSet<NodeId>, groups: Vec<BTreeSet<NodeId>>) -> Result<Self> {
         let mut seen = BTreeSet::new();
         for id in groups.iter().flatten() {
             if !members.contains(id) {
@@ -32,7 +33,7 @@ impl Partition {
                 )));
             }
         }
-        let rest: BTreeSet<u64> = members.difference(&seen).copied().collect();
+        let rest: BTreeSet<NodeId> = members.difference(&seen).copied().collect();
         let mut groups: Vec<_> = groups.into_iter().filter(|group| !group.is_empty()).collect();
         if !rest.is_empty() {
             groups.push(rest);
@@ -47,12 +48,12 @@ impl Partition {
     }
 
     /// Cuts each of these nodes off from all others.
-    pub fn isolate(members: &BTreeSet<u64>, alone: &BTreeSet<u64>) -> Result<Self> {
+    pub fn isolate(members: &BTreeSet<NodeId>, alone: &BTreeSet<NodeId>) -> Result<Self> {
         Self::groups(members, alone.iter().map(|id| BTreeSet::from([*id])).collect())
     }
 
     /// Arranges the nodes in a ring by id, so that each node can reach only its two neighbours.
-    pub fn ring(members: &BTreeSet<u64>) -> Result<Self> {
+    pub fn ring(members: &BTreeSet<NodeId>) -> Result<Self> {
         if members.len() < 4 {
             return Err(Invalid::new(format!(
                 "a ring needs at least four nodes, as a ring of {} cuts no links",
@@ -65,29 +66,29 @@ impl Partition {
     }
 
     /// Splits the other nodes into two sides, connected only by `bridge`.
-    pub fn bridge(members: &BTreeSet<u64>, bridge: u64) -> Result<Self> {
+    pub fn bridge(members: &BTreeSet<NodeId>, bridge: NodeId) -> Result<Self> {
         let others = others(members, bridge)?;
         let (near, far) = others.split_at(others.len() / 2);
-        let side = |side: &[u64]| side.iter().copied().chain([bridge]).collect();
+        let side = |side: &[NodeId]| side.iter().copied().chain([bridge]).collect();
         Ok(Self::overlapping(vec![side(near), side(far)]))
     }
 
     /// Keeps only the links of `hub`, which can reach all nodes. The others cannot reach each other.
-    pub fn sees_all(members: &BTreeSet<u64>, hub: u64) -> Result<Self> {
-        let pair = |other: u64| BTreeSet::from([hub, other]);
+    pub fn sees_all(members: &BTreeSet<NodeId>, hub: NodeId) -> Result<Self> {
+        let pair = |other: NodeId| BTreeSet::from([hub, other]);
         Ok(Self::overlapping(others(members, hub)?.into_iter().map(pair).collect()))
     }
 
     /// Lets nodes communicate only within these groups, which may share nodes. `1,2,3 | 3,4,5` leaves node 3 as the
     /// only connection, and `1,2 | 2,3 | 3,1` cuts nothing.
-    pub fn overlapping(groups: Vec<BTreeSet<u64>>) -> Self {
+    pub fn overlapping(groups: Vec<BTreeSet<NodeId>>) -> Self {
         Self { groups }
     }
 
     /// The partition in which two members are cut off from each other if either of them `blocks` the other.
-    pub fn of_blocked(members: &BTreeSet<u64>, blocks: impl Fn(u64, u64) -> bool) -> Self {
+    pub fn of_blocked(members: &BTreeSet<NodeId>, blocks: impl Fn(NodeId, NodeId) -> bool) -> Self {
         let reach = |one, other| one == other || !(blocks(one, other) || blocks(other, one));
-        let mut groups: Vec<BTreeSet<u64>> = Vec::new();
+        let mut groups: Vec<BTreeSet<NodeId>> = Vec::new();
         for (&one, &other) in members.iter().flat_map(|one| members.iter().map(move |other| (one, other))) {
             let mut group = BTreeSet::from([one, other]);
             if reach(one, other) && !groups.iter().any(|known| known.is_superset(&group)) {
@@ -108,9 +109,9 @@ impl Partition {
     }
 
     /// The peers from which `id` is cut off.
-    pub fn blocked(&self, id: u64) -> BTreeSet<u64> {
+    pub fn blocked(&self, id: NodeId) -> BTreeSet<NodeId> {
         let (own, others): (Vec<_>, Vec<_>) = self.groups.iter().partition(|group| group.contains(&id));
-        let reachable: BTreeSet<u64> = own.into_iter().flatten().copied().collect();
+        let reachable: BTreeSet<NodeId> = own.into_iter().flatten().copied().collect();
         others.into_iter().flatten().copied().filter(|peer| !reachable.contains(peer)).collect()
     }
 }
@@ -124,8 +125,8 @@ impl fmt::Display for Partition {
 }
 
 /// All members but `one`. Fails if there are fewer than two.
-fn others(members: &BTreeSet<u64>, one: u64) -> Result<Vec<u64>> {
-    let others: Vec<u64> = members.iter().copied().filter(|id| *id != one).collect();
+fn others(members: &BTreeSet<NodeId>, one: NodeId) -> Result<Vec<NodeId>> {
+    let others: Vec<NodeId> = members.iter().copied().filter(|id| *id != one).collect();
     if others.len() < 2 {
         return Err(Invalid::new("this needs at least two other nodes, to cut them off from each other"));
     }
@@ -136,18 +137,18 @@ fn others(members: &BTreeSet<u64>, one: u64) -> Result<Vec<u64>> {
 mod tests {
     use super::*;
 
-    fn set(ids: &[u64]) -> BTreeSet<u64> {
-        ids.iter().copied().collect()
+    fn set(ids: &[u64]) -> BTreeSet<NodeId> {
+        ids.iter().copied().map(NodeId).collect()
     }
 
     #[test]
     fn a_partition_blocks_both_directions_but_only_between_groups() {
         let all = set(&[1, 2, 3, 4, 5]);
         let partition = Partition::groups(&all, vec![set(&[1, 2]), set(&[3, 4, 5])]).unwrap();
-        assert_eq!(partition.blocked(1), set(&[3, 4, 5]));
-        assert_eq!(partition.blocked(4), set(&[1, 2]));
+        assert_eq!(partition.blocked(NodeId(1)), set(&[3, 4, 5]));
+        assert_eq!(partition.blocked(NodeId(4)), set(&[1, 2]));
         let is_mutual =
-            |id: &u64| partition.blocked(*id).iter().all(|peer| partition.blocked(*peer).contains(id));
+            |id: &NodeId| partition.blocked(*id).iter().all(|peer| partition.blocked(*peer).contains(id));
         assert!(all.iter().all(is_mutual));
         assert_eq!(partition.to_string(), "1, 2 | 3, 4, 5");
         assert_eq!(Partition::default().to_string(), "none");
@@ -156,35 +157,35 @@ mod tests {
     #[test]
     fn a_node_in_two_groups_is_a_bridge_between_them() {
         let bridge = Partition::overlapping(vec![set(&[1, 2, 3]), set(&[3, 4, 5])]);
-        assert_eq!(bridge.blocked(1), set(&[4, 5]));
-        assert_eq!(bridge.blocked(3), set(&[]));
+        assert_eq!(bridge.blocked(NodeId(1)), set(&[4, 5]));
+        assert_eq!(bridge.blocked(NodeId(3)), set(&[]));
         let ring = Partition::overlapping((1..=5).map(|id| set(&[id, id % 5 + 1])).collect());
-        assert_eq!(ring.blocked(1), set(&[3, 4]));
+        assert_eq!(ring.blocked(NodeId(1)), set(&[3, 4]));
     }
 
     #[test]
     fn shapes_keep_the_right_links() {
         let all = set(&[1, 2, 3, 4, 5]);
         let ring = Partition::ring(&all).unwrap();
-        assert_eq!([1, 3, 5].map(|id| ring.blocked(id)), [set(&[3, 4]), set(&[1, 5]), set(&[2, 3])]);
-        assert_eq!(Partition::bridge(&all, 2).unwrap().to_string(), "1, 2, 3 | 2, 4, 5");
-        let hub = Partition::sees_all(&all, 4).unwrap();
-        assert_eq!((hub.blocked(4), hub.blocked(1)), (set(&[]), set(&[2, 3, 5])));
+        assert_eq!([1, 3, 5].map(|id| ring.blocked(NodeId(id))), [set(&[3, 4]), set(&[1, 5]), set(&[2, 3])]);
+        assert_eq!(Partition::bridge(&all, NodeId(2)).unwrap().to_string(), "1, 2, 3 | 2, 4, 5");
+        let hub = Partition::sees_all(&all, NodeId(4)).unwrap();
+        assert_eq!((hub.blocked(NodeId(4)), hub.blocked(NodeId(1))), (set(&[]), set(&[2, 3, 5])));
         assert_eq!(
             Partition::ring(&set(&[1, 2, 3])).unwrap_err().message,
             "a ring needs at least four nodes, as a ring of 3 nodes cuts no links"
         );
-        assert!(Partition::bridge(&set(&[1, 2]), 1).is_err());
+        assert!(Partition::bridge(&set(&[1, 2]), NodeId(1)).is_err());
     }
 
     #[test]
     fn any_blocked_links_among_four_nodes_make_a_partition_that_blocks_exactly_these() {
         let all = set(&[0, 1, 2, 3]);
         for bits in 0..1 << 12 {
-            let blocks = |one: u64, other: u64| one != other && bits >> (4 * one + other) & 1 == 1;
+            let blocks = |one: NodeId, other: NodeId| one != other && bits >> (4 * one.0 + other.0) & 1 == 1;
             let partition = Partition::of_blocked(&all, blocks);
-            for id in 0..4 {
-                let expected = (0..4).filter(|other| blocks(id, *other) || blocks(*other, id));
+            for id in (0..4).map(NodeId) {
+                let expected = (0..4).map(NodeId).filter(|other| blocks(id, *other) || blocks(*other, id));
                 assert_eq!(partition.blocked(id), expected.collect(), "{bits:b}");
             }
         }
@@ -202,7 +203,7 @@ mod tests {
     #[test]
     fn invalid_partitions_are_refused() {
         let all = set(&[1, 2, 3]);
-        let refused = |groups: Vec<BTreeSet<u64>>| Partition::groups(&all, groups).unwrap_err();
+        let refused = |groups: Vec<BTreeSet<NodeId>>| Partition::groups(&all, groups).unwrap_err();
         assert!(refused(vec![set(&[1, 7])]).hint.unwrap().contains("1, 2, 3"));
         assert!(refused(vec![set(&[1]), set(&[1, 2])]).message.contains("twice"));
         assert!(refused(vec![set(&[1, 2, 3])]).message.contains("two sides"));

@@ -2,11 +2,13 @@
 
 use std::str::FromStr;
 
+use consensusctl_core::NodeId;
+
 /// One or several nodes, by id or role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     /// The node with this id.
-    Id(u64),
+    Id(NodeId),
     /// The leader (Raft) or primary (PBFT).
     Leader,
     /// The running node with the highest id that is not the leader.
@@ -46,12 +48,17 @@ impl Target {
 
     /// The ids that `targets` name, in their order and each once. `nodes` are all ids in ascending order, each with a
     /// flag that is true if the node is running. The error is the first target that names no node.
-    pub fn resolve(targets: &[Self], nodes: &[(u64, bool)], leader: Option<u64>) -> Result<Vec<u64>, Self> {
+    pub fn resolve(
+        targets: &[Self],
+        nodes: &[(NodeId, bool)],
+        leader: Option<NodeId>,
+    ) -> Result<Vec<NodeId>, Self> {
         let mut ids = Vec::new();
         for &target in targets {
-            let is_follower =
-                |(id, runs): &&(u64, bool)| *runs && leader.is_some_and(|it| it != *id) && !ids.contains(id);
-            let named: Vec<u64> = match target {
+            let is_follower = |(id, runs): &&(NodeId, bool)| {
+                *runs && leader.is_some_and(|it| it != *id) && !ids.contains(id)
+            };
+            let named: Vec<NodeId> = match target {
                 Self::Id(id) => nodes.iter().map(|node| node.0).filter(|it| *it == id).collect(),
                 Self::Leader => leader.into_iter().collect(),
                 Self::Follower => nodes.iter().rfind(is_follower).map(|node| node.0).into_iter().collect(),
@@ -60,7 +67,7 @@ impl Target {
             if named.is_empty() {
                 return Err(target);
             }
-            let new: Vec<u64> = named.into_iter().filter(|id| !ids.contains(id)).collect();
+            let new: Vec<NodeId> = named.into_iter().filter(|id| !ids.contains(id)).collect();
             ids.extend(new);
         }
         Ok(ids)

@@ -60,7 +60,7 @@ struct CorruptionChecker {
     due: Option<Instant>,
     not_before: Instant,
     /// The peers that were inactive at the last check.
-    absent: BTreeSet<u64>,
+    absent: BTreeSet<NodeId>,
     has_reported_loss: bool,
 }
 
@@ -122,8 +122,7 @@ impl CorruptionChecker {
     async fn hashes(&self, revision: i64, limit: Duration) -> BTreeMap<NodeId, u32> {
         let mut asked = JoinSet::new();
         // An absent one may be refused for good reasons, and is compared when it returns.
-        for member in self.node.members().iter().filter(|member| !self.absent.contains(&member.id.0)).cloned()
-        {
+        for member in self.node.members().iter().filter(|member| !self.absent.contains(&member.id)).cloned() {
             let id = member.id;
             let credentials = self.node.credentials().clone();
             asked.spawn(async move {

@@ -41,7 +41,7 @@ pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<NodeId
     let me = node.id();
     let status = node.status(false).await?.replica;
     if status.role != Role::Leader {
-        return Err(TransferError::NotLeader(status.leader.map(NodeId)));
+        return Err(TransferError::NotLeader(status.leader));
     }
     if to == Some(me) {
         return Ok(me);
@@ -50,7 +50,7 @@ pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<NodeId
     let transferred = async {
         loop {
             let status = node.status(false).await?.replica;
-            if let Some(leader) = status.leader.map(NodeId).filter(|&leader| leader != me) {
+            if let Some(leader) = status.leader.filter(|&leader| leader != me) {
                 return Ok(leader);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -62,7 +62,7 @@ pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<NodeId
 /// Transfers the leadership of a node, if it leads and the other voters that it hears are a quorum.
 pub(crate) async fn hand_over(node: &Handle) {
     let Ok(status) = node.status(false).await else { return };
-    let voters: Vec<u64> = status.configuration.voters().collect();
+    let voters: Vec<NodeId> = status.configuration.voters().collect();
     let others = status.replica.peers.iter().filter(|peer| peer.active && voters.contains(&peer.id));
     if status.replica.role != Role::Leader || others.count() < node.fault_model().quorum(voters.len()) {
         return;

@@ -117,7 +117,7 @@ impl Peers {
 
     /// Asks the deciding nodes, and returns a poll for each question.
     async fn poll(&self, node: &Handle, questions: &[Question]) -> Vec<LeaseTimePoll> {
-        let leader = node.status(false).await.ok().and_then(|status| status.replica.leader).map(NodeId);
+        let leader = node.status(false).await.ok().and_then(|status| status.replica.leader);
         let empty = LeaseTimePoll::new(node.fault_model(), &node.configuration(), leader);
         self.channels().retain(|(id, _), connection| {
             empty.deciders().contains(id) && connection.distrusted.as_mut().now_or_never().is_none()

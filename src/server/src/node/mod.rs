@@ -268,14 +268,14 @@ impl Handle {
 
     async fn leadership(&self) -> Result<Leadership, NodeError> {
         let status = self.node.status(false).await?.replica;
-        Ok(Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.id().0) })
+        Ok(Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.id()) })
     }
 
     /// Whether the heartbeats of a quorum arrive.
     pub(crate) async fn hears_quorum(&self) -> Result<bool, NodeError> {
         let links = self.measurements().await?.links;
         let heard =
-            self.configuration().tally(|id| links.iter().all(|link| link.peer != id.0 || link.is_heard()));
+            self.configuration().tally(|id| links.iter().all(|link| link.peer != id || link.is_heard()));
         Ok(heard.agree >= heard.needed)
     }
 
@@ -404,5 +404,5 @@ pub(crate) fn alarm_report(Alarm { kind, member }: Alarm) -> AlarmReport {
         AlarmKind::NoSpace => AlarmReport::NO_SPACE,
         AlarmKind::Corrupt => AlarmReport::CORRUPT,
     };
-    AlarmReport { name: name.to_owned(), member: Some(member.0).filter(|id| *id > 0) }
+    AlarmReport { name: name.to_owned(), member: Some(member).filter(|id| *id != NodeId::ZERO) }
 }

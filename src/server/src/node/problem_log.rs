@@ -31,10 +31,10 @@ pub(crate) async fn log_problems(node: Handle) -> Result<(), NodeError> {
         } else {
             let (begun, ended) = episodes.update(now, status.problems());
             for text in begun {
-                tracing::warn!(target: HEALTH, node = status.id, "{text}");
+                tracing::warn!(target: HEALTH, node = status.id.0, "{text}");
             }
             for text in ended {
-                tracing::info!(target: HEALTH, node = status.id, "{text}");
+                tracing::info!(target: HEALTH, node = status.id.0, "{text}");
             }
         }
         before.inspect(|before| log_changes(before, &status));
@@ -49,7 +49,7 @@ fn log_changes(before: &NodeStatus, now: &NodeStatus) {
             .configuration
             .members
             .iter()
-            .map(|it| format!("{} at {} ({})", it.id, it.address, it.member_role));
+            .map(|it| format!("{} at {} ({})", it.id, it.address, it.member_role.name()));
         tracing::info!(target: HEALTH, "the members are {}", joined(members));
     }
     // Suspicions last for a while, so they need no rate limit.

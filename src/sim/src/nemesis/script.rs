@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
+use consensusctl_core::text::joined;
 use consensusctl_core::{Attack, Message as _, NodeId};
 use consensusctl_scenario as scenario;
 use consensusctl_scenario::{
@@ -52,7 +53,7 @@ pub(crate) struct Injected {
     pub(crate) partition: Partition,
     pub(crate) links: Vec<LinkFault>,
     /// The nodes that were killed.
-    pub(crate) stopped: BTreeSet<u64>,
+    pub(crate) stopped: BTreeSet<NodeId>,
 }
 
 impl Injected {
@@ -67,7 +68,7 @@ struct Asking {
     since: u64,
     next: u64,
     /// The nodes that have not served a request yet.
-    unserved: Vec<u64>,
+    unserved: Vec<NodeId>,
     must_serve: bool,
 }
 
@@ -120,7 +121,7 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
     let clients = scenario.workload.key_value_clients().max(1);
     Ok(RunOptions {
         nodes: Some(nodes),
-        malicious: Some(malicious.into_iter().map(|(id, attack)| (NodeId(id), attack)).collect()),
+        malicious: Some(malicious.into_iter().collect()),
         clients: clients as usize,
         // Each client must be served soon after the faults end, so it must not pause for long.
         rate: scenario.workload.rate.unwrap_or(DEFAULT_RATE).max(clients),
@@ -165,7 +166,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A node has executed a request of the step `expect` that began at `since`.
     pub(crate) fn on_served_script(&mut self, n: usize, since: u64) -> CheckResult {
-        let (Some(scripted), id) = (&mut self.scripted, self.nodes[n].id.0) else { return Ok(()) };
+        let (Some(scripted), id) = (&mut self.scripted, self.nodes[n].id) else { return Ok(()) };
         match scripted.asking.as_mut().filter(|asking| asking.since == since) {
             Some(Asking { must_serve: false, .. }) => {
                 let found = format!("node {id} acknowledged one");
@@ -209,13 +210,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn next_of(&mut self, scripted: &mut Scripted) -> Result<Next, Failure> {
         if let Some(Asking { since, next, unserved, must_serve }) = &mut scripted.asking {
             if *must_serve && self.now > *since + SERVED_US {
-                return Err(Failure::new(format!("each of {unserved:?} serves a client"), self.waits()));
+                return Err(Failure::new(
+                    format!("each of [{}] serves a client", joined(unserved)),
+                    self.waits(),
+                ));
             }
             if !unserved.is_empty() && (*must_serve || self.now < *since + REFUSED_US) {
                 for id in unserved.iter().filter(|_| self.now >= *next) {
                     let caller = ReplyTo::Script { since: *since };
                     let request = ClientRequest::Command(Bytes::new());
-                    self.queue.immediately(SimEvent::Request { node: *id as usize - 1, caller, request });
+                    self.queue.immediately(SimEvent::Request { node: id.position(), caller, request });
                 }
                 *next += if self.now >= *next { ASK_EVERY_US } else { 0 };
                 return Ok(Next::Wait);
@@ -243,7 +247,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             ..View::default()
         };
         for node in &self.nodes {
-            let id = node.id.0;
+            let id = node.id;
             let process = match &node.replica {
                 Some(_) if node.pause.faults > 0 => Process::Paused,
                 Some(_) => Process::Running,
@@ -382,6 +386,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
 }
 
 /// The positions of the nodes with these ids.
-pub(crate) fn positions(ids: &BTreeSet<u64>) -> impl Iterator<Item = usize> {
-    ids.iter().map(|id| *id as usize - 1)
+pub(crate) fn positions(ids: &BTreeSet<NodeId>) -> impl Iterator<Item = usize> {
+    ids.iter().map(|id| id.position())
 }

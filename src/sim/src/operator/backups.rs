@@ -163,7 +163,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let losses = *rng.pick(&[0, 0, 200, 500]);
         let mut survivors = Vec::new();
         for id in self.listed() {
-            let node = &self.nodes[id.prev().0 as usize];
+            let node = &self.nodes[id.position()];
             let dir = PathBuf::from(format!("/{id}"));
             let found = node.disk.crash(&Crash::Random(rng.any()));
             if !rng.chance(losses) && copy(&found, Path::new(DATA_DIR), &disk, &dir).is_ok() {
@@ -183,7 +183,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(false); // The protocol does not implement `salvage`, which is optional.
         }
         let has_data = |survivor: &Survivor| {
-            let node = &self.nodes[survivor.id.prev().0 as usize];
+            let node = &self.nodes[survivor.id.position()];
             !node.is_faulty() && node.storage.initialised && !node.storage.rotten
         };
         match best {
@@ -202,7 +202,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// copy cannot.
     fn check_witnesses(&self, best: &Salvage<W::Machine>, survivors: &[Survivor]) -> CheckResult {
         let vouches = |id: NodeId| {
-            let storage = &self.nodes[id.prev().0 as usize].storage;
+            let storage = &self.nodes[id.position()].storage;
             survivors.iter().any(|survivor| survivor.id == id)
                 && storage.rolled_back.is_none_or(|(_, last)| last >= storage.highest_lsn)
         };
@@ -232,7 +232,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             ));
         }
         // A Byzantine replica's word is all there is if too few others have the same.
-        let is_vouched = !self.nodes[best.id.prev().0 as usize].byzantine || is_complete;
+        let is_vouched = !self.nodes[best.id.position()].byzantine || is_complete;
         if last <= committed && is_vouched && (is_complete || last <= best.committed) {
             // A new member of a restored cluster may not even have the first state.
             let (mut state, slots) =

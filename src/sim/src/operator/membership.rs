@@ -54,7 +54,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         groups.extend(
             requested.iter().filter(|(base, _)| *base == committed.index).map(|(_, voters)| voters.clone()),
         );
-        groups.extend(self.operator.desired.as_ref().map(|it| it.voters().into_iter().map(NodeId).collect()));
+        groups.extend(self.operator.desired.as_ref().map(DesiredMembers::voters));
         groups
     }
 
@@ -95,7 +95,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// others count it again.
     pub(crate) fn spare(&self) -> usize {
         let fails = |id: &NodeId| {
-            let n = id.prev().0 as usize;
+            let n = id.position();
             self.nodes[n].is_faulty() || !self.is_trusted(*id) || self.is_behind(n)
         };
         let spare = |group: BTreeSet<NodeId>| {
@@ -106,7 +106,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Whether a node counts towards quorums. If not, it has lost its data or is new.
     fn is_trusted(&self, id: NodeId) -> bool {
-        let n = id.prev().0 as usize;
+        let n = id.position();
         if P::FAULT_MODEL == FaultModel::Byzantine {
             return self.nodes[n].key == KeyState::Valid && !self.is_behind(n);
         }
@@ -117,14 +117,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// the new ones have the state.
     pub(crate) fn may_lose_data(&self) -> bool {
         let voters = self.observed.members.committed.voters().swap_remove(0);
-        let is_ready = |id: &NodeId| self.nodes[id.prev().0 as usize].is_faulty() || self.has_taken_over(*id);
+        let is_ready = |id: &NodeId| self.nodes[id.position()].is_faulty() || self.has_taken_over(*id);
         self.spare() > 0 && (P::FAULT_MODEL == FaultModel::Crash || voters.iter().all(is_ready))
     }
 
     /// Whether a node knows the newest members, and has the state with which they began.
     fn has_taken_over(&self, id: NodeId) -> bool {
         let index = self.observed.members.committed.index;
-        let replica = self.nodes[id.prev().0 as usize].replica.as_ref();
+        let replica = self.nodes[id.position()].replica.as_ref();
         index == Index::ZERO
             || replica.is_some_and(|replica| {
                 replica.sequencer.protocol().configuration().index == index
@@ -193,7 +193,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let voters = repeated.map_or_else(|| self.draw_voters(rng), |(_, voters)| voters.clone());
         let has_just_lost =
             |node: &Node<P, W>| node.storage.lost_at.is_some_and(|at| self.now < at + UNNOTICED_LOSS_US);
-        let nodes = voters.iter().map(|id| &self.nodes[id.prev().0 as usize]);
+        let nodes = voters.iter().map(|id| &self.nodes[id.position()]);
         let faulty = nodes.filter(|node| node.is_faulty() || has_just_lost(node)).count();
         if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {
             return Ok(false);
@@ -212,7 +212,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let rng = &mut self.operator.rng;
         let mut moved =
             |id| (bootstrap.contains(&id) && rng.chance(100)).then(|| format!("stale-{}", rng.any()));
-        let members = members.map(|(id, votes)| (id.0, (moved(id), votes))).collect();
+        let members = members.map(|(id, votes)| (id, (moved(id), votes))).collect();
         let desired = DesiredMembers { members, ..DesiredMembers::default() };
         self.operator.request = Some(MemberCommand::new(&desired));
         self.operator.desired = Some(desired);
@@ -271,7 +271,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return voters;
         }
         let odds = rng.between(300, 1000);
-        (1..=all).map(NodeId).filter(|id| rng.chance(odds) && is_free(id)).collect()
+        NodeId::up_to(all).filter(|id| rng.chance(odds) && is_free(id)).collect()
     }
 
     /// Draws the learners from the nodes that neither vote now nor are among `voters`.

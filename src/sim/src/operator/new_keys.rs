@@ -66,7 +66,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         for (id, member) in configuration.members() {
             let is_accepted = member.key == self.key_of(id);
-            let node = &mut self.nodes[id.prev().0 as usize];
+            let node = &mut self.nodes[id.position()];
             if node.key == KeyState::New && is_accepted {
                 node.key = KeyState::Valid;
                 node.storage.key_accepted_at = Some(configuration.index);

@@ -69,8 +69,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     member.address.get_or_insert_with(|| address_of(member.id));
                 }
                 let change = checked_change(now, &request, desired)?;
-                self.observed.members.requested =
-                    Some((now.index, desired.voters().into_iter().map(NodeId).collect()));
+                self.observed.members.requested = Some((now.index, desired.voters()));
                 self.submit_change(n, change);
             }
             RequestStep::Request(_) | RequestStep::Done | RequestStep::Superseded => {
@@ -83,9 +82,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
 /// Whether the cluster is on its way to the desired members, or has them.
 fn is_goal(now: &Configuration, desired: &DesiredMembers) -> bool {
-    let goal = |id: NodeId| desired.members.get(&id.0).map_or(Goal::Gone, |(_, votes)| goal_of(*votes));
-    let is_there = |(id, (address, _)): (&u64, &(Option<String>, bool))| {
-        now.get(NodeId(*id)).is_some_and(|member| address.iter().all(|address| *address == member.address))
+    let goal = |id: NodeId| desired.members.get(&id).map_or(Goal::Gone, |(_, votes)| goal_of(*votes));
+    let is_there = |(id, (address, _)): (&NodeId, &(Option<String>, bool))| {
+        now.get(*id).is_some_and(|member| address.iter().all(|address| *address == member.address))
     };
     now.members().all(|(id, member)| member.goal == goal(id)) && desired.members.iter().all(is_there)
 }
@@ -94,7 +93,7 @@ fn is_complete(now: &Configuration, desired: &DesiredMembers) -> bool {
     let role = |id: NodeId| {
         desired
             .members
-            .get(&id.0)
+            .get(&id)
             .map(|(_, votes)| if *votes { MemberRole::Voter } else { MemberRole::Learner })
     };
     is_goal(now, desired)
@@ -114,9 +113,9 @@ fn checked_change(
 ) -> CheckResult<MembershipChange> {
     let at = |index| MembershipRequest { if_index: Some(index), ..request.clone() }.from(now);
     let is_right = |change: &MembershipChange| {
-        let has_address = |(id, (moved, votes)): (&u64, &(Option<String>, bool))| {
-            let kept = now.get(NodeId(*id)).filter(|it| it.goal == goal_of(*votes)).map(|it| &it.address);
-            moved.as_ref().or(kept).is_none_or(|address| *address == change.members[&NodeId(*id)].address)
+        let has_address = |(id, (moved, votes)): (&NodeId, &(Option<String>, bool))| {
+            let kept = now.get(*id).filter(|it| it.goal == goal_of(*votes)).map(|it| &it.address);
+            moved.as_ref().or(kept).is_none_or(|address| *address == change.members[id].address)
         };
         change.members.iter().map(|(id, spec)| (*id, spec.votes)).eq(desired.roles())
             && desired.members.iter().all(has_address)

@@ -93,7 +93,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The new keys that wait for a change that names them.
     fn new_keys(&self) -> Vec<(NodeId, Option<PublicKey>)> {
-        let is_new = |id: &NodeId| self.nodes[id.prev().0 as usize].key == KeyState::New;
+        let is_new = |id: &NodeId| self.nodes[id.position()].key == KeyState::New;
         let members = self.observed.members.committed.ids().filter(is_new).map(|id| (id, self.key_of(id)));
         members.chain(self.operator.client_key.as_ref().map(|key| (CLIENT, Some(key.public())))).collect()
     }
@@ -138,15 +138,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Asks the nodes who the members are. What is found must be true.
     fn search_members(&mut self) -> CheckResult<Option<CurrentMembers>> {
         let listed = self.listed();
-        let claims =
-            listed.iter().filter_map(|id| Some((*id, self.claim_of(id.prev().0 as usize)?))).collect();
+        let claims = listed.iter().filter_map(|id| Some((*id, self.claim_of(id.position())?))).collect();
         let bootstrap = Configuration::without_addresses(self.plan.participants.bootstrap());
         let mut search = MemberSearch::new(self.operator.checkpoint, bootstrap, listed.len(), claims);
         let mut provers = search.provers();
         let trusted = self.trusted_cluster();
         self.operator.rng.shuffle(&mut provers);
         while let Some(id) = provers.pop().filter(|_| !search.is_done()) {
-            let proofs = self.replica(id.prev().0 as usize).sequencer.protocol().evidence();
+            let proofs = self.replica(id.position()).sequencer.protocol().evidence();
             search.on_proof(P::proven_members(&trusted, &proofs.members));
         }
         let Ok(current) = search.finish() else { return Ok(None) };
@@ -261,7 +260,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn unfinished_command(&self) -> Option<Violation> {
         let desired = self.operator.desired.as_ref()?.roles();
         let connected = self.connected_nodes();
-        let is_able = |id: &NodeId| connected.contains(&(id.prev().0 as usize));
+        let is_able = |id: &NodeId| connected.contains(&id.position());
         let detail =
             format!("the members should be {}, but the command does not end", joined(desired.keys()));
         desired.keys().all(is_able).then(|| Violation::new("membership-changes-end", detail))

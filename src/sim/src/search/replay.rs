@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use consensusctl_core::Scheme;
 use consensusctl_core::simulation::Probe;
 use consensusctl_core::text::joined;
-use consensusctl_core::{NodeId, Scheme};
 use consensusctl_scenario::{Invalid, Mistake, Replay, ReplayedFault, Scenario};
 
 use crate::{Fault, FaultMix, Injection, RunOptions, Shrunk, Target};
@@ -129,7 +129,7 @@ pub(crate) fn options_for(
             fault: Fault::named(&saved.fault).ok_or_else(|| invalid("there is no such fault"))?,
             target: match saved.node {
                 None => Target::Leader,
-                Some(id) if (1..=nodes).contains(&id) => Target::Node(id as usize - 1),
+                Some(id) if (1..=nodes).contains(&id.0) => Target::Node(id.position()),
                 Some(_) => return Err(invalid("there is no such node")),
             },
             seed: saved.seed,
@@ -140,7 +140,7 @@ pub(crate) fn options_for(
         variant: replay.variant,
         nodes: Some(nodes as usize),
         malicious: Some(
-            scenario.cluster.malicious.iter().map(|(id, attack)| (NodeId(*id), attack.clone())).collect(),
+            scenario.cluster.malicious.iter().map(|(id, attack)| (*id, attack.clone())).collect(),
         ),
         signatures: match &*replay.signatures {
             "tag" => Scheme::Tag,

@@ -43,13 +43,13 @@ pub(super) enum Effect {
 
 impl Action {
     pub(super) fn parse<P: Simulated>(at_us: u64, words: &[&str], nodes: u64) -> Result<Self, Invalid> {
-        let node = |id| number("the node", id, 1..=nodes);
-        let request = |id, op| Ok::<_, Invalid>(Effect::Request(node(id)? as usize - 1, op));
+        let node = |id| number("the node", id, 1..=nodes).map(NodeId);
+        let request = |id, op| Ok::<_, Invalid>(Effect::Request(node(id)?.position(), op));
         let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
         let text = shell_words(words);
         let effect = match *words {
             ["heal"] => Effect::Heal,
-            ["lead", id] if P::CHOOSES_SUCCESSOR => Effect::Lead(NodeId(node(id)?)),
+            ["lead", id] if P::CHOOSES_SUCCESSOR => Effect::Lead(node(id)?),
             ["lead", _] => {
                 return Err(Invalid::new(format!(
                     "{} cannot choose its next {}",
@@ -125,11 +125,11 @@ impl<P: Simulated> World<P, User> {
             // The node reports its crash and its start.
             Fault::Kill { .. } | Fault::Restart { .. } => {}
             Fault::Pause { ids } => {
-                ids.retain(|id| self.nodes[*id as usize - 1].replica.is_some());
+                ids.retain(|id| self.nodes[id.position()].replica.is_some());
                 self.trace_at_each(ids, LifecycleFact::Paused);
             }
             Fault::Resume { ids } => {
-                ids.retain(|id| self.nodes[*id as usize - 1].pause.faults > 0);
+                ids.retain(|id| self.nodes[id.position()].pause.faults > 0);
                 self.trace_at_each(ids, LifecycleFact::Resumed);
             }
             Fault::Disk { ids, fault: DiskFault::Ok } => {
@@ -165,7 +165,7 @@ impl<P: Simulated> World<P, User> {
         self.cause(&fault)
     }
 
-    fn trace_at_each(&mut self, ids: &BTreeSet<u64>, fact: impl Into<Fact>) {
+    fn trace_at_each(&mut self, ids: &BTreeSet<NodeId>, fact: impl Into<Fact>) {
         let fact: Fact = fact.into();
         positions(ids).for_each(|n| self.trace_at(n, || fact.clone()));
     }
@@ -173,8 +173,8 @@ impl<P: Simulated> World<P, User> {
     /// The commands that end all faults and attacks, and let all nodes run.
     pub(super) fn healing(&self) -> Vec<Fault> {
         let those = |is_affected: fn(&Node<P, User>) -> bool| {
-            let ids: BTreeSet<u64> =
-                self.nodes.iter().filter(|it| is_affected(it)).map(|it| it.id.0).collect();
+            let ids: BTreeSet<NodeId> =
+                self.nodes.iter().filter(|it| is_affected(it)).map(|it| it.id).collect();
             (!ids.is_empty()).then_some(ids)
         };
         let faults = [

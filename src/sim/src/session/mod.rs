@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use action::{Action, Effect};
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::{Heartbeat, Message as _, MessagePhase};
+use consensusctl_core::{Heartbeat, Message as _, MessagePhase, NodeId};
 use consensusctl_scenario::Invalid;
 use consensusctl_telemetry::scene::{Charge, KeyListing, KeyQuery, Sample, Scene};
 use consensusctl_telemetry::{Event, Fact, TracedMessage};
@@ -49,7 +49,7 @@ pub struct Session<P: Simulated> {
     performed: usize,
     /// The result of the invariant checks so far. A violation ends the session.
     checked: CheckResult,
-    samples: BTreeMap<u64, VecDeque<Sample>>,
+    samples: BTreeMap<NodeId, VecDeque<Sample>>,
 }
 
 impl<P: Simulated> Session<P> {
@@ -193,7 +193,7 @@ impl<P: Simulated> Session<P> {
     fn sample(&mut self) {
         for node in self.world.nodes.iter().filter(|node| node.pause.faults == 0) {
             let Some(replica) = &node.replica else { continue };
-            let samples = self.samples.entry(node.id.0).or_default();
+            let samples = self.samples.entry(node.id).or_default();
             if samples.len() == MAX_SAMPLES {
                 samples.pop_front();
             }
@@ -235,7 +235,7 @@ impl<P: Simulated> Session<P> {
     /// Lists keys in the store of one node.
     pub fn keys(&self, query: &KeyQuery) -> Result<KeyListing, Invalid> {
         let id = query.node;
-        let node = self.world.nodes.iter().find(|node| node.id.0 == id);
+        let node = self.world.nodes.iter().find(|node| node.id == id);
         let node = node.ok_or_else(|| Invalid::no_such_node(id, 1..=self.link.nodes))?;
         let replica =
             node.replica.as_ref().ok_or_else(|| Invalid::new(format!("node {id} is not running")))?;
@@ -248,7 +248,7 @@ impl<P: Simulated> Session<P> {
     }
 
     /// The samples since the last call, by node: one for each second in which it was running.
-    pub fn take_samples(&mut self) -> BTreeMap<u64, VecDeque<Sample>> {
+    pub fn take_samples(&mut self) -> BTreeMap<NodeId, VecDeque<Sample>> {
         std::mem::take(&mut self.samples)
     }
 

@@ -169,7 +169,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             links.addresses.follow(configuration);
             links
                 .connections
-                .retain(|peer, _| links.addresses.peers().contains_key(&NodeId(*peer as u64 + 1)));
+                .retain(|peer, _| links.addresses.peers().contains_key(&NodeId::from_position(*peer)));
             self.later(n, 0, Step::Dial);
         }
     }
@@ -383,7 +383,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             members.iter().filter(is_witness).count()
                 > P::FAULT_MODEL.max_byzantine(self.plan.participants.nodes)
         };
-        let mut removed = self.observed.members.committed.removed().iter().map(|id| id.prev().0 as usize);
+        let mut removed = self.observed.members.committed.removed().iter().map(|id| id.position());
         let name = self.nodes[removed.find(is_told)?].name();
         Some(Violation::new("removed-nodes-end", format!("{name} was removed, but keeps running")))
     }

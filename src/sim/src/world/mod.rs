@@ -227,7 +227,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         for node in nodes.iter_mut().filter(|node| node.byzantine) {
             let lies_later =
-                plan.options.script().is_some_and(|it| !it.cluster.malicious.contains_key(&node.id.0));
+                plan.options.script().is_some_and(|it| !it.cluster.malicious.contains_key(&node.id));
             node.is_dormant = plan.participants.starts_weak || lies_later;
             node.attack = plan.participants.attack(node.id, seed);
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
 use consensusctl_scenario::{self as scenario, LinkEffect, Partition};
 
@@ -161,7 +162,7 @@ impl Network {
 
     /// Replaces all faults by those of a scenario, in which the node at position 0 has the id 1.
     pub(crate) fn set(&mut self, partition: &Partition, faults: &[scenario::LinkFault]) {
-        let ids = 1..=self.nodes as u64;
+        let ids = NodeId::up_to(self.nodes as u64);
         let links = || ids.clone().flat_map(|from| ids.clone().map(move |to| (from, to)));
         let is_cut = |(from, to)| {
             let cuts = |it: &scenario::LinkFault| {

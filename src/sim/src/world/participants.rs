@@ -114,12 +114,12 @@ impl Participants {
 
     /// The ids of the members that the cluster starts with.
     pub(crate) fn bootstrap(&self) -> Vec<NodeId> {
-        (1..=(self.nodes - self.late) as u64).map(NodeId).collect()
+        NodeId::up_to((self.nodes - self.late) as u64).collect()
     }
 
     /// The ids of all nodes.
     pub(crate) fn members(&self) -> Vec<NodeId> {
-        (1..=self.nodes as u64).map(NodeId).collect()
+        NodeId::up_to(self.nodes as u64).collect()
     }
 
     /// The ids of the Byzantine nodes.
@@ -211,7 +211,7 @@ fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -
     else {
         return Vec::new();
     };
-    let mut others: Vec<u64> = (1..=nodes as u64).collect();
+    let mut others: Vec<NodeId> = NodeId::up_to(nodes as u64).collect();
     let first = match place {
         AdversaryPlace::Primary => others.remove(0),
         AdversaryPlace::Next => others.remove(1),
@@ -222,11 +222,11 @@ fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -
     let more = if several { rng.between(1, tolerated - 1) } else { 0 };
     let attacks = attacks::<P>();
     let leading = attacks[attack_kind];
-    let mut adversaries = vec![(NodeId(first), leading.to_owned())];
+    let mut adversaries = vec![(first, leading.to_owned())];
     adversaries.extend(others.into_iter().take(more as usize).map(|id| {
         let choices =
             [leading, leading, P::ACCOMPLICE.unwrap_or(leading), *rng.pick(&attacks), *rng.pick(&attacks)];
-        (NodeId(id), (*rng.pick(&choices)).to_owned())
+        (id, (*rng.pick(&choices)).to_owned())
     }));
     adversaries
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use consensusctl_core::simulation::Simulated;
 use consensusctl_core::{NodeId, Proofs, Role, StateMachine as _};
 use consensusctl_scenario::{LinkEffect, LinkFault, Partition};
+use consensusctl_telemetry::Standing;
 use consensusctl_telemetry::scene::{Charge, LogView, Scene, SceneLink, SceneNode};
 
 use super::node::Node;
@@ -62,14 +63,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let member = self.observed.members.committed.get(node.id);
         let attack = node.attack.as_ref().map_or(TWIN, |attack| &attack.attack_kind);
         SceneNode {
-            id: node.id.0,
+            id: node.id,
             state: match node.replica {
                 Some(_) if node.pause.faults > 0 => "paused",
                 Some(_) => "running",
-                None if W::IS_INTERACTIVE && !self.injected.stopped.contains(&node.id.0) => "failed",
+                None if W::IS_INTERACTIVE && !self.injected.stopped.contains(&node.id) => "failed",
                 None => "stopped",
             },
-            member_role: Some(member.map_or("none", |member| member.role().name()).to_owned()),
+            member_role: Some(member.map_or(Standing::NotAMember, |member| Standing::Member(member.role()))),
             attack: node.is_lying().then(|| attack.to_owned()),
             disk: node.storage.fault().map(|fault| fault.to_string()),
             epoch: status.as_ref().map(|status| P::show_epoch(status.epoch)),
@@ -81,11 +82,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The node that says that it leads, and that a quorum follows in its epoch.
-    fn followed_leader(&self, nodes: &[SceneNode]) -> Option<u64> {
+    fn followed_leader(&self, nodes: &[SceneNode]) -> Option<NodeId> {
         let is_followed = |node: &&SceneNode| {
             node.status.as_ref().filter(|own| own.role == Role::Leader).is_some_and(|own| {
                 self.observed.members.committed.has_quorum(|id: NodeId| {
-                    let status = nodes.iter().find(|it| it.id == id.0).and_then(|it| it.status.as_ref());
+                    let status = nodes.iter().find(|it| it.id == id).and_then(|it| it.status.as_ref());
                     status.is_some_and(|it| (it.leader, it.epoch) == (Some(node.id), own.epoch))
                 })
             })
@@ -98,8 +99,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if W::IS_INTERACTIVE || self.scripted.is_some() {
             return self.injected.partition.clone();
         }
-        let ids = (1..=self.plan.participants.nodes as u64).collect();
-        Partition::of_blocked(&ids, |from, to| !self.network.connects(from as usize - 1, to as usize - 1))
+        let ids = NodeId::up_to(self.plan.participants.nodes as u64).collect();
+        Partition::of_blocked(&ids, |from, to| !self.network.connects(from.position(), to.position()))
     }
 
     /// The evidence that the nodes hold, without the pieces that prove nothing.
@@ -112,7 +113,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             for piece in pieces {
                 let Ok(judgement) = P::judge_evidence(&trusted, &members, &piece) else { continue };
                 let charge = charges.entry((judgement.accused, piece));
-                charge.or_insert_with(|| Charge::new(judgement, Vec::new())).held_by.push(node.id.0);
+                charge.or_insert_with(|| Charge::new(judgement, Vec::new())).held_by.push(node.id);
             }
         }
         charges.into_values().collect()

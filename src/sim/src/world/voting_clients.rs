@@ -385,7 +385,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     fn advance_process(&mut self, pid: u32, process: &mut Process<P>) -> CheckResult {
         let is_connected = |id: &&NodeId| {
-            let n = id.prev().0 as usize;
+            let n = id.position();
             self.nodes[n].replica.is_some() && self.hear_each_other(self.place_of_process(process.node, n), n)
         };
         let connected = process.members.iter().filter(is_connected).count();
@@ -409,7 +409,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         self.note_proposals(process, &out.proposed)?;
         for (to, message) in out.messages.into_iter().filter(|(to, _)| process.members.contains(to)) {
-            for place in self.places(process.node, to.prev().0 as usize) {
+            for place in self.places(process.node, to.position()) {
                 for at in self.arrivals(self.place_of_process(process.node, place), place, &message) {
                     let incarnation = self.nodes[place].incarnation;
                     let step = Step::FromClient(message.clone());
@@ -417,7 +417,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
             }
         }
-        if let Some(id) = out.dissenters.iter().find(|id| !self.nodes[id.prev().0 as usize].is_faulty()) {
+        if let Some(id) = out.dissenters.iter().find(|id| !self.nodes[id.position()].is_faulty()) {
             return Err(Violation::new(
                 "no-honest-accused",
                 format!("a client reports the answer of node {id} as wrong"),

@@ -49,8 +49,8 @@ impl Place {
             None => {
                 let id = name.strip_prefix('n')?;
                 match id.strip_suffix('\'') {
-                    Some(id) => id.parse().ok().map(NodeId).map(Self::Twin),
-                    None => id.parse().ok().map(NodeId).map(Self::Node),
+                    Some(id) => id.parse().ok().map(Self::Twin),
+                    None => id.parse().ok().map(Self::Node),
                 }
             }
         }

@@ -13,6 +13,7 @@ use std::process::Command;
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{CredentialSource, certificate_file, host_files};
+use consensusctl_core::NodeId;
 use consensusctl_core::machine::Hasher;
 use consensusctl_net::tls::keeping_revocations;
 use consensusctl_wal::{RealDisk, directory_owner, small_file_owner};
@@ -48,7 +49,7 @@ pub(super) fn run(
     context: &mut Context<'_>,
     config: &ClusterConfig,
     file: &Path,
-    id: u64,
+    id: NodeId,
     origin: &Origin,
 ) -> CliResult {
     let data_dir = Path::new(DATA).join(format!("node-{id}"));
@@ -122,7 +123,7 @@ fn install_files(
     context: &mut Context<'_>,
     config: &ClusterConfig,
     file: &Path,
-    id: u64,
+    id: NodeId,
     (uid, gid): (u32, u32),
     record: &Path,
 ) -> CliResult<String> {
@@ -166,7 +167,7 @@ fn install_files(
 }
 
 /// Fails if the node may have run in this cluster: with new data, it would break the promises that it has forgotten.
-fn check_first_start(id: u64, record: &Path, markers: &[PathBuf]) -> CliResult {
+fn check_first_start(id: NodeId, record: &Path, markers: &[PathBuf]) -> CliResult {
     if record.exists() {
         return Err(CliError::usage(format!(
             "node {id} of this cluster was installed before; nothing was changed"
@@ -191,7 +192,7 @@ fn check_first_start(id: u64, record: &Path, markers: &[PathBuf]) -> CliResult {
 }
 
 /// Refuses what is known to fail, before anything is changed.
-fn check(config: &ClusterConfig, file: &Path, id: u64) -> CliResult {
+fn check(config: &ClusterConfig, file: &Path, id: NodeId) -> CliResult {
     if !Path::new("/run/systemd/system").exists() {
         return Err(CliError::failed("this host does not run systemd").hint("run `consensusctl node init` once, and let your service manager run `consensusctl node --rejoin`"));
     }

@@ -12,8 +12,8 @@ use consensusctl_cluster::config::{ClusterConfig, for_node};
 use consensusctl_cluster::{
     AttackSpec, CredentialSource, FirstStarts, NodeStart, RestoreTarget, certificate_file, is_loopback,
 };
-use consensusctl_core::Attack;
 use consensusctl_core::text::joined;
+use consensusctl_core::{Attack, NodeId};
 use init::Origin;
 pub(crate) use serve::serve;
 
@@ -85,7 +85,7 @@ enum NodeCommand {
     Install {
         /// The id of the member [default: the one whose certificate is here]
         #[arg(long)]
-        id: Option<u64>,
+        id: Option<NodeId>,
         #[command(flatten)]
         origin: Origin,
     },
@@ -96,7 +96,7 @@ enum NodeCommand {
 pub(crate) struct NodeFiles {
     /// The id of the member [default: the one whose certificate is here]
     #[arg(long)]
-    id: Option<u64>,
+    id: Option<NodeId>,
     /// The node's data directory [default: node-ID in the configuration's `data_dir`, or in the state directory]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -125,7 +125,7 @@ impl NodeFiles {
     }
 
     /// The member that is named, or else the only one whose certificate is here.
-    fn id(&self, config: &ClusterConfig, file: &Path) -> CliResult<u64> {
+    fn id(&self, config: &ClusterConfig, file: &Path) -> CliResult<NodeId> {
         let members = || config.members.iter().map(|member| member.id);
         if config.pki.is_some() && self.certificate.is_some() {
             return Err(CliError::usage("--certificate has no effect: the section [pki] names the files"));
@@ -137,8 +137,8 @@ impl NodeFiles {
             };
             return config.member(id).map(|_| id).ok_or_else(unknown);
         }
-        let source = |id: &u64| CredentialSource::new(config, *id, &self.certificate_of(file, *id));
-        let mut here: Vec<u64> = members().filter(|id| source(id).file.exists()).collect();
+        let source = |id: &NodeId| CredentialSource::new(config, *id, &self.certificate_of(file, *id));
+        let mut here: Vec<NodeId> = members().filter(|id| source(id).file.exists()).collect();
         // The same file may be named for all.
         if here.len() > 1 {
             here.retain(|id| source(id).load().is_ok());
@@ -155,7 +155,7 @@ impl NodeFiles {
         }))
     }
 
-    fn certificate_of(&self, config: &Path, id: u64) -> PathBuf {
+    fn certificate_of(&self, config: &Path, id: NodeId) -> PathBuf {
         self.certificate
             .clone()
             .unwrap_or_else(|| certificate_file(config.parent().unwrap_or(Path::new("")), id))
@@ -220,7 +220,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
 }
 
 /// The file with the node's private key, if the protocol signs.
-fn key_file(args: &NodeFiles, config: &ClusterConfig, id: u64) -> CliResult<Option<PathBuf>> {
+fn key_file(args: &NodeFiles, config: &ClusterConfig, id: NodeId) -> CliResult<Option<PathBuf>> {
     let protocol = config.protocol;
     let signs = config.entry().signs;
     if !signs {
@@ -242,7 +242,7 @@ fn key_file(args: &NodeFiles, config: &ClusterConfig, id: u64) -> CliResult<Opti
 
 /// The node's attack, if any. Refuses unknown attacks, and any attack on a node that does not allow
 /// faults.
-fn attack(args: &NodeArgs, config: &ClusterConfig, id: u64) -> CliResult<Option<Attack>> {
+fn attack(args: &NodeArgs, config: &ClusterConfig, id: NodeId) -> CliResult<Option<Attack>> {
     let Some(name) = &args.malicious else { return Ok(None) };
     let attack = consensusctl_cluster::attack_for(
         &AttackSpec::always(Some(name.clone())),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
 use consensusctl_cluster::{NodeServer, NodeStart, node_config};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::{joined, one_line};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_server::Handle;
@@ -44,7 +45,7 @@ pub(crate) async fn serve(
         warn_beyond_loopback(context, address, "anyone who can reach it can read and write the store");
     }
     let mut host = NodeServer::start(config.entry(), node).await?;
-    tracing::info!(node = id, %address, "listening");
+    tracing::info!(node = id.0, %address, "listening");
     announce(context, &config.name, id, &address, &data_dir)?;
     let mut abandoned = std::pin::pin!(abandoned);
     loop {
@@ -60,14 +61,14 @@ pub(crate) async fn serve(
                 },
                 Signal::SIGINT => break,
                 _ => {
-                    tracing::info!(node = id, "stops because of {signal}");
+                    tracing::info!(node = id.0, "stops because of {signal}");
                     break host.handle().retire().await;
                 }
             },
         }
     }
     host.stop().await;
-    tracing::info!(node = id, "stopped");
+    tracing::info!(node = id.0, "stopped");
     Ok(())
 }
 
@@ -75,7 +76,7 @@ fn has_terminal() -> bool {
     io::stdin().is_terminal() || io::stdout().is_terminal() || io::stderr().is_terminal()
 }
 
-fn reload(config: &mut ClusterConfig, new: &ClusterConfig, id: u64, log: &Log) -> CliResult {
+fn reload(config: &mut ClusterConfig, new: &ClusterConfig, id: NodeId, log: &Log) -> CliResult {
     if new.cluster_id != config.cluster_id {
         return Err(CliError::usage("its file now has the id of another cluster"));
     }
@@ -109,7 +110,13 @@ async fn inform_systemd(node: Handle) -> Infallible {
 }
 
 /// Prints the only line on standard output; it tells a supervisor that the node serves.
-fn announce(context: &mut Context<'_>, cluster: &str, id: u64, address: &str, data_dir: &Path) -> CliResult {
+fn announce(
+    context: &mut Context<'_>,
+    cluster: &str,
+    id: NodeId,
+    address: &str,
+    data_dir: &Path,
+) -> CliResult {
     if context.out.is_json() {
         let pid = std::process::id();
         return context.out.object(&serde_json::json!({

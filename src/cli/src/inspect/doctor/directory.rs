@@ -30,7 +30,7 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
     let entry =
         identity.and_then(|it| registry::find(&it.protocol)).unwrap_or_else(registry::default_protocol);
     let config = file.map_or_else(|| Ok(ClusterConfig::defaults(entry)), ClusterConfig::load)?;
-    let id = identity.map(|it| it.node.0);
+    let id = identity.map(|it| it.node);
     let recover = format!(
         "if the other nodes are too few for a quorum, use `cluster recover`; otherwise, while they run: \
          consensusctl member recover {} --config {}",

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::status::{Finding, FindingKind};
 use consensusctl_cluster::{Cluster, ClusterDir, ClusterStatus, NodeState};
+use consensusctl_core::NodeId;
 use consensusctl_node::storage_fault;
 use consensusctl_telemetry::StorageFaultKind;
 use consensusctl_wal::{RealDisk, RollbackMarker, WalError, holds_data, in_use, verify_as};
@@ -15,7 +16,7 @@ use super::Diagnosis;
 const BACKUP: &str = "rescued.backup";
 
 /// The first fault in the files of a node that does not run.
-fn examine(dir: &ClusterDir, config: &ClusterConfig, id: u64) -> Option<Finding> {
+fn examine(dir: &ClusterDir, config: &ClusterConfig, id: NodeId) -> Option<Finding> {
     let data_dir = dir.node_dir(id);
     if in_use(&RealDisk, &data_dir) == Ok(true) {
         return None; // Someone runs the node without the supervisor.
@@ -75,7 +76,7 @@ pub(super) fn examine_stopped_cluster(dir: &ClusterDir) -> Vec<Diagnosis> {
 
 /// What to do about a fault in the files of node `id`. `restart` says how to restart that node.
 pub(super) fn fix(
-    id: u64,
+    id: NodeId,
     finding: &Finding,
     status: &ClusterStatus,
     cluster: &Cluster,
@@ -123,7 +124,7 @@ pub(super) fn rescue(status: &ClusterStatus, cluster: &Cluster) -> String {
 }
 
 /// The node to save a backup from, if a quarantined node may have more in its memory than is left on any disk.
-fn best_memory(status: &ClusterStatus) -> Option<u64> {
+fn best_memory(status: &ClusterStatus) -> Option<NodeId> {
     status.reports().find(|report| report.quarantine.is_some())?;
     let mut reports: Vec<_> = status.reports().collect();
     reports.sort_by_key(|report| Reverse(report.replica.applied));

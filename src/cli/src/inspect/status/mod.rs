@@ -6,6 +6,8 @@ use clap::Args;
 use consensusctl_cluster::status::Health;
 use consensusctl_cluster::{ClusterStatus, Condition, NodeState, ObservedNode, node_list};
 use consensusctl_core::text::joined;
+use consensusctl_core::{MemberRole, NodeId};
+use consensusctl_telemetry::Standing;
 
 use crate::shell::parse;
 use crate::{CliError, CliResult, Context, Exit, Output, Page, Span, Tone, interrupted};
@@ -202,7 +204,7 @@ fn other_reasons<'a>(status: &ClusterStatus, node: &'a ObservedNode) -> &'a [Str
 
 /// Why nodes are unhealthy. Nodes with the same reasons share a line.
 fn reasons(status: &ClusterStatus) -> Vec<(Tone, String)> {
-    let mut reasons: Vec<(Tone, String, Vec<u64>)> = Vec::new();
+    let mut reasons: Vec<(Tone, String, Vec<NodeId>)> = Vec::new();
     for node in &status.nodes {
         let why = other_reasons(status, node).join("; ");
         match reasons.iter_mut().find(|(_, known, _)| *known == why) {
@@ -234,9 +236,11 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
         column("address", 5, |node| node.address.clone()),
         column("pid", 12, |node| or_dash(node.pid.as_ref())),
         Column { title: "state", rank: 1, cell: Box::new(|node| Span::new(state(node), tone(node))) },
-        column("role", 2, move |node| match node.member_role.as_deref() {
-            None | Some("voter") => or_dash(node.role().map(|role| vocabulary.role(role.name())).as_ref()),
-            Some(other) => other.to_owned(),
+        column("role", 2, move |node| match node.standing {
+            None | Some(Standing::Member(MemberRole::Voter)) => {
+                or_dash(node.role().map(|role| vocabulary.role(role)).as_ref())
+            }
+            Some(other) => other.name().to_owned(),
         }),
         column(vocabulary.epoch, 3, move |node| or_dash(node.epoch().map(show_epoch).as_ref())),
         column(vocabulary.leader, 8, |node| or_dash(node.leader().as_ref())),

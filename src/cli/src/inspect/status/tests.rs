@@ -36,16 +36,17 @@ fn lose_leader(nodes: &mut [Known]) {
 fn split(nodes: &mut [Known]) -> Partition {
     for node in nodes.iter_mut() {
         let report = report(node);
-        report.blocked = if report.id <= 2 { vec![3, 4] } else { vec![1, 2] };
+        report.blocked =
+            if report.id <= NodeId(2) { vec![NodeId(3), NodeId(4)] } else { vec![NodeId(1), NodeId(2)] };
         report.replica.why.push(format!("partitioned from {}, {}", report.blocked[0], report.blocked[1]));
     }
-    Partition { groups: vec![[1, 2].into(), [3, 4].into()] }
+    Partition { groups: vec![[1, 2].map(NodeId).into(), [3, 4].map(NodeId).into()] }
 }
 
 fn convict(nodes: &mut [Known], accused: u64) {
-    for node in nodes.iter_mut().filter(|(info, _)| info.id != accused) {
+    for node in nodes.iter_mut().filter(|(info, _)| info.id != NodeId(accused)) {
         let newest = "two PREPAREs for view 0, sequence 7".to_owned();
-        report(node).replica.convicted.push(Conviction { id: accused, pieces: 1, newest });
+        report(node).replica.convicted.push(Conviction { id: NodeId(accused), pieces: 1, newest });
     }
 }
 

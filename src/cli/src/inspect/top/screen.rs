@@ -165,7 +165,7 @@ impl Screen {
         let show_epoch = self.status.entry().show_epoch;
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let row = |(position, node): (usize, &ObservedNode)| {
-            let role = node.role().map_or("-", |role| vocabulary.role(role.name()));
+            let role = node.role().map_or("-", |role| vocabulary.role(role));
             let why: Vec<String> = node.why.iter().map(|why| one_line(why)).collect();
             let cells = [
                 node.id.to_string(),
@@ -357,10 +357,10 @@ mod tests {
     fn the_chosen_node_is_always_one_of_the_cluster() {
         let mut screen = screen();
         screen.choose(-1);
-        assert_eq!(screen.chosen().unwrap().id, 1);
+        assert_eq!(screen.chosen().unwrap().id, NodeId(1));
         (0..9).for_each(|_| screen.choose(1));
-        assert_eq!(screen.chosen().unwrap().id, 5);
+        assert_eq!(screen.chosen().unwrap().id, NodeId(5));
         screen.update(status_of((1..=3).map(|id| node(id, Some(1))).collect()));
-        assert_eq!(screen.chosen().unwrap().id, 3, "two nodes have left");
+        assert_eq!(screen.chosen().unwrap().id, NodeId(3), "two nodes have left");
     }
 }

@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::Lock;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_core::Lsn;
 use consensusctl_core::text::{counted, shell_path};
+use consensusctl_core::{Lsn, NodeId};
 use consensusctl_wal::{
     BatchState, DataDirContents, Entry, Inspection, RealDisk, Report, clean, directory_owner, file_owners,
     holds_data, in_use, inspect, list_data_dir, verify,
@@ -109,7 +109,7 @@ fn chosen(context: &mut Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> 
         let file = context.config_file()?;
         return of_config(context, &file);
     };
-    let mut nodes: Vec<(u64, PathBuf)> = std::fs::read_dir(dir.path())
+    let mut nodes: Vec<(NodeId, PathBuf)> = std::fs::read_dir(dir.path())
         .map_err(|error| CliError::cannot("list", dir.path(), error))?
         .filter_map(|entry| {
             let entry = entry.ok()?;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use consensusctl_cluster::Cluster;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_core::PublicKey;
 use consensusctl_core::text::counted;
+use consensusctl_core::{NodeId, PublicKey};
 use consensusctl_node::{new_data_id, storage_fault};
 use consensusctl_wal::{
     Damage, Identity, Readable, RealDisk, WalError, cut_off, in_use, mark_spent, read_as_far_as_possible,
@@ -25,7 +25,7 @@ const SHOWN_CHARS: usize = 200;
 pub(crate) struct RepairArgs {
     /// The node whose log to repair
     #[arg(value_name = "NODE")]
-    id: u64,
+    id: NodeId,
     /// The node's data directory [default: its directory on this machine]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -84,7 +84,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
 }
 
 /// The key with which a node signs, if its protocol does.
-async fn signing_key(cluster: &mut Cluster, id: u64) -> CliResult<Option<PublicKey>> {
+async fn signing_key(cluster: &mut Cluster, id: NodeId) -> CliResult<Option<PublicKey>> {
     if !cluster.status(false).await?.entry().signs {
         return Ok(None);
     }
@@ -130,12 +130,12 @@ fn start_empty(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<String
 
 /// Checks that the data belongs to node `id` of the chosen cluster. The quorum of another cluster would say nothing
 /// about this data.
-async fn check_owner(cluster: &Cluster, dir: &Path, id: u64, owner: &Identity) -> CliResult {
+async fn check_owner(cluster: &Cluster, dir: &Path, id: NodeId, owner: &Identity) -> CliResult {
     let cluster_id = match cluster {
         Cluster::Supervised(cluster) => Some(ClusterConfig::load(&cluster.dir().config())?.cluster_id),
         Cluster::Unsupervised(_) => cluster.roster().await?.cluster_id,
     };
-    if owner.node.0 == id && cluster_id.is_none_or(|cluster| cluster == owner.cluster_id) {
+    if owner.node == id && cluster_id.is_none_or(|cluster| cluster == owner.cluster_id) {
         return Ok(());
     }
     Err(CliError::usage(format!(
@@ -196,7 +196,7 @@ fn show(context: &mut Context<'_>, dir: &Path, found: &Readable, damage: &Damage
 
 /// Refuses a repair that might lose acknowledged writes. A leader that a quorum of the others follows has all
 /// acknowledged writes.
-async fn require_quorum_without(cluster: &mut Cluster, id: u64) -> CliResult {
+async fn require_quorum_without(cluster: &mut Cluster, id: NodeId) -> CliResult {
     // Without a leader, the error below says more.
     let status = match cluster.await_leader().await {
         Ok(status) => status,
@@ -215,7 +215,7 @@ async fn require_quorum_without(cluster: &mut Cluster, id: u64) -> CliResult {
 
 /// Where the changed files are kept: next to the data directory, like what `member recover` moves aside. Older copies
 /// stay.
-fn keep_in(dir: &Path, id: u64) -> CliResult<PathBuf> {
+fn keep_in(dir: &Path, id: NodeId) -> CliResult<PathBuf> {
     let mut lost = dir.with_file_name(format!("node-{id}-lost"));
     for number in 2.. {
         if !lost.exists() {

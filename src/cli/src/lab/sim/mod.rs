@@ -122,7 +122,7 @@ pub(crate) struct SimArgs {
     trace: bool,
     /// Trace only these nodes, by id
     #[arg(long, value_name = "IDS", requires = "trace", value_delimiter = ',')]
-    trace_nodes: Vec<u64>,
+    trace_nodes: Vec<NodeId>,
     /// Trace only these kinds of events: send, receive, request, timer, protocol, disk, store, snapshot, life, fault,
     /// client, or types of messages, such as `AppendEntries`
     #[arg(long, value_name = "KINDS", requires = "trace", value_delimiter = ',')]
@@ -454,7 +454,7 @@ fn run_one(
     let report = simulator.run(&RunOptions { tracing, ..options.clone() });
     spinner.finish_and_clear();
     let nodes = report.participants.nodes as u64;
-    if let Some(wrong) = args.trace_nodes.iter().find(|id| !(1..=nodes).contains(id)) {
+    if let Some(wrong) = args.trace_nodes.iter().find(|id| !(1..=nodes).contains(&id.0)) {
         return Err(CliError::usage(format!(
             "--trace-nodes: this run has nodes 1 to {nodes}, but not {wrong}"
         )));
@@ -494,8 +494,8 @@ fn run_one(
 
 /// Whether a line passes the trace's filters.
 fn is_selected(args: &SimArgs, line: &Event) -> bool {
-    let node = args.trace_nodes.is_empty()
-        || line.place.node().is_some_and(|node| args.trace_nodes.contains(&node.0));
+    let node =
+        args.trace_nodes.is_empty() || line.place.node().is_some_and(|node| args.trace_nodes.contains(&node));
     let named = |kind: &String| {
         line.kind().name().eq_ignore_ascii_case(kind)
             || line.fact.message_name().is_some_and(|message| message.eq_ignore_ascii_case(kind))

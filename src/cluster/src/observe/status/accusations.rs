@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use consensusctl_core::{Conviction, Status, Suspicion};
+use consensusctl_core::{Conviction, NodeId, Status, Suspicion};
 
 use super::types::{ConvictedNode, ObservedNode, SuspectedNode};
 use crate::NodeState;
@@ -11,7 +11,7 @@ use crate::faults::node_list;
 
 /// The nodes against which honest nodes hold evidence. Accusations by adversaries are ignored.
 pub(super) fn convicted(nodes: &[ObservedNode]) -> Vec<ConvictedNode> {
-    let mut all: BTreeMap<u64, ConvictedNode> = BTreeMap::new();
+    let mut all: BTreeMap<NodeId, ConvictedNode> = BTreeMap::new();
     for (holder, report) in reports_of_honest(nodes, |replica| &replica.convicted) {
         let Conviction { id, pieces, newest } = report;
         let entry = all.entry(*id).or_insert_with(|| ConvictedNode {
@@ -31,10 +31,10 @@ pub(super) fn convicted(nodes: &[ObservedNode]) -> Vec<ConvictedNode> {
 
 /// The nodes that honest nodes suspect.
 pub(super) fn suspected(nodes: &[ObservedNode]) -> Vec<SuspectedNode> {
-    let mut all: BTreeMap<(u64, &str), SuspectedNode> = BTreeMap::new();
+    let mut all: BTreeMap<(NodeId, &str), SuspectedNode> = BTreeMap::new();
     // Silence is not suspicious if the node was stopped or cut off on purpose.
-    let explained = |holder: u64, report: &Suspicion| {
-        let node = |id: u64| nodes.iter().find(|node| node.id == id);
+    let explained = |holder: NodeId, report: &Suspicion| {
+        let node = |id: NodeId| nodes.iter().find(|node| node.id == id);
         let cut_off = node(holder).is_some_and(|node| node.cut_off_from.contains(&report.id));
         let down = node(report.id).is_some_and(|node| {
             matches!(node.state, NodeState::Stopped | NodeState::Paused | NodeState::Failed)
@@ -63,7 +63,7 @@ pub(super) fn suspected(nodes: &[ObservedNode]) -> Vec<SuspectedNode> {
 fn reports_of_honest<'a, T: 'a>(
     nodes: &'a [ObservedNode],
     what: fn(&Status) -> &[T],
-) -> impl Iterator<Item = (u64, &'a T)> {
+) -> impl Iterator<Item = (NodeId, &'a T)> {
     let honest = nodes.iter().filter(|node| node.is_honest());
     honest.flat_map(move |node| node.replica().into_iter().flat_map(what).map(|report| (node.id, report)))
 }

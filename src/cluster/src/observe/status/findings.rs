@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::Suspicion;
 use consensusctl_core::text::joined;
+use consensusctl_core::{NodeId, Suspicion};
 use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, StorageFault};
 use serde::Serialize;
 
@@ -21,7 +21,7 @@ pub struct Finding {
     /// The kind of the finding, for scripts. `what` describes the finding for people.
     pub kind: FindingKind,
     /// The place: the nodes concerned, or the two ends of a link, the sender first. Empty for the whole cluster.
-    pub nodes: Vec<u64>,
+    pub nodes: Vec<NodeId>,
     /// A sentence that describes the finding, with the measurements.
     pub what: String,
     /// The file that the finding is about.
@@ -100,7 +100,7 @@ impl FindingKind {
 
 impl Finding {
     /// A finding with the severity of its kind.
-    pub fn new(kind: FindingKind, nodes: impl IntoIterator<Item = u64>, what: impl Into<String>) -> Self {
+    pub fn new(kind: FindingKind, nodes: impl IntoIterator<Item = NodeId>, what: impl Into<String>) -> Self {
         let severity = match kind {
             _ if kind < FindingKind::Corrupt => Severity::Critical,
             _ if kind < FindingKind::Suspected => Severity::Fault,
@@ -111,7 +111,7 @@ impl Finding {
     }
 
     /// A fault in the files of a node that does not run. The damage may hide which node that is.
-    pub fn of_file(node: Option<u64>, fault: StorageFault) -> Self {
+    pub fn of_file(node: Option<NodeId>, fault: StorageFault) -> Self {
         let what = node.map_or_else(|| fault.to_string(), |id| format!("node {id}: {fault}"));
         Self { storage: Some(fault), ..Self::new(FindingKind::Storage, node, what) }
     }
@@ -290,7 +290,7 @@ fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {
         };
         status.reports().filter(knows_more).count() > status.adversaries()
     };
-    let ids: Vec<u64> = status.reports().filter(misses).map(|report| report.id).collect();
+    let ids: Vec<NodeId> = status.reports().filter(misses).map(|report| report.id).collect();
     let what = (!ids.is_empty())
         .then(|| format!("revoked certificates are still accepted by {}", node_list(&ids)))?;
     Some(Finding::new(FindingKind::MissedRevocation, ids, what))

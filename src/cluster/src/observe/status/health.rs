@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::Role;
+use consensusctl_core::{NodeId, Role};
 use serde::Serialize;
 
 use super::findings::{self, Finding, FindingKind, Severity};
@@ -25,7 +25,7 @@ pub enum Health {
 
 /// The node that a quorum follows, although the node does not confirm that it leads. Perhaps only the caller cannot
 /// reach the node. A faulty primary also keeps its role until a request waits for it, which then succeeds.
-pub(super) fn absent_leader(status: &ClusterStatus) -> Option<u64> {
+pub(super) fn absent_leader(status: &ClusterStatus) -> Option<NodeId> {
     let entry = status.entry();
     let voters = || status.nodes.iter().filter(|node| node.votes());
     let quorum = entry.quorum(voters().count() as u64) as usize;
@@ -65,7 +65,7 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
         .filter(takes_part)
         .filter(is_with_leader)
         .filter(|node| !has(node, FindingKind::disables_nodes));
-    let mut sound: BTreeSet<u64> = sound.map(|node| node.id).collect();
+    let mut sound: BTreeSet<NodeId> = sound.map(|node| node.id).collect();
     network.retain_connected(&mut sound);
 
     let is_full = |node: &ObservedNode| node.report.as_ref().is_some_and(|report| report.disk_full);
@@ -94,7 +94,7 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     }
     // What the protocol says, unless it only follows from another finding.
     for node in status.nodes.iter().filter(|node| node.reachable && node.counts() && !status.is_ready(node)) {
-        let is_cause = |id: &u64| {
+        let is_cause = |id: &NodeId| {
             *id == node.id
                 || status.node(*id).is_some_and(|peer| node.why.iter().all(|why| why.contains(&peer.address)))
         };

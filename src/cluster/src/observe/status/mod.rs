@@ -37,17 +37,18 @@ pub use condition::Condition;
 pub(crate) use condition::until;
 use consensusctl_client::{ControlClient, Error as ClientError};
 use consensusctl_coordination::vouched;
+use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
-use consensusctl_telemetry::{ConfigurationReport, NodeStatus};
+use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Standing};
 pub use findings::{Finding, FindingKind, Severity};
 use futures_util::FutureExt as _;
 pub use health::Health;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 pub(crate) use types::ConvictedNode;
+use types::Silence;
 pub use types::{ClusterStatus, ObservedNode, SuspectedNode};
-use types::{NOT_A_MEMBER, Silence};
 
 use crate::faults::assignment::outside_fault_model;
 use crate::supervisor::rpc::entry_of;
@@ -201,7 +202,7 @@ async fn ask_node(
 type StatusReply = Result<NodeStatus, String>;
 
 /// The answers of the nodes that were asked.
-type StatusReplies = BTreeMap<u64, StatusReply>;
+type StatusReplies = BTreeMap<NodeId, StatusReply>;
 
 /// How many nodes may be Byzantine in addition to the injected adversaries.
 fn unknown_adversaries(info: &Roster) -> usize {
@@ -212,7 +213,7 @@ fn unknown_adversaries(info: &Roster) -> usize {
 /// The committed index reported by the leader, or 0 without a leader. Under BFT, the highest index that an honest node
 /// has reached.
 fn committed(info: &Roster, answers: &StatusReplies) -> u64 {
-    let lies = |id: u64| info.nodes.iter().any(|node| node.id == id && node.malicious.is_some());
+    let lies = |id: NodeId| info.nodes.iter().any(|node| node.id == id && node.malicious.is_some());
     let reports = || answers.values().filter_map(|answer| answer.as_ref().ok());
     let leaders = reports().filter(|report| report.replica.leader == Some(report.id));
     match leaders.max_by_key(|report| report.replica.epoch) {
@@ -241,9 +242,9 @@ fn newest_members<'a>(
 }
 
 /// The honest nodes that have not executed up to `goal`.
-fn lagging(info: &Roster, answers: &StatusReplies, goal: u64) -> Vec<u64> {
+fn lagging(info: &Roster, answers: &StatusReplies, goal: u64) -> Vec<NodeId> {
     let honest = info.nodes.iter().filter(|node| node.malicious.is_none());
-    let lags = |id: &u64| matches!(answers.get(id), Some(Ok(report)) if report.replica.applied < goal);
+    let lags = |id: &NodeId| matches!(answers.get(id), Some(Ok(report)) if report.replica.applied < goal);
     honest.map(|node| node.id).filter(lags).collect()
 }
 
@@ -262,8 +263,8 @@ fn assess(
     let newest = newest_members(entry, info, answers);
     if let Some(members) = newest.filter(|configuration| !configuration.members.is_empty()) {
         for node in &mut nodes {
-            let member_role = members.get(node.id).map_or(NOT_A_MEMBER, |member| &member.member_role);
-            node.member_role = Some(member_role.to_owned());
+            let member_role = members.get(node.id).map(|member| member.member_role);
+            node.standing = Some(member_role.map_or(Standing::NotAMember, Standing::Member));
         }
     }
     for node in &mut nodes {
@@ -342,7 +343,7 @@ fn of_node(node: NodeInfo, answer: Option<StatusReply>, partition: &Partition) -
     let mut status = ObservedNode {
         id: node.id,
         address: node.address,
-        member_role: None,
+        standing: None,
         pid: node.pid,
         state: node.state,
         reachable: false,

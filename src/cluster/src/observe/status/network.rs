@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 use consensusctl_telemetry::{LinkReport, ProblemKind};
 
@@ -10,19 +11,19 @@ use super::findings::{Finding, FindingKind};
 use crate::node_list;
 
 /// A sender and a receiver.
-type Link = (u64, u64);
+type Link = (NodeId, NodeId);
 
 pub(super) struct Network<'a> {
-    ids: BTreeSet<u64>,
+    ids: BTreeSet<NodeId>,
     links: BTreeMap<Link, &'a LinkReport>,
-    problems: BTreeSet<(u64, ProblemKind)>,
+    problems: BTreeSet<(NodeId, ProblemKind)>,
 }
 
 impl<'a> Network<'a> {
     /// The links in a status. Leaves out nodes that have only just started, and so may not have connected yet.
     pub(super) fn of(status: &'a ClusterStatus) -> Self {
         let reports = || status.reports().filter(|it| it.measurements.is_settled());
-        let ids: BTreeSet<u64> = reports().map(|report| report.id).collect();
+        let ids: BTreeSet<NodeId> = reports().map(|report| report.id).collect();
         let links =
             reports().flat_map(|to| to.measurements.links.iter().map(|link| ((link.peer, to.id), link)));
         let problems =
@@ -42,10 +43,10 @@ impl<'a> Network<'a> {
     }
 
     /// The groups of nodes between which nothing arrives, the largest last.
-    fn groups(&self) -> Vec<BTreeSet<u64>> {
-        let mut groups: Vec<BTreeSet<u64>> = Vec::new();
+    fn groups(&self) -> Vec<BTreeSet<NodeId>> {
+        let mut groups: Vec<BTreeSet<NodeId>> = Vec::new();
         for &id in &self.ids {
-            let reaches = |other: &u64| !self.is_cut((id, *other)) || !self.is_cut((*other, id));
+            let reaches = |other: &NodeId| !self.is_cut((id, *other)) || !self.is_cut((*other, id));
             let merged =
                 groups.extract_if(.., |group| group.iter().any(reaches)).flatten().chain([id]).collect();
             groups.push(merged);
@@ -55,9 +56,9 @@ impl<'a> Network<'a> {
     }
 
     /// Removes nodes from `ids`, those with the most cuts first, until all hear each other.
-    pub(super) fn retain_connected(&self, ids: &mut BTreeSet<u64>) {
+    pub(super) fn retain_connected(&self, ids: &mut BTreeSet<NodeId>) {
         loop {
-            let cuts = |id: u64| {
+            let cuts = |id: NodeId| {
                 ids.iter().filter(|other| self.is_cut((id, **other)) || self.is_cut((**other, id))).count()
             };
             let Some((1.., worst)) = ids.iter().map(|id| (cuts(*id), *id)).max() else { return };
@@ -69,7 +70,7 @@ impl<'a> Network<'a> {
         let groups = self.groups();
         let mut findings = Vec::new();
         if let Some((_, rest @ [_, ..])) = groups.split_last() {
-            let cut_off: Vec<u64> = rest.iter().flatten().copied().collect();
+            let cut_off: Vec<NodeId> = rest.iter().flatten().copied().collect();
             findings.push(if let [id] = cut_off[..] {
                 self.isolation_of(id)
             } else {
@@ -118,7 +119,7 @@ impl<'a> Network<'a> {
         findings
     }
 
-    fn isolation_of(&self, id: u64) -> Finding {
+    fn isolation_of(&self, id: NodeId) -> Finding {
         let mut errors = self
             .links
             .iter()
@@ -140,8 +141,8 @@ impl<'a> Network<'a> {
     /// anything.
     fn locate(&self, kind: FindingKind, links: &[(Link, String)]) -> Finding {
         const SHOWN: usize = 4;
-        let count = |id: u64| links.iter().filter(|((from, to), _)| [*from, *to].contains(&id)).count();
-        let mut place = Vec::from(<[u64; 2]>::from(links[0].0));
+        let count = |id: NodeId| links.iter().filter(|((from, to), _)| [*from, *to].contains(&id)).count();
+        let mut place = Vec::from(<[NodeId; 2]>::from(links[0].0));
         place.retain(|id| count(*id) == links.len());
         if place.is_empty() {
             place.extend(self.ids.iter().filter(|id| count(**id) > 0));
@@ -152,9 +153,9 @@ impl<'a> Network<'a> {
     }
 
     /// The finding that a node's clock is wrong, if the clock differs from the clocks of most peers.
-    fn clock_of(&self, id: u64) -> Option<Finding> {
+    fn clock_of(&self, id: NodeId) -> Option<Finding> {
         let views = self.links.iter().filter(|((from, _), link)| *from == id && link.round_trip.is_some());
-        let (by, offsets): (Vec<u64>, Vec<i64>) = views
+        let (by, offsets): (Vec<NodeId>, Vec<i64>) = views
             .clone()
             .filter(|(_, it)| it.is_skewed())
             .map(|((_, to), it)| (*to, it.clock_offset_ms))

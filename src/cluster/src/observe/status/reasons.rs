@@ -1,7 +1,7 @@
 //! Determines the leader, the reasons why a cluster or node is not healthy, and the headline.
 
-use consensusctl_core::Role;
 use consensusctl_core::text::{counted, joined};
+use consensusctl_core::{NodeId, Role};
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::NodeStatus;
 
@@ -19,7 +19,7 @@ fn needed(entry: &Entry, nodes: &[ObservedNode]) -> usize {
 /// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. Under BFT, a claim
 /// counts only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so:
 /// in PBFT, nodes know the leader of an epoch in advance, without hearing from it.
-pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {
+pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<NodeId> {
     let needed = needed(entry, nodes);
     let is_followed = |leader: &ObservedNode| {
         let follows = |node: &&ObservedNode| {
@@ -87,12 +87,13 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
 /// of such a node are not judged otherwise, and an adversary could claim for ever to have just started.
 pub(super) fn add_unconnected(status: &mut ClusterStatus) {
     let is_new = |report: &&NodeStatus| status.adversaries() > 0 && !report.measurements.is_settled();
-    let is_missed = |id: &u64| {
+    let is_missed = |id: &NodeId| {
         let misses =
             |by: &&NodeStatus| by.measurements.links.iter().any(|link| link.peer == *id && !link.is_heard());
         status.reports().filter(misses).count() > status.adversaries()
     };
-    let ids: Vec<u64> = status.reports().filter(is_new).map(|report| report.id).filter(is_missed).collect();
+    let ids: Vec<NodeId> =
+        status.reports().filter(is_new).map(|report| report.id).filter(is_missed).collect();
     for node in status.nodes.iter_mut().filter(|node| ids.contains(&node.id) && node.why.is_empty()) {
         node.why.push("its peers do not hear it yet".to_owned());
     }
@@ -123,7 +124,7 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
     if let Some(id) = status.leader.filter(|id| status.is_convicted(*id)) {
         causes.push(format!("{word} {id} is convicted"));
     }
-    let cut_off: Vec<u64> =
+    let cut_off: Vec<NodeId> =
         status.nodes.iter().filter(|node| !node.cut_off_from.is_empty()).map(|node| node.id).collect();
     if !status.partition.is_healed() {
         causes.push(format!("partitioned: {}", status.partition));
@@ -149,7 +150,7 @@ pub(super) fn all(status: &ClusterStatus, causes: &[String]) -> Vec<String> {
 pub(super) fn headline(
     entry: &Entry,
     status: &ClusterStatus,
-    leader: Option<u64>,
+    leader: Option<NodeId>,
     causes: Vec<String>,
 ) -> String {
     let word = entry.vocabulary.leader;
@@ -163,7 +164,7 @@ pub(super) fn headline(
         (Health::Unavailable, _) => "unavailable".to_owned(),
     };
     let leads = leader.map_or(format!("no {word}"), |id| format!("{word} {id}"));
-    let which = |which: &dyn Fn(&ObservedNode) -> bool| -> Vec<u64> {
+    let which = |which: &dyn Fn(&ObservedNode) -> bool| -> Vec<NodeId> {
         status.nodes.iter().filter(|node| which(node)).map(|node| node.id).collect()
     };
     let silent = |node: &ObservedNode| {
@@ -174,14 +175,14 @@ pub(super) fn headline(
     let unwell = |node: &ObservedNode| has(node, FindingKind::NodeUnwell) && node.cut_off_from.is_empty();
     // Of a node that is cut off on purpose, or does not answer, the other parts say enough.
     let is_news =
-        |id: &u64| status.node(*id).is_some_and(|node| node.reachable && node.cut_off_from.is_empty());
+        |id: &NodeId| status.node(*id).is_some_and(|node| node.reachable && node.cut_off_from.is_empty());
     let news = status.findings.iter().filter(|it| {
         it.severity == Severity::Critical || it.kind.is_measured() && it.nodes.iter().all(is_news)
     });
     let mut parts: Vec<String> =
         news.map(|it| it.what.clone()).filter(|what| !causes.contains(what)).collect();
     parts.splice(..0, causes);
-    let mut group = |ids: Vec<u64>, one: &str, many: &str| {
+    let mut group = |ids: Vec<NodeId>, one: &str, many: &str| {
         if !ids.is_empty() {
             parts.push(of_nodes(&ids, one, many));
         }
@@ -203,7 +204,7 @@ pub(super) fn headline(
     format!("{leads}, {health}{}{parts}", if parts.is_empty() { "" } else { colon })
 }
 
-fn of_nodes(ids: &[u64], one: &str, many: &str) -> String {
+fn of_nodes(ids: &[NodeId], one: &str, many: &str) -> String {
     match ids {
         [id] => format!("node {id} {one}"),
         _ => format!("nodes {} {many}", joined(ids)),

@@ -1,6 +1,6 @@
 //! Made-up nodes, for tests of the status and of its display.
 
-use consensusctl_core::{Role, Status};
+use consensusctl_core::{NodeId, Role, Status};
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::NodeStatus;
 
@@ -14,7 +14,7 @@ pub type Known = (NodeInfo, Option<StatusReply>);
 /// The info and report of a running node. It leads if `leader` is its id.
 pub fn node(id: u64, leader: Option<u64>) -> Known {
     let info = NodeInfo {
-        id,
+        id: NodeId(id),
         address: format!("127.0.0.1:{}", 5000 + id),
         pid: Some(100 + id as u32),
         state: NodeState::Running,
@@ -23,11 +23,11 @@ pub fn node(id: u64, leader: Option<u64>) -> Known {
         ..NodeInfo::default()
     };
     let report = NodeStatus {
-        id,
+        id: NodeId(id),
         replica: Status {
             role: if leader == Some(id) { Role::Leader } else { Role::Follower },
             epoch: 3,
-            leader,
+            leader: leader.map(NodeId),
             last: 10,
             committed: 10,
             applied: 10,

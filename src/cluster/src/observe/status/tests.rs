@@ -20,7 +20,7 @@ fn holds(condition: &str, status: &ClusterStatus) -> bool {
 #[test]
 fn a_cluster_without_problems_is_healthy_and_converged() {
     let status = status_of((1..=5).map(|id| node(id, Some(2))).collect());
-    assert_eq!((status.leader, status.healthy, &status.why), (Some(2), true, &Vec::new()));
+    assert_eq!((status.leader, status.healthy, &status.why), (Some(NodeId(2)), true, &Vec::new()));
     for condition in ["leader", "healthy", "converged", "applied>=10"] {
         assert!(holds(condition, &status), "{condition}");
     }
@@ -43,7 +43,7 @@ fn a_failed_or_paused_node_makes_the_cluster_unhealthy_and_is_named_with_its_rea
     nodes.push(in_state(4, NodeState::Paused, None));
     nodes.push(in_state(5, NodeState::Failed, Some("killed by SIGKILL")));
     let status = status_of(nodes);
-    assert_eq!(status.leader, Some(2));
+    assert_eq!(status.leader, Some(NodeId(2)));
     assert_eq!(status.why, ["node 4: paused", "node 5: killed by SIGKILL"]);
     assert!(!holds("healthy", &status) && !holds("converged", &status) && holds("leader", &status));
 }
@@ -54,7 +54,7 @@ fn the_status_does_not_change_when_the_leader_notices_that_a_node_was_stopped() 
     nodes[1] = in_state(2, NodeState::Stopped, Some("stopped by `kill`"));
     let first = status_of(nodes.clone());
     let why = Some("has not answered the leader for 2.0 s".to_owned());
-    report(&mut nodes[0]).replica.peers.push(PeerStatus { id: 2, why, ..PeerStatus::default() });
+    report(&mut nodes[0]).replica.peers.push(PeerStatus { id: NodeId(2), why, ..PeerStatus::default() });
     let mut later = status_of(nodes.clone());
     later.nodes[0].report.as_mut().unwrap().replica.peers.clear();
     assert_eq!(first, later, "the node was stopped on purpose");
@@ -72,7 +72,8 @@ fn the_status_does_not_change_when_the_leader_notices_that_a_node_was_stopped() 
 fn cuts_reported_by_nodes_count_even_if_the_supervisor_knows_of_none() {
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
     for id in 1..=4 {
-        report(&mut nodes[id - 1]).blocked = if id <= 2 { vec![3, 4] } else { vec![1, 2] };
+        report(&mut nodes[id - 1]).blocked =
+            if id <= 2 { vec![NodeId(3), NodeId(4)] } else { vec![NodeId(1), NodeId(2)] };
     }
     let status = assessed(pbft(), nodes, Partition::default());
     let headline = "no primary, unavailable: no quorum: no 3 nodes can reach each other; nodes 1, 2, 3, 4 are cut off from other nodes";
@@ -86,13 +87,13 @@ fn answers_from_other_clusters_or_nodes_are_rejected() {
         "lab".to_owned(),
         "raft".to_owned(),
         7,
-        [(1, info.address.clone()), (2, info.address)],
+        [(NodeId(1), info.address.clone()), (NodeId(2), info.address)],
     );
-    let other = roster.recognize(1, answer.clone().unwrap()).unwrap_err();
+    let other = roster.recognize(NodeId(1), answer.clone().unwrap()).unwrap_err();
     assert!(other.starts_with("its address is used by another cluster"), "{other}");
     roster.cluster_id = Some(0);
-    assert!(roster.recognize(1, answer.clone().unwrap()).is_ok());
-    assert_eq!(roster.recognize(2, answer.unwrap()).unwrap_err(), "its address is used by node 1");
+    assert!(roster.recognize(NodeId(1), answer.clone().unwrap()).is_ok());
+    assert_eq!(roster.recognize(NodeId(2), answer.unwrap()).unwrap_err(), "its address is used by node 1");
 }
 
 #[test]
@@ -101,8 +102,8 @@ fn a_leader_that_only_a_minority_follows_does_not_lead() {
     for id in [1, 2] {
         nodes[id - 1] = node(id as u64, Some(1));
     }
-    let all = (1..=5).collect();
-    let partition = Partition::groups(&all, vec![[1, 2].into()]).unwrap();
+    let all = NodeId::up_to(5).collect();
+    let partition = Partition::groups(&all, vec![[NodeId(1), NodeId(2)].into()]).unwrap();
     let status = status_under(nodes, partition);
     assert_eq!(status.leader, None);
     assert_eq!(status.why[0], "no leader has a quorum");
@@ -112,13 +113,13 @@ fn a_leader_that_only_a_minority_follows_does_not_lead() {
 #[test]
 fn a_node_that_is_cut_off_from_a_primary_does_not_follow_it() {
     let nodes = || (1..=4).map(|id| node(id, Some(1))).collect::<Vec<_>>();
-    let all = (1..=4).collect();
-    let halves = Partition::groups(&all, vec![[1, 2].into()]).unwrap();
+    let all = NodeId::up_to(4).collect();
+    let halves = Partition::groups(&all, vec![[NodeId(1), NodeId(2)].into()]).unwrap();
     let status = assessed(pbft(), nodes(), halves);
     assert_eq!(status.leader, None, "a view needs a quorum to have a leader");
     assert_eq!(status.why, ["no quorum: no 3 nodes can reach each other", "partitioned: 1, 2 | 3, 4"]);
-    let one_away = Partition::groups(&all, vec![[4].into()]).unwrap();
-    assert_eq!(assessed(pbft(), nodes(), one_away).leader, Some(1));
+    let one_away = Partition::groups(&all, vec![[NodeId(4)].into()]).unwrap();
+    assert_eq!(assessed(pbft(), nodes(), one_away).leader, Some(NodeId(1)));
 }
 
 #[test]
@@ -127,7 +128,7 @@ fn of_two_nodes_that_claim_to_lead_the_one_in_the_later_epoch_does() {
     nodes[0] = node(1, Some(1));
     report(&mut nodes[0]).replica.epoch = 2;
     let status = status_of(nodes);
-    assert_eq!(status.leader, Some(2));
+    assert_eq!(status.leader, Some(NodeId(2)));
     assert_eq!(status.nodes[0].why, ["follows node 1, although node 2 leads"]);
 }
 
@@ -212,13 +213,13 @@ fn an_adversary_uses_up_a_tolerated_fault_but_is_not_waited_for() {
         let status = with_adversaries(leader, &[adversary], |_| {});
         assert_eq!(
             (status.leader, status.health, status.tolerates_more),
-            (Some(leader), Health::Degraded, Some(0)),
+            (Some(NodeId(leader)), Health::Degraded, Some(0)),
             "{status:#?}"
         );
         for condition in ["leader", "healthy", "converged", "applied>=10"] {
             assert!(holds(condition, &status), "{condition} with liar {adversary}");
         }
-        assert_eq!(status.node(adversary).unwrap().malicious.as_deref(), Some("silent"));
+        assert_eq!(status.node(NodeId(adversary)).unwrap().malicious.as_deref(), Some("silent"));
         assert_eq!(status.nodes.iter().filter(|node| node.malicious.is_some()).count(), 1);
         assert!(status.warnings.is_empty());
     }
@@ -231,19 +232,19 @@ fn an_adversary_does_not_make_up_for_an_honest_node() {
     assert_eq!(status.leader, None, "three of four are a quorum, and only two of them are honest");
     assert_eq!(status.why[0], "no quorum: 2 of 3 honest nodes reachable, 3 needed");
     // In a cluster without an adversary, three of four suffice.
-    assert_eq!(with_adversaries(1, &[], down).leader, Some(1));
+    assert_eq!(with_adversaries(1, &[], down).leader, Some(NodeId(1)));
 }
 
 #[test]
 fn the_claim_of_an_adversary_to_lead_is_ignored_without_a_quorum() {
     let claims = |nodes: &mut [Known]| {
         let report = report(&mut nodes[3]);
-        report.replica.leader = Some(4);
+        report.replica.leader = Some(NodeId(4));
         report.replica.epoch = 9;
         report.replica.role = Role::Leader;
     };
-    assert_eq!(with_adversaries(1, &[4], claims).leader, Some(1));
-    assert_eq!(with_adversaries(1, &[], claims).leader, Some(1), "even if nobody knows that it lies");
+    assert_eq!(with_adversaries(1, &[4], claims).leader, Some(NodeId(1)));
+    assert_eq!(with_adversaries(1, &[], claims).leader, Some(NodeId(1)), "even if nobody knows that it lies");
 }
 
 #[test]
@@ -253,18 +254,16 @@ fn an_unknown_adversary_cannot_make_the_others_look_bad() {
             let report = report(&mut nodes[adversary - 1]);
             report.replica.applied = u64::MAX;
             report.replica.committed = u64::MAX;
-            let alone = consensusctl_core::Configuration::without_addresses([consensusctl_core::NodeId(
-                adversary as u64,
-            )]);
+            let alone = consensusctl_core::Configuration::without_addresses([NodeId(adversary as u64)]);
             report.configuration = ConfigurationReport { index: 99, ..(&alone).into() };
-            report.replica.convicted.push(Conviction { id: 1, pieces: 1, newest: "slander".into() });
+            report.replica.convicted.push(Conviction { id: NodeId(1), pieces: 1, newest: "slander".into() });
             report.replica.peers.push(PeerStatus {
-                id: 2,
+                id: NodeId(2),
                 why: Some("slander".into()),
                 ..PeerStatus::default()
             });
         });
-        assert_eq!((status.leader, &status.why), (Some(1), &Vec::new()));
+        assert_eq!((status.leader, &status.why), (Some(NodeId(1)), &Vec::new()));
         assert!(status.nodes.iter().all(|node| node.votes() && node.behind == Some(0)), "{status:#?}");
         assert_eq!(status.configuration.unwrap().index, 0);
     }
@@ -285,7 +284,7 @@ fn honest_nodes_are_compared_with_each_other_when_the_leader_lies() {
 fn too_many_adversaries_cause_a_warning_and_the_other_nodes_are_still_judged() {
     let status = with_adversaries(1, &[3, 4], |_| {});
     assert_eq!(status.warnings, ["2 of 4 replicas lie: outside the fault model, which tolerates 1"]);
-    assert_eq!((status.leader, status.health), (Some(1), Health::Degraded));
+    assert_eq!((status.leader, status.health), (Some(NodeId(1)), Health::Degraded));
 }
 
 #[test]
@@ -324,19 +323,23 @@ fn accusations_of_honest_nodes_are_combined_and_those_of_adversaries_ignored() {
     let status = with_adversaries(1, &[4], |nodes| {
         for (_, answer) in nodes.iter_mut() {
             let Some(Ok(report)) = answer else { continue };
-            let (accused, what) = if report.id == 4 { (2, "a lie") } else { (4, "two PREPAREs") };
-            let conviction = Conviction { id: accused, pieces: report.id, newest: what.to_owned() };
+            let (accused, what) =
+                if report.id == NodeId(4) { (NodeId(2), "a lie") } else { (NodeId(4), "two PREPAREs") };
+            let conviction = Conviction { id: accused, pieces: report.id.0, newest: what.to_owned() };
             // Each holder counts once.
             report.replica.convicted.extend([conviction.clone(), conviction]);
             let why = "it sends nothing".to_owned();
-            let times = report.id;
+            let times = report.id.0;
             for why in [why, "it was not heard from".to_owned()] {
                 report.replica.suspicions.push(Suspicion { id: accused, what: "silent".into(), why, times });
             }
         }
     });
     let [convicted] = &status.convicted[..] else { panic!("{:?}", status.convicted) };
-    assert_eq!((convicted.id, convicted.pieces, &convicted.held_by[..]), (4, 3, &[1, 2, 3][..]));
+    assert_eq!(
+        (convicted.id, convicted.pieces, &convicted.held_by[..]),
+        (NodeId(4), 3, &[1, 2, 3].map(NodeId)[..])
+    );
     assert_eq!(convicted.to_string(), "node 4 is convicted: two PREPAREs (evidence held by nodes 1, 2, 3)");
     let [suspected] = &status.suspicions[..] else { panic!("{:?}", status.suspicions) };
     assert_eq!(
@@ -350,18 +353,18 @@ fn deliberate_silence_is_not_suspicious() {
     let suspect = |nodes: &mut [Known]| {
         for (_, answer) in nodes.iter_mut() {
             let Some(Ok(report)) = answer else { continue };
-            if report.id == 2 {
+            if report.id == NodeId(2) {
                 continue;
             }
             let what = "silent".into();
             let why = "not heard from for 4 s".to_owned();
-            report.replica.suspicions.push(Suspicion { id: 2, what, why, times: 1 });
+            report.replica.suspicions.push(Suspicion { id: NodeId(2), what, why, times: 1 });
         }
     };
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
     suspect(&mut nodes);
     assert_eq!(assessed(pbft(), nodes.clone(), Partition::default()).suspicions.len(), 1);
-    let alone = Partition::groups(&(1..=4).collect(), vec![[2].into()]).unwrap();
+    let alone = Partition::groups(&NodeId::up_to(4).collect(), vec![[NodeId(2)].into()]).unwrap();
     assert_eq!(assessed(pbft(), nodes.clone(), alone).suspicions, []);
     nodes[1] = in_state(2, NodeState::Stopped, None);
     assert_eq!(assessed(pbft(), nodes, Partition::default()).suspicions, []);
@@ -372,9 +375,9 @@ fn a_convicted_node_is_never_healthy_and_neither_is_a_cluster_that_it_leads() {
     for (leader, healthy) in [(1, false), (2, true)] {
         let status = with_adversaries(leader, &[1], |nodes| {
             let newest = "two PREPAREs".to_owned();
-            report(&mut nodes[2]).replica.convicted.push(Conviction { id: 1, pieces: 1, newest });
+            report(&mut nodes[2]).replica.convicted.push(Conviction { id: NodeId(1), pieces: 1, newest });
         });
-        let node = status.node(1).unwrap();
+        let node = status.node(NodeId(1)).unwrap();
         assert_eq!(node.why[0], "convicted: two PREPAREs");
         assert_eq!(status.is_ready(node), node.why.len() == 1);
         assert_eq!(status.health, Health::Degraded);
@@ -396,7 +399,11 @@ fn a_cluster_serves_if_its_leader_is_only_out_of_reach_or_is_replaced_on_demand(
     {
         let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
         for node in &mut nodes {
-            report(node).measurements.links.push(LinkReport { peer: 1, silent_ms, ..LinkReport::default() });
+            report(node).measurements.links.push(LinkReport {
+                peer: NodeId(1),
+                silent_ms,
+                ..LinkReport::default()
+            });
         }
         nodes[0].1 = Some(Err("no answer".to_owned()));
         assert_eq!(assessed(entry, nodes, Partition::default()).health, health);

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use consensusctl_core::{Attack, MemberRole, Role, Status};
+use consensusctl_core::{Attack, MemberRole, NodeId, Role, Status};
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::{
-    ConfigurationReport, LinkReport, NodeStatus, StorageFault, StorageFaultKind, is_alarm,
+    ConfigurationReport, LinkReport, NodeStatus, Standing, StorageFault, StorageFaultKind, is_alarm,
 };
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
@@ -26,7 +26,7 @@ pub struct ClusterStatus {
     /// How many faulty nodes the cluster's protocol tolerates, given the number of nodes.
     pub tolerates: u64,
     /// The leader: the node that claims to lead and that a quorum follows.
-    pub leader: Option<u64>,
+    pub leader: Option<NodeId>,
     /// The verdict on the cluster, in one word.
     pub health: Health,
     /// Whether `health` is [`Health::Healthy`].
@@ -58,15 +58,13 @@ pub struct ClusterStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ObservedNode {
     /// The member id, starting at 1.
-    pub id: u64,
+    pub id: NodeId,
     /// Where the node listens.
     pub address: String,
     /// The node's name, if the node or a peer reports a name.
     pub name: Option<String>,
-    /// The node's member role: `voter`, or another name of a [`MemberRole`]; `none` if it is not a member. `None` if no
-    /// node has reported a configuration.
-    #[serde(rename = "standing")]
-    pub member_role: Option<String>,
+    /// Whether the node is a member, and in which role. `None` if no node has reported a configuration.
+    pub standing: Option<Standing>,
     /// The pid of the node's process, if it has one.
     pub pid: Option<u32>,
     /// The node's state as seen from outside.
@@ -82,7 +80,7 @@ pub struct ObservedNode {
     /// How many indices the node is behind the highest index that an honest node has certainly applied.
     pub behind: Option<u64>,
     /// The peers from which a partition cuts the node off.
-    pub(crate) cut_off_from: Vec<u64>,
+    pub(crate) cut_off_from: Vec<NodeId>,
     /// The name of the node's attack, if it is an injected adversary.
     pub malicious: Option<String>,
     /// All settings of the node's attack.
@@ -139,20 +137,20 @@ fn serialize_report<S: Serializer>(report: &Option<NodeStatus>, serializer: S) -
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ConvictedNode {
     /// The member id, starting at 1.
-    pub id: u64,
+    pub id: NodeId,
     /// A description of what one of the newest pieces of evidence proves.
     pub newest: String,
     /// The largest number of pieces of evidence held by one node.
     pub pieces: u64,
     /// The honest nodes that hold evidence.
-    pub held_by: Vec<u64>,
+    pub held_by: Vec<NodeId>,
 }
 
 /// A node that is suspected of a fault, without proof.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SuspectedNode {
     /// The member id, starting at 1.
-    pub id: u64,
+    pub id: NodeId,
     /// The suspected fault, for example `silent`.
     pub what: String,
     /// A description of what one of the nodes observed.
@@ -160,7 +158,7 @@ pub struct SuspectedNode {
     /// The largest number of times that one node observed the fault.
     pub times: u64,
     /// The honest nodes that suspect the node.
-    pub by: Vec<u64>,
+    pub by: Vec<NodeId>,
 }
 
 impl ClusterStatus {
@@ -170,7 +168,7 @@ impl ClusterStatus {
     }
 
     /// The node with this id.
-    pub fn node(&self, id: u64) -> Option<&ObservedNode> {
+    pub fn node(&self, id: NodeId) -> Option<&ObservedNode> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
@@ -183,7 +181,7 @@ impl ClusterStatus {
     }
 
     /// Whether the members that have answered hear node `id`.
-    pub(super) fn is_heard(&self, id: u64) -> bool {
+    pub(super) fn is_heard(&self, id: NodeId) -> bool {
         self.links_show(id, LinkReport::is_heard)
     }
 
@@ -196,7 +194,7 @@ impl ClusterStatus {
 
     /// Whether `holds` is true for the link from node `id` to an honest member that has answered. If too few members
     /// have answered to include an honest one for certain, `holds` must be true for the links to all of them.
-    pub(super) fn links_show(&self, id: u64, holds: fn(&LinkReport) -> bool) -> bool {
+    pub(super) fn links_show(&self, id: NodeId, holds: fn(&LinkReport) -> bool) -> bool {
         let hears = |report: &&NodeStatus| {
             report.measurements.links.iter().any(|link| link.peer == id && holds(link))
         };
@@ -211,14 +209,14 @@ impl ClusterStatus {
     }
 
     /// Whether an honest node holds evidence against node `id`.
-    pub(super) fn is_convicted(&self, id: u64) -> bool {
+    pub(super) fn is_convicted(&self, id: NodeId) -> bool {
         let is_injected = self.node(id).is_some_and(|node| !node.is_honest());
         self.convicted.iter().any(|it| it.id == id && (is_injected || it.held_by.len() > self.adversaries()))
     }
 
     /// The values of a setting in the nodes' files, each with the nodes that have it.
-    pub fn values_of(&self, setting: &str) -> BTreeMap<Option<&str>, Vec<u64>> {
-        let mut values: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+    pub fn values_of(&self, setting: &str) -> BTreeMap<Option<&str>, Vec<NodeId>> {
+        let mut values: BTreeMap<_, Vec<NodeId>> = BTreeMap::new();
         for report in self.reports().filter(|report| !report.settings.is_empty()) {
             values.entry(report.settings.get(setting).map(String::as_str)).or_default().push(report.id);
         }
@@ -227,16 +225,16 @@ impl ClusterStatus {
 
     /// Whether a quorum of the voters can decide without this node. Under BFT, that does not depend on the leader,
     /// which could deny that it leads.
-    pub fn has_quorum_without(&self, id: u64) -> bool {
+    pub fn has_quorum_without(&self, id: NodeId) -> bool {
         let entry = self.entry();
-        let voters: Vec<u64> = match &self.configuration {
+        let voters: Vec<NodeId> = match &self.configuration {
             Some(members) => members.voters().collect(),
             None if entry.signs => {
                 self.nodes.iter().filter(|node| node.votes()).map(|node| node.id).collect()
             }
             None => return false,
         };
-        let follows = |other: &&u64| {
+        let follows = |other: &&NodeId| {
             let is_connected = |node: &ObservedNode| {
                 self.leader.is_some() || node.cut_off_from.iter().all(|peer| *peer == id)
             };
@@ -249,8 +247,8 @@ impl ClusterStatus {
     }
 
     /// What to do if the voters have no quorum without node `id`.
-    pub(crate) fn how_to_do_without(&self, id: u64) -> String {
-        let down: Vec<u64> =
+    pub(crate) fn how_to_do_without(&self, id: NodeId) -> String {
+        let down: Vec<NodeId> =
             self.nodes.iter().filter(|node| node.id != id && !node.reachable).map(|node| node.id).collect();
         if down.is_empty() {
             "see `doctor`; a cluster that is too small to do without this node needs `cluster recover`"
@@ -273,7 +271,7 @@ impl ClusterStatus {
     }
 
     /// The nodes whose memory may hold the last copy of an acknowledged write.
-    pub fn last_copies(&self) -> impl Iterator<Item = u64> {
+    pub fn last_copies(&self) -> impl Iterator<Item = NodeId> {
         self.nodes
             .iter()
             .filter(|node| node.has_lost_files() && !self.has_quorum_of_files())
@@ -297,9 +295,6 @@ impl ClusterStatus {
         honest.max_by_key(|node| (node.last(), node.applied()))
     }
 }
-
-/// The member role of a node that does not belong to the cluster.
-pub(super) const NOT_A_MEMBER: &str = "none";
 
 impl ObservedNode {
     /// Where clients reach the node, according to the node's own report.
@@ -326,7 +321,7 @@ impl ObservedNode {
     }
 
     /// The leader that this node follows.
-    pub fn leader(&self) -> Option<u64> {
+    pub fn leader(&self) -> Option<NodeId> {
         self.replica()?.leader
     }
 
@@ -357,8 +352,7 @@ impl ObservedNode {
 
     /// Whether the node votes, as far as known.
     pub fn votes(&self) -> bool {
-        let voters = [MemberRole::Voter, MemberRole::Leaving].map(MemberRole::name);
-        self.member_role.as_ref().is_none_or(|member_role| voters.contains(&&**member_role))
+        matches!(self.standing, None | Some(Standing::Member(MemberRole::Voter | MemberRole::Leaving)))
     }
 
     /// Whether the node does not hear another node, which has been running for long enough to connect.
@@ -385,7 +379,7 @@ impl ObservedNode {
 
     /// Whether the node belongs to the cluster, as far as known.
     pub fn is_member(&self) -> bool {
-        self.member_role.as_deref() != Some(NOT_A_MEMBER)
+        self.standing != Some(Standing::NotAMember)
     }
 
     /// Whether the node is not an injected adversary.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 
 use super::types::ObservedNode;
@@ -14,7 +15,7 @@ pub(super) fn of_nodes(nodes: &[ObservedNode]) -> impl Iterator<Item = String> {
 }
 
 fn mixed_versions(nodes: &[ObservedNode]) -> Option<String> {
-    let mut by_version: BTreeMap<_, BTreeSet<u64>> = BTreeMap::new();
+    let mut by_version: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
     for report in nodes.iter().filter_map(|node| node.report.as_ref()) {
         by_version
             .entry((report.version.wire.newest, &report.version.release))
@@ -31,7 +32,7 @@ fn mixed_versions(nodes: &[ObservedNode]) -> Option<String> {
 fn exposed_laboratory(nodes: &[ObservedNode]) -> Option<String> {
     let accepting = nodes.iter().filter(|node| node.report.as_ref().is_some_and(|report| report.laboratory));
     let exposed = accepting.filter(|node| !MemberConfig::new(node.id, &node.address).is_local());
-    let ids: BTreeSet<u64> = exposed.map(|node| node.id).collect();
+    let ids: BTreeSet<NodeId> = exposed.map(|node| node.id).collect();
     (!ids.is_empty()).then(|| {
         format!("laboratory mode: the operator can inject faults into {} from other hosts", node_list(&ids))
     })

@@ -1,10 +1,10 @@
 //! The keys of a cluster whose protocol signs messages.
 //!
-//! `up` generates missing key pairs: one for each member, one for the [client](FIRST_CLIENT) that the `kv` and `test`
-//! commands on this machine use, and one for each [gateway](GATEWAY_CLIENTS) that can run on this machine at the same
-//! time. The private keys are in the cluster's directory, in `keys/node-N.key` and `keys/client-N.key`, and survive
-//! `down` and `up`. The public keys are in the effective configuration. A configuration that contains public keys must
-//! also name the private ones, with `key_file`.
+//! `up` generates missing key pairs: one for each member, one for the [client](NodeId::FIRST_CLIENT) that the `kv` and
+//! `test` commands on this machine use, and one for each [gateway](GATEWAY_CLIENTS) that can run on this machine at the
+//! same time. The private keys are in the cluster's directory, in `keys/node-N.key` and `keys/client-N.key`, and
+//! survive `down` and `up`. The public keys are in the effective configuration. A configuration that contains public
+//! keys must also name the private ones, with `key_file`.
 //!
 //! `up --fresh` generates new pairs for a cluster with a new id, which does not accept any earlier signature.
 
@@ -17,7 +17,7 @@ use consensusctl_core::{Keys, NodeId, PublicKey, SecretKey};
 
 use super::certificates::{KEYS, is_certificate};
 use crate::config::key_file::{self, KeyFileError};
-use crate::config::{ClientConfig, ClusterConfig, FIRST_CLIENT, MAKE_KEYS};
+use crate::config::{ClientConfig, ClusterConfig, MAKE_KEYS};
 use crate::os::files::create_private;
 use crate::{ClusterDir, Error, Result};
 
@@ -30,31 +30,32 @@ impl From<KeyFileError> for Error {
 /// The client ids for gateways on this machine. A gateway needs its own key: replicas remember the executed requests of
 /// only the last few processes that used a key, and every `kv` command is such a process. Four are enough for the
 /// applications on one machine. Until a key is used, it costs a replica only its entry in the configuration.
-pub const GATEWAY_CLIENTS: RangeInclusive<u64> = FIRST_CLIENT + 1..=FIRST_CLIENT + 4;
+pub const GATEWAY_CLIENTS: RangeInclusive<NodeId> =
+    NodeId::FIRST_CLIENT.next()..=NodeId(NodeId::FIRST_CLIENT.0 + 4);
 
 /// The description of a member or client, for example `node 1`.
-pub fn owner(id: u64) -> String {
+pub fn owner(id: NodeId) -> String {
     match id {
-        id if id == NodeId::OPERATOR.0 => "operator".to_owned(),
-        id if id < FIRST_CLIENT => format!("node {id}"),
+        NodeId::OPERATOR => "operator".to_owned(),
+        id if id < NodeId::FIRST_CLIENT => format!("node {id}"),
         id => format!("client {id}"),
     }
 }
 
 /// The file name of a private key in a directory of keys.
-pub fn file_name(id: u64) -> String {
+pub fn file_name(id: NodeId) -> String {
     format!("{}.key", owner(id).replace(' ', "-"))
 }
 
 impl ClusterDir {
     /// The private key file of a member or client.
-    pub fn key(&self, id: u64) -> PathBuf {
+    pub fn key(&self, id: NodeId) -> PathBuf {
         self.keys().join(file_name(id))
     }
 }
 
 /// The private key file of a member or client. `dir` is the directory of the configuration.
-pub(crate) fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
+pub(crate) fn file_of(config: &ClusterConfig, dir: &Path, id: NodeId) -> PathBuf {
     let members = config.members.iter().map(|member| (member.id, &member.key_file));
     let clients = config.clients.iter().map(|client| (client.id, &client.key_file));
     let named = members.chain(clients).find_map(|(of, file)| file.clone().filter(|_| of == id));
@@ -63,14 +64,13 @@ pub(crate) fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
 
 /// The keys that `id` uses: its private key from `file`, the public keys of all bootstrap members and clients, and the
 /// trusted checkpoint.
-pub fn ring(config: &ClusterConfig, id: u64, file: &Path) -> Result<Keys> {
+pub fn ring(config: &ClusterConfig, id: NodeId, file: &Path) -> Result<Keys> {
     let secret = secret_of(config, id, file)?;
-    let public = config.bootstrap_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
-    Ok(Keys::new(secret, public).trusting(config.trusted()))
+    Ok(Keys::new(secret, config.bootstrap_keys()).trusting(config.trusted()))
 }
 
 /// Reads the private key in `file`, and checks that it belongs to `id`.
-pub(crate) fn secret_of(config: &ClusterConfig, id: u64, file: &Path) -> Result<SecretKey> {
+pub(crate) fn secret_of(config: &ClusterConfig, id: NodeId, file: &Path) -> Result<SecretKey> {
     let keys = config.public_keys();
     let public = keys.get(&id).ok_or_else(|| {
         Error::usage(format!("the configuration has no public_key for {}", owner(id))).hint(MAKE_KEYS)
@@ -135,7 +135,7 @@ pub(crate) fn check(
     Ok(())
 }
 
-fn no_private_key(id: u64, file: &Path, fresh: bool, fresh_command: &str) -> Error {
+fn no_private_key(id: NodeId, file: &Path, fresh: bool, fresh_command: &str) -> Error {
     let owner = owner(id);
     let error =
         Error::failed(format!("the private key of {owner} is missing, but its public_key is configured"));
@@ -154,7 +154,7 @@ pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<(
     for member in config.members.iter_mut().filter(|member| member.public_key.is_none()) {
         member.public_key = Some(create_key(&dir.key(member.id), member.id)?);
     }
-    for id in FIRST_CLIENT..=*GATEWAY_CLIENTS.end() {
+    for id in (NodeId::FIRST_CLIENT.0..=GATEWAY_CLIENTS.end().0).map(NodeId) {
         // Once keys have changed, a client that is missing was revoked.
         if config.first_keys.is_empty() && config.clients.iter().all(|client| client.id != id) {
             config.clients.push(ClientConfig {
@@ -166,7 +166,7 @@ pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<(
     }
     config.clients.sort_by_key(|client| client.id);
     if config.operator_key.is_none() {
-        config.operator_key = Some(create_key(&dir.key(NodeId::OPERATOR.0), NodeId::OPERATOR.0)?);
+        config.operator_key = Some(create_key(&dir.key(NodeId::OPERATOR), NodeId::OPERATOR)?);
     }
     Ok(())
 }
@@ -178,7 +178,7 @@ pub(crate) fn adopt_operator_key(
     file: &Path,
     dir: &ClusterDir,
 ) -> Result<Option<String>> {
-    let id = NodeId::OPERATOR.0;
+    let id = NodeId::OPERATOR;
     let from = file_of(config, file.parent().unwrap_or(file), id);
     let to = dir.key(id);
     if to.exists() {
@@ -196,7 +196,7 @@ pub(crate) fn adopt_operator_key(
 
 /// Generates a key pair, stores the private key in `file` and returns the public key. Uses the existing private key if
 /// an interrupted command has left one.
-pub(crate) fn create_key(file: &Path, id: u64) -> Result<PublicKey> {
+pub(crate) fn create_key(file: &Path, id: NodeId) -> Result<PublicKey> {
     if file.exists() {
         return Ok(key_file::read(file)?.public());
     }
@@ -242,7 +242,7 @@ fn remove(dir: &ClusterDir, selected: fn(&str) -> bool) -> Result<()> {
 /// Whether a file name is that of a key generated by [`complete`], or of its owner's checkpoint.
 fn is_key(name: &str) -> bool {
     let name = [".next", ".checkpoint"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
-    if name == file_name(NodeId::OPERATOR.0) {
+    if name == file_name(NodeId::OPERATOR) {
         return true;
     }
     let id = name.strip_suffix(".key").and_then(|stem| stem.rsplit_once('-'));

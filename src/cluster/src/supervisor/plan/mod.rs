@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, joined, shell_path, shell_word};
 use consensusctl_server::registry::{self, Entry};
 use consensusctl_wal::{RealDisk, WalError, clean, final_name, holds_data, in_use, list_data_dir};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, FIRST_CLIENT, MAX_NODES};
+use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, MAX_NODES};
 use crate::os::files::remove_if_there;
 use crate::pki::keys;
 use crate::{Adversaries, AdversaryChoice, Attempt, ClusterDir, Error, Lock, ProcessId, Result};
@@ -191,8 +192,8 @@ impl LaunchOptions {
 /// Copies this machine's own client from the existing configuration if the new configuration lacks the client, so that
 /// the client keeps its key.
 fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
-    let local = |client: &&ClientConfig| client.id == FIRST_CLIENT;
-    if config.clients.iter().any(|client| client.id == FIRST_CLIENT) {
+    let local = |client: &&ClientConfig| client.id == NodeId::FIRST_CLIENT;
+    if config.clients.iter().any(|client| client.id == NodeId::FIRST_CLIENT) {
         return;
     }
     if let Some(client) = existing.clients.iter().find(local) {

@@ -73,8 +73,8 @@ async fn only_processes_of_the_killed_supervisor_are_killed() {
 async fn wiping_removes_only_our_own_files() {
     let temp = tempfile::tempdir().unwrap();
     let dir = dir(temp.path());
-    fs::create_dir_all(dir.node_dir(12).join("wal")).unwrap();
-    for path in [dir.node_log(12), dir.supervisor_log(), dir.config(), dir.served(), dir.children()] {
+    fs::create_dir_all(dir.node_dir(NodeId(12)).join("wal")).unwrap();
+    for path in [dir.node_log(NodeId(12)), dir.supervisor_log(), dir.config(), dir.served(), dir.children()] {
         fs::write(path, "x").unwrap();
     }
     let notes = dir.path().join("node-notes.txt");
@@ -91,21 +91,21 @@ async fn wiping_removes_only_our_own_files() {
 async fn nothing_is_wiped_if_a_node_directory_contains_other_files() {
     let temp = tempfile::tempdir().unwrap();
     let dir = dir(temp.path());
-    fs::create_dir_all(dir.node_dir(1).join("wal")).unwrap();
+    fs::create_dir_all(dir.node_dir(NodeId(1)).join("wal")).unwrap();
     fs::write(dir.served(), "").unwrap();
-    let thesis = dir.node_dir(2).join("thesis.tex");
-    fs::create_dir_all(dir.node_dir(2).join("wal")).unwrap();
-    fs::write(dir.node_dir(2).join("identity"), "").unwrap();
+    let thesis = dir.node_dir(NodeId(2)).join("thesis.tex");
+    fs::create_dir_all(dir.node_dir(NodeId(2)).join("wal")).unwrap();
+    fs::write(dir.node_dir(NodeId(2)).join("identity"), "").unwrap();
     fs::write(&thesis, "years").unwrap();
     let error = remove(&dir).await.unwrap_err();
     assert!(error.message.contains("node-2 is not a data directory: it holds thesis.tex"), "{error}");
-    assert!(thesis.exists() && dir.node_dir(1).exists() && dir.served().exists());
+    assert!(thesis.exists() && dir.node_dir(NodeId(1)).exists() && dir.served().exists());
 
-    fs::remove_dir_all(dir.node_dir(2)).unwrap();
+    fs::remove_dir_all(dir.node_dir(NodeId(2))).unwrap();
     let elsewhere = temp.path().join("elsewhere");
     fs::create_dir(&elsewhere).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, dir.node_dir(2)).unwrap();
+    std::os::unix::fs::symlink(&elsewhere, dir.node_dir(NodeId(2))).unwrap();
     let error = remove(&dir).await.unwrap_err();
     assert!(error.message.contains("node-2 is a symbolic link"), "{error}");
-    assert!(elsewhere.exists() && dir.node_dir(1).exists() && dir.served().exists());
+    assert!(elsewhere.exists() && dir.node_dir(NodeId(1)).exists() && dir.served().exists());
 }

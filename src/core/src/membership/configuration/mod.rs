@@ -35,6 +35,8 @@ mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 use crate::{DataId, Decode, Encode, Index, KeyChanges, NodeId, PublicKey, SecretKey, Signature};
 
 /// The members of a cluster, and which of them form quorums.
@@ -82,9 +84,11 @@ pub enum Goal {
 }
 
 /// What a member currently is, in words.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum MemberRole {
     /// The member votes.
+    #[default]
     Voter,
     /// The member gets the log, but does not vote.
     Learner,
@@ -97,6 +101,12 @@ pub enum MemberRole {
 }
 
 impl MemberRole {
+    /// The role with this [name](Self::name); `None` if no role has the name.
+    pub fn named(name: &str) -> Option<Self> {
+        let all = [Self::Voter, Self::Learner, Self::Joining, Self::Leaving, Self::Recovering];
+        all.into_iter().find(|role| role.name() == name)
+    }
+
     /// The role's name, as `member list` prints it.
     pub const fn name(self) -> &'static str {
         match self {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use consensusctl_client::NodeClient;
 use consensusctl_cluster::{Access, Connector, Error};
-use consensusctl_core::{FaultModel, Role, Status};
+use consensusctl_core::{FaultModel, NodeId, Role, Status};
 use consensusctl_scenario::{
     Action, Failure, Fault, KillSignal, LinkEffect, LinkFault, NodeView, Partition, Process, View,
 };
@@ -45,11 +45,11 @@ struct Links {
 }
 
 impl Links {
-    fn effects(&self, from: u64, to: u64) -> impl Iterator<Item = LinkEffect> {
+    fn effects(&self, from: NodeId, to: NodeId) -> impl Iterator<Item = LinkEffect> {
         self.faults.iter().filter(move |fault| fault.affects(from, to)).map(|fault| fault.effect)
     }
 
-    fn is_cut(&self, from: u64, to: u64) -> bool {
+    fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         self.partition.blocked(from).contains(&to)
             || self.effects(from, to).any(|effect| effect == LinkEffect::CUT)
     }
@@ -57,7 +57,7 @@ impl Links {
 
 /// A way to cause faults.
 trait Control {
-    async fn set_node(&mut self, id: u64, fault: NodeFault) -> Result<(), Error>;
+    async fn set_node(&mut self, id: NodeId, fault: NodeFault) -> Result<(), Error>;
 
     async fn set_links(&mut self, links: &Links) -> Result<(), Error>;
 
@@ -70,7 +70,7 @@ trait Control {
 struct Foreign<C> {
     control: C,
     /// The nodes by id. A node's id is its position, counted from 1.
-    nodes: BTreeMap<u64, Node>,
+    nodes: BTreeMap<NodeId, Node>,
     links: Links,
 }
 
@@ -86,7 +86,7 @@ struct Node {
 
 impl<C: Control> Foreign<C> {
     fn new(control: C, addresses: &[String], access: &Access) -> Result<Self, Error> {
-        let node = |(id, address): (u64, &String)| {
+        let node = |(id, address): (NodeId, &String)| {
             let client = NodeClient::new(address, access.store.as_ref(), STATUS_TIMEOUT);
             let client = client.map_err(|error| Error::usage(error.of_one_node()))?;
             Ok((
@@ -100,7 +100,7 @@ impl<C: Control> Foreign<C> {
                 },
             ))
         };
-        let nodes = (1..).zip(addresses).map(node).collect::<Result<_, Error>>()?;
+        let nodes = (1..).map(NodeId).zip(addresses).map(node).collect::<Result<_, Error>>()?;
         Ok(Self { control, nodes, links: Links::default() })
     }
 
@@ -111,7 +111,7 @@ impl<C: Control> Foreign<C> {
     }
 
     /// Brings a node into the state that `fault` leads to, from whichever state it is in.
-    async fn set_node(&mut self, id: u64, fault: NodeFault) -> Result<(), Error> {
+    async fn set_node(&mut self, id: NodeId, fault: NodeFault) -> Result<(), Error> {
         use NodeFault::{Kill, Pause, Resume, Start};
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let steps: &[NodeFault] = match (fault, node.process) {
@@ -199,7 +199,7 @@ impl<C: Control> Harness for Foreign<C> {
     }
 
     async fn finish(&mut self, clients: &mut Clients) -> StepResult {
-        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         // The clients go on while the nodes come back.
         clients.expect_served(&ids).await?;
         clients.stop().await;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consensusctl_cluster::Error;
+use consensusctl_core::NodeId;
 use consensusctl_scenario::LinkEffect;
 use nix::unistd::{Pid, getpgid};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -36,13 +37,13 @@ const FIRST_CONNECTION: Duration = Duration::from_secs(10);
 const MAX_QUESTIONS: usize = 1024;
 
 /// A question about which node owns a socket: the socket's local and remote port, and the channel for the answer.
-type Question = ((u16, u16), oneshot::Sender<u64>);
+type Question = ((u16, u16), oneshot::Sender<NodeId>);
 
 /// The relays of all nodes. Dropping this closes their connections.
 pub(super) struct Relay {
     links: watch::Sender<Links>,
     /// The node of each process group.
-    groups: watch::Sender<BTreeMap<Pid, u64>>,
+    groups: watch::Sender<BTreeMap<Pid, NodeId>>,
     /// Whether any node has connected.
     is_used: watch::Sender<bool>,
     questions: mpsc::Sender<Question>,
@@ -69,7 +70,7 @@ impl Relay {
     }
 
     /// Passes the connections to `address` on to node `to`, which listens at `target`.
-    pub(super) async fn listen(&mut self, to: u64, address: &str, target: &str) -> Result<(), Error> {
+    pub(super) async fn listen(&mut self, to: NodeId, address: &str, target: &str) -> Result<(), Error> {
         let listener = TcpListener::bind(address)
             .await
             .map_err(|error| Error::io(format!("cannot listen on {address}"), &error))?;
@@ -98,7 +99,7 @@ impl Relay {
         Ok(())
     }
 
-    pub(super) fn register(&self, id: u64, group: Pid) {
+    pub(super) fn register(&self, id: NodeId, group: Pid) {
         self.groups.send_modify(|groups| {
             groups.retain(|_, other| *other != id);
             groups.insert(group, id);
@@ -122,7 +123,7 @@ impl Relay {
 
 async fn relay(
     mut near: TcpStream,
-    to: u64,
+    to: NodeId,
     target: String,
     questions: mpsc::Sender<Question>,
     links: watch::Receiver<Links>,
@@ -147,7 +148,7 @@ async fn relay(
 }
 
 /// The node that has each TCP socket, by its local and its remote port.
-fn owners(groups: &BTreeMap<Pid, u64>) -> BTreeMap<(u16, u16), u64> {
+fn owners(groups: &BTreeMap<Pid, NodeId>) -> BTreeMap<(u16, u16), NodeId> {
     let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
     let mut inodes = BTreeMap::new();
     for process in entries("/proc".into()) {
@@ -179,7 +180,7 @@ fn owners(groups: &BTreeMap<Pid, u64>) -> BTreeMap<(u16, u16), u64> {
     tables.iter().flat_map(|table| table.lines()).filter_map(socket).collect()
 }
 
-async fn until_connected(links: &watch::Receiver<Links>, from: u64, to: u64) -> io::Result<()> {
+async fn until_connected(links: &watch::Receiver<Links>, from: NodeId, to: NodeId) -> io::Result<()> {
     links.clone().wait_for(|links| !links.is_cut(from, to)).await.map(drop).map_err(io::Error::other)
 }
 
@@ -187,7 +188,7 @@ async fn until_connected(links: &watch::Receiver<Links>, from: u64, to: u64) -> 
 async fn pass(
     mut source: ReadHalf<'_>,
     mut sink: WriteHalf<'_>,
-    (from, to): (u64, u64),
+    (from, to): (NodeId, NodeId),
     links: &watch::Receiver<Links>,
 ) -> io::Result<()> {
     let (sender, mut chunks) = mpsc::channel(MAX_CHUNKS);

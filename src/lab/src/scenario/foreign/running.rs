@@ -11,6 +11,7 @@ use std::time::Duration;
 use consensusctl_check::{Call, Consistency};
 use consensusctl_client::{Client, Options};
 use consensusctl_cluster::{Access, Error};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
 use consensusctl_kv::{CompactionRequest, DeleteRangeRequest, KeyRange, Op};
 use consensusctl_load::PrefixWatch;
@@ -107,7 +108,7 @@ impl RunningCluster {
 struct HookControl<'a> {
     cluster: &'a RunningCluster,
     /// The links that may be cut.
-    cut: BTreeSet<(u64, u64)>,
+    cut: BTreeSet<(NodeId, NodeId)>,
     /// The hook that is running. It outlives an interrupted step, so that its fault cannot begin after the healing.
     running: JoinSet<Result<(), Error>>,
 }
@@ -117,12 +118,12 @@ impl HookControl<'_> {
     async fn run(
         &mut self,
         hook: Option<&Spanned<String>>,
-        (node, to): (u64, u64),
+        (node, to): (NodeId, NodeId),
         signal: &str,
     ) -> Result<(), Error> {
         let Some(hook) = hook else { return Ok(()) };
-        let values = |id: u64| {
-            let (host, port) = self.cluster.endpoints[id as usize - 1].rsplit_once(':').unwrap_or_default();
+        let values = |id: NodeId| {
+            let (host, port) = self.cluster.endpoints[id.position()].rsplit_once(':').unwrap_or_default();
             [
                 id.to_string(),
                 shell_word(host.rsplit('/').next().unwrap_or(host).trim_matches(['[', ']'])),
@@ -146,7 +147,7 @@ impl HookControl<'_> {
 }
 
 impl Control for HookControl<'_> {
-    async fn set_node(&mut self, id: u64, fault: NodeFault) -> Result<(), Error> {
+    async fn set_node(&mut self, id: NodeId, fault: NodeFault) -> Result<(), Error> {
         let Hooks { kill, start, pause, resume, .. } = &self.cluster.hooks;
         let (hook, signal) = match fault {
             NodeFault::Kill(KillSignal::Kill) => (kill, "KILL"),
@@ -160,7 +161,7 @@ impl Control for HookControl<'_> {
 
     async fn set_links(&mut self, links: &Links) -> Result<(), Error> {
         let Hooks { cut, heal, .. } = &self.cluster.hooks;
-        let ids = 1..=self.cluster.endpoints.len() as u64;
+        let ids = NodeId::up_to(self.cluster.endpoints.len() as u64);
         // A hook that fails must not keep the other nodes from being healed.
         let mut result = Ok(());
         for from in ids.clone() {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use consensusctl_client::Consistency;
 use consensusctl_cluster::{Access, Error, free_ports, open_log};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_path;
 use consensusctl_kv::RangeRequest;
 use consensusctl_scenario::{Action, DiskFault, Failure, Fault, Invalid, KillSignal, LinkEffect, Mistake};
@@ -95,18 +96,18 @@ impl System {
 struct Processes {
     dir: PathBuf,
     /// The command that starts each node.
-    commands: BTreeMap<u64, String>,
+    commands: BTreeMap<NodeId, String>,
     /// The process, the process group and the input pipe of each running node. Closing the pipe kills the group.
-    running: BTreeMap<u64, (Child, Pid, Option<ChildStdin>)>,
+    running: BTreeMap<NodeId, (Child, Pid, Option<ChildStdin>)>,
     relay: Relay,
 }
 
 impl Processes {
-    fn log(&self, id: u64) -> PathBuf {
+    fn log(&self, id: NodeId) -> PathBuf {
         self.dir.join(format!("node-{id}.log"))
     }
 
-    fn start(&mut self, id: u64) -> Result<(), Error> {
+    fn start(&mut self, id: NodeId) -> Result<(), Error> {
         let failed = |error| Error::io(format!("cannot start node {id}"), &error);
         let log: File = open_log(&self.log(id))?;
         let mut command = Command::new("sh");
@@ -122,7 +123,7 @@ impl Processes {
 }
 
 impl Control for Processes {
-    async fn set_node(&mut self, id: u64, fault: NodeFault) -> Result<(), Error> {
+    async fn set_node(&mut self, id: NodeId, fault: NodeFault) -> Result<(), Error> {
         let signal = match fault {
             NodeFault::Start => return self.start(id),
             NodeFault::Kill(KillSignal::Kill) => Signal::SIGKILL,
@@ -166,7 +167,7 @@ pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended,
     let addresses: Vec<String> = ports.ports().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut relay = Relay::new();
     let mut nodes = Vec::new();
-    for (id, [client, peer, relayed]) in (1..=count).zip(addresses.as_chunks().0.iter().cloned()) {
+    for (id, [client, peer, relayed]) in NodeId::up_to(count).zip(addresses.as_chunks().0.iter().cloned()) {
         let dir = temp.path().join(format!("node-{id}"));
         fs::create_dir(&dir).map_err(|error| Error::at("cannot create", &dir, &error))?;
         relay.listen(id, &relayed, &peer).await?;
@@ -182,7 +183,7 @@ pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended,
     };
     let members = nodes.iter().map(member).collect::<Vec<String>>().join(",");
     let for_each = |command| {
-        (1..)
+        NodeId::up_to(count)
             .zip(&nodes)
             .map(|(id, node)| (id, shell::fill(command, node).replace("{members}", &members)))
             .collect()
@@ -196,7 +197,7 @@ pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended,
     let clients: Vec<String> = addresses.iter().step_by(3).cloned().collect();
     let mut cluster = Foreign::new(processes, &clients, &Access::default())?;
     let ended = drive(&mut cluster, &system.ready.as_ref().map(for_each).unwrap_or_default(), run).await;
-    for id in 1..=count {
+    for id in NodeId::up_to(count) {
         // It may have ended by itself.
         let _ = cluster.control.set_node(id, NodeFault::Kill(KillSignal::Kill)).await;
     }
@@ -214,7 +215,7 @@ pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended,
 /// the system has one.
 async fn drive(
     cluster: &mut Foreign<Processes>,
-    ready: &BTreeMap<u64, String>,
+    ready: &BTreeMap<NodeId, String>,
     run: &Run<'_>,
 ) -> Result<Ended, RunError> {
     let start = async {

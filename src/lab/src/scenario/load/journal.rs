@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_check::{Call, CallOutcome, Header, History, Recorder, Ticket, WatchRecord};
 use consensusctl_client::Error;
+use consensusctl_core::NodeId;
 use consensusctl_kv::{KeyRange, RangeRequest, Response};
 use consensusctl_scenario::{Span, Writes};
 use tokio::sync::watch;
@@ -94,7 +95,7 @@ impl Journal {
     pub(crate) async fn call(
         &self,
         call: Call,
-        node: Option<u64>,
+        node: Option<NodeId>,
         answer: impl Future<Output = Result<Response, Error>>,
     ) -> Result<Response, Error> {
         let writes = !call.op.is_read_only() && !matches!(call.op, consensusctl_kv::Op::Compact(_));

@@ -40,6 +40,7 @@ use clients::{
 pub(crate) use clients::{one, put};
 use consensusctl_client::{Consistency, Error, NodeClient, Options};
 use consensusctl_cluster::Connector;
+use consensusctl_core::NodeId;
 use consensusctl_scenario::{ClientKind, Failure, MAX_CLIENTS};
 use futures_util::future::join_all;
 pub(crate) use journal::Journal;
@@ -81,9 +82,9 @@ pub(crate) struct Clients {
     /// How new clients of the whole cluster connect.
     pub(crate) connector: Connector,
     /// The addresses of the nodes.
-    pub(crate) nodes: BTreeMap<u64, String>,
+    pub(crate) nodes: BTreeMap<NodeId, String>,
     /// The nodes on whose word alone no client relies, because they are adversaries.
-    untrusted: BTreeSet<u64>,
+    untrusted: BTreeSet<NodeId>,
     /// Whether only etcd's standard API may be used.
     is_standard: bool,
     /// Whether the history stays complete, so that a watch can copy the whole store.
@@ -108,7 +109,7 @@ impl Clients {
         run: &Run<'_>,
         journal: Arc<Journal>,
         connector: Connector,
-        nodes: BTreeMap<u64, String>,
+        nodes: BTreeMap<NodeId, String>,
         is_standard: bool,
     ) -> Self {
         let workload = &run.scenario.workload;
@@ -186,13 +187,13 @@ impl Clients {
     }
 
     /// A client with a short timeout for each trusted node, paired with the node's id.
-    fn node_clients(&self) -> Result<Vec<(u64, NodeClient)>, Failure> {
+    fn node_clients(&self) -> Result<Vec<(NodeId, NodeClient)>, Failure> {
         let tls = self.connector.access().store.as_ref();
         let connect = |(id, address)| Ok((id, NodeClient::new(address, tls, BRIEF.timeout)?));
         self.trusted().map(connect).collect::<Result<_, _>>().map_err(cannot_connect)
     }
 
-    fn trusted(&self) -> impl Iterator<Item = (u64, &str)> {
+    fn trusted(&self) -> impl Iterator<Item = (NodeId, &str)> {
         self.nodes
             .iter()
             .filter(|(id, _)| !self.untrusted.contains(id))
@@ -226,7 +227,7 @@ impl Clients {
     pub(crate) async fn caller_at(
         &self,
         id: u64,
-        node: Option<u64>,
+        node: Option<NodeId>,
         address: &str,
         options: Options,
     ) -> Result<RecordingClient, Failure> {
@@ -239,7 +240,7 @@ impl Clients {
         ))
     }
 
-    async fn caller_of(&mut self, node: u64, options: Options) -> Result<RecordingClient, Failure> {
+    async fn caller_of(&mut self, node: NodeId, options: Options) -> Result<RecordingClient, Failure> {
         let id = self.new_id();
         let address = self
             .nodes
@@ -249,7 +250,7 @@ impl Clients {
     }
 
     /// Asks each of these nodes for a linearizable and a serializable read of all keys. The checker judges both.
-    pub(crate) async fn expect_served(&mut self, ids: &[u64]) -> StepResult {
+    pub(crate) async fn expect_served(&mut self, ids: &[NodeId]) -> StepResult {
         for id in ids {
             let caller = self.caller_of(*id, PATIENT).await?;
             for consistency in [Consistency::Linearizable, Consistency::Serializable] {
@@ -261,7 +262,7 @@ impl Clients {
     }
 
     /// Checks that none of these nodes acknowledges a write. Each is asked separately.
-    pub(crate) async fn expect_refused(&mut self, ids: &[u64]) -> StepResult {
+    pub(crate) async fn expect_refused(&mut self, ids: &[NodeId]) -> StepResult {
         let mut callers = Vec::new();
         for id in ids {
             callers.push(self.caller_of(*id, NO_QUORUM).await?);
@@ -279,7 +280,7 @@ impl Clients {
 
     /// Sends linearizable reads to paused nodes, which will handle them first. The reads may fail. If they are
     /// answered, the checker sees whether they were stale.
-    pub(crate) async fn send_reads(&mut self, ids: &BTreeSet<u64>) -> StepResult {
+    pub(crate) async fn send_reads(&mut self, ids: &BTreeSet<NodeId>) -> StepResult {
         for id in ids
             .iter()
             .filter(|id| !self.untrusted.contains(id))

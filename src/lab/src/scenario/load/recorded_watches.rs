@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use consensusctl_check::{Notification, WatchRecord};
 use consensusctl_client::{Error, NodeClient};
+use consensusctl_core::NodeId;
 use consensusctl_kv::{Changes, KeyRange, WatchRequest};
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
@@ -20,7 +21,7 @@ const WATCH_DURATION: Duration = Duration::from_millis(200);
 /// A client that opens one short watch after another. Each watch begins at the current revision, at the oldest revision
 /// that is kept, or near the revision at which the last watch ended, which may be in the future.
 pub(super) struct RecordedWatches {
-    pub(super) nodes: Vec<(u64, NodeClient)>,
+    pub(super) nodes: Vec<(NodeId, NodeClient)>,
     pub(super) journal: Arc<Journal>,
     pub(super) revision: i64,
 }

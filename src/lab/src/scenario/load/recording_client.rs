@@ -7,6 +7,7 @@ use bytes::Bytes;
 use consensusctl_check as check;
 use consensusctl_check::{Call, Notification, WatchRecord};
 use consensusctl_client::{Client, Consistency, Error, HeldLock, NodeClient, WatchEnd};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::lease_name;
 use consensusctl_kv::{
     CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseOp, LeaseResult, Op, PutRequest,
@@ -20,14 +21,14 @@ use super::{Journal, Watcher};
 pub(crate) struct RecordingClient {
     id: u64,
     /// The node that the client uses, if it uses only one.
-    node: Option<u64>,
+    node: Option<NodeId>,
     client: Client,
     journal: Arc<Journal>,
 }
 
 impl RecordingClient {
     /// Records the calls of `client`, which uses only `node` if that is set.
-    pub(super) fn new(id: u64, node: Option<u64>, client: Client, journal: &Arc<Journal>) -> Self {
+    pub(super) fn new(id: u64, node: Option<NodeId>, client: Client, journal: &Arc<Journal>) -> Self {
         Self { id, node, client, journal: Arc::clone(journal) }
     }
 

@@ -7,7 +7,7 @@ use consensusctl_client::{Client, Error, Options, VARIANT_A, VARIANT_B};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, Error as ClusterError, gateway_connector};
-use consensusctl_core::{Scheme, SecretKey};
+use consensusctl_core::{NodeId, Scheme, SecretKey};
 use consensusctl_kv::{Op, PutRequest, Response, TxnOp, TxnOpResponse, TxnRequest};
 use tokio::sync::oneshot;
 
@@ -18,7 +18,7 @@ use crate::scenario::load::{Clients, Journal, one};
 /// How many pairs of requests a client that equivocates sends.
 const PAIRS: u64 = 15;
 /// A client id that is in no scenario's configuration.
-const UNKNOWN_CLIENT: u64 = 4711;
+const UNKNOWN_CLIENT: NodeId = NodeId(4711);
 /// The key and value that impostors write.
 const FORGED: &str = "forged";
 /// How many writes each impostor tries.

@@ -6,6 +6,7 @@ use std::{fs, io};
 use consensusctl_cluster::{
     Cluster, ClusterDir, DesiredMembers, InvalidEdit, KillSignal, Result, SupervisedCluster,
 };
+use consensusctl_core::NodeId;
 use consensusctl_telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
@@ -13,7 +14,7 @@ use super::{OwnCluster, POLL, STEP_TIMEOUT, StepResult, step_failed};
 
 impl OwnCluster {
     /// Replaces a node by a new one, and kills `victim` as soon as the change has begun. Restarts `victim` afterwards.
-    pub(super) async fn replace_while_killing(&mut self, old: u64, victim: u64) -> StepResult {
+    pub(super) async fn replace_while_killing(&mut self, old: NodeId, victim: NodeId) -> StepResult {
         let known = self.wait_until("a leader reports the members", |status| status.configuration.is_some());
         let index = known.await?.configuration.map_or(0, |members| members.index);
         let dir = self.cluster.dir().clone();
@@ -35,7 +36,7 @@ impl OwnCluster {
     }
 
     /// Kills a node, deletes all of its data, and brings it back.
-    pub(super) async fn lose_data(&self, id: u64) -> StepResult {
+    pub(super) async fn lose_data(&self, id: NodeId) -> StepResult {
         self.cluster.kill([id].into(), KillSignal::Kill).await.map_err(step_failed)?;
         fs::remove_dir_all(self.cluster.dir().node_dir(id)).map_err(step_failed)?;
         let cluster = SupervisedCluster::open(self.cluster.dir().clone()).await.map_err(step_failed)?;
@@ -44,17 +45,17 @@ impl OwnCluster {
 }
 
 /// Copies the data of a node that is down.
-pub(super) fn copy_data(dir: &ClusterDir, id: u64) -> io::Result<()> {
+pub(super) fn copy_data(dir: &ClusterDir, id: NodeId) -> io::Result<()> {
     copy_dir(&dir.node_dir(id), &copy_of(dir, id))
 }
 
 /// Replaces the data of a node that is down by its copy.
-pub(super) fn restore_data(dir: &ClusterDir, id: u64) -> io::Result<()> {
+pub(super) fn restore_data(dir: &ClusterDir, id: NodeId) -> io::Result<()> {
     fs::remove_dir_all(dir.node_dir(id))?;
     fs::rename(copy_of(dir, id), dir.node_dir(id))
 }
 
-fn copy_of(dir: &ClusterDir, id: u64) -> PathBuf {
+fn copy_of(dir: &ClusterDir, id: NodeId) -> PathBuf {
     dir.path().join(format!("copy-{id}"))
 }
 
@@ -75,7 +76,7 @@ pub(super) async fn scale(dir: &ClusterDir, nodes: u64) -> Result<()> {
 }
 
 /// Replaces a node by a new one.
-pub(super) async fn replace(dir: &ClusterDir, old: u64) -> Result<()> {
+pub(super) async fn replace(dir: &ClusterDir, old: NodeId) -> Result<()> {
     change(dir, |desired, now| {
         desired.remove(old)?;
         desired.add(None, None, true, now).map(drop)

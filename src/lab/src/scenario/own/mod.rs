@@ -15,7 +15,7 @@ use consensusctl_cluster::{
     NodeState, ObservedNode, SupervisedCluster, TemporaryCluster, attack_for, outside_fault_model,
 };
 use consensusctl_core::text::joined;
-use consensusctl_core::{Proof, Role};
+use consensusctl_core::{NodeId, Proof, Role};
 use consensusctl_scenario::{
     Action, Engine, Failure, Fault, Invalid, Mistake, NodeView, Process, Scenario, View,
 };
@@ -75,8 +75,10 @@ pub(super) async fn run(protocol: &'static Entry, run: &Run<'_>) -> Result<(Ende
     config.options.extend(spec.settings.clone());
     let temporary = TemporaryCluster::new("consensusctl-test-", config, spec.nodes(protocol.fault_model))?;
     let mut boot = Boot { log: setup.log.clone(), ..temporary.boot(&setup.program, setup.in_process) };
-    let adversary =
-        |(id, attack): (&u64, &String)| AdversaryChoice::Node { id: *id, attack_kind: Some(attack.clone()) };
+    let adversary = |(id, attack): (&NodeId, &String)| AdversaryChoice::Node {
+        id: *id,
+        attack_kind: Some(attack.clone()),
+    };
     boot.options.malicious.extend(spec.malicious.iter().map(adversary));
     let driven = match temporary.up(&boot, run.interrupted.clone()).await {
         Ok(cluster) => drive(protocol, cluster, run).await,
@@ -129,7 +131,7 @@ async fn drive(
 }
 
 /// How clients reach the current members: all of them, and each one.
-async fn addresses(cluster: &SupervisedCluster) -> Result<(Connector, BTreeMap<u64, String>), Error> {
+async fn addresses(cluster: &SupervisedCluster) -> Result<(Connector, BTreeMap<NodeId, String>), Error> {
     let nodes = cluster.info().await?.nodes.into_iter().map(|node| (node.id, node.address));
     Ok((Connector::to_local(cluster.dir())?, nodes.collect()))
 }
@@ -137,15 +139,15 @@ async fn addresses(cluster: &SupervisedCluster) -> Result<(Connector, BTreeMap<u
 struct OwnCluster {
     cluster: SupervisedCluster,
     protocol: &'static Entry,
-    adversaries: BTreeSet<u64>,
+    adversaries: BTreeSet<NodeId>,
     /// Whether the status has marked exactly the current adversaries since the last attack began.
     are_adversaries_shown: bool,
     /// The nodes that have ever run an attack that can leave proof.
-    may_be_convicted: BTreeSet<u64>,
+    may_be_convicted: BTreeSet<NodeId>,
     /// Set once there were more adversaries than the protocol tolerates. Nothing is guaranteed from then on.
     outside_the_fault_model: Option<String>,
     /// The leader seen in each epoch.
-    leaders: BTreeMap<u64, u64>,
+    leaders: BTreeMap<u64, NodeId>,
     routines: RoutineState,
 }
 
@@ -248,7 +250,7 @@ impl OwnCluster {
         }
     }
 
-    fn note_attack(&mut self, ids: &BTreeSet<u64>, attack: Option<&str>, nodes: usize) {
+    fn note_attack(&mut self, ids: &BTreeSet<NodeId>, attack: Option<&str>, nodes: usize) {
         if self.protocol.attack_kind(attack).is_some_and(|kind| kind.proof != Proof::Never) {
             self.may_be_convicted.extend(ids);
         }

@@ -1,6 +1,7 @@
 //! [`Routine`]: what the step `run` can do. These are the few things that the command line has no words for.
 
 use consensusctl_client::{Consistency, Error};
+use consensusctl_core::NodeId;
 use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_scenario::{Failure, Invalid};
 use futures_util::future::try_join_all;
@@ -15,10 +16,10 @@ const RENEWED_WRITES: u64 = 5;
 
 /// A routine that the step `run` can name. `docs/reference/scenarios.md` describes each routine.
 pub(super) enum Routine {
-    ReplaceWhileKilling { old: u64, victim: u64 },
-    LoseData(u64),
-    CopyData(u64),
-    RestoreData(u64),
+    ReplaceWhileKilling { old: NodeId, victim: NodeId },
+    LoseData(NodeId),
+    CopyData(NodeId),
+    RestoreData(NodeId),
     WriteAsNewClients { times: u64, keys: Vec<String> },
     WriteThroughGateway(String),
     RenewClient,
@@ -49,13 +50,14 @@ impl Routine {
     pub(super) fn parse(words: &[String]) -> Result<Self, Invalid> {
         let number =
             |text: &str| text.parse().map_err(|_| Invalid::new(format!("expected one number, not `{text}`")));
+        let node = |text: &str| number(text).map(NodeId);
         Ok(match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["replace-while-killing", old, victim] => {
-                Self::ReplaceWhileKilling { old: number(old)?, victim: number(victim)? }
+                Self::ReplaceWhileKilling { old: node(old)?, victim: node(victim)? }
             }
-            ["lose-data", id] => Self::LoseData(number(id)?),
-            ["copy-data", id] => Self::CopyData(number(id)?),
-            ["restore-data", id] => Self::RestoreData(number(id)?),
+            ["lose-data", id] => Self::LoseData(node(id)?),
+            ["copy-data", id] => Self::CopyData(node(id)?),
+            ["restore-data", id] => Self::RestoreData(node(id)?),
             ["write-as-new-clients", times, _, ..] => {
                 Self::WriteAsNewClients { times: number(times)?, keys: words[2..].to_vec() }
             }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use consensusctl_coordination::{Heartbeat, LinkMonitor};
 use consensusctl_core::text::one_line;
-use consensusctl_core::{Time, WallTime};
+use consensusctl_core::{NodeId, Time, WallTime};
 use consensusctl_telemetry::{Advertised, Histogram, LinkReport};
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::watch;
@@ -92,7 +92,7 @@ impl Heartbeats {
         state.dial_failures += u64::from(error.is_some());
     }
 
-    pub(crate) fn report(&self, peer: u64) -> LinkReport {
+    pub(crate) fn report(&self, peer: NodeId) -> LinkReport {
         let (state, now) = self.lock();
         LinkReport {
             peer,

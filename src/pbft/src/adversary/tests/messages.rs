@@ -1,7 +1,7 @@
 //! Attacks that corrupt, replay or change messages, answers and states.
 
 use bytes::Bytes;
-use consensusctl_core::{Message as _, Outcome, Time};
+use consensusctl_core::{Message as _, NodeId, Outcome, Time};
 
 use super::*;
 use crate::message::{FetchState, Reply, Status};

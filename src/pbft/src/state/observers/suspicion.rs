@@ -208,7 +208,7 @@ impl Suspicions {
                 let last = ago(observation.last);
                 let why = format!("{words}; first {since:.1} s ago, last {last:.1} s ago");
                 suspected.push(Suspicion {
-                    id: id.0,
+                    id: *id,
                     what: what.name().into(),
                     why,
                     times: observation.times,
@@ -219,7 +219,7 @@ impl Suspicions {
             let silence = now.since(heard);
             if silence >= SILENCE_TIMEOUT {
                 let why = format!("not heard from for {} s", silence.as_secs());
-                suspected.push(Suspicion { id: id.0, what: Suspicion::SILENT.into(), why, times: 1 });
+                suspected.push(Suspicion { id, what: Suspicion::SILENT.into(), why, times: 1 });
             }
         }
         suspected.sort_by_key(|suspicion| suspicion.id);

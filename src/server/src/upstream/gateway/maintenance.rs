@@ -41,14 +41,14 @@ impl MaintenanceOps for GatewayMaintenance<'_> {
         let cluster = self.client.maintenance();
         let members = cluster.members().await?;
         let voters: Vec<_> =
-            members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
-        if !voters.contains(&to.0) {
+            members.iter().filter(|member| !member.is_learner).map(|member| NodeId(member.id)).collect();
+        if !voters.contains(&to) {
             return Err(bad_transferee());
         }
-        cluster.move_leader(&voters, to.0).await
+        cluster.move_leader(&voters, to).await
     }
 
     async fn change_members(&self, request: &MemberRequest) -> Result<NodeId, Status> {
-        self.client.maintenance().change(request).await.map(NodeId)
+        self.client.maintenance().change(request).await
     }
 }

@@ -277,7 +277,7 @@ impl Upstream for NodeUpstream {
             header: Some(self.header_of(&status).at(status.revision)),
             db_size: status.store_bytes as i64,
             db_size_quota: status.quota_bytes as i64,
-            leader: status.replica.leader.filter(|_| has_leader).unwrap_or(0),
+            leader: status.replica.leader.filter(|_| has_leader).map_or(0, |leader| leader.0),
             raft_index: status.replica.committed,
             raft_term: status.replica.epoch,
             raft_applied_index: status.replica.applied,

@@ -250,7 +250,7 @@ impl<P: Simulated> World<P, Kv> {
         }
         if !matches!(failure, AttemptFailure::Final(_)) && !endpoints.is_empty() {
             let position = |node| endpoints.iter().position(|endpoint| *endpoint == node);
-            let leader = leader.and_then(|leader: NodeId| position(leader.prev().0 as usize));
+            let leader = leader.and_then(|leader: NodeId| position(leader.position()));
             client.node =
                 endpoints[next_endpoint(position(client.node).unwrap_or(0), leader, endpoints.len())];
         }
@@ -301,7 +301,12 @@ impl<P: Simulated> World<P, Kv> {
         }
         if let Some(ticket) = current.ticket {
             let is_answered = matches!(outcome, CallOutcome::Ok(_) | CallOutcome::Error(_));
-            recorder.complete(self.now, ticket, is_answered.then_some(client.node as u64 + 1), outcome);
+            recorder.complete(
+                self.now,
+                ticket,
+                is_answered.then_some(NodeId::from_position(client.node)),
+                outcome,
+            );
         }
         let pause = if settings.is_bursty {
             client.pause - self.now % client.pause

@@ -94,7 +94,7 @@ impl<P: Simulated> World<P, Kv> {
                 else {
                     return;
                 };
-                for node in asked.into_iter().map(|position| voters[position].prev().0 as usize) {
+                for node in asked.into_iter().map(|position| voters[position].position()) {
                     let read = Read {
                         credential: self.credential(node, user, None),
                         op: Op::Range(agreement.request().clone()),

@@ -134,7 +134,7 @@ impl<P: Simulated> World<P, Kv> {
 
     fn leadership(&mut self, n: usize) -> Leadership {
         let status = self.replica(n).sequencer.status();
-        Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.nodes[n].id.0) }
+        Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.nodes[n].id) }
     }
 
     fn check_leases(&mut self, n: usize) -> CheckResult {

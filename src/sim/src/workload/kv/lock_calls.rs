@@ -137,7 +137,7 @@ impl<P: Simulated> World<P, Kv> {
     ) -> CheckResult {
         let LockRequest { ticket, node, purpose } = request;
         if let (Some(ticket), Some(reply)) = (ticket, reply.clone()) {
-            self.workload.recorder.complete(self.now, ticket, Some(self.nodes[node].id.0), outcome_of(reply));
+            self.workload.recorder.complete(self.now, ticket, Some(self.nodes[node].id), outcome_of(reply));
         }
         let locker = &mut self.workload.programs[program].locker;
         match (purpose, reply.and_then(Result::ok)) {

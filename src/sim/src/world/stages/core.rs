@@ -470,7 +470,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return self.send_to_clients(from, message);
         }
         self.observed.stats.messages += 1;
-        let to = to.prev().0 as usize;
+        let to = to.position();
         if to >= self.plan.participants.nodes {
             self.observed.stats.messages_lost += 1;
             return;
