@@ -6,7 +6,7 @@
 //! numbers its changes, and every reply carries the revision at which it was given.
 //!
 //! ```
-//! use consensusctl_check::{Call, CallOutcome, Consistency, Limits, Recorder, Rule, Verdict, check};
+//! use consensusctl_check::{CallOutcome, Consistency, Invocation, Limits, Recorder, Rule, Verdict, check};
 //! use consensusctl_kv::{Op, PutRequest, RangeRequest, Store};
 //!
 //! let put = Op::Put(PutRequest { key: "k".into(), value: "v".into(), ..Default::default() });
@@ -14,7 +14,7 @@
 //! let recorder = Recorder::default();
 //! for (now, op) in [(0, put), (10, get)] {
 //!     let outcome = CallOutcome::Ok(Store::new().execute(&op)?); // Each call meets an empty store.
-//!     let call = Call { client: 1, session: None, op, consistency: Consistency::Linearizable };
+//!     let call = Invocation { client: 1, session: None, op, consistency: Consistency::Linearizable };
 //!     let ticket = recorder.invoke(now, call);
 //!     recorder.complete(now + 5, ticket, None, outcome);
 //! }
@@ -80,11 +80,11 @@ mod search;
 mod tests;
 
 use classify::leases::LeaseEnds;
-use classify::run::Run;
+use classify::run::ClassifiedHistory;
 use consensusctl_kv::Response;
 pub use explain::{Explanation, Rule, Summary, Verdict};
 pub use history::format::FormatError;
-pub use history::record::{Call, Recorder, Ticket};
+pub use history::record::{Invocation, Recorder, Ticket};
 pub use history::{CallOutcome, Consistency, Fact, Header, History, Notification, Operation, WatchRecord};
 pub use limits::Limits;
 use passes::watches::Watches;
@@ -114,7 +114,7 @@ fn judge(history: &History, witness: &Witness, limits: &Limits<'_>) -> (Verdict,
         return (register::check(history, limits), Vec::new());
     }
     let ends = LeaseEnds::of(history);
-    let run = match Run::new(history, &ends) {
+    let run = match ClassifiedHistory::new(history, &ends) {
         Ok(run) => run,
         Err(verdict) => return (verdict, Vec::new()),
     };

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consensusctl_kv::{KeyValue, Op, RangeRequest, RangeResponse, Reply, Response, Store};
 
 use crate::classify::knowledge::Knowledge;
-use crate::classify::run::{Place, PlacedOp, Run};
+use crate::classify::run::{ClassifiedHistory, Place, PlacedOp};
 use crate::evidence::{Footprint, Observations, WriteEffect};
 use crate::explain::{Explanation, Rule, key_value, name, response, show};
 use crate::passes::watches::Difference;
@@ -87,7 +87,7 @@ impl Mismatch {
     /// Explains the failure; `placed` returns the operation that is assumed to have created a revision.
     pub(crate) fn explain(
         &self,
-        run: &Run<'_>,
+        run: &ClassifiedHistory<'_>,
         knowledge: &Knowledge,
         placed: impl Fn(i64) -> Option<usize>,
     ) -> Explanation {
@@ -108,7 +108,7 @@ impl Mismatch {
 }
 
 fn wrong_reply(
-    run: &Run<'_>,
+    run: &ClassifiedHistory<'_>,
     index: usize,
     expected: &Reply,
     keys: &[(Bytes, Option<KeyValue>)],
@@ -148,7 +148,7 @@ fn wrong_reply(
 }
 
 /// The key as shown in the reply.
-fn claimed(run: &Run<'_>, index: usize, key: &Bytes) -> Option<KeyValue> {
+fn claimed(run: &ClassifiedHistory<'_>, index: usize, key: &Bytes) -> Option<KeyValue> {
     let operation = run.operation(index);
     let wrote = matches!(run.ops[index].place, Place::Write(_));
     let observations = Observations::of(&operation.op, operation.response()?, wrote);
@@ -156,7 +156,7 @@ fn claimed(run: &Run<'_>, index: usize, key: &Bytes) -> Option<KeyValue> {
 }
 
 /// Whether the reply shows a key with a later revision than its own.
-fn shows_the_future(run: &Run<'_>, index: usize) -> bool {
+fn shows_the_future(run: &ClassifiedHistory<'_>, index: usize) -> bool {
     match run.operation(index).response() {
         Some(Response::Range(reply)) => reply.kvs.iter().any(|kv| kv.mod_revision > reply.revision),
         _ => false,
@@ -164,7 +164,7 @@ fn shows_the_future(run: &Run<'_>, index: usize) -> bool {
 }
 
 /// The last known deletion of a key before the operation.
-fn remover(run: &Run<'_>, key: &Bytes, index: usize) -> Option<usize> {
+fn remover(run: &ClassifiedHistory<'_>, key: &Bytes, index: usize) -> Option<usize> {
     let before = run.ops[index].place.revision()?;
     let mut earlier =
         run.writers.range(..=before).rev().map(|(_, &writer)| writer).filter(|&writer| writer != index);
@@ -176,7 +176,7 @@ fn remover(run: &Run<'_>, key: &Bytes, index: usize) -> Option<usize> {
 
 /// Explains that no operation can have created a revision. Names an operation that saw the revision, and an operation
 /// that wrote the same value.
-fn unexplained(run: &Run<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
+fn unexplained(run: &ClassifiedHistory<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
     let proofs = knowledge.proofs.get(&gap).map_or(&[][..], Vec::as_slice);
     let Some(proof) = proofs.first() else { return unseen(run, knowledge, gap) };
     let witness = run.operation(proof.witness);
@@ -224,7 +224,7 @@ fn unexplained(run: &Run<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
 }
 
 /// Explains a revision about which nothing is known except that there are later ones.
-fn unseen(run: &Run<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
+fn unseen(run: &ClassifiedHistory<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
     let before = run.writers.range(..gap).next_back().map(|(_, &writer)| run.operation(writer));
     let after = run.writers.range(gap..).next().map(|(_, &writer)| run.operation(writer));
     let reader = run.readers.range(gap..).next().and_then(|(_, readers)| readers.first());

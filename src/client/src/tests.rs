@@ -27,7 +27,7 @@ use super::proto::{Execution, Reason, session_of, set_leader, set_outcome, set_r
 use super::*;
 
 /// How a node handles the next put. When the script is over, it answers.
-enum Step {
+enum ScriptedReply {
     Fail(Status),
     Hang,
     /// The results of a batch. Without this step, the node does not know batches.
@@ -39,7 +39,7 @@ enum Step {
 struct TestNode {
     id: u64,
     leader: u64,
-    script: Arc<Mutex<VecDeque<Step>>>,
+    script: Arc<Mutex<VecDeque<ScriptedReply>>>,
     /// The session tags of the puts.
     received: Arc<Mutex<Vec<Option<SessionTag>>>>,
     opened_sessions: Arc<Mutex<u64>>,
@@ -47,7 +47,7 @@ struct TestNode {
 
 impl TestNode {
     /// Starts a node on a free port, and returns its address, too.
-    async fn start(id: u64, leader: u64, script: impl IntoIterator<Item = Step>) -> (Self, String) {
+    async fn start(id: u64, leader: u64, script: impl IntoIterator<Item = ScriptedReply>) -> (Self, String) {
         let node = Self {
             id,
             leader,
@@ -82,9 +82,9 @@ impl Kv for TestNode {
                 let header = pb::ResponseHeader { revision: self.id as i64, ..Default::default() };
                 Ok(Response::new(pb::PutResponse { header: Some(header), prev_kv: None }))
             }
-            Some(Step::Fail(status)) => Err(status),
-            Some(Step::Hang) => std::future::pending().await,
-            Some(Step::Batch(_)) => panic!("a batch was expected"),
+            Some(ScriptedReply::Fail(status)) => Err(status),
+            Some(ScriptedReply::Hang) => std::future::pending().await,
+            Some(ScriptedReply::Batch(_)) => panic!("a batch was expected"),
         }
     }
 
@@ -192,8 +192,8 @@ impl SessionService for TestNode {
     }
 
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        let step = self.script.lock().unwrap().pop_front_if(|step| matches!(step, Step::Batch(_)));
-        let Some(Step::Batch(results)) = step else { return unsupported() };
+        let step = self.script.lock().unwrap().pop_front_if(|step| matches!(step, ScriptedReply::Batch(_)));
+        let Some(ScriptedReply::Batch(results)) = step else { return unsupported() };
         let tag = |command| Command::from_bytes(command).unwrap().session;
         self.received.lock().unwrap().extend(request.into_inner().commands.into_iter().map(tag));
         Ok(Response::new(BatchResponse { results }))
@@ -206,18 +206,18 @@ fn status(code: Code, text: &str, outcome: Execution) -> Status {
     status
 }
 
-fn no_leader() -> Step {
-    Step::Fail(status(Code::Unavailable, "etcdserver: no leader", Execution::NeverExecuted))
+fn no_leader() -> ScriptedReply {
+    ScriptedReply::Fail(status(Code::Unavailable, "etcdserver: no leader", Execution::NeverExecuted))
 }
 
-fn timed_out() -> Step {
-    Step::Fail(status(Code::Unavailable, "etcdserver: request timed out", Execution::Unknown))
+fn timed_out() -> ScriptedReply {
+    ScriptedReply::Fail(status(Code::Unavailable, "etcdserver: request timed out", Execution::Unknown))
 }
 
-fn session_expired() -> Step {
+fn session_expired() -> ScriptedReply {
     let mut expired = status(Code::FailedPrecondition, "the session has expired", Execution::Unknown);
     set_reason(&mut expired, KvError::SessionExpired);
-    Step::Fail(expired)
+    ScriptedReply::Fail(expired)
 }
 
 /// An address on which no node listens. Its port stays bound, so that the node of another test cannot get it.
@@ -263,7 +263,7 @@ async fn a_node_that_cannot_be_reached_or_has_no_leader_is_skipped() {
 async fn an_error_that_names_the_leader_leads_to_it() {
     let mut hint = status(Code::Unavailable, "etcdserver: request timed out", Execution::NeverExecuted);
     set_leader(&mut hint, NodeId(3));
-    let (_, first) = TestNode::start(1, 1, [Step::Fail(hint)]).await;
+    let (_, first) = TestNode::start(1, 1, [ScriptedReply::Fail(hint)]).await;
     let (second, second_address) = TestNode::start(2, 1, []).await;
     let (_, third) = TestNode::start(3, 1, []).await;
     let client = Client::connect(&[first, second_address, third], without_sessions()).await.unwrap();
@@ -287,7 +287,7 @@ async fn a_write_that_may_have_been_executed_is_not_repeated_without_a_session()
 /// Invariants 1 and 2, with a session: after an error, and without an answer.
 #[tokio::test]
 async fn a_write_in_a_session_is_repeated_with_the_same_number() {
-    for step in [timed_out(), Step::Hang] {
+    for step in [timed_out(), ScriptedReply::Hang] {
         let (first, first_address) = TestNode::start(1, 1, [step]).await;
         let (second, second_address) = TestNode::start(2, 1, []).await;
         let options = Options { attempt_timeout: SHORT, ..Options::default() };
@@ -320,10 +320,10 @@ async fn the_outcome_of_an_unanswered_write_stays_unknown_if_the_session_expires
 }
 
 /// A batch whose first put is answered with revision 7, whose second one is not executed, and whose third one may be.
-fn mixed_batch() -> Step {
+fn mixed_batch() -> ScriptedReply {
     let answer = Reply::Ok(kv::Response::Put(PutResponse { revision: 7, prev_kv: None }));
     let result = |reply, never_executed| BatchResult { reply, never_executed };
-    Step::Batch(vec![
+    ScriptedReply::Batch(vec![
         result(answer.to_bytes(), false),
         result(Bytes::new(), true),
         result(Bytes::new(), false),
@@ -371,7 +371,7 @@ async fn a_server_that_knows_no_batches_gets_each_write_once() {
 #[tokio::test]
 async fn an_invalid_request_is_not_repeated() {
     let refusal = status(Code::InvalidArgument, "etcdserver: key is not provided", Execution::NeverExecuted);
-    let (node, address) = TestNode::start(1, 1, [Step::Fail(refusal)]).await;
+    let (node, address) = TestNode::start(1, 1, [ScriptedReply::Fail(refusal)]).await;
     let client = Client::connect(std::slice::from_ref(&address), Options::default()).await.unwrap();
     let message = "etcdserver: key is not provided".to_owned();
     let expected = Error::Refused { reason: None, message, endpoint: address };
@@ -384,7 +384,7 @@ async fn an_invalid_request_is_not_repeated() {
 async fn a_request_whose_result_is_too_large_is_not_repeated() {
     let mut refusal = status(Code::ResourceExhausted, "the result is too large", Execution::NeverExecuted);
     set_reason(&mut refusal, KvError::ResultTooLarge);
-    let (node, address) = TestNode::start(1, 1, [Step::Fail(refusal)]).await;
+    let (node, address) = TestNode::start(1, 1, [ScriptedReply::Fail(refusal)]).await;
     let client = Client::connect(&[address], Options::default()).await.unwrap();
     let error = client.put(a_put()).await.unwrap_err();
     let reason = Reason::Store(KvError::ResultTooLarge);
@@ -431,7 +431,7 @@ impl pb::watch_server::Watch for TestNode {
 
 #[tokio::test]
 async fn a_watch_leaves_a_node_that_stays_behind_what_the_client_has_seen() {
-    let (_, behind) = TestNode::start(1, 1, [Step::Fail(Status::unavailable("full"))]).await;
+    let (_, behind) = TestNode::start(1, 1, [ScriptedReply::Fail(Status::unavailable("full"))]).await;
     let (_, ahead) = TestNode::start(2, 1, []).await;
     let client = Client::connect(&[behind, ahead], Options::default()).await.unwrap();
     client.any_node().nodes.prefer(0);

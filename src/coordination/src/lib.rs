@@ -71,9 +71,11 @@ pub use locks::queue_call::{QueueCall, QueueReply, QueueStep, Withdrawal};
 pub use locks::wait_queue::{WaitQueue, Wakeup};
 pub use membership::desired::{DesiredMembers, InvalidEdit};
 pub use membership::requested_change::{RequestStep, RequestedChange};
-pub use membership::signed_change::{ChangeStep, Claim, CurrentMembers, ListedNodes, MemberSearch, vouched};
+pub use membership::signed_change::{
+    ChangeStep, CurrentMembers, ListedNodes, MemberSearch, NodeClaim, vouched,
+};
 pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput, Witnesses};
 pub use quorum::incarnations::Incarnations;
-pub use quorum::read::{ReadAgreement, ReadStep, Summary};
+pub use quorum::read::{ReadAgreement, ReadStep, ReadSummary};
 pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
 pub use sequence_numbers::SequenceNumbers;

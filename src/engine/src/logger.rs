@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use consensusctl_core::{Lsn, Pressure, ReadRecords, RecordRequest, SnapshotSize};
-use consensusctl_wal::{Counters, LogReader, Preparation, Prepared, Wal, WalError};
+use consensusctl_wal::{LogCounters, LogReader, Preparation, Prepared, Wal, WalError};
 
 /// Work for the log.
 #[derive(Debug, Default)]
@@ -144,7 +144,7 @@ impl Logger {
     }
 
     /// What the log has done since it was opened.
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> LogCounters {
         self.wal.counters()
     }
 }

@@ -12,8 +12,8 @@ use consensusctl_core::{
     StateMachine, Time, WallTime, probe,
 };
 use consensusctl_wal::{
-    DataDir, Disk, Identity, RollbackMarker, Run, SnapshotReader, TornTail, WalError, WalOptions,
-    is_partly_restored, is_spent, mark_spent,
+    DataDir, Disk, Identity, IncarnationStart, RollbackMarker, SnapshotReader, TornTail, WalError,
+    WalOptions, is_partly_restored, is_spent, mark_spent,
 };
 
 use crate::{Executor, Logger, Sequencer, SnapshotStore, UndecodableSlot, check_slot};
@@ -147,7 +147,7 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     let (wal, log) = data_dir.open_wal()?;
     let last_lsn = log.next_lsn.prev();
     probe!("a log ends with a torn batch", if log.torn.is_some());
-    let run = Run::new(&data_dir, last_lsn);
+    let run = IncarnationStart::new(&data_dir, last_lsn);
     // A directory that was just created is no copy: an operator has started over.
     let newer = config.known.filter(|(marker, _)| !run.is_first() && run.lacks(marker));
     if let Some((_, new_id)) = newer {

@@ -11,7 +11,7 @@ use consensusctl_core::{
     PublicKey, Remains, Salvaged, State, StateMachine, TrustedCluster,
 };
 use consensusctl_wal::{
-    Disk, Identity, PeerMarkers, RollbackMarker, Run, SnapshotReader, WalError, is_spent,
+    Disk, Identity, IncarnationStart, PeerMarkers, RollbackMarker, SnapshotReader, WalError, is_spent,
     read_as_far_as_possible,
 };
 
@@ -134,7 +134,7 @@ fn read<'a, P: Protocol>(
 
 /// Whether the node would find at its next start that its data directory is an older copy.
 fn is_old_copy(disk: &dyn Disk, node: &Survivor, owner: &Identity, found: RollbackMarker) -> bool {
-    let run = Run { found, ..Run::default() };
+    let run = IncarnationStart { found, ..IncarnationStart::default() };
     let outside = RollbackMarker::read(disk, &node.marker, owner).ok().flatten();
     let inside = PeerMarkers::read(disk, &node.dir).ok().and_then(|markers| markers.reached);
     outside.or(inside).is_some_and(|marker| run.lacks(&marker))

@@ -168,7 +168,7 @@ impl Sessions {
     pub(crate) fn decode_section(
         reader: &mut Reader,
         has_owners: bool,
-    ) -> Result<(Section, Digest), DecodeError> {
+    ) -> Result<(SessionSection, Digest), DecodeError> {
         let mut sessions = Vec::new();
         let mut hasher = Hasher::new(Domain::SessionSection);
         for _ in 0..reader.u32()? {
@@ -181,11 +181,11 @@ impl Sessions {
             hasher = hasher.digest(&digest);
             sessions.push((id, session));
         }
-        Ok((Section(sessions), hasher.finish()))
+        Ok((SessionSection(sessions), hasher.finish()))
     }
 
     /// Adds a section whose digest was verified.
-    pub(crate) fn restore_section(&mut self, section: Section) {
+    pub(crate) fn restore_section(&mut self, section: SessionSection) {
         for (id, session) in section.0 {
             self.by_use.entry(session.owner).or_default().insert(session.last_use, id);
             self.table.insert(id, session);
@@ -204,7 +204,7 @@ impl Sessions {
 
 /// The sessions of one section of a snapshot.
 #[derive(Debug)]
-pub(crate) struct Section(Vec<(u64, Session)>);
+pub(crate) struct SessionSection(Vec<(u64, Session)>);
 
 impl Session {
     fn admit(&self, sequence: u64, limits: ReplyLimits) -> Result<Admission, KvError> {

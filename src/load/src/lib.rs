@@ -67,5 +67,5 @@ pub use load::{
 pub use measure::{measure, record};
 use meter::Meter;
 pub use meter::{Costs, Footprint};
-pub use recording::{MAX_HISTORY_BYTES, PrefixWatch, Recorded};
+pub use recording::{MAX_HISTORY_BYTES, PrefixWatch, RecordedLoad};
 pub use system_calls::SystemCalls;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::caller::{BenchWatch, PREFIX, check_and_put, name_under, put_batch};
 use crate::figures::LatencyRecorder;
 use crate::kubernetes::{self, Objects};
-use crate::recording::{PrefixWatch, Recorded, Recording};
+use crate::recording::{PrefixWatch, RecordedLoad, Recording};
 use crate::{
     BenchTarget, Caller, Figures, Footprint, Load, MIN_WATCHED_BYTES, Meter, Operation, SystemCalls, growth,
     meter,
@@ -186,7 +186,7 @@ pub fn record<'a>(
     target: &'a BenchTarget,
     load: &'a Load,
     mut interrupted: watch::Receiver<bool>,
-) -> BoxFuture<'a, Result<(Figures, Recorded), Error>> {
+) -> BoxFuture<'a, Result<(Figures, RecordedLoad), Error>> {
     Box::pin(async move {
         let recording = Arc::new(Recording::new(load));
         let watch = PrefixWatch::start(&target.connector, &recording.prefix).await?;

@@ -30,7 +30,7 @@ const END_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The history of a load.
 #[derive(Debug)]
-pub struct Recorded {
+pub struct RecordedLoad {
     /// All calls, including those before the measurement window.
     pub history: History,
     /// Whether the load ended early, at [`MAX_HISTORY_BYTES`].
@@ -106,17 +106,17 @@ impl Recording {
         } else {
             check::Consistency::Linearizable
         };
-        let call = check::Call { client, session: None, op: op.clone(), consistency };
+        let call = check::Invocation { client, session: None, op: op.clone(), consistency };
         Some((client, calls.recorder.invoke(self.now(), call)))
     }
 
     /// Ends the recording. `revisions` are the revisions that changed keys under the prefix.
-    pub(crate) fn finish(&self, revisions: &BTreeSet<i64>) -> Recorded {
+    pub(crate) fn finish(&self, revisions: &BTreeSet<i64>) -> RecordedLoad {
         let Calls { recorder, count, .. } = std::mem::take(&mut *self.calls());
         let header = Header { about: format!("the keys under {}", self.prefix), ..Header::default() };
         let mut history = History { header, ..recorder.finish() };
         history.rebase(revisions);
-        Recorded { history, is_full: count > self.max_calls }
+        RecordedLoad { history, is_full: count > self.max_calls }
     }
 }
 

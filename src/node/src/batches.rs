@@ -13,7 +13,7 @@ use consensusctl_engine::ExecutorWork;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::yield_now;
 
-use crate::messages::{Call, Request, ToApply};
+use crate::messages::{ClientCall, CoreRequest, ToApply};
 use crate::reply::{NodeError, NodeReply, Responder};
 use crate::runtime::CLIENT_THREADS;
 
@@ -34,11 +34,11 @@ pub(crate) trait Receiver: Clone + Send + 'static {
     fn take(&self, batch: Vec<Self::Item>) -> Result<(), NodeError>;
 }
 
-impl<M: StateMachine> Receiver for UnboundedSender<Request<M>> {
-    type Item = Call<M>;
+impl<M: StateMachine> Receiver for UnboundedSender<CoreRequest<M>> {
+    type Item = ClientCall<M>;
 
-    fn take(&self, batch: Vec<Call<M>>) -> Result<(), NodeError> {
-        self.send(Request::Calls(batch)).map_err(|_| NodeError::Stopped)
+    fn take(&self, batch: Vec<ClientCall<M>>) -> Result<(), NodeError> {
+        self.send(CoreRequest::Calls(batch)).map_err(|_| NodeError::Stopped)
     }
 }
 

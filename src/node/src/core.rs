@@ -24,10 +24,12 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
-use crate::messages::{Call, Proposer, QuietProgress, Request, ToApply, ToLog, ToSegments, ToSnapshotStore};
+use crate::messages::{
+    ClientCall, CoreRequest, Proposer, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore,
+};
 use crate::reply::Responder;
 use crate::runtime::clock::{Clock, unix_micros};
-use crate::runtime::counters::Counters;
+use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::tasks::rollback_markers::SharedCommits;
 
@@ -50,7 +52,7 @@ pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
     pub(crate) messages: Inbox<P::Message>,
     /// Keeps `messages` open in a cluster of one node, which has no links to do so.
     pub(crate) _inbox: InboxSender<P::Message>,
-    pub(crate) requests: UnboundedReceiver<Request<M>>,
+    pub(crate) requests: UnboundedReceiver<CoreRequest<M>>,
 }
 
 /// The channels for work for the threads.
@@ -83,7 +85,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) epoch: Arc<AtomicU64>,
     /// The last known leader, and its epoch.
     pub(crate) leader: Option<(NodeId, Epoch)>,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) counters: Arc<NodeCounters>,
     pub(crate) recorder: Recorder,
     pub(crate) samples: VecDeque<Sample>,
     /// When the last sample of the counters was taken.
@@ -102,7 +104,7 @@ struct InputBatch<P: Protocol, M: StateMachine> {
     messages: Vec<Received<P::Message>>,
     /// How many messages of each sender were refused in the meantime.
     refused: Vec<(NodeId, u64)>,
-    requests: Vec<Request<M>>,
+    requests: Vec<CoreRequest<M>>,
 }
 
 impl<P: Wire, M: StateMachine> Core<P, M> {
@@ -219,15 +221,15 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     fn process_in_quarantine(&mut self, batch: &mut InputBatch<P, M>) {
         batch.reports.clear();
         batch.messages.clear();
-        batch
-            .requests
-            .retain(|request| !matches!(request, Request::TransferLeadership(_) | Request::ShortenLog));
+        batch.requests.retain(|request| {
+            !matches!(request, CoreRequest::TransferLeadership(_) | CoreRequest::ShortenLog)
+        });
         let rejection =
             |reason, never_executed| Err(Rejection { reason, never_executed, leader: None }.into());
         for reply in std::mem::take(&mut self.waiting).into_values() {
             reply.send(rejection(RejectReason::TimedOut, false));
         }
-        for Call::Propose(_, reply) | Call::Read(_, _, reply) in self.process_requests(batch) {
+        for ClientCall::Propose(_, reply) | ClientCall::Read(_, _, reply) in self.process_requests(batch) {
             reply.send(rejection(RejectReason::NoLeader, true));
         }
     }
@@ -249,12 +251,12 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     }
 
     /// Handles all requests but the calls of clients, which it returns.
-    fn process_requests(&mut self, batch: &mut InputBatch<P, M>) -> Vec<Call<M>> {
+    fn process_requests(&mut self, batch: &mut InputBatch<P, M>) -> Vec<ClientCall<M>> {
         let mut calls = Vec::new();
         for request in batch.requests.drain(..) {
             match request {
-                Request::Calls(more) => calls.extend(more),
-                Request::Status(reply) => {
+                CoreRequest::Calls(more) => calls.extend(more),
+                CoreRequest::Status(reply) => {
                     let mut status = self.replica_status();
                     status.why.extend(self.links.refusals());
                     let lost = self.lost.map(|index| LostCommit { index: index.0, is_executed: false });
@@ -269,27 +271,27 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                         ..NodeStatus::default()
                     });
                 }
-                Request::RoundTrips(reply) => {
+                CoreRequest::RoundTrips(reply) => {
                     let _ = reply.send(self.links.round_trips());
                 }
-                Request::Links(reply) => {
+                CoreRequest::Links(reply) => {
                     let _ = reply
                         .send(self.configuration.ids().filter_map(|id| self.links.measure(id)).collect());
                 }
-                Request::Inspect(after_us, reply) => {
+                CoreRequest::Inspect(after_us, reply) => {
                     let inspection = self.sequencer.protocol().inspect(self.clock.now());
                     let _ = reply.send(NodeInspection {
                         log: LogView::new(inspection, P::show_epoch, M::describe_command),
                         samples: self.samples.iter().filter(|it| it.at_us > after_us).copied().collect(),
                     });
                 }
-                Request::Evidence(reply) => {
+                CoreRequest::Evidence(reply) => {
                     let _ = reply.send(self.sequencer.protocol().evidence());
                 }
-                Request::LossReported => self.commits.lock().lost = None,
-                Request::ShortenLog => self.handle(Input::SnapshotSize(SnapshotSize::NO_ROOM)),
-                Request::TransferLeadership(to) => self.handle(Input::TransferLeadership(to)),
-                Request::SetAttack(attack, reply) => {
+                CoreRequest::LossReported => self.commits.lock().lost = None,
+                CoreRequest::ShortenLog => self.handle(Input::SnapshotSize(SnapshotSize::NO_ROOM)),
+                CoreRequest::TransferLeadership(to) => self.handle(Input::TransferLeadership(to)),
+                CoreRequest::SetAttack(attack, reply) => {
                     let _ = reply.send(self.set_attack(attack));
                 }
             }
@@ -297,15 +299,15 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         calls
     }
 
-    fn process_calls(&mut self, calls: Vec<Call<M>>) {
+    fn process_calls(&mut self, calls: Vec<ClientCall<M>>) {
         let mut proposals = Vec::new();
         let mut reads = Vec::new();
         let mut recorded = if self.recorder.is_on() { 0 } else { MAX_RECORDED };
         for call in calls {
             match call {
                 // The caller gave up before the request was started.
-                Call::Propose(_, reply) | Call::Read(_, _, reply) if reply.is_abandoned() => {}
-                Call::Propose(proposal, mut reply) => {
+                ClientCall::Propose(_, reply) | ClientCall::Read(_, _, reply) if reply.is_abandoned() => {}
+                ClientCall::Propose(proposal, mut reply) => {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
                         self.recorder.proposed(proposal.id, &proposal.command);
@@ -314,7 +316,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                     self.waiting.insert(Ticket::Command(proposal.id), reply);
                     proposals.push(proposal);
                 }
-                Call::Read(id, read, mut reply) => {
+                ClientCall::Read(id, read, mut reply) => {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
                         self.recorder.record(|| RawEvent::Read(id, M::describe_query(&read)));
@@ -512,7 +514,7 @@ fn take_arrived<P: Protocol, M: StateMachine>(inputs: &mut Inputs<P, M>, batch: 
     let room = MAX_BATCH.saturating_sub(batch.messages.len());
     inputs.messages.take(&mut batch.messages, room);
     batch.refused = inputs.messages.take_refused();
-    let mut taken: usize = batch.requests.iter().map(Request::count).sum();
+    let mut taken: usize = batch.requests.iter().map(CoreRequest::count).sum();
     while taken < MAX_BATCH
         && let Ok(request) = inputs.requests.try_recv()
     {

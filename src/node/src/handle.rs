@@ -26,10 +26,10 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
-use crate::messages::{Call, Progress, Proposer, Request, ToApply};
+use crate::messages::{ApplyProgress, ClientCall, CoreRequest, Proposer, ToApply};
 use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
 use crate::runtime::clock::Clock;
-use crate::runtime::counters::{Counters, Timings, free_bytes, total_bytes};
+use crate::runtime::counters::{NodeCounters, Timings, free_bytes, total_bytes};
 use crate::runtime::quarantine::Quarantine;
 
 /// How many requests a node may have in progress. Further requests are refused immediately instead of queued.
@@ -46,17 +46,17 @@ type ReplyChannel<R> = (Responder<R>, ReplyReceiver<R>);
 /// A running node, with any protocol. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Handle<M: StateMachine> {
-    shared: Arc<Shared<M>>,
+    shared: Arc<SharedNode<M>>,
     held: Option<RequestGuard>,
 }
 
 #[derive(Debug)]
-struct Shared<M: StateMachine> {
+struct SharedNode<M: StateMachine> {
     config: NodeConfig,
     parts: Parts<M>,
     /// Limits the requests in progress, and thereby every queue that they pass through.
     permits: Arc<Semaphore>,
-    calls: Batcher<async_mpsc::UnboundedSender<Request<M>>>,
+    calls: Batcher<async_mpsc::UnboundedSender<CoreRequest<M>>>,
     local_reads: Batcher<mpsc::Sender<ToApply<M>>>,
     next_read: AtomicU64,
 }
@@ -71,10 +71,10 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) reconfigurable: bool,
     pub(crate) proposer: Proposer,
     pub(crate) clock: Clock,
-    pub(crate) requests: async_mpsc::UnboundedSender<Request<M>>,
+    pub(crate) requests: async_mpsc::UnboundedSender<CoreRequest<M>>,
     pub(crate) apply: mpsc::Sender<ToApply<M>>,
-    pub(crate) progress: watch::Receiver<Progress>,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) progress: watch::Receiver<ApplyProgress>,
+    pub(crate) counters: Arc<NodeCounters>,
     pub(crate) recorder: Recorder,
     pub(crate) links: LinkFaults,
     pub(crate) disk: DiskFaults,
@@ -89,7 +89,7 @@ impl<M: StateMachine> Handle<M> {
         let calls = Batcher::start(parts.requests.clone());
         let local_reads = Batcher::start(parts.apply.clone());
         Self {
-            shared: Arc::new(Shared { config, parts, permits, calls, local_reads, next_read }),
+            shared: Arc::new(SharedNode { config, parts, permits, calls, local_reads, next_read }),
             held: None,
         }
     }
@@ -191,14 +191,14 @@ impl<M: StateMachine> Handle<M> {
     pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let proposal = self.shared.parts.proposer.propose(command);
-        self.shared.calls.send(Call::Propose(proposal, reply), self.pending() == 1)?;
+        self.shared.calls.send(ClientCall::Propose(proposal, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
     /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next incarnation need
     /// not raise it.
     pub fn note_loss_reported(&self) -> Result<(), NodeError> {
-        self.send(Request::LossReported)
+        self.send(CoreRequest::LossReported)
     }
 
     /// Waits until this node has executed a slot, but no longer than a request may take.
@@ -216,7 +216,7 @@ impl<M: StateMachine> Handle<M> {
     /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
-        self.shared.calls.send(Call::Read(self.next_read(), read, reply), self.pending() == 1)?;
+        self.shared.calls.send(ClientCall::Read(self.next_read(), read, reply), self.pending() == 1)?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the executor, which may
         // take forever if the node was cut off in the meantime.
         let timeout = self.shared.config.request_timeout + READ_GRACE;
@@ -275,12 +275,15 @@ impl<M: StateMachine> Handle<M> {
         ReadId(self.shared.next_read.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    fn send(&self, request: Request<M>) -> Result<(), NodeError> {
+    fn send(&self, request: CoreRequest<M>) -> Result<(), NodeError> {
         self.shared.parts.requests.send(request).map_err(|_| NodeError::Stopped)
     }
 
     /// Sends a request to the core, and waits for its reply.
-    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request<M>) -> Result<T, NodeError> {
+    async fn ask<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> CoreRequest<M>,
+    ) -> Result<T, NodeError> {
         let (reply, result) = oneshot::channel();
         self.send(request(reply))?;
         result.await.map_err(|_| NodeError::Stopped)
@@ -288,10 +291,10 @@ impl<M: StateMachine> Handle<M> {
 
     /// The status of the node. `digest` requests the digest too, which requires hashing everything that has changed.
     pub async fn status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
-        let mut status = self.ask(Request::Status).await?;
+        let mut status = self.ask(CoreRequest::Status).await?;
         let digest = if digest { self.digest().await? } else { None };
-        let Shared { config, parts, .. } = &*self.shared;
-        let Progress { applied, configuration } = parts.progress.borrow().clone();
+        let SharedNode { config, parts, .. } = &*self.shared;
+        let ApplyProgress { applied, configuration } = parts.progress.borrow().clone();
         status.replica.applied = digest.map_or(applied, |(at, _)| at).0;
         let why = &mut status.replica.why;
         let blocked = parts.links.blocked();
@@ -333,8 +336,8 @@ impl<M: StateMachine> Handle<M> {
 
     /// The measurements of the node's links and disk, which [`status`](Self::status) leaves out.
     pub async fn measurements(&self) -> Result<Measurements, NodeError> {
-        let links = self.ask(Request::Links).await?;
-        let Shared { config, parts, .. } = &*self.shared;
+        let links = self.ask(CoreRequest::Links).await?;
+        let SharedNode { config, parts, .. } = &*self.shared;
         let disk = parts.counters.disk(parts.clock.now());
         let free_bytes = if parts.disk.get() == DiskFault::Full { Some(0) } else { disk.free_bytes };
         let lacks_space = disk.lacks_space || free_bytes.is_some_and(|free| free < config.wal.segment_bytes);
@@ -349,7 +352,7 @@ impl<M: StateMachine> Handle<M> {
     /// The names of the members and their addresses for clients: what each has said, or else what the settings say.
     pub async fn advertised(&self) -> Result<BTreeMap<NodeId, Advertised>, NodeError> {
         let heard = self
-            .ask(Request::Links)
+            .ask(CoreRequest::Links)
             .await?
             .into_iter()
             .filter(|link| link.advertised != Advertised::default());
@@ -388,7 +391,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// A histogram of round-trip times for each peer.
     pub async fn round_trips(&self) -> Result<Vec<(NodeId, Arc<Histogram>)>, NodeError> {
-        self.ask(Request::RoundTrips).await
+        self.ask(CoreRequest::RoundTrips).await
     }
 
     /// How many requests of clients are in progress.
@@ -420,7 +423,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Saves disk space until the next snapshot: see [`SnapshotSize::NO_ROOM`](consensus::SnapshotSize::NO_ROOM).
     pub fn shorten_log(&self) -> Result<(), NodeError> {
-        self.send(Request::ShortenLog)
+        self.send(CoreRequest::ShortenLog)
     }
 
     /// What has happened at this node: the events from this position on, but only the last `limit` of them.
@@ -431,7 +434,7 @@ impl<M: StateMachine> Handle<M> {
     /// The end of the node's log, and the samples of its counters after `after_us`, in microseconds since the Unix
     /// epoch. The node takes a sample each second, and keeps the samples of the last ten minutes.
     pub async fn inspection(&self, after_us: u64) -> Result<NodeInspection, NodeError> {
-        self.ask(|reply| Request::Inspect(after_us, reply)).await
+        self.ask(|reply| CoreRequest::Inspect(after_us, reply)).await
     }
 
     /// Logs and records that an injected fault begins or ends.
@@ -442,7 +445,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// The evidence that the replica holds against others.
     pub async fn evidence(&self) -> Result<Proofs, NodeError> {
-        self.ask(Request::Evidence).await
+        self.ask(CoreRequest::Evidence).await
     }
 
     /// Signs a statement with the node's key, if it has one. The statement must begin with a domain separator of its own.
@@ -471,14 +474,14 @@ impl<M: StateMachine> Handle<M> {
     /// Asks the replica, if it is the leader, to transfer leadership to `to`, or to a node of its choice. Returns as
     /// soon as the request is made; the new leader shows in [`status`](Self::status).
     pub fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(), NodeError> {
-        self.send(Request::TransferLeadership(to))
+        self.send(CoreRequest::TransferLeadership(to))
     }
 
     /// Replaces the replica's attack; `None` makes the replica honest again. Returns once the change is in effect. If
     /// the protocol refuses the attack, nothing changes, and the inner error says why. The caller must check that the
     /// node runs in laboratory mode.
     pub async fn set_attack(&self, attack: Option<Attack>) -> Result<Result<(), String>, NodeError> {
-        self.ask(|reply| Request::SetAttack(attack, reply)).await
+        self.ask(|reply| CoreRequest::SetAttack(attack, reply)).await
     }
 
     /// Cuts the node off from exactly these peers, in both directions.

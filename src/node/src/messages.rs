@@ -19,15 +19,15 @@ use crate::runtime::clock::wall_time;
 
 /// A request of a client that needs the protocol.
 #[derive(Debug)]
-pub(crate) enum Call<M: StateMachine> {
+pub(crate) enum ClientCall<M: StateMachine> {
     Propose(Proposal, Responder<M::Reply>),
     Read(ReadId, M::Query, Responder<M::Reply>),
 }
 
 /// Requests from the handle to the core.
 #[derive(Debug)]
-pub(crate) enum Request<M: StateMachine> {
-    Calls(Vec<Call<M>>),
+pub(crate) enum CoreRequest<M: StateMachine> {
+    Calls(Vec<ClientCall<M>>),
     /// Asks for the part of the status that the core knows.
     Status(oneshot::Sender<NodeStatus>),
     RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
@@ -43,7 +43,7 @@ pub(crate) enum Request<M: StateMachine> {
     SetAttack(Option<Attack>, oneshot::Sender<Result<(), String>>),
 }
 
-impl<M: StateMachine> Request<M> {
+impl<M: StateMachine> CoreRequest<M> {
     /// How many requests this message stands for.
     pub(crate) fn count(&self) -> usize {
         if let Self::Calls(calls) = self { calls.len() } else { 1 }
@@ -87,17 +87,17 @@ pub(crate) enum ToSegments {
 }
 
 /// Reads a state, and sends the result to its caller.
-pub(crate) type Inspection<M> = Box<dyn FnOnce(&State<M>) + Send>;
+pub(crate) type StateReader<M> = Box<dyn FnOnce(&State<M>) + Send>;
 
 /// The apply thread's progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ApplyProgress {
     pub(crate) applied: Index,
     /// The members as of the last applied slot.
     pub(crate) configuration: Arc<Configuration>,
 }
 
-impl Progress {
+impl ApplyProgress {
     pub(crate) fn of<M: StateMachine>(executor: &Executor<M>) -> Self {
         Self { applied: executor.state().applied, configuration: Arc::clone(executor.configuration()) }
     }
@@ -112,9 +112,9 @@ pub(crate) enum ToApply<M: StateMachine> {
     /// Asks for the digest of the state, and its index.
     Digest(oneshot::Sender<(Index, Digest)>),
     /// Looks at the state.
-    Inspect(Inspection<M>),
+    Inspect(StateReader<M>),
     /// Looks at a clone of the state, on the query thread.
-    Scan(Inspection<M>),
+    Scan(StateReader<M>),
     /// Ends the apply thread.
     Stop,
 }
@@ -122,7 +122,7 @@ pub(crate) enum ToApply<M: StateMachine> {
 /// Messages to the query thread: what to read, and where to send it. The channel closes when the apply thread ends.
 pub(crate) enum ToQueries<M: StateMachine> {
     Read(Query<M>, Responder<M::Reply>),
-    Scan(Inspection<M>, State<M>),
+    Scan(StateReader<M>, State<M>),
 }
 
 /// Messages to the snapshot thread.

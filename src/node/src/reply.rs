@@ -9,7 +9,7 @@ use consensusctl_telemetry::{RawEvent, Recorder};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
-use crate::runtime::counters::Counters;
+use crate::runtime::counters::NodeCounters;
 
 /// A reply of the state machine, with the epoch in which it was sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(crate) struct Responder<R> {
     record: Option<(Recorder, Ticket)>,
     /// When the request was accepted.
     began: Instant,
-    counters: Arc<Counters>,
+    counters: Arc<NodeCounters>,
     /// The phases of the request, if the request has a tracing span.
     phases: Option<Phases>,
     _permit: OwnedSemaphorePermit,
@@ -57,7 +57,7 @@ impl<R> Responder<R> {
     /// Takes a permit for a new request. Returns `None` if the limit of requests in progress is reached.
     pub(crate) fn admit(
         permits: &Arc<Semaphore>,
-        counters: &Arc<Counters>,
+        counters: &Arc<NodeCounters>,
     ) -> Option<(Self, ReplyReceiver<R>)> {
         let permit = permits.clone().try_acquire_owned().ok()?;
         let (channel, answer) = oneshot::channel();

@@ -15,7 +15,9 @@ use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
 use consensusctl_telemetry::{LifecycleFact, Recorder, Terms};
-use consensusctl_wal::{Disk, DiskFault, DiskFaults, GuardedDisk, Identity, Run, Scrubber, WalOptions};
+use consensusctl_wal::{
+    Disk, DiskFault, DiskFaults, GuardedDisk, Identity, IncarnationStart, Scrubber, WalOptions,
+};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -24,9 +26,9 @@ use crate::config::{NodeConfig, drop_removed_options, new_data_id};
 use crate::core::{Core, Inputs, Work};
 use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
-use crate::messages::{Progress, Proposer, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
+use crate::messages::{ApplyProgress, Proposer, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
-use crate::runtime::counters::Counters;
+use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
@@ -105,7 +107,7 @@ impl<M: StateMachine> Node<M> {
             open::<P, M>(&config, options.clone(), &markers, disk.wrap(Arc::new(guarded.clone())), &clock)?;
         let gate = Gate::default();
         let killed = Arc::new(AtomicBool::new(false));
-        let counters = Arc::new(Counters::new(config.keys.clone()));
+        let counters = Arc::new(NodeCounters::new(config.keys.clone()));
         let recorder = recorder::<P, M>(&config, &clock);
         let (reports, from_threads) = async_mpsc::unbounded_channel();
         let context = Arc::new(ThreadContext::<P> {
@@ -126,7 +128,7 @@ impl<M: StateMachine> Node<M> {
 
         let faults = LinkFaults::new(rand::random());
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX_CAPACITY);
-        let run = Run::new(&data_dir, recovery.last_lsn);
+        let run = IncarnationStart::new(&data_dir, recovery.last_lsn);
         let (to_markers, for_markers) = mpsc::channel();
         let (handshake, commits) = markers
             .begin(
@@ -155,7 +157,7 @@ impl<M: StateMachine> Node<M> {
         let (failed, failure) = watch::channel(None);
         observer.on_recovered(Index(sequencer.status().last));
         observer.on_idle(executor.state());
-        let (publish_progress, progress) = watch::channel(Progress::of(&executor));
+        let (publish_progress, progress) = watch::channel(ApplyProgress::of(&executor));
         let data_dir = Arc::new(data_dir);
         let stages = Stages { logger, executor, observer, snapshot_store, data_dir: data_dir.clone() };
         let (mut threads, work) = start_threads(config.id, &context, stages, publish_progress, &failed)?;

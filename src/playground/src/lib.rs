@@ -31,10 +31,10 @@ use consensusctl_core::text::joined;
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
 use consensusctl_scenario::Invalid;
-use consensusctl_sim::{Answer, Failure, Link, Session, Tracing};
+use consensusctl_sim::{Failure, Link, Session, Tracing, UserAnswer};
 use consensusctl_telemetry::Event;
 use consensusctl_telemetry::scene::{Charge, KeyListing, KeyQuery, ProtocolInfo, Sample, Scene};
-use request::Request;
+use request::UiRequest;
 use serde::{Deserialize, Serialize};
 
 /// How many events a frame has at most: as many as the web UI keeps.
@@ -54,7 +54,7 @@ fn protocols() -> [(ProtocolInfo, Opener); 2] {
 /// A request to the playground. Times are floating-point numbers, as in JavaScript. They are rounded down.
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case")]
-enum Call {
+enum PlaygroundCall {
     Protocols,
     Open {
         #[serde(default)]
@@ -94,7 +94,7 @@ struct Frame {
     scene: Scene,
     events: Vec<Event>,
     samples: BTreeMap<NodeId, VecDeque<Sample>>,
-    answers: Vec<Answer>,
+    answers: Vec<UserAnswer>,
     /// All actions of the link, also those that are still scheduled: the time of each, and its line in a shell script.
     actions: Vec<(u64, String)>,
     failure: Option<Failure>,
@@ -119,20 +119,22 @@ impl Playground {
         serde_json::to_vec(&response).expect("the keys of all maps are texts or numbers")
     }
 
-    fn respond(&mut self, call: Call) -> Result<Response, Invalid> {
+    fn respond(&mut self, call: PlaygroundCall) -> Result<Response, Invalid> {
         let mut commands = Vec::new();
         match call {
-            Call::Protocols => {
+            PlaygroundCall::Protocols => {
                 return Ok(Response::Protocols { protocols: protocols().map(|(info, _)| info).into() });
             }
-            Call::Evidence => return Ok(Response::Evidence { charges: self.session()?.evidence() }),
-            Call::Keys { query } => return self.session()?.keys(&query).map(Response::Keys),
-            Call::Open { link } => self.session = Some(open(&link)?),
-            Call::Advance { to_us } => self.session()?.advance(to_us as u64)?,
-            Call::Step => self.session()?.step()?,
-            Call::Rewind { to_us } => self.session()?.rewind(to_us as u64)?,
-            Call::Act { request } => {
-                let request = Request::parse(&request)?;
+            PlaygroundCall::Evidence => {
+                return Ok(Response::Evidence { charges: self.session()?.evidence() });
+            }
+            PlaygroundCall::Keys { query } => return self.session()?.keys(&query).map(Response::Keys),
+            PlaygroundCall::Open { link } => self.session = Some(open(&link)?),
+            PlaygroundCall::Advance { to_us } => self.session()?.advance(to_us as u64)?,
+            PlaygroundCall::Step => self.session()?.step()?,
+            PlaygroundCall::Rewind { to_us } => self.session()?.rewind(to_us as u64)?,
+            PlaygroundCall::Act { request } => {
+                let request = UiRequest::parse(&request)?;
                 let words = request.words();
                 commands = self.session()?.act(&words.iter().map(String::as_str).collect::<Vec<_>>())?;
                 commands.extend(request.kv_command());

@@ -1,4 +1,4 @@
-//! [`Request`]: what the web UI asks a cluster to do.
+//! [`UiRequest`]: what the web UI asks a cluster to do.
 
 use consensusctl_core::text::shell_word;
 use consensusctl_core::{Attack, NodeId};
@@ -9,7 +9,7 @@ use serde_json::Value;
 /// A request of the web UI, in the JSON that the web UI also sends to a real cluster.
 #[derive(Clone, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
-pub(crate) enum Request {
+pub(crate) enum UiRequest {
     Heal,
     Lead {
         id: NodeId,
@@ -31,7 +31,7 @@ pub(crate) enum Request {
     Fault(Fault),
 }
 
-impl Request {
+impl UiRequest {
     pub(crate) fn parse(json: &Value) -> Result<Self, Invalid> {
         let request = match json["do"].as_str() {
             Some("heal" | "lead" | "put" | "get" | "delete") => Self::deserialize(json),

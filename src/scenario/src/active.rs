@@ -9,7 +9,7 @@ use crate::{DiskFault, Fault, Partition, Process, View};
 
 /// A fault with its duration, for reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Span {
+pub struct FaultSpan {
     /// What the fault was, such as `node 2 is down`.
     pub what: String,
     /// When the fault began, measured from the start of the script.
@@ -34,7 +34,7 @@ enum Affected {
 pub(crate) struct ActiveFaults {
     /// The active faults, each with its description and its start time.
     active: BTreeMap<Affected, (String, Duration)>,
-    ended: Vec<Span>,
+    ended: Vec<FaultSpan>,
     /// The nodes that may have stopped because of a disk fault, and were not restarted since.
     may_have_failed: BTreeSet<NodeId>,
 }
@@ -89,7 +89,7 @@ impl ActiveFaults {
 
     fn end(&mut self, ends: impl Fn(&Affected) -> bool, until: Duration) {
         let ended = self.active.extract_if(.., |affected, _| ends(affected));
-        self.ended.extend(ended.map(|(_, (what, from))| Span { what, from, until }));
+        self.ended.extend(ended.map(|(_, (what, from))| FaultSpan { what, from, until }));
     }
 
     /// The commands that end all faults. A node that has failed without a reason stays down, so that the failure is
@@ -121,7 +121,7 @@ impl ActiveFaults {
     }
 
     /// All faults so far. Faults that are still active count as ending now.
-    pub(crate) fn into_spans(mut self, now: Duration) -> Vec<Span> {
+    pub(crate) fn into_spans(mut self, now: Duration) -> Vec<FaultSpan> {
         self.end(|_| true, now);
         self.ended
     }

@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use toml::Spanned;
 
-use crate::step::{Step, duration};
+use crate::step::{ScriptStep, duration};
 use crate::{Invalid, Mistake, Result, line_at};
 
 /// The maximum number of nodes in a scenario. This is the simulator's limit, which is the lowest of all engines.
@@ -33,8 +33,8 @@ pub struct Scenario {
     /// What must hold, apart from the steps.
     pub expect: Expectations,
     /// A saved run, which the simulator repeats instead of following the steps.
-    pub replay: Option<Replay>,
-    pub(crate) steps: Vec<Step>,
+    pub replay: Option<ReplaySection>,
+    pub(crate) steps: Vec<ScriptStep>,
 }
 
 #[derive(Deserialize)]
@@ -49,7 +49,7 @@ struct File {
     workload: BTreeMap<Spanned<String>, u64>,
     #[serde(default)]
     expect: Expectations,
-    replay: Option<Replay>,
+    replay: Option<ReplaySection>,
 }
 
 /// The section `[cluster]`.
@@ -213,7 +213,7 @@ impl Default for Expectations {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[expect(missing_docs, reason = "the command documents them")]
-pub struct Replay {
+pub struct ReplaySection {
     #[serde(deserialize_with = "seed")]
     pub seed: u64,
     #[serde(deserialize_with = "seed")]
@@ -279,7 +279,8 @@ impl Scenario {
         // TOML drops a line break that follows the opening quotes.
         let start = file.steps.span().start;
         let is_below = text.get(start + 3..).is_some_and(|rest| rest.starts_with(['\r', '\n']));
-        let steps = Step::parse_all(file.steps.get_ref(), line_at(text, start) + usize::from(is_below))?;
+        let steps =
+            ScriptStep::parse_all(file.steps.get_ref(), line_at(text, start) + usize::from(is_below))?;
         let File { shows, cluster, expect, replay, .. } = file;
         let scenario = Self {
             name: name.to_owned(),
@@ -302,7 +303,7 @@ impl Scenario {
 
     /// Whether the scenario has clients of this kind, or a step that starts some.
     pub fn may_start(&self, kind: ClientKind) -> bool {
-        let starts = |step: &Step| {
+        let starts = |step: &ScriptStep| {
             let name = step.text.strip_prefix("start ").and_then(|rest| rest.split_whitespace().last());
             name.is_some_and(|name| ClientKind::parse(name, 0) == Ok(kind))
         };

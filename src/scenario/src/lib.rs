@@ -37,7 +37,7 @@ mod view;
 use std::fmt;
 use std::time::Duration;
 
-pub use active::Span;
+pub use active::FaultSpan;
 use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 pub use faults::attack::AttackSpec;
@@ -47,7 +47,7 @@ pub use faults::partition::Partition;
 pub use faults::target::Target;
 pub use faults::{Fault, KillSignal, args};
 pub use file::{
-    ClientKind, ClusterSpec, Expectations, MAX_CLIENTS, Replay, ReplayedFault, Scenario, Workload,
+    ClientKind, ClusterSpec, Expectations, MAX_CLIENTS, ReplaySection, ReplayedFault, Scenario, Workload,
 };
 pub use script::{Engine, Next, Script};
 use serde::Serialize;

@@ -10,9 +10,10 @@ use consensusctl_core::{AttackKind, FaultModel, MessageKind, NodeId};
 use crate::active::ActiveFaults;
 use crate::faults::list;
 use crate::random::RandomArgs;
-use crate::step::{Condition, Context, Instruction, Step, Unclear, is_in_name};
+use crate::step::{Instruction, ScriptStep, StepContext, Unclear, WaitCondition, is_in_name};
 use crate::{
-    Action, AttackSpec, ClientKind, Failure, Fault, Invalid, Mistake, Process, Result, Scenario, Span, View,
+    Action, AttackSpec, ClientKind, Failure, Fault, FaultSpan, Invalid, Mistake, Process, Result, Scenario,
+    View,
 };
 
 /// The stream of a seed that random faults use. The simulator's own streams have lower numbers.
@@ -83,7 +84,7 @@ pub enum Next {
 #[derive(Debug)]
 pub struct Script {
     engine: Engine,
-    steps: Vec<Step>,
+    steps: Vec<ScriptStep>,
     /// How many of the steps have begun.
     begun: usize,
     /// The steps into which the current step has expanded.
@@ -94,7 +95,7 @@ pub struct Script {
     last_leader: Option<NodeId>,
     actions: VecDeque<Action>,
     /// The condition that the script waits for, when the wait began, and the wait's timeout.
-    waiting: Option<(Condition, Duration, Duration)>,
+    waiting: Option<(WaitCondition, Duration, Duration)>,
     /// The current step `random`, and when it ends.
     random: Option<(RandomArgs, Duration)>,
     rng: Rng,
@@ -110,7 +111,10 @@ impl Script {
         let mut steps = scenario.steps.clone();
         if !scenario.expect.convicted.is_empty() {
             let line = scenario.at("convicted", Invalid::new("")).line;
-            steps.push(Step { line, text: format!("wait convicted {}", list(&scenario.expect.convicted)) });
+            steps.push(ScriptStep {
+                line,
+                text: format!("wait convicted {}", list(&scenario.expect.convicted)),
+            });
         }
         let mut faults = ActiveFaults::default();
         let ids = scenario.cluster.malicious.keys().copied().collect();
@@ -147,7 +151,7 @@ impl Script {
             if let Some((condition, since, limit)) =
                 self.waiting.take_if(|(condition, ..)| !condition.holds(view))
             {
-                if view.now > since + limit && !matches!(condition, Condition::Time(_)) {
+                if view.now > since + limit && !matches!(condition, WaitCondition::Time(_)) {
                     let found = format!("not within {limit:?}: {}", condition.found(view));
                     return Err(Failure::new(condition.to_string(), found));
                 }
@@ -170,7 +174,7 @@ impl Script {
                 Ok(instruction) => self.begin(instruction, view),
                 Err(Unclear::NoLeader(limit)) => {
                     self.expansion.push_front(text);
-                    self.waiting = Some((Condition::Reference, view.now, limit));
+                    self.waiting = Some((WaitCondition::Reference, view.now, limit));
                     return Ok(Next::Wait);
                 }
                 Err(Unclear::Invalid(why)) => return Err(Failure::new("the step is possible", why)),
@@ -180,7 +184,7 @@ impl Script {
 
     /// The total of acknowledged writes that the script waits for. Until then, only its time limits depend on the view.
     pub fn awaited_writes(&self) -> Option<u64> {
-        if let Some((Condition::Writes(before, more), ..)) = self.waiting {
+        if let Some((WaitCondition::Writes(before, more), ..)) = self.waiting {
             Some(before + more)
         } else {
             None
@@ -189,12 +193,13 @@ impl Script {
 
     /// The current step, with its line.
     pub fn step(&self) -> Option<String> {
-        let Step { line, text } = self.steps.get(self.begun.checked_sub(1)?).filter(|_| !self.is_healed)?;
+        let ScriptStep { line, text } =
+            self.steps.get(self.begun.checked_sub(1)?).filter(|_| !self.is_healed)?;
         Some(format!("line {line}: {text}"))
     }
 
     /// All faults so far, with their durations.
-    pub fn into_spans(self, now: Duration) -> Vec<Span> {
+    pub fn into_spans(self, now: Duration) -> Vec<FaultSpan> {
         self.faults.into_spans(now)
     }
 
@@ -246,7 +251,7 @@ impl Script {
             };
             text.extend([self.variables.get(name).ok_or_else(unknown)?, rest]);
         }
-        Context { view, engine: &self.engine, last_leader: &mut self.last_leader }.evaluate(&text)
+        StepContext { view, engine: &self.engine, last_leader: &mut self.last_leader }.evaluate(&text)
     }
 
     fn begin(&mut self, instruction: Instruction, view: &View) {
@@ -387,12 +392,12 @@ impl Scenario {
             }
             Ok(())
         };
-        let last = self.expect.available_within.map(|_| Step {
+        let last = self.expect.available_within.map(|_| ScriptStep {
             line: self.at("available_within", Invalid::new("")).line,
             text: "wait 1 write".to_owned(),
         });
         script.steps.extend(last);
-        while let Some(Step { line, text }) = script.steps.get(script.begun).cloned() {
+        while let Some(ScriptStep { line, text }) = script.steps.get(script.begun).cloned() {
             script.begun += 1;
             script.expansion.push_back(text);
             while let Some(text) = script.expansion.pop_front() {
@@ -405,7 +410,7 @@ impl Scenario {
 
 /// Refuses a condition that can never be seen to hold.
 fn check_condition(
-    condition: &Condition,
+    condition: &WaitCondition,
     engine: &Engine,
     clients: &BTreeMap<ClientKind, u64>,
 ) -> Result<()> {
@@ -415,11 +420,13 @@ fn check_condition(
             .hint(format!("set `{what}` in [workload]")))
     };
     match condition {
-        Condition::Writes(..) if !has(ClientKind::Writes) && !has(ClientKind::Transactions) => {
+        WaitCondition::Writes(..) if !has(ClientKind::Writes) && !has(ClientKind::Transactions) => {
             lacks("writes")
         }
-        Condition::Locks(..) if !has(ClientKind::Locks) => lacks("locks"),
-        Condition::Candidate | Condition::Snapshot(_) | Condition::Failed(_) if !engine.has_details => {
+        WaitCondition::Locks(..) if !has(ClientKind::Locks) => lacks("locks"),
+        WaitCondition::Candidate | WaitCondition::Snapshot(_) | WaitCondition::Failed(_)
+            if !engine.has_details =>
+        {
             Err(Invalid::new(format!("{} does not report this", engine.name)))
         }
         _ => Ok(()),

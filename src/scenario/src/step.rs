@@ -29,14 +29,14 @@ const CONDITIONS: &str = "wait for a time such as `2s`, or for `N writes`, `N lo
 
 /// A line of a script.
 #[derive(Clone, Debug)]
-pub(crate) struct Step {
+pub(crate) struct ScriptStep {
     /// The step's line in the file.
     pub(crate) line: usize,
     /// The step's text without a comment. Variables are not replaced yet.
     pub(crate) text: String,
 }
 
-impl Step {
+impl ScriptStep {
     /// Splits a script that begins in line `first`, and checks that each loop has its `end`.
     pub(crate) fn parse_all(script: &str, first: usize) -> Result<Vec<Self>, Mistake> {
         let mut steps = Vec::new();
@@ -81,7 +81,7 @@ pub(crate) enum Instruction {
     Do(Vec<Action>),
     Heal,
     /// Waits for a condition, at most for this long.
-    Wait(Condition, Duration),
+    Wait(WaitCondition, Duration),
     Let(String, String),
     /// Runs the steps up to the `end` once for each value of a variable.
     Loop(String, Vec<String>),
@@ -105,7 +105,7 @@ impl From<Invalid> for Unclear {
 /// The steps that have options.
 #[derive(Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
-enum Command {
+enum StepCommand {
     Kill(KillArgs),
     Pause(TargetArgs),
     Resume(TargetArgs),
@@ -143,7 +143,7 @@ enum ClusterCommand {
 }
 
 /// The state that is needed to evaluate a step.
-pub(crate) struct Context<'a> {
+pub(crate) struct StepContext<'a> {
     pub(crate) view: &'a View,
     pub(crate) engine: &'a Engine,
     /// The node that `leader` stood for the last time.
@@ -155,8 +155,8 @@ impl Engine {
     /// their roles.
     pub fn parse_faults(&self, words: &[&str], nodes: u64) -> Result<Vec<Fault>> {
         let view = View { leader: None, ..View::of_idle(nodes, NodeId(1)) };
-        let mut context = Context { view: &view, engine: self, last_leader: &mut None };
-        let command = Command::try_parse_from(words).map_err(|error| of_clap(&error, words))?;
+        let mut context = StepContext { view: &view, engine: self, last_leader: &mut None };
+        let command = StepCommand::try_parse_from(words).map_err(|error| of_clap(&error, words))?;
         let no_fault = || Invalid::new(format!("`{}` is not a fault", words.join(" ")));
         let fault = |action| if let Action::Fault(fault) = action { Ok(fault) } else { Err(no_fault()) };
         match context.command(command) {
@@ -168,7 +168,7 @@ impl Engine {
     }
 }
 
-impl Context<'_> {
+impl StepContext<'_> {
     /// The meaning of a step whose variables have been replaced.
     pub(crate) fn evaluate(&mut self, text: &str) -> Result<Instruction, Unclear> {
         let words: Vec<&str> = text.split_whitespace().collect();
@@ -183,7 +183,7 @@ impl Context<'_> {
                 }
             }
             ["wait", ref condition @ ..] => Instruction::Wait(self.condition(condition)?, STEP_TIMEOUT),
-            ["at", time] => Instruction::Wait(Condition::Time(duration(time)?), STEP_TIMEOUT),
+            ["at", time] => Instruction::Wait(WaitCondition::Time(duration(time)?), STEP_TIMEOUT),
             ["at", ..] => return usage("at TIME"),
             ["let", name, "=", ref nodes @ ..] => Instruction::Let(variable(name)?, list(self.nodes(nodes)?)),
             ["let", ..] => return usage("let NAME = NODES"),
@@ -223,19 +223,23 @@ impl Context<'_> {
             ["run", ref routine @ ..] => {
                 act(Action::Run(routine.iter().map(|word| (*word).to_owned()).collect()))
             }
-            _ => self.command(Command::try_parse_from(&words).map_err(|error| of_clap(&error, &words))?)?,
+            _ => {
+                self.command(StepCommand::try_parse_from(&words).map_err(|error| of_clap(&error, &words))?)?
+            }
         })
     }
 
-    fn command(&mut self, command: Command) -> Result<Instruction, Unclear> {
+    fn command(&mut self, command: StepCommand) -> Result<Instruction, Unclear> {
         let fault = match command {
-            Command::Heal => return Ok(Instruction::Heal),
-            Command::Random(args) if args.lasts.max(args.every) > MAX_TIME => return Err(too_long().into()),
-            Command::Random(args) => return Ok(Instruction::Random(args)),
-            Command::Cluster(ClusterCommand::Scale { nodes }) => {
+            StepCommand::Heal => return Ok(Instruction::Heal),
+            StepCommand::Random(args) if args.lasts.max(args.every) > MAX_TIME => {
+                return Err(too_long().into());
+            }
+            StepCommand::Random(args) => return Ok(Instruction::Random(args)),
+            StepCommand::Cluster(ClusterCommand::Scale { nodes }) => {
                 return Ok(Instruction::Do(vec![Action::Scale(nodes)]));
             }
-            Command::Link(LinkCommand::Set(args)) => {
+            StepCommand::Link(LinkCommand::Set(args)) => {
                 let faults = args.faults(&self.set(&args.from)?, &self.set(&args.to)?);
                 let kinds: Vec<&str> = self.engine.message_kinds.iter().map(|kind| kind.name).collect();
                 faults
@@ -243,27 +247,31 @@ impl Context<'_> {
                     .try_for_each(|fault| fault.check(&self.engine.name, &kinds, &self.view.ids()))?;
                 return Ok(Instruction::Do(faults.into_iter().map(Fault::Link).map(Action::Fault).collect()));
             }
-            Command::Link(LinkCommand::Heal) => Fault::HealLinks,
-            Command::Kill(args) => Fault::Kill { ids: self.set(&args.nodes.targets())?, signal: args.signal },
-            Command::Pause(args) => Fault::Pause { ids: self.set(&args.targets())? },
-            Command::Resume(args) => Fault::Resume { ids: self.set(&args.targets())? },
-            Command::Disk(args) => Fault::Disk { ids: self.set(&args.nodes.targets())?, fault: args.fault() },
-            Command::Partition(args) if args.is_show() => {
+            StepCommand::Link(LinkCommand::Heal) => Fault::HealLinks,
+            StepCommand::Kill(args) => {
+                Fault::Kill { ids: self.set(&args.nodes.targets())?, signal: args.signal }
+            }
+            StepCommand::Pause(args) => Fault::Pause { ids: self.set(&args.targets())? },
+            StepCommand::Resume(args) => Fault::Resume { ids: self.set(&args.targets())? },
+            StepCommand::Disk(args) => {
+                Fault::Disk { ids: self.set(&args.nodes.targets())?, fault: args.fault() }
+            }
+            StepCommand::Partition(args) if args.is_show() => {
                 return Err(Invalid::new("a scenario shows nothing").into());
             }
-            Command::Partition(args) => {
+            StepCommand::Partition(args) => {
                 let groups =
                     args.targets()?.iter().map(|targets| self.set(targets)).collect::<Result<_, _>>()?;
                 Fault::Partition(args.partition(&self.view.ids(), groups)?)
             }
-            Command::Cluster(ClusterCommand::Restart(args)) => {
+            StepCommand::Cluster(ClusterCommand::Restart(args)) => {
                 Fault::Restart { ids: self.set(&args.targets.concat())?, rolling: args.rolling }
             }
-            Command::Byzantine(ByzantineCommand::Set(args)) => {
+            StepCommand::Byzantine(ByzantineCommand::Set(args)) => {
                 self.engine.check_attack(&args.attack())?;
                 Fault::SetAttack { ids: self.set(&args.nodes)?, attack: Some(args.attack()) }
             }
-            Command::Byzantine(ByzantineCommand::Clear(args)) => {
+            StepCommand::Byzantine(ByzantineCommand::Clear(args)) => {
                 self.engine.needs_attacks()?;
                 Fault::SetAttack { ids: self.set(&args.targets())?, attack: None }
             }
@@ -271,29 +279,29 @@ impl Context<'_> {
         Ok(Instruction::Do(vec![Action::Fault(fault)]))
     }
 
-    fn condition(&mut self, words: &[&str]) -> Result<Condition, Unclear> {
+    fn condition(&mut self, words: &[&str]) -> Result<WaitCondition, Unclear> {
         let view = self.view;
         let reference = view.reference.and_then(|id| view.status(id)).ok_or(Unclear::NoLeader(STEP_TIMEOUT));
         Ok(match *words.strip_prefix(&["--until"]).unwrap_or(words) {
-            [count, "write" | "writes"] => Condition::Writes(view.writes.count, number(count)?),
-            [count, "lock" | "locks"] => Condition::Locks(view.locks, number(count)?),
-            ["leader" | "primary"] => Condition::Leader(Vec::new()),
+            [count, "write" | "writes"] => WaitCondition::Writes(view.writes.count, number(count)?),
+            [count, "lock" | "locks"] => WaitCondition::Locks(view.locks, number(count)?),
+            ["leader" | "primary"] => WaitCondition::Leader(Vec::new()),
             ["new", "leader" | "primary"] => {
-                Condition::Leader(self.last_leader.or(view.leader).into_iter().collect())
+                WaitCondition::Leader(self.last_leader.or(view.leader).into_iter().collect())
             }
-            ["leader" | "primary", "except", ref nodes @ ..] => Condition::Leader(self.nodes(nodes)?),
-            ["candidate"] => Condition::Candidate,
-            ["agreement"] => Condition::Agreement,
-            ["healthy"] => Condition::Healthy,
-            ["snapshot"] => Condition::Snapshot(reference?.last),
-            ["caught-up", ref nodes @ ..] => Condition::CaughtUp(self.nodes(nodes)?, reference?.applied),
-            ["failed", ref nodes @ ..] => Condition::Failed(self.nodes(nodes)?),
+            ["leader" | "primary", "except", ref nodes @ ..] => WaitCondition::Leader(self.nodes(nodes)?),
+            ["candidate"] => WaitCondition::Candidate,
+            ["agreement"] => WaitCondition::Agreement,
+            ["healthy"] => WaitCondition::Healthy,
+            ["snapshot"] => WaitCondition::Snapshot(reference?.last),
+            ["caught-up", ref nodes @ ..] => WaitCondition::CaughtUp(self.nodes(nodes)?, reference?.applied),
+            ["failed", ref nodes @ ..] => WaitCondition::Failed(self.nodes(nodes)?),
             ["convicted", ref nodes @ ..] => {
                 self.engine.needs_attacks()?;
-                Condition::Convicted(self.nodes(nodes)?)
+                WaitCondition::Convicted(self.nodes(nodes)?)
             }
             [time] if time.starts_with(|c: char| c.is_ascii_digit()) => {
-                Condition::Time(view.now + duration(time)?)
+                WaitCondition::Time(view.now + duration(time)?)
             }
             _ => {
                 return Err(Invalid::new(format!("cannot wait for `{}`", words.join(" ")))
@@ -349,7 +357,7 @@ impl Context<'_> {
 /// The first paragraph of the parser's error. The rest is about its help, which a file does not have.
 fn of_clap(error: &clap::Error, words: &[&str]) -> Invalid {
     let first = words.first().copied().unwrap_or_default();
-    if !Command::has_subcommand(first) {
+    if !StepCommand::has_subcommand(first) {
         return Invalid::new(format!("there is no step `{first}`")).hint(STEPS);
     }
     let text = error.to_string();
@@ -386,7 +394,7 @@ fn variable(name: &str) -> Result<String> {
 
 /// What a step waits for. It is displayed as a statement.
 #[derive(Debug)]
-pub(crate) enum Condition {
+pub(crate) enum WaitCondition {
     /// The given time has passed since the script began.
     Time(Duration),
     /// Enough writes are acknowledged. The fields are the count when the wait began, and how many more are needed.
@@ -408,7 +416,7 @@ pub(crate) enum Condition {
     Convicted(Vec<NodeId>),
 }
 
-impl Condition {
+impl WaitCondition {
     pub(crate) fn holds(&self, view: &View) -> bool {
         let statuses = || view.nodes.iter().map(|node| node.status.as_ref());
         let in_role = |role| statuses().flatten().filter(|status| status.role == role).count();
@@ -449,7 +457,7 @@ impl Condition {
     }
 }
 
-impl fmt::Display for Condition {
+impl fmt::Display for WaitCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Time(time) => write!(f, "{time:?} have passed"),

@@ -8,7 +8,7 @@
 //! the simulated code is the code of real nodes. The disk ([`consensusctl_wal::FaultyDisk`]) loses and tears data and
 //! fails, and the network and the clocks do everything that they may do.
 //!
-//! Equal [`RunOptions`] give exactly equal runs, on any machine and with any number of jobs. A [`Report`] contains a
+//! Equal [`RunOptions`] give exactly equal runs, on any machine and with any number of jobs. A [`RunReport`] contains a
 //! digest of everything that happened.
 //!
 //! ```
@@ -88,16 +88,16 @@ mod workload;
 mod world;
 
 pub use coverage::Coverage;
-pub use exhaustive::cluster::{Action, Place, Reaction, SteppedCluster};
+pub use exhaustive::cluster::{NodeAction, Place, Reaction, SteppedCluster};
 pub use exhaustive::{Bounds, Counterexample, Explored};
 pub use faults::{Fault, FaultMix};
 pub use nemesis::schedule::{Injection, Target};
-pub use run::{Failure, Report, RunOptions};
+pub use run::{Failure, RunOptions, RunReport};
 pub use search::causality::{Chance, Chances, MOST_RUNS, analyze_causality};
 pub use search::shrink::{Shrunk, shrink};
 pub use search::sweep::{Sweep, SweepReport, sweep};
 pub use session::link::Link;
-pub use session::{Answer, Session};
+pub use session::{Session, UserAnswer};
 pub use simulator::Simulator;
 pub use stats::Stats;
 pub use trace::Tracing;

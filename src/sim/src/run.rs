@@ -110,7 +110,7 @@ impl RunOptions {
 
     /// The options of one run of a sweep.
     #[must_use]
-    pub fn of(&self, report: &Report) -> Self {
+    pub fn of(&self, report: &RunReport) -> Self {
         Self { seed: report.seed, variant: report.variant, ..self.clone() }
     }
 
@@ -171,7 +171,7 @@ impl RunOptions {
 
 /// The result of a run.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub struct RunReport {
     /// The value of [`RunOptions::seed`].
     pub seed: u64,
     /// The value of [`RunOptions::variant`].
@@ -231,7 +231,7 @@ pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
 }
 
 /// Runs one seed.
-pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> Report {
+pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> RunReport {
     let mut world = World::<P, W>::new(options.clone(), Trace::new(options.tracing));
     let planned = world.plan.schedule.clone();
     Probe::set_recording(true);
@@ -246,9 +246,9 @@ pub(crate) fn report<P: Simulated, W: Workload>(
     mut world: World<P, W>,
     mut planned: Vec<Injection>,
     ended: CheckResult,
-) -> Report {
+) -> RunReport {
     planned.retain(|injection| injection.at <= world.now);
-    let mut report = Report {
+    let mut report = RunReport {
         seed: world.plan.options.seed,
         variant: world.plan.options.variant,
         participants: world.plan.participants.clone(),

@@ -8,7 +8,7 @@ use consensusctl_scenario::{Invalid, Mistake, Scenario};
 
 use crate::exhaustive::{Bounds, Explored, explore};
 use crate::nemesis::script;
-use crate::run::{Report, RunOptions, probes, run};
+use crate::run::{RunOptions, RunReport, probes, run};
 use crate::search::replay;
 use crate::session::{self, link::Link};
 use crate::workload::kv::Kv;
@@ -19,13 +19,13 @@ use crate::world::participants::check_adversaries;
 type Adversaries = [(NodeId, String)];
 
 /// A callback that gets each result of an exhaustive search, and says whether the search should go on.
-type Progress<'a> = &'a mut dyn FnMut(&Explored) -> bool;
+type OnResult<'a> = &'a mut dyn FnMut(&Explored) -> bool;
 
 /// Runs one protocol with one state machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Simulator {
-    run: fn(&RunOptions) -> Report,
-    explore: fn(Bounds, Progress<'_>) -> Vec<Explored>,
+    run: fn(&RunOptions) -> RunReport,
+    explore: fn(Bounds, OnResult<'_>) -> Vec<Explored>,
     probes: fn() -> Vec<&'static Probe>,
     check_adversaries: fn(&Adversaries, Option<usize>) -> Result<(), String>,
     options_for: fn(&Scenario, &[&'static Probe]) -> Result<RunOptions, Mistake>,
@@ -71,13 +71,13 @@ impl Simulator {
     }
 
     /// Runs one seed.
-    pub fn run(self, options: &RunOptions) -> Report {
+    pub fn run(self, options: &RunOptions) -> RunReport {
         (self.run)(options)
     }
 
     /// Checks all runs of the protocol's small cases, with more and more deviations from the plain schedule, until one
     /// fails. Returns the last result of each case.
-    pub fn explore(self, bounds: Bounds, progress: Progress<'_>) -> Vec<Explored> {
+    pub fn explore(self, bounds: Bounds, progress: OnResult<'_>) -> Vec<Explored> {
         (self.explore)(bounds, progress)
     }
 

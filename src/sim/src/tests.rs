@@ -16,7 +16,7 @@ fn short(seed: u64) -> RunOptions {
     RunOptions { seed, time_us: 15_000_000, ..RunOptions::default() }
 }
 
-fn passes(options: &RunOptions) -> Report {
+fn passes(options: &RunOptions) -> RunReport {
     let report = Simulator::of::<Raft>().run(options);
     let failure = report.failure.as_ref().map(|failure| format!("{}: {}", failure.invariant, failure.detail));
     assert_eq!((failure, report.unknown.clone()), (None, None), "{}", options.command("raft"));
@@ -78,7 +78,7 @@ fn a_variant_has_the_same_cluster_and_faults() {
     let varied = passes(&RunOptions { variant: 1, ..short(2) });
     assert_eq!(plain.participants, varied.participants);
     // Who is hit may depend on who leads at that time.
-    let faults = |report: &Report| -> Vec<_> {
+    let faults = |report: &RunReport| -> Vec<_> {
         report.schedule.iter().map(|injection| (injection.at, injection.lasts, injection.fault)).collect()
     };
     assert_eq!(faults(&plain), faults(&varied));
@@ -127,7 +127,7 @@ fn with_adversaries(seed: u64, adversaries: &[(u64, &str)]) -> RunOptions {
     RunOptions { malicious: Some(malicious), time_us: 10_000_000, ..short(seed) }
 }
 
-fn pbft_passes(options: &RunOptions) -> Report {
+fn pbft_passes(options: &RunOptions) -> RunReport {
     let report = Simulator::of::<Pbft>().run(options);
     let failure = report.failure.as_ref().map(|failure| format!("{}: {}", failure.invariant, failure.detail));
     assert_eq!(failure, None, "{} ({})", options.command("pbft"), report.participants);

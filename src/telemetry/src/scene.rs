@@ -13,8 +13,7 @@ use consensusctl_core::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::status::Totals;
-use crate::Standing;
+use super::status::{Standing, Totals};
 
 /// What the page needs to know about a protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -74,7 +74,7 @@ mod snapshot;
 mod tools;
 
 pub use directory::peer_markers::{PeerMarkers, SignedMarker};
-pub use directory::rollback_marker::{Lineage, RollbackMarker, Run};
+pub use directory::rollback_marker::{IncarnationStart, Lineage, RollbackMarker};
 pub use directory::small_file::final_name;
 pub use directory::spent_key::{is_spent, mark_spent};
 pub use directory::{DataDir, holds_data, read_identity};
@@ -87,17 +87,17 @@ pub use log::prepare::{Preparation, Prepared};
 pub use log::reader::LogReader;
 pub use log::recovery::{Opened, TornTail};
 pub use log::segment::FORMAT;
-pub use log::{Counters, Wal};
+pub use log::{LogCounters, Wal};
 pub use options::WalOptions;
 pub use snapshot::{SnapshotReader, SnapshotWriter, Snapshots};
 pub use tools::clean::{DataDirContents, DataDirFile, clean, in_use, list_data_dir};
 pub use tools::inspect::{
-    BatchReport, BatchState, Entry, Inspection, RecordReport, Render, SegmentReport, inspect,
+    BatchReport, BatchState, InspectOptions, InspectedEntry, RecordReport, Render, SegmentReport, inspect,
 };
 pub use tools::owners::{directory_owner, file_owners, small_file_owner};
 pub use tools::repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
 pub use tools::restoring::{is_partly_restored, restore_into, restored_from};
-pub use tools::verify::{Report, SnapshotReport, verify, verify_as};
+pub use tools::verify::{DirectoryReport, SnapshotReport, verify, verify_as};
 #[cfg(unix)]
 pub use {directory::bytes_on_disk, directory::small_file::replace_file, disk::RealDisk};
 

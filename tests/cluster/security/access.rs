@@ -12,7 +12,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use consensusctl_client::proto::pb::etcdserverpb::SnapshotRequest;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use consensusctl_client::proto::pb::session::SummarizeResponse;
-use consensusctl_coordination::Summary;
+use consensusctl_coordination::ReadSummary;
 use consensusctl_core::{Encode as _, NodeId};
 use consensusctl_kv::{
     Alarm, AlarmKind, AlarmOp, AuthOp, BACKUP_ROLE, CompactionRequest, DeleteRangeRequest, KeyRange, KvError,
@@ -224,7 +224,7 @@ impl Principal {
                 // A gateway.
                 Err(status) if status.code() == tonic::Code::Unimplemented => return None,
                 answer => answer.map(|SummarizeResponse { summary, .. }| {
-                    let is_it = |error: &KvError| Summary::of(Err(*error), 1000).to_bytes() == summary;
+                    let is_it = |error: &KvError| ReadSummary::of(Err(*error), 1000).to_bytes() == summary;
                     KvError::ALL.into_iter().find(is_it).map(|error| error.to_string()).unwrap_or_default()
                 }),
             }

@@ -13,7 +13,7 @@ use consensusctl_core::{
 use consensusctl_engine::{Backup, BackupOrigin, write_backup};
 use consensusctl_kv::{RangeRequest, Store};
 use consensusctl_wal::{
-    Crash, DataDir, Disk as _, FaultyDisk, Identity, Inspection, OpenMode, Wal, WalOptions, inspect,
+    Crash, DataDir, Disk as _, FaultyDisk, Identity, InspectOptions, OpenMode, Wal, WalOptions, inspect,
     read_as_far_as_possible, verify,
 };
 
@@ -88,7 +88,7 @@ pub(crate) fn log(input: &[u8]) -> bool {
         write(&disk, &format!("wal/{id:016x}.wal"), &segment);
     }
     let before = files(&disk, "wal");
-    let inspection = Inspection { from: Lsn::ZERO, render: Some(&|record| record.len().to_string()) };
+    let inspection = InspectOptions { from: Lsn::ZERO, render: Some(&|record| record.len().to_string()) };
     let _ = inspect(&disk, DIR.as_ref(), &inspection, &mut drop);
     let _ = (verify(&disk, DIR.as_ref()), read_as_far_as_possible(&disk, DIR.as_ref()));
     let Ok((mut wal, found)) = data_dir(&disk).open_wal() else {

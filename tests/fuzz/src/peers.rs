@@ -10,7 +10,7 @@ use consensusctl_core::simulation::Simulated;
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{FaultModel, NodeId, Signature};
 use consensusctl_raft::{self as raft, Raft};
-use consensusctl_sim::{Action, Place, Reaction, SteppedCluster};
+use consensusctl_sim::{NodeAction, Place, Reaction, SteppedCluster};
 
 use crate::{find, join, split};
 
@@ -19,8 +19,14 @@ pub(crate) const LIAR: NodeId = NodeId(1);
 /// The most messages that may follow from one instruction.
 const MOST_MESSAGES: usize = 10_000;
 
-const ACTIONS: [Action; 6] =
-    [Action::Timer, Action::Propose, Action::Read, Action::Resign, Action::Crash, Action::Remove(NodeId(3))];
+const ACTIONS: [NodeAction; 6] = [
+    NodeAction::Timer,
+    NodeAction::Propose,
+    NodeAction::Read,
+    NodeAction::Resign,
+    NodeAction::Crash,
+    NodeAction::Remove(NodeId(3)),
+];
 
 /// A protocol that the fuzzer can take part in.
 pub(crate) trait Fuzzed: Simulated {
@@ -132,7 +138,7 @@ impl<P: Fuzzed> Network<P> {
             self.queue.extend((from != LIAR).then_some((from, to, message)));
         }
         if reaction.needs_sync {
-            let reaction = self.cluster.act(place, Action::Sync).unwrap();
+            let reaction = self.cluster.act(place, NodeAction::Sync).unwrap();
             self.react(place, reaction);
         }
     }

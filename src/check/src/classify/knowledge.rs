@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_kv::KeyRange;
 
-use super::run::{Place, Run};
+use super::run::{ClassifiedHistory, Place};
 use crate::evidence::{Footprint, Observation, Observations};
 
 /// A key that a reply shows with a revision whose writer is not known.
@@ -48,7 +48,7 @@ pub(crate) struct Knowledge {
 }
 
 impl Knowledge {
-    pub(crate) fn new(run: &Run<'_>) -> Self {
+    pub(crate) fn new(run: &ClassifiedHistory<'_>) -> Self {
         let last = run.writers.keys().chain(run.readers.keys()).copied().max().unwrap_or(1);
         let mut knowledge = Self {
             gaps: (2..=last).filter(|revision| !run.writers.contains_key(revision)).collect(),
@@ -159,7 +159,7 @@ impl Knowledge {
         self.candidates.get(&gap).map_or(&[], Vec::as_slice)
     }
 
-    fn find_candidates(&mut self, run: &Run<'_>) {
+    fn find_candidates(&mut self, run: &ClassifiedHistory<'_>) {
         let returned = returned(run, &self.gaps);
         let mut all = BTreeMap::new();
         for (&gap, &returned) in &returned {
@@ -226,7 +226,7 @@ fn reserve(candidates: &mut BTreeMap<i64, Vec<usize>>) {
 
 /// For each gap, the first return of an operation that saw the gap or a later revision. The gap's writer was called
 /// before that return.
-fn returned(run: &Run<'_>, gaps: &BTreeSet<i64>) -> BTreeMap<i64, u64> {
+fn returned(run: &ClassifiedHistory<'_>, gaps: &BTreeSet<i64>) -> BTreeMap<i64, u64> {
     let mut seen: Vec<(i64, u64)> =
         run.ops.iter().filter_map(|op| Some((op.place.revision()?, op.completed))).collect();
     seen.sort_unstable();

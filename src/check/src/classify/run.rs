@@ -49,7 +49,7 @@ pub(crate) struct PlacedOp<'a> {
 
 /// A history whose operations are classified.
 #[derive(Debug)]
-pub(crate) struct Run<'a> {
+pub(crate) struct ClassifiedHistory<'a> {
     /// All operations, in the order of their calls, and the ends of leases.
     pub(crate) ops: Vec<PlacedOp<'a>>,
     pub(crate) ends: &'a LeaseEnds,
@@ -59,7 +59,7 @@ pub(crate) struct Run<'a> {
     pub(crate) readers: BTreeMap<i64, Vec<usize>>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> ClassifiedHistory<'a> {
     /// Classifies a history. Returns a verdict if the history contradicts itself before anything is replayed.
     pub(crate) fn new(history: &'a History, ends: &'a LeaseEnds) -> Result<Self, Verdict> {
         let mut ops: Vec<_> = history.operations.iter().chain(&ends.operations).map(classify).collect();

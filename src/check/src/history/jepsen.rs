@@ -34,7 +34,7 @@ const REGISTER: &str = "register";
 const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
 
 /// An invocation or a completion by a client.
-struct Event<'a> {
+struct JepsenEvent<'a> {
     line: usize,
     process: u64,
     /// Jepsen's `:type`, without its colon.
@@ -188,7 +188,7 @@ impl Pairing {
             (Some(process), _) => {
                 let value = field("value").unwrap_or(&nil);
                 let has_error = field("error").is_some_and(|error| *error != nil);
-                self.add(&Event { line, process, kind, function, value, has_error, time })
+                self.add(&JepsenEvent { line, process, kind, function, value, has_error, time })
             }
             (None, Some(Edn::Key(_))) => {
                 self.add_nemesis(line, time, function);
@@ -222,7 +222,7 @@ impl Pairing {
         }
         let (value, error) = parse(line, rest)?;
         let has_error = !error.trim().is_empty();
-        self.add(&Event { line, process, kind, function, value: &value, has_error, time: None })
+        self.add(&JepsenEvent { line, process, kind, function, value: &value, has_error, time: None })
     }
 
     /// The time of the next event, which is always later than the last. An event without a time uses its line number.
@@ -236,7 +236,7 @@ impl Pairing {
         self.nemesis.push((at, function.to_owned()));
     }
 
-    fn add(&mut self, event: &Event<'_>) -> Result<(), FormatError> {
+    fn add(&mut self, event: &JepsenEvent<'_>) -> Result<(), FormatError> {
         let line = event.line;
         let client = event.process;
         let now = self.advance(line, event.time);
@@ -290,14 +290,14 @@ fn content(value: &Edn<'_>) -> Result<Option<Bytes>, String> {
 }
 
 /// The register of an event, and its own value. With independent registers, the value is `[key value]`.
-fn register_of<'a>(event: &Event<'a>) -> Result<(Bytes, &'a Edn<'a>), String> {
+fn register_of<'a>(event: &JepsenEvent<'a>) -> Result<(Bytes, &'a Edn<'a>), String> {
     match pair(event.value).filter(|(_, own)| event.function != "cas" || pair(own).is_some()) {
         Some((key, own)) => Ok((content(key)?.ok_or("the key of a register cannot be nil")?, own)),
         None => Ok((REGISTER.into(), event.value)),
     }
 }
 
-fn request(event: &Event<'_>) -> Result<Op, String> {
+fn request(event: &JepsenEvent<'_>) -> Result<Op, String> {
     if !["read", "write", "cas"].contains(&event.function) {
         return Err(format!(
             "only :read, :write and :cas can be checked, not :{}",
@@ -322,7 +322,7 @@ fn request(event: &Event<'_>) -> Result<Op, String> {
 
 /// The outcome of an operation, according to the event that completes it. As in Porcupine, a compare-and-set that fails
 /// without an error has found another value.
-fn outcome(op: &Op, event: &Event<'_>) -> Result<CallOutcome, String> {
+fn outcome(op: &Op, event: &JepsenEvent<'_>) -> Result<CallOutcome, String> {
     let swapped = |succeeded| Response::Txn(TxnResponse { succeeded, ..TxnResponse::default() });
     // A failure may also show its error in place of its value.
     let has_error = event.has_error || matches!(event.value, Edn::Key(_) | Edn::Str(_));

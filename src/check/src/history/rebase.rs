@@ -12,7 +12,7 @@ use crate::evidence::wrote;
 
 /// What a revision means where it appears.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum RevisionUse {
     /// The revision changed one of the history's keys.
     Change,
     /// The revision stands for all changes up to and including itself.
@@ -24,7 +24,7 @@ enum Role {
 }
 
 /// A function that is called with each revision of a history.
-struct Visitor<'a>(&'a mut dyn FnMut(&mut i64, Role));
+struct Visitor<'a>(&'a mut dyn FnMut(&mut i64, RevisionUse));
 
 impl History {
     /// Turns a history that was recorded under a fresh key prefix, in a store that has other keys and other clients, into
@@ -38,15 +38,15 @@ impl History {
     /// and the outcome of a compaction becomes unknown.
     pub fn rebase(&mut self, revisions: &BTreeSet<i64>) {
         let mut changes = revisions.clone();
-        Visitor(&mut |revision, role| changes.extend((role == Role::Change).then_some(*revision)))
+        Visitor(&mut |revision, role| changes.extend((role == RevisionUse::Change).then_some(*revision)))
             .history(self);
         let changes = Vec::from_iter(changes);
         Visitor(&mut |revision, role| {
             *revision = match (changes.binary_search(revision), role) {
-                (Ok(earlier), _) | (Err(earlier), Role::From) => 2 + earlier as i64,
-                (Err(earlier), Role::Change | Role::Through) => 1 + earlier as i64,
+                (Ok(earlier), _) | (Err(earlier), RevisionUse::From) => 2 + earlier as i64,
+                (Err(earlier), RevisionUse::Change | RevisionUse::Through) => 1 + earlier as i64,
                 // No key has this revision either.
-                (Err(_), Role::Exactly) => 1,
+                (Err(_), RevisionUse::Exactly) => 1,
             };
         })
         .history(self);
@@ -70,7 +70,7 @@ impl History {
 impl Visitor<'_> {
     /// Calls the function with a revision. Skips zero and negative numbers, which stand for no revision or for the
     /// current revision.
-    fn visit(&mut self, revision: &mut i64, role: Role) {
+    fn visit(&mut self, revision: &mut i64, role: RevisionUse) {
         if *revision > 0 {
             self.0(revision, role);
         }
@@ -81,7 +81,7 @@ impl Visitor<'_> {
             match &mut operation.op {
                 Op::Range(range) => self.range(range),
                 Op::Txn(txn) => self.txn(txn),
-                Op::Compact(compaction) => self.visit(&mut compaction.revision, Role::Through),
+                Op::Compact(compaction) => self.visit(&mut compaction.revision, RevisionUse::Through),
                 _ => {}
             }
             if let CallOutcome::Ok(response) = &mut operation.outcome {
@@ -89,11 +89,11 @@ impl Visitor<'_> {
             }
         }
         for watch in &mut history.watches {
-            self.visit(&mut watch.request.start_revision, Role::From);
-            self.visit(&mut watch.created, Role::Through);
+            self.visit(&mut watch.request.start_revision, RevisionUse::From);
+            self.visit(&mut watch.created, RevisionUse::Through);
             for response in &mut watch.responses {
                 match response {
-                    Notification::Progress(revision) => self.visit(revision, Role::Through),
+                    Notification::Progress(revision) => self.visit(revision, RevisionUse::Through),
                     Notification::Events(changes) => {
                         self.kvs(changes.iter_mut().flat_map(|it| it.prev_kv.iter_mut().chain([&mut it.kv])));
                     }
@@ -103,20 +103,20 @@ impl Visitor<'_> {
     }
 
     fn range(&mut self, range: &mut RangeRequest) {
-        self.visit(&mut range.revision, Role::Through);
-        self.visit(&mut range.min_mod_revision, Role::From);
-        self.visit(&mut range.max_mod_revision, Role::Through);
-        self.visit(&mut range.min_create_revision, Role::From);
-        self.visit(&mut range.max_create_revision, Role::Through);
+        self.visit(&mut range.revision, RevisionUse::Through);
+        self.visit(&mut range.min_mod_revision, RevisionUse::From);
+        self.visit(&mut range.max_mod_revision, RevisionUse::Through);
+        self.visit(&mut range.min_create_revision, RevisionUse::From);
+        self.visit(&mut range.max_create_revision, RevisionUse::Through);
     }
 
     fn txn(&mut self, txn: &mut TxnRequest) {
         for compare in &mut txn.compare {
             if let CompareTarget::Create(revision) | CompareTarget::Mod(revision) = &mut compare.target {
                 let role = match compare.result {
-                    CompareResult::Equal | CompareResult::NotEqual => Role::Exactly,
-                    CompareResult::Greater => Role::Through,
-                    CompareResult::Less => Role::From,
+                    CompareResult::Equal | CompareResult::NotEqual => RevisionUse::Exactly,
+                    CompareResult::Greater => RevisionUse::Through,
+                    CompareResult::Less => RevisionUse::From,
                 };
                 self.visit(revision, role);
             }
@@ -131,7 +131,7 @@ impl Visitor<'_> {
     }
 
     fn response(&mut self, response: &mut Response) {
-        let role = if wrote(response) { Role::Change } else { Role::Through };
+        let role = if wrote(response) { RevisionUse::Change } else { RevisionUse::Through };
         match response {
             Response::Range(RangeResponse { revision, kvs, .. })
             | Response::DeleteRange(DeleteRangeResponse { revision, prev_kvs: kvs, .. }) => {
@@ -147,31 +147,31 @@ impl Visitor<'_> {
         }
     }
 
-    fn txn_reply(&mut self, txn: &mut TxnResponse, role: Role) {
+    fn txn_reply(&mut self, txn: &mut TxnResponse, role: RevisionUse) {
         self.visit(&mut txn.revision, role);
         for part in &mut txn.responses {
             match part {
                 TxnOpResponse::Range(RangeResponse { revision, kvs, .. })
                 | TxnOpResponse::DeleteRange(DeleteRangeResponse { revision, prev_kvs: kvs, .. }) => {
-                    self.reply(revision, Role::Through, kvs);
+                    self.reply(revision, RevisionUse::Through, kvs);
                 }
                 TxnOpResponse::Put(PutResponse { revision, prev_kv }) => {
-                    self.reply(revision, Role::Through, prev_kv.as_mut_slice());
+                    self.reply(revision, RevisionUse::Through, prev_kv.as_mut_slice());
                 }
-                TxnOpResponse::Txn(nested) => self.txn_reply(nested, Role::Through),
+                TxnOpResponse::Txn(nested) => self.txn_reply(nested, RevisionUse::Through),
             }
         }
     }
 
-    fn reply(&mut self, revision: &mut i64, role: Role, kvs: &mut [KeyValue]) {
+    fn reply(&mut self, revision: &mut i64, role: RevisionUse, kvs: &mut [KeyValue]) {
         self.visit(revision, role);
         self.kvs(kvs.iter_mut());
     }
 
     fn kvs<'k>(&mut self, kvs: impl Iterator<Item = &'k mut KeyValue>) {
         for kv in kvs {
-            self.visit(&mut kv.create_revision, Role::Change);
-            self.visit(&mut kv.mod_revision, Role::Change);
+            self.visit(&mut kv.create_revision, RevisionUse::Change);
+            self.visit(&mut kv.mod_revision, RevisionUse::Change);
         }
     }
 }

@@ -30,7 +30,7 @@ pub struct Ticket(u64);
 
 /// What is known about an operation when it begins.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct Invocation {
     /// The client that makes the call. Each client has one call at a time.
     pub client: u64,
     /// The session and sequence number that make the call safe to retry. All retries count as one call.
@@ -53,7 +53,7 @@ impl Recorder {
     }
 
     /// Records that an operation begins. Call this before anything leaves the client.
-    pub fn invoke(&self, now: u64, call: Call) -> Ticket {
+    pub fn invoke(&self, now: u64, call: Invocation) -> Ticket {
         let mut inner = self.lock();
         let ticket = inner.next;
         inner.next += 1;

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use consensusctl_kv::{KvError, Op};
 
 use super::order::LatestCall;
-use crate::classify::run::{Place, Run};
+use crate::classify::run::{ClassifiedHistory, Place};
 use crate::evidence::Footprint;
 use crate::explain::{Explanation, Rule, Verdict, name};
 use crate::history::CallOutcome;
@@ -32,7 +32,7 @@ struct Compaction {
 }
 
 /// Checks all compactions of a run.
-pub(crate) fn check(run: &Run<'_>) -> Result<(), Verdict> {
+pub(crate) fn check(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     let mut chain = compactions(run)?;
     let served = served(run);
     for compaction in &chain {
@@ -47,12 +47,12 @@ pub(crate) fn check(run: &Run<'_>) -> Result<(), Verdict> {
     in_time(run, &chain, &served)
 }
 
-fn place(run: &Run<'_>, index: usize) -> i64 {
+fn place(run: &ClassifiedHistory<'_>, index: usize) -> i64 {
     run.ops[index].place.revision().unwrap_or_default()
 }
 
 /// The compactions that succeeded, in their only possible order (rule 1).
-fn compactions(run: &Run<'_>) -> Result<Vec<Compaction>, Verdict> {
+fn compactions(run: &ClassifiedHistory<'_>) -> Result<Vec<Compaction>, Verdict> {
     let mut chain: Vec<Compaction> = run
         .ops
         .iter()
@@ -83,7 +83,7 @@ fn compactions(run: &Run<'_>) -> Result<Vec<Compaction>, Verdict> {
 /// Reads that asked for a revision and succeeded: the operation, its place, and the revision asked for. Reads within
 /// transactions are not included: whether they were executed depends on the branch, and this pass must not report false
 /// violations.
-fn served(run: &Run<'_>) -> Vec<(usize, i64, i64)> {
+fn served(run: &ClassifiedHistory<'_>) -> Vec<(usize, i64, i64)> {
     let numbered = run.ops.iter().enumerate().filter_map(|(index, op)| match (&op.operation.op, op.place) {
         (Op::Range(request), Place::Read(at)) if request.revision > 0 => Some((index, at, request.revision)),
         _ => None,
@@ -92,7 +92,7 @@ fn served(run: &Run<'_>) -> Vec<(usize, i64, i64)> {
 }
 
 /// Checks that each refusal has a possible cause (rule 3), and notes which operations came after each compaction.
-fn refusals(run: &Run<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
+fn refusals(run: &ClassifiedHistory<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
     let maybe: Vec<(u64, i64)> = run
         .ops
         .iter()
@@ -137,7 +137,11 @@ fn refusals(run: &Run<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
 
 /// Goes through the compactions in order: operations that must precede a compaction must have been called before the
 /// compaction returned, and before the operations that saw the compaction returned.
-fn in_time(run: &Run<'_>, chain: &[Compaction], served: &[(usize, i64, i64)]) -> Result<(), Verdict> {
+fn in_time(
+    run: &ClassifiedHistory<'_>,
+    chain: &[Compaction],
+    served: &[(usize, i64, i64)],
+) -> Result<(), Verdict> {
     let mut before = LatestCall::default();
     let mut earlier: BTreeMap<i64, Vec<usize>> = BTreeMap::new();
     for &(index, _, asked) in served {
@@ -170,7 +174,7 @@ fn in_time(run: &Run<'_>, chain: &[Compaction], served: &[(usize, i64, i64)]) ->
     Ok(())
 }
 
-fn served_after(run: &Run<'_>, index: usize, compaction: &Compaction) -> Verdict {
+fn served_after(run: &ClassifiedHistory<'_>, index: usize, compaction: &Compaction) -> Verdict {
     let operation = run.operation(index);
     let cause = run.operation(compaction.index);
     let story = format!(

@@ -12,7 +12,7 @@ use consensusctl_core::text::counted;
 use consensusctl_kv::Op;
 
 use crate::classify::knowledge::Knowledge;
-use crate::classify::run::{Place, Run};
+use crate::classify::run::{ClassifiedHistory, Place};
 use crate::explain::{Explanation, Rule, Verdict, name, seconds};
 use crate::mismatch::Mismatch;
 
@@ -26,7 +26,7 @@ pub(crate) struct LatestCall {
 }
 
 impl LatestCall {
-    pub(crate) fn add(&mut self, run: &Run<'_>, index: usize) {
+    pub(crate) fn add(&mut self, run: &ClassifiedHistory<'_>, index: usize) {
         let invoked = run.ops[index].invoked;
         if self.overall.is_none_or(|latest| run.ops[latest].invoked < invoked) {
             self.overall = Some(index);
@@ -36,7 +36,7 @@ impl LatestCall {
     }
 
     /// An operation that comes earlier in the order but was called only after `index` had returned.
-    pub(crate) fn contradicts(&self, run: &Run<'_>, index: usize) -> Option<usize> {
+    pub(crate) fn contradicts(&self, run: &ClassifiedHistory<'_>, index: usize) -> Option<usize> {
         let op = &run.ops[index];
         let overall = self.overall.filter(|&other| run.ops[other].invoked > op.completed);
         let own = self.by_client.get(&op.operation.client).copied();
@@ -45,14 +45,14 @@ impl LatestCall {
 }
 
 /// Checks that there are enough writes for the revisions that were seen, then checks the order in time.
-pub(crate) fn check(run: &Run<'_>) -> Result<(), Verdict> {
+pub(crate) fn check(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     revisions_exist(run)?;
     order_in_time(run)
 }
 
 /// A revision can be seen only if enough writes had been called: known writes up to it, and writes with unknown
 /// outcomes that were called before the reply arrived.
-fn revisions_exist(run: &Run<'_>) -> Result<(), Verdict> {
+fn revisions_exist(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     let maybe: Vec<u64> = run.at(Place::MaybeWrite).map(|index| run.ops[index].invoked).collect();
     let seen = run.ops.iter().enumerate().filter_map(|(index, op)| {
         let revision = op.place.revision()?;
@@ -73,7 +73,7 @@ fn revisions_exist(run: &Run<'_>) -> Result<(), Verdict> {
 
 /// Explains that more revisions were seen than writes can have created. Names a revision that no operation can have
 /// created, if there is one.
-fn too_many(run: &Run<'_>, index: usize, revision: i64, writes: usize) -> Explanation {
+fn too_many(run: &ClassifiedHistory<'_>, index: usize, revision: i64, writes: usize) -> Explanation {
     // Skip this for absurd revisions: listing everything missing below them would be useless.
     let sane = 2 * run.ops.len() as i64 + 1_000;
     if run.readers.keys().chain(run.writers.keys()).all(|&seen| seen < sane) {
@@ -96,7 +96,7 @@ fn too_many(run: &Run<'_>, index: usize, revision: i64, writes: usize) -> Explan
 }
 
 /// Goes through the revisions once and compares them with call and return times.
-fn order_in_time(run: &Run<'_>) -> Result<(), Verdict> {
+fn order_in_time(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     let mut all = LatestCall::default();
     let mut writes = LatestCall::default();
     let mut revisions: Vec<i64> = run.writers.keys().chain(run.readers.keys()).copied().collect();
@@ -126,7 +126,7 @@ fn order_in_time(run: &Run<'_>) -> Result<(), Verdict> {
 }
 
 /// The verdict when `early` returned before `late` was called, yet the revision of `late` is not higher.
-fn went_back(run: &Run<'_>, early: usize, late: usize) -> Verdict {
+fn went_back(run: &ClassifiedHistory<'_>, early: usize, late: usize) -> Verdict {
     let first = run.operation(early);
     let second = run.operation(late);
     let high = run.ops[early].place.revision();
@@ -151,7 +151,7 @@ fn went_back(run: &Run<'_>, early: usize, late: usize) -> Verdict {
 }
 
 /// The verdict when a read returned a revision that includes a write which had not been called yet.
-fn from_the_future(run: &Run<'_>, reader: usize, writer: usize) -> Verdict {
+fn from_the_future(run: &ClassifiedHistory<'_>, reader: usize, writer: usize) -> Verdict {
     let read = run.operation(reader);
     let write = run.operation(writer);
     let story = format!(

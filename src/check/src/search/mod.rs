@@ -28,7 +28,7 @@ use witness::Witness;
 
 use crate::classify::knowledge::Knowledge;
 use crate::classify::leases;
-use crate::classify::run::Run;
+use crate::classify::run::ClassifiedHistory;
 use crate::explain::{Explanation, Rule, Verdict};
 use crate::mismatch::{Mismatch, concerned, get};
 use crate::passes::watches::{Difference, Watches};
@@ -75,7 +75,7 @@ enum Heeded {
 const MAX_SEARCHED_WATCHES: usize = 8;
 
 struct Search<'a, 'w> {
-    run: &'a Run<'a>,
+    run: &'a ClassifiedHistory<'a>,
     watches: &'a mut Watches<'w>,
     heeded: Heeded,
     knowledge: Knowledge,
@@ -97,7 +97,7 @@ struct Search<'a, 'w> {
 
 /// Returns the verdict on the operations. Violations by watches become findings of `watches`.
 pub(crate) fn judge(
-    run: &Run<'_>,
+    run: &ClassifiedHistory<'_>,
     watches: &mut Watches<'_>,
     witness: &Witness,
     limits: &Limits<'_>,
@@ -123,7 +123,12 @@ pub(crate) fn judge(
 }
 
 /// Finds the watches that are at fault when the operations have an order, but no order that all watches agree with.
-fn find_culprits(run: &Run<'_>, watches: &mut Watches<'_>, witness: &Witness, limits: &Limits<'_>) {
+fn find_culprits(
+    run: &ClassifiedHistory<'_>,
+    watches: &mut Watches<'_>,
+    witness: &Witness,
+    limits: &Limits<'_>,
+) {
     let hedged = |found: Explanation| {
         let story = format!("no order explains all replies and events; in the best one, {}", found.story);
         Explanation { rule: Rule::WatchReliable, story, ..found }
@@ -144,7 +149,7 @@ fn find_culprits(run: &Run<'_>, watches: &mut Watches<'_>, witness: &Witness, li
 }
 
 fn replay(
-    run: &Run<'_>,
+    run: &ClassifiedHistory<'_>,
     watches: &mut Watches<'_>,
     heeded: Heeded,
     witness: &Witness,

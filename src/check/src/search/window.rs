@@ -2,7 +2,7 @@
 
 use consensusctl_kv::KvError;
 
-use crate::classify::run::{Place, Run};
+use crate::classify::run::{ClassifiedHistory, Place};
 use crate::history::{CallOutcome, Consistency};
 
 /// The range of revisions at one of which the store must have returned the error.
@@ -15,7 +15,7 @@ pub(crate) struct ErrorWindow {
 }
 
 /// The windows of all errors that depend on the state of keys or on the revision.
-pub(crate) fn windows(run: &Run<'_>) -> Vec<ErrorWindow> {
+pub(crate) fn windows(run: &ClassifiedHistory<'_>) -> Vec<ErrorWindow> {
     // Sorted by return time, the highest revision returned so far; sorted by call time, the lowest revision called from
     // then on.
     let mut returned = Vec::new();

@@ -11,7 +11,7 @@ use consensusctl_kv::{Change, DeleteRangeRequest, Op, PutRequest, Response};
 
 use crate::classify::knowledge::Knowledge;
 use crate::classify::leases::end_of;
-use crate::classify::run::Run;
+use crate::classify::run::ClassifiedHistory;
 use crate::evidence::wrote;
 use crate::history::{History, Notification};
 
@@ -69,7 +69,11 @@ impl Witness {
     /// For each revision without a known writer: the candidate with the operation that the witness names. If several
     /// have the same operation, the latest that fits is used, because an operation that fits a gap in time fits every
     /// later gap.
-    pub(crate) fn preferred(&self, run: &Run<'_>, knowledge: &Knowledge) -> BTreeMap<i64, usize> {
+    pub(crate) fn preferred(
+        &self,
+        run: &ClassifiedHistory<'_>,
+        knowledge: &Knowledge,
+    ) -> BTreeMap<i64, usize> {
         let mut used = BTreeSet::new();
         let prefer = |gap: &i64| {
             let op = self.0.get(gap)?;

@@ -230,7 +230,7 @@ fn blank_lines_and_a_byte_order_mark_may_precede_the_header() {
 #[test]
 fn an_operation_that_never_returns_is_recorded_as_unknown() {
     let recorder = Recorder::new(Header::default());
-    let call = super::Call {
+    let call = super::Invocation {
         client: 1,
         session: None,
         op: consensusctl_kv::Op::OpenSession,

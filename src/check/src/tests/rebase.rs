@@ -10,7 +10,9 @@ use proptest::prelude::*;
 
 use super::generate::{Bug, Generated, Plan, generate_shared};
 use super::{STEPS, verdict};
-use crate::{Call, CallOutcome, Consistency, Limits, Notification, Recorder, Verdict, WatchRecord, check};
+use crate::{
+    CallOutcome, Consistency, Invocation, Limits, Notification, Recorder, Verdict, WatchRecord, check,
+};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
@@ -80,7 +82,8 @@ fn requests_and_watches_may_name_the_revisions_of_other_clients() {
             let outcome = store.execute(&op).map_or_else(CallOutcome::Error, CallOutcome::Ok);
             if key != "x" || op.is_read_only() {
                 now += 1;
-                let call = Call { client: 1, session: None, op, consistency: Consistency::Linearizable };
+                let call =
+                    Invocation { client: 1, session: None, op, consistency: Consistency::Linearizable };
                 recorder.complete(now, recorder.invoke(now, call), None, outcome);
             }
         }

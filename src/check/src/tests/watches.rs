@@ -8,7 +8,7 @@ use consensusctl_kv::{
 use super::generate::{Generated, Plan, generate};
 use crate::Notification::{Events, Progress};
 use crate::{
-    Call, CallOutcome, Consistency, History, Limits, Notification, Operation, Recorder, Rule, Verdict,
+    CallOutcome, Consistency, History, Invocation, Limits, Notification, Operation, Recorder, Rule, Verdict,
     WatchRecord, check, check_all,
 };
 
@@ -25,8 +25,10 @@ fn broken_rule(responses: impl FnOnce([Change; 5]) -> Vec<Notification>) -> Opti
         Op::DeleteRange(DeleteRangeRequest { key: "a".into(), range_end: "c".into(), prev_kv: false });
     for (now, op) in (0..).zip([put("b", "lost"), put("a", "1"), put("b", "1"), put("a", "2"), delete]) {
         let reply = (now > 0).then(|| store.execute(&op).unwrap()).filter(|_| now != 2);
-        let ticket = recorder
-            .invoke(now, Call { client: now, session: None, op, consistency: Consistency::Linearizable });
+        let ticket = recorder.invoke(
+            now,
+            Invocation { client: now, session: None, op, consistency: Consistency::Linearizable },
+        );
         recorder.complete(
             now,
             ticket,
@@ -115,7 +117,7 @@ fn compacted() -> (History, [Change; 3]) {
     for (now, op) in (0..).zip([put("a", "1"), delete, put("b", "1"), compact]) {
         changes = store.changes(&KeyRange::ALL, 2, usize::MAX).unwrap().changes;
         let outcome = CallOutcome::Ok(store.execute(&op).unwrap());
-        let call = Call { client: 1, session: None, op, consistency: Consistency::Linearizable };
+        let call = Invocation { client: 1, session: None, op, consistency: Consistency::Linearizable };
         recorder.complete(now, recorder.invoke(now, call), None, outcome);
     }
     (recorder.finish(), changes.try_into().unwrap())

@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::Args;
 use consensusctl_cluster::{SupervisedCluster, this_program};
 use consensusctl_core::text::joined;
-use consensusctl_lab::lessons::{Lesson, LessonRun, Question, Ran, Step, built_in, judge, letters};
+use consensusctl_lab::lessons::{Lesson, LessonRun, LessonStep, Question, Ran, built_in, judge, letters};
 
 use crate::inspect::ui;
 use crate::shell::files;
@@ -101,7 +101,12 @@ async fn teach(context: &mut Context<'_>, lesson_run: &mut LessonRun, args: &Lea
     say(context, "\nThe lesson is over.", Tone::Good)
 }
 
-async fn take(context: &mut Context<'_>, lesson_run: &LessonRun, step: &Step, is_demo: bool) -> CliResult {
+async fn take(
+    context: &mut Context<'_>,
+    lesson_run: &LessonRun,
+    step: &LessonStep,
+    is_demo: bool,
+) -> CliResult {
     say(context, step.say.trim(), Tone::Plain)?;
     let mut printed = Ok(());
     let shown = lesson_run.run(step, |Ran { command, output, .. }| {

@@ -20,7 +20,7 @@ use crate::proto::Reason;
 pub(super) type CallResult = Result<Bytes, Error>;
 
 /// A call: a command, and the caller who waits for its answer. On its way to the driver, the deadline is an `Instant`.
-pub(super) struct Call<T = Time> {
+pub(super) struct QuorumCall<T = Time> {
     /// An encoded command of the store.
     pub(super) command: Bytes,
     /// Whether the command only reads, so that executing it twice does no harm.
@@ -65,7 +65,7 @@ impl<P: Protocol> Calls<P> {
         self.callers.len()
     }
 
-    pub(super) fn on_call(&mut self, Call { command, reads, deadline, caller }: Call) {
+    pub(super) fn on_call(&mut self, QuorumCall { command, reads, deadline, caller }: QuorumCall) {
         self.callers.insert(self.quorum.on_call(command, reads, deadline), caller);
     }
 

@@ -8,7 +8,7 @@ use consensusctl_net::transport::{Inbox, Received};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::calls::{Call, Calls};
+use super::calls::{Calls, QuorumCall};
 use super::current::MemberEndpoints;
 
 /// How many calls can be in progress. The same number of calls can wait in the queue; further callers wait until it has
@@ -43,7 +43,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) async fn drive<P: Protocol>(
     mut calls: Calls<P>,
     mut replicas: impl Replicas<P>,
-    mut queue: mpsc::Receiver<Call<Instant>>,
+    mut queue: mpsc::Receiver<QuorumCall<Instant>>,
     mut inbox: Inbox<P::Message>,
     members: Arc<MemberEndpoints>,
 ) {
@@ -81,8 +81,8 @@ pub(super) async fn drive<P: Protocol>(
         for Received { from, message, .. } in replies.drain(..) {
             calls.quorum.on_message(now, from, message);
         }
-        for Call { command, reads, deadline, caller } in queued.drain(..) {
-            calls.on_call(Call { command, reads, deadline: time(deadline), caller });
+        for QuorumCall { command, reads, deadline, caller } in queued.drain(..) {
+            calls.on_call(QuorumCall { command, reads, deadline: time(deadline), caller });
         }
     }
 }

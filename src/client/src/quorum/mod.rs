@@ -32,7 +32,7 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calls::{Call, Calls, ThisProcess};
+use calls::{Calls, QuorumCall, ThisProcess};
 pub use checkpoints::CheckpointStore;
 use consensusctl_coordination::{ClientHost as _, QuorumCalls, ReadAgreement};
 use consensusctl_core::transport::Wire;
@@ -132,7 +132,7 @@ fn timeout_of(options: &Options) -> Duration {
 /// A client that accepts only answers on which f + 1 replicas agree.
 #[derive(Debug)]
 pub(crate) struct QuorumClient {
-    queue: mpsc::Sender<Call<Instant>>,
+    queue: mpsc::Sender<QuorumCall<Instant>>,
     /// The driver's task; `None` if the driver belongs to another client.
     driver: Option<JoinHandle<()>>,
     timeout: Duration,
@@ -289,7 +289,7 @@ impl QuorumClient {
             return Err(Error::refused(THIS_CLIENT, RejectReason::TooLarge));
         }
         let (caller, result) = oneshot::channel();
-        let call = Call { command, reads, deadline, caller };
+        let call = QuorumCall { command, reads, deadline, caller };
         match timeout_at(deadline, self.queue.send(call)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(Error::Unreachable { message: "the client has stopped".to_owned() }),

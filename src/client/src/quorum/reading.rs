@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::{ReadAgreement, ReadStep, Summary};
+use consensusctl_coordination::{ReadAgreement, ReadStep, ReadSummary};
 use consensusctl_core::{Decode as _, Encode as _, Signature};
 use consensusctl_kv::{RangeRequest, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -48,7 +48,7 @@ impl MemberEndpoints {
         let voters = self.now();
         let order = voters.preferred().clone();
         let (mut read, mut step) =
-            ReadAgreement::start(range, revision, &order, voters.votes, Summary::SMALL);
+            ReadAgreement::start(range, revision, &order, voters.votes, ReadSummary::SMALL);
         let range = read.request().to_bytes();
         let nonce = rand::random();
         let mut answers = FuturesUnordered::new();
@@ -67,7 +67,7 @@ impl MemberEndpoints {
         let mut source = None;
         let mut slow = Vec::new();
         while let ReadStep::Ask(replicas, limit) = step {
-            source = replicas.first().copied().filter(|_| limit > Summary::SMALL).or(source);
+            source = replicas.first().copied().filter(|_| limit > ReadSummary::SMALL).or(source);
             answers.extend(replicas.into_iter().map(|replica| ask(replica, limit)));
             let time_at = |rate| Duration::from_secs(limit as u64) / rate;
             let next = async {
@@ -90,7 +90,7 @@ impl MemberEndpoints {
         Some(reply)
     }
 
-    /// Asks a voter for its summary. If the request's limit is above `Summary::SMALL`, the answer needs no signature,
+    /// Asks a voter for its summary. If the request's limit is above `ReadSummary::SMALL`, the answer needs no signature,
     /// because its digest is already agreed.
     async fn summarize(
         &self,
@@ -98,17 +98,17 @@ impl MemberEndpoints {
         login: &Login,
         request: SummarizeRequest,
         size: ResultLimit,
-    ) -> Option<Summary> {
+    ) -> Option<ReadSummary> {
         let connection = voters.any_node.endpoints()[replica].connection_as(login);
         let limit = request.limit as usize;
         let mut client =
             SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING_BYTES);
         let SummarizeResponse { summary, signature } =
             client.summarize(size.mark(Request::new(request.clone()))).await.ok()?.into_inner();
-        if limit <= Summary::SMALL {
-            let statement = Summary::statement(self.cluster_id, request.nonce, &request.range, &summary);
+        if limit <= ReadSummary::SMALL {
+            let statement = ReadSummary::statement(self.cluster_id, request.nonce, &request.range, &summary);
             voters.keys[replica]?.verify(&statement, &Signature::from_bytes(signature).ok()?).then_some(())?;
         }
-        Summary::from_bytes(summary).ok()
+        ReadSummary::from_bytes(summary).ok()
     }
 }

@@ -10,7 +10,7 @@ use consensusctl_net::transport::{InboxSender, Received};
 use consensusctl_telemetry::MessageId;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::calls::{Call, CallResult};
+use super::calls::{CallResult, QuorumCall};
 use super::driver::MAX_CALLS;
 use super::scripted::{
     GARBLED, INCARNATION_ENDED, MISMATCHED, STORE_ERROR, ScriptedClient, TestReplicas, VOTES, checked,
@@ -46,13 +46,13 @@ fn calls() -> Calls<Toy> {
 /// Makes a call that only reads.
 fn read(calls: &mut Calls<Toy>, deadline: Time) -> oneshot::Receiver<CallResult> {
     let (caller, result) = oneshot::channel();
-    calls.on_call(Call { command: Bytes::from_static(b"read"), reads: true, deadline, caller });
+    calls.on_call(QuorumCall { command: Bytes::from_static(b"read"), reads: true, deadline, caller });
     result
 }
 
 fn write(calls: &mut Calls<Toy>, deadline: Time) -> oneshot::Receiver<CallResult> {
     let (caller, result) = oneshot::channel();
-    calls.on_call(Call { command: Bytes::from_static(b"write"), reads: false, deadline, caller });
+    calls.on_call(QuorumCall { command: Bytes::from_static(b"write"), reads: false, deadline, caller });
     result
 }
 

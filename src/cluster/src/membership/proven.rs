@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_coordination::{Claim, CurrentMembers, MemberSearch};
+use consensusctl_coordination::{CurrentMembers, MemberSearch, NodeClaim};
 use consensusctl_core::{Index, NodeId};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
@@ -40,9 +40,9 @@ pub(crate) async fn proven_members(
     })
 }
 
-fn claim_of(node: &ObservedNode) -> Option<(NodeId, Claim)> {
+fn claim_of(node: &ObservedNode) -> Option<(NodeId, NodeClaim)> {
     let report = node.report.as_ref()?;
-    let claim = Claim {
+    let claim = NodeClaim {
         configuration: Index(report.configuration.index),
         adopted: Index(report.replica.adopted.unwrap_or(report.configuration.index)),
         applied: Index(report.replica.applied),

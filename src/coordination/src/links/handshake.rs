@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
-use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker};
+use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker};
 
 /// How long a handshake counts as recent: the time of a few probes. A process that is silent for longer has probably
 /// ended.
@@ -76,7 +76,7 @@ pub struct HandshakeSetup {
     /// Whether the node knows that it has forgotten what it signed with its private key.
     pub key_is_spent: bool,
     /// What the node found when it started.
-    pub run: Run,
+    pub run: IncarnationStart,
     /// For a bootstrap member: the digest of the backup that it started with, or an empty string.
     pub first_state: Option<String>,
     /// A random number that distinguishes this process from all others that run, or ran, as the same node.
@@ -99,7 +99,7 @@ pub struct Handshake {
     durable: Lsn,
     markers: PeerMarkers,
     /// The process that sent the last handshake of each peer.
-    processes: BTreeMap<NodeId, Process>,
+    processes: BTreeMap<NodeId, PeerProcess>,
     witness: Option<NodeId>,
     /// The witnesses that have yet to say what they remember.
     awaited: BTreeSet<NodeId>,
@@ -108,7 +108,7 @@ pub struct Handshake {
 }
 
 #[derive(Debug)]
-struct Process {
+struct PeerProcess {
     instance: u64,
     incarnation: u64,
     /// The pid and host of the process, for messages.
@@ -163,7 +163,7 @@ impl Handshake {
         self.witness
     }
 
-    fn running(&self, peer: NodeId, now: Time) -> Option<&Process> {
+    fn running(&self, peer: NodeId, now: Time) -> Option<&PeerProcess> {
         self.processes.get(&peer).filter(|process| now < process.heard + RECENT)
     }
 
@@ -247,7 +247,7 @@ impl Handshake {
         if !message.is_first {
             self.markers.of.insert(peer, reached);
             self.processes
-                .insert(peer, Process { instance: message.instance, incarnation, name, heard: now });
+                .insert(peer, PeerProcess { instance: message.instance, incarnation, name, heard: now });
             if self.setup.witnesses.contains(&peer) && !self.stored.contains(&peer) {
                 return Err(Self::WAITING.to_owned());
             }

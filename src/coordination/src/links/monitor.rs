@@ -44,14 +44,14 @@ pub struct Heartbeat {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct ReceivedHeartbeat {
     arrived: Time,
     heartbeat: Heartbeat,
     /// The sender's wall clock less the receiver's.
     ahead_ms: i64,
 }
 
-impl Sample {
+impl ReceivedHeartbeat {
     fn round_trip(&self) -> Option<Duration> {
         self.heartbeat.echo.filter(|echo| *echo <= self.arrived).map(|echo| self.arrived.since(echo))
     }
@@ -60,7 +60,7 @@ impl Sample {
 /// The recent heartbeats of one peer. The monitor's clock begins when the peer becomes known.
 #[derive(Debug, Default)]
 pub struct LinkMonitor {
-    samples: VecDeque<Sample>,
+    samples: VecDeque<ReceivedHeartbeat>,
     heard: Time,
     /// When heartbeats began to arrive again.
     returned: Time,
@@ -90,8 +90,11 @@ impl LinkMonitor {
         {
             self.samples.pop_front();
         }
-        let sample =
-            Sample { arrived: now, heartbeat, ahead_ms: heartbeat.wall.0.wrapping_sub(wall.0) as i64 };
+        let sample = ReceivedHeartbeat {
+            arrived: now,
+            heartbeat,
+            ahead_ms: heartbeat.wall.0.wrapping_sub(wall.0) as i64,
+        };
         self.samples.push_back(sample);
         sample.round_trip()
     }
@@ -124,7 +127,7 @@ impl LinkMonitor {
             packets_arrive: self.packets_arrive,
             is_deaf: self.samples.len() >= Latency::SAMPLES
                 && self.samples.back().is_some_and(|last| last.heartbeat.echo.is_none()),
-            round_trip: Latency::of(recent.filter_map(Sample::round_trip)),
+            round_trip: Latency::of(recent.filter_map(ReceivedHeartbeat::round_trip)),
             loss_per_mille: self
                 .loss(now, |it, arrived| (it.number, it.number.saturating_sub(arrived)))
                 .max(of_segments),

@@ -2,7 +2,7 @@
 
 use consensusctl_core::{DataId, Lsn, NodeId, Scheme, SecretKey, Time};
 use consensusctl_telemetry::WireVersions;
-use consensusctl_wal::{PeerMarkers, RollbackMarker, Run};
+use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker};
 
 use super::handshake::{Greeting, Handshake, HandshakeSetup, OLD_COPY, RECENT};
 
@@ -15,7 +15,7 @@ fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnati
         cluster_id: 7,
         instance: incarnation,
         key: key.map(|seed| SecretKey::from_seed(Scheme::Ed25519, [seed; 32])),
-        run: Run {
+        run: IncarnationStart {
             incarnation,
             found: RollbackMarker { data_id, incarnation: previous, last_lsn: Lsn(last) },
         },
@@ -77,7 +77,7 @@ fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts()
         let mut known = PeerMarkers::default();
         let setup = run(None, DataId::BOOTSTRAP, (30, 90), 40).setup;
         for (incarnation, last) in runs {
-            known.runs.begin(&Run {
+            known.runs.begin(&IncarnationStart {
                 incarnation,
                 found: RollbackMarker { last_lsn: Lsn(last), ..RollbackMarker::default() },
             });

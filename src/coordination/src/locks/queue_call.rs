@@ -40,7 +40,7 @@ use super::wait_queue::{WaitQueue, Wakeup};
 pub struct QueueCall {
     key: Bytes,
     goal: Goal,
-    stage: Stage,
+    stage: QueueStage,
     /// The revision that created the key, once the call knows which key it means.
     create_revision: Option<i64>,
     /// The revision at which this call itself created the key.
@@ -55,7 +55,7 @@ enum Goal {
 }
 
 #[derive(Clone, Debug)]
-enum Stage {
+enum QueueStage {
     /// Reads the key.
     Looking,
     /// Creates the key, unless another call has done so in the meantime.
@@ -127,7 +127,7 @@ impl QueueCall {
     }
 
     fn new(key: Bytes, create_revision: Option<i64>, goal: Goal) -> Self {
-        Self { key, goal, stage: Stage::Looking, create_revision, created_here: None }
+        Self { key, goal, stage: QueueStage::Looking, create_revision, created_here: None }
     }
 
     /// The bytes of keys and values in the call's largest request.
@@ -142,27 +142,27 @@ impl QueueCall {
     /// What to do now. The step stays the same until its result is reported.
     pub fn step(&self) -> QueueStep {
         match (&self.stage, &self.goal) {
-            (Stage::Creating, Goal::Acquire { lease, value, .. }) => {
+            (QueueStage::Creating, Goal::Acquire { lease, value, .. }) => {
                 let create = TxnOp::Put(PutRequest { lease: *lease, ..self.put(value) });
                 let failure = vec![TxnOp::Range(self.read_key())];
                 QueueStep::Enter(TxnRequest { failure, ..self.if_unchanged(0, create) })
             }
-            (Stage::Creating, _) => unreachable!("only a call that acquires creates the key"),
-            (Stage::Looking | Stage::Confirming, _) => QueueStep::Read(self.read_key()),
-            (Stage::Writing { mod_revision }, Goal::Acquire { value, .. } | Goal::Replace { value }) => {
+            (QueueStage::Creating, _) => unreachable!("only a call that acquires creates the key"),
+            (QueueStage::Looking | QueueStage::Confirming, _) => QueueStep::Read(self.read_key()),
+            (QueueStage::Writing { mod_revision }, Goal::Acquire { value, .. } | Goal::Replace { value }) => {
                 let replace = TxnOp::Put(PutRequest { ignore_lease: true, ..self.put(value) });
                 QueueStep::Write(self.if_unchanged(*mod_revision, replace))
             }
-            (Stage::Writing { mod_revision }, Goal::Delete) => {
+            (QueueStage::Writing { mod_revision }, Goal::Delete) => {
                 let failure = vec![TxnOp::Range(self.read_key())];
                 QueueStep::Write(TxnRequest { failure, ..self.if_unchanged(*mod_revision, self.delete()) })
             }
-            (Stage::FindingPredecessor(queue), _) => {
+            (QueueStage::FindingPredecessor(queue), _) => {
                 QueueStep::Read(queue.last_before(self.create_revision.unwrap_or_default()))
             }
-            (Stage::Sleeping(_, wakeup), _) => QueueStep::Wait(wakeup.keys().clone()),
-            (Stage::Overtaken, _) => QueueStep::Conflict,
-            (Stage::Done(reply), _) => QueueStep::Reply(reply.clone()),
+            (QueueStage::Sleeping(_, wakeup), _) => QueueStep::Wait(wakeup.keys().clone()),
+            (QueueStage::Overtaken, _) => QueueStep::Conflict,
+            (QueueStage::Done(reply), _) => QueueStep::Reply(reply.clone()),
         }
     }
 
@@ -172,24 +172,26 @@ impl QueueCall {
             self.stage = self.after_failed_condition(response);
             return;
         }
-        if matches!(self.stage, Stage::Creating) {
+        if matches!(self.stage, QueueStage::Creating) {
             self.create_revision = Some(response.revision);
             self.created_here = Some(response.revision);
         }
         self.stage = match &self.goal {
-            Goal::Acquire { queue, .. } => Stage::FindingPredecessor(queue.clone()),
+            Goal::Acquire { queue, .. } => QueueStage::FindingPredecessor(queue.clone()),
             Goal::Replace { .. } | Goal::Delete => self.done(true, response.revision),
         };
     }
 
-    fn after_failed_condition(&mut self, response: &TxnResponse) -> Stage {
+    fn after_failed_condition(&mut self, response: &TxnResponse) -> QueueStage {
         let Some(TxnOpResponse::Range(range)) = response.responses.first() else {
             // Another call has written the key since this call saw it.
-            return Stage::Looking;
+            return QueueStage::Looking;
         };
         match (&self.goal, range.kvs.first()) {
             (Goal::Acquire { .. }, Some(existing)) => self.begin_writing(existing),
-            (_, Some(existing)) if Some(existing.create_revision) == self.create_revision => Stage::Overtaken,
+            (_, Some(existing)) if Some(existing.create_revision) == self.create_revision => {
+                QueueStage::Overtaken
+            }
             _ => self.done(false, response.revision),
         }
     }
@@ -199,17 +201,17 @@ impl QueueCall {
         let found = response.kvs.first();
         let own = found.filter(|kv| self.create_revision.is_none_or(|meant| meant == kv.create_revision));
         self.stage = match (&self.stage, own) {
-            (Stage::FindingPredecessor(_), _) if found.is_none() => Stage::Confirming,
-            (Stage::FindingPredecessor(queue), _) => {
-                Stage::Sleeping(queue.clone(), queue.after_first(found, response.revision))
+            (QueueStage::FindingPredecessor(_), _) if found.is_none() => QueueStage::Confirming,
+            (QueueStage::FindingPredecessor(queue), _) => {
+                QueueStage::Sleeping(queue.clone(), queue.after_first(found, response.revision))
             }
-            (Stage::Confirming, _) => {
+            (QueueStage::Confirming, _) => {
                 probe!("a waiter's key is gone when its turn comes", if own.is_none());
                 self.done(own.is_some(), response.revision)
             }
             _ if matches!(self.goal, Goal::Acquire { .. }) => {
                 probe!("a caller enters a queue again", if found.is_some());
-                found.map_or(Stage::Creating, |existing| self.begin_writing(existing))
+                found.map_or(QueueStage::Creating, |existing| self.begin_writing(existing))
             }
             (_, Some(own)) => self.begin_writing(own),
             (_, None) => self.done(false, response.revision),
@@ -219,7 +221,7 @@ impl QueueCall {
     /// Ends a [`QueueStep::Wait`] if the latest changes give a reason, and returns whether the wait has ended. Must be
     /// called when the wait begins, and whenever there are new changes.
     pub fn on_changes(&mut self, events: &EventBuffer) -> bool {
-        let Stage::Sleeping(_, wakeup) = &mut self.stage else { return false };
+        let QueueStage::Sleeping(_, wakeup) = &mut self.stage else { return false };
         let is_due = wakeup.is_due(events);
         if is_due {
             self.wake();
@@ -229,8 +231,8 @@ impl QueueCall {
 
     /// Ends a [`QueueStep::Wait`], for a driver that watches the keys itself. Waking early is harmless.
     pub fn wake(&mut self) {
-        if let Stage::Sleeping(queue, _) = &self.stage {
-            self.stage = Stage::FindingPredecessor(queue.clone());
+        if let QueueStage::Sleeping(queue, _) = &self.stage {
+            self.stage = QueueStage::FindingPredecessor(queue.clone());
         }
     }
 
@@ -241,14 +243,14 @@ impl QueueCall {
         Some(Withdrawal { request, attempts_left: Withdrawal::ATTEMPTS })
     }
 
-    fn begin_writing(&mut self, existing: &KeyValue) -> Stage {
+    fn begin_writing(&mut self, existing: &KeyValue) -> QueueStage {
         self.create_revision = Some(existing.create_revision);
-        Stage::Writing { mod_revision: existing.mod_revision }
+        QueueStage::Writing { mod_revision: existing.mod_revision }
     }
 
-    fn done(&self, succeeded: bool, revision: i64) -> Stage {
+    fn done(&self, succeeded: bool, revision: i64) -> QueueStage {
         let create_revision = self.create_revision.unwrap_or_default();
-        Stage::Done(QueueReply { succeeded, revision, key: self.key.clone(), create_revision })
+        QueueStage::Done(QueueReply { succeeded, revision, key: self.key.clone(), create_revision })
     }
 
     fn read_key(&self) -> RangeRequest {

@@ -40,7 +40,7 @@ pub type ListedNodes = BTreeMap<NodeId, (String, Option<PublicKey>)>;
 
 /// What a node says about itself. The node may be Byzantine.
 #[derive(Clone, Copy, Debug)]
-pub struct Claim {
+pub struct NodeClaim {
     /// The last configuration that the node has executed.
     pub configuration: Index,
     /// The configuration against which the node checks proofs. A node adopts a configuration shortly after executing
@@ -65,7 +65,7 @@ pub fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) ->
 #[derive(Debug)]
 pub struct MemberSearch {
     trusted: TrustedCheckpoint,
-    claims: BTreeMap<NodeId, Claim>,
+    claims: BTreeMap<NodeId, NodeClaim>,
     /// The newest configuration that an honest node claims.
     vouched: Option<Index>,
     newest: Option<ProvenMembers>,
@@ -79,7 +79,7 @@ impl MemberSearch {
         trusted: TrustedCheckpoint,
         bootstrap: Configuration,
         nodes: usize,
-        claims: BTreeMap<NodeId, Claim>,
+        claims: BTreeMap<NodeId, NodeClaim>,
     ) -> Self {
         let vouched = vouched(BFT.max_byzantine(nodes), claims.values().map(|claim| claim.configuration));
         let newest = (trusted.index == Index::ZERO)
@@ -155,7 +155,7 @@ pub struct CurrentMembers {
     checkpoint: TrustedCheckpoint,
     /// The checkpoint in the configuration file.
     trusted: TrustedCheckpoint,
-    claims: BTreeMap<NodeId, Claim>,
+    claims: BTreeMap<NodeId, NodeClaim>,
 }
 
 impl CurrentMembers {
@@ -306,7 +306,8 @@ mod tests {
     fn members(roles: BTreeMap<NodeId, bool>, up: &[u64]) -> CurrentMembers {
         let specs = roles.into_iter().map(|(id, votes)| (id, MemberSpec::new(String::new(), votes)));
         let change = MembershipChange::new(Index::ZERO, specs.collect());
-        let claim = Claim { configuration: Index(7), adopted: Index(7), applied: Index(9), can_vote: true };
+        let claim =
+            NodeClaim { configuration: Index(7), adopted: Index(7), applied: Index(9), can_vote: true };
         CurrentMembers {
             configuration: Configuration::default().after(&change, Index(7)),
             checkpoint: TrustedCheckpoint::default(),

@@ -1,7 +1,7 @@
 //! [`ReadAgreement`]: reads a range of keys from replicas that may lie, without ordering the read.
 //!
 //! The client first orders a barrier that returns the store's revision. Replicas then read the range at that revision,
-//! beside their executors, and return a [`Summary`] of the result. This is the digest reply of PBFT (TOCS §5.1.1).
+//! beside their executors, and return a [`ReadSummary`] of the result. This is the digest reply of PBFT (TOCS §5.1.1).
 //! `docs/explanation/pbft.md` has the argument.
 //!
 //! # Invariants
@@ -25,14 +25,14 @@ const RESULT_DOMAIN: u8 = 253;
 
 /// What a replica says about its result.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Summary {
+pub enum ReadSummary {
     /// The encoded reply, if it is small.
     Whole(Bytes),
     /// The length of the encoded reply in bytes, and its digest.
     Digest(u64, Digest),
 }
 
-impl Summary {
+impl ReadSummary {
     /// The size limit for a result that a replica returns whole, in bytes, unless the client asks for more.
     pub const SMALL: usize = 16 << 10;
 
@@ -82,7 +82,7 @@ pub struct ReadAgreement {
     /// The size limit of each question that is not answered yet.
     asked: BTreeMap<usize, usize>,
     /// The replicas' summaries, in the order of their arrival.
-    summaries: Vec<(usize, Summary)>,
+    summaries: Vec<(usize, ReadSummary)>,
     agreed: Option<(u64, Digest)>,
 }
 
@@ -127,15 +127,15 @@ impl ReadAgreement {
     }
 
     /// Handles the answer to a question with this limit; `None` if the call has failed, or a summary lacks its signature.
-    pub fn on_answer(&mut self, replica: usize, limit: usize, answer: Option<Summary>) -> ReadStep {
+    pub fn on_answer(&mut self, replica: usize, limit: usize, answer: Option<ReadSummary>) -> ReadStep {
         if self.asked.get(&replica) != Some(&limit) {
             return self.ask(0);
         }
         self.asked.remove(&replica);
         match (self.agreed, answer) {
             (None, Some(summary)) => self.on_summary(replica, summary),
-            (Some((length, digest)), Some(Summary::Whole(bytes)))
-                if Summary::digest_of(&bytes) == Summary::Digest(length, digest) =>
+            (Some((length, digest)), Some(ReadSummary::Whole(bytes)))
+                if ReadSummary::digest_of(&bytes) == ReadSummary::Digest(length, digest) =>
             {
                 self.accept(bytes)
             }
@@ -147,7 +147,7 @@ impl ReadAgreement {
         }
     }
 
-    fn on_summary(&mut self, replica: usize, summary: Summary) -> ReadStep {
+    fn on_summary(&mut self, replica: usize, summary: ReadSummary) -> ReadStep {
         self.summaries.push((replica, summary.clone()));
         let agreeing = self.summaries.iter().filter(|(_, other)| *other == summary).count();
         if agreeing < self.votes {
@@ -155,8 +155,8 @@ impl ReadAgreement {
         }
         self.summaries.retain(|(_, other)| *other == summary);
         match summary {
-            Summary::Whole(bytes) => self.accept(bytes),
-            Summary::Digest(length, digest) => {
+            ReadSummary::Whole(bytes) => self.accept(bytes),
+            ReadSummary::Digest(length, digest) => {
                 (self.agreed, self.unasked) = (Some((length, digest)), self.trusted().collect());
                 self.asked.clear();
                 self.ask(1)
@@ -212,7 +212,8 @@ mod tests {
     fn a_liar_is_outvoted_and_asked_last_the_next_time() {
         let (mut read, first) = start(0, 99);
         assert_eq!((first, read.request().revision), (ReadStep::Ask(vec![3, 2], 99), 7));
-        let mut answer = |replica, count| read.on_answer(replica, 99, Some(Summary::of(reply(count), 99)));
+        let mut answer =
+            |replica, count| read.on_answer(replica, 99, Some(ReadSummary::of(reply(count), 99)));
         assert_eq!(answer(3, 666), ReadStep::Ask(vec![], 99));
         assert_eq!(answer(3, 666), ReadStep::Ask(vec![], 99));
         assert_eq!(answer(2, 1), ReadStep::Ask(vec![1, 0], 99));
@@ -224,16 +225,17 @@ mod tests {
     fn a_wrong_or_late_result_is_fetched_from_another_replica() {
         for is_late in [false, true] {
             let (mut read, _) = start(0, 0);
-            read.on_answer(2, 0, Some(Summary::of(reply(1), 0)));
-            let ReadStep::Ask(asked, length) = read.on_answer(3, 0, Some(Summary::of(reply(1), 0))) else {
+            read.on_answer(2, 0, Some(ReadSummary::of(reply(1), 0)));
+            let ReadStep::Ask(asked, length) = read.on_answer(3, 0, Some(ReadSummary::of(reply(1), 0)))
+            else {
                 panic!("only the digest is known")
             };
             assert_eq!(asked, [2]);
-            let lie = Some(Summary::of(reply(2), length));
+            let lie = Some(ReadSummary::of(reply(2), length));
             let next = if is_late { read.on_late() } else { read.on_answer(2, length, lie) };
             assert_eq!(next, ReadStep::Ask(vec![3], length));
             assert_eq!(
-                read.on_answer(3, length, Some(Summary::of(reply(1), length))),
+                read.on_answer(3, length, Some(ReadSummary::of(reply(1), length))),
                 ReadStep::Done(reply(1))
             );
             assert_eq!(read.trusted().collect::<Vec<_>>(), [3]);
@@ -243,7 +245,7 @@ mod tests {
     #[test]
     fn errors_and_future_revisions_are_left_to_an_ordered_read() {
         assert_eq!(start(8, 99).1, ReadStep::Order);
-        for answer in [None, Some(Summary::of(Err(KvError::Compacted), 99))] {
+        for answer in [None, Some(ReadSummary::of(Err(KvError::Compacted), 99))] {
             let (mut read, _) = start(0, 99);
             let mut steps = (0..4).rev().map(|replica| read.on_answer(replica, 99, answer.clone()));
             assert_eq!(steps.find(|step| !matches!(step, ReadStep::Ask(..))), Some(ReadStep::Order));

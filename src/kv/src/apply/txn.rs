@@ -13,11 +13,11 @@ use crate::{
 /// The branch that a transaction takes. The branch is selected before anything is written.
 struct Branch<'a> {
     succeeded: bool,
-    steps: Vec<Step<'a>>,
+    steps: Vec<BranchOp<'a>>,
 }
 
 /// An operation of a branch.
-enum Step<'a> {
+enum BranchOp<'a> {
     Range(&'a RangeRequest),
     Put(&'a PutRequest),
     DeleteRange(&'a DeleteRangeRequest),
@@ -48,10 +48,10 @@ fn decide<'a>(mvcc: &Mvcc, request: &'a TxnRequest, budget: &mut Budget) -> Resu
     }
     let ops = if succeeded { &request.success } else { &request.failure };
     let steps = ops.iter().map(|op| match op {
-        TxnOp::Range(range) => Ok(Step::Range(range)),
-        TxnOp::Put(put) => Ok(Step::Put(put)),
-        TxnOp::DeleteRange(delete) => Ok(Step::DeleteRange(delete)),
-        TxnOp::Txn(nested) => decide(mvcc, nested, budget).map(Step::Txn),
+        TxnOp::Range(range) => Ok(BranchOp::Range(range)),
+        TxnOp::Put(put) => Ok(BranchOp::Put(put)),
+        TxnOp::DeleteRange(delete) => Ok(BranchOp::DeleteRange(delete)),
+        TxnOp::Txn(nested) => decide(mvcc, nested, budget).map(BranchOp::Txn),
     });
     Ok(Branch { succeeded, steps: steps.collect::<Result<_, _>>()? })
 }
@@ -89,13 +89,13 @@ impl Branch<'_> {
     /// Refuses a put that should keep the value or lease of a missing key, or that attaches a key to a missing lease.
     fn check_puts(&self, mvcc: &Mvcc) -> Result<(), KvError> {
         self.steps.iter().try_for_each(|step| match step {
-            Step::Put(put) => {
+            BranchOp::Put(put) => {
                 if put.ignore_value || put.ignore_lease {
                     mvcc.get(&put.key, mvcc.revision).ok_or(KvError::KeyNotFound)?;
                 }
                 mvcc.check_lease(put.lease)
             }
-            Step::Txn(nested) => nested.check_puts(mvcc),
+            BranchOp::Txn(nested) => nested.check_puts(mvcc),
             _ => Ok(()),
         })
     }
@@ -103,25 +103,25 @@ impl Branch<'_> {
     /// Refuses a read of a revision that was compacted, or that does not exist before the transaction.
     fn check_ranges(&self, mvcc: &Mvcc) -> Result<(), KvError> {
         self.steps.iter().try_for_each(|step| match step {
-            Step::Range(range) if range.revision == 0 => Ok(()),
-            Step::Range(range) if range.revision > mvcc.revision => Err(KvError::FutureRevision),
-            Step::Range(range) if range.revision < mvcc.compacted => Err(KvError::Compacted),
-            Step::Txn(nested) => nested.check_ranges(mvcc),
+            BranchOp::Range(range) if range.revision == 0 => Ok(()),
+            BranchOp::Range(range) if range.revision > mvcc.revision => Err(KvError::FutureRevision),
+            BranchOp::Range(range) if range.revision < mvcc.compacted => Err(KvError::Compacted),
+            BranchOp::Txn(nested) => nested.check_ranges(mvcc),
             _ => Ok(()),
         })
     }
 
     fn run(&self, writer: &mut Writer<'_>, budget: &mut Budget) -> Result<Vec<TxnOpResponse>, KvError> {
-        let run_step = |step: &Step<'_>| {
+        let run_step = |step: &BranchOp<'_>| {
             Ok(match step {
-                Step::Range(request) => {
+                BranchOp::Range(request) => {
                     TxnOpResponse::Range(range(writer.mvcc(), request, writer.current(), budget)?)
                 }
-                Step::Put(request) => TxnOpResponse::Put(put(writer, request, budget)?),
-                Step::DeleteRange(request) => {
+                BranchOp::Put(request) => TxnOpResponse::Put(put(writer, request, budget)?),
+                BranchOp::DeleteRange(request) => {
                     TxnOpResponse::DeleteRange(delete_range(writer, request, budget)?)
                 }
-                Step::Txn(nested) => {
+                BranchOp::Txn(nested) => {
                     let succeeded = nested.succeeded;
                     let responses = nested.run(writer, budget)?;
                     // In etcd, only the outermost transaction has a revision.

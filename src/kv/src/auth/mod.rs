@@ -25,12 +25,12 @@ pub(crate) struct Auth {
     pub(crate) enabled: bool,
     /// The number of changes to users, roles and permissions. As in etcd, the count starts at 1.
     revision: u64,
-    users: BTreeMap<String, User>,
+    users: BTreeMap<String, UserAccount>,
     roles: BTreeMap<String, RolePermissions>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-struct User {
+struct UserAccount {
     /// The user's password; `None` for a user who is known only by a certificate.
     password: Option<Password>,
     roles: BTreeSet<String>,
@@ -119,7 +119,7 @@ impl Auth {
                 if self.users.contains_key(name) {
                     return Err(KvError::UserExists);
                 }
-                self.users.insert(name.clone(), User { password: *password, roles: BTreeSet::new() });
+                self.users.insert(name.clone(), UserAccount { password: *password, roles: BTreeSet::new() });
             }
             AuthOp::DeleteUser(name) if protects(name, ROOT) => return Err(KvError::InvalidAuthMgmt),
             AuthOp::DeleteUser(name) => {
@@ -183,7 +183,7 @@ impl Auth {
         Ok(true)
     }
 
-    fn user(&mut self, name: &str) -> Result<&mut User, KvError> {
+    fn user(&mut self, name: &str) -> Result<&mut UserAccount, KvError> {
         self.users.get_mut(name).ok_or(KvError::UserNotFound)
     }
 

@@ -10,12 +10,12 @@ use crate::{KvError, Reply, SessionTag, StoreConfig};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
     /// The open sessions, the least recently used first.
-    open: Vec<Session>,
+    open: Vec<ModelSession>,
     last: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
-struct Session {
+struct ModelSession {
     id: u64,
     owner: Owner,
     /// The replies within the window, by sequence number, with their encoded sizes; `None` for those that were dropped.
@@ -32,7 +32,7 @@ impl Sessions {
             oldest.map(|oldest| self.open.remove(oldest));
         }
         let id = *self.last.insert(self.last.map_or(first, |last| last + 1));
-        self.open.push(Session { id, owner, replies: BTreeMap::new() });
+        self.open.push(ModelSession { id, owner, replies: BTreeMap::new() });
         id
     }
 
@@ -56,7 +56,8 @@ impl Sessions {
     }
 
     pub(super) fn executed(&mut self, tag: SessionTag, reply: &Reply, config: &StoreConfig) {
-        let Some(Session { replies, .. }) = self.open.iter_mut().find(|session| session.id == tag.session)
+        let Some(ModelSession { replies, .. }) =
+            self.open.iter_mut().find(|session| session.id == tag.session)
         else {
             return;
         };

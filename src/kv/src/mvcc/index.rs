@@ -8,7 +8,7 @@ use std::ops::Bound;
 use consensusctl_core::probe;
 use imbl::OrdMap;
 
-use super::leaf::{Entry, LEAF, Leaf, Positions};
+use super::leaf::{IndexEntry, LEAF, Leaf, Positions};
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
 
@@ -45,7 +45,7 @@ impl KeyIndex {
     }
 
     /// The entries within these bounds, in order, and whether each key exists.
-    pub(crate) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a Entry, bool)> {
+    pub(crate) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a IndexEntry, bool)> {
         self.leaves(bounds).flat_map(move |leaf| leaf.range(bounds))
     }
 
@@ -64,7 +64,7 @@ impl KeyIndex {
     }
 
     /// Notes that a key exists now.
-    pub(crate) fn insert(&mut self, entry: Entry) {
+    pub(crate) fn insert(&mut self, entry: IndexEntry) {
         let Some((_, leaf)) = self.leaves.get_prev_mut(&entry.key[..]) else {
             self.leaves.insert(Key::from(&[][..]), Leaf::from_iter([(entry, true)]));
             return;
@@ -133,9 +133,9 @@ impl KeyIndex {
     }
 }
 
-impl FromIterator<(Entry, bool)> for KeyIndex {
+impl FromIterator<(IndexEntry, bool)> for KeyIndex {
     /// Builds the index from entries that are in order. The flag of each entry says whether its key exists.
-    fn from_iter<I: IntoIterator<Item = (Entry, bool)>>(entries: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = (IndexEntry, bool)>>(entries: I) -> Self {
         let mut entries = entries.into_iter();
         let leaves = std::iter::repeat_with(|| entries.by_ref().take(LEAF / 2).collect::<Leaf>());
         let leaves = leaves.take_while(|leaf| !leaf.is_empty());
@@ -160,22 +160,22 @@ mod tests {
         Key::from(&number.to_be_bytes()[..])
     }
 
-    fn entry(number: u16) -> Entry {
-        Entry { key: key(number), name: HashPrefix::of(&key(number)), lease: 0 }
+    fn entry(number: u16) -> IndexEntry {
+        IndexEntry { key: key(number), name: HashPrefix::of(&key(number)), lease: 0 }
     }
 
     #[derive(Clone, Copy, Debug)]
-    enum Step {
+    enum IndexOp {
         Insert(u16),
         Delete(u16, u16),
         Remove(u16),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn step() -> impl Strategy<Value = IndexOp> {
         prop_oneof![
-            8 => (0..KEYS).prop_map(Step::Insert),
-            1 => (0..KEYS, 0..KEYS).prop_map(|(first, end)| Step::Delete(first, end)),
-            4 => (0..KEYS).prop_map(Step::Remove),
+            8 => (0..KEYS).prop_map(IndexOp::Insert),
+            1 => (0..KEYS, 0..KEYS).prop_map(|(first, end)| IndexOp::Delete(first, end)),
+            4 => (0..KEYS).prop_map(IndexOp::Remove),
         ]
     }
 
@@ -191,11 +191,11 @@ mod tests {
             let mut index: KeyIndex = expected.iter().map(|(number, exists)| (entry(*number), *exists)).collect();
             for step in steps {
                 match step {
-                    Step::Insert(number) => {
+                    IndexOp::Insert(number) => {
                         index.insert(entry(number));
                         expected.insert(number, true);
                     }
-                    Step::Delete(first, end) => {
+                    IndexOp::Delete(first, end) => {
                         let found = expected.iter_mut().filter(|(number, exists)| **exists && (first..end).contains(number));
                         let deleted: Vec<Key> = found.map(|(number, exists)| { *exists = false; key(*number) }).collect();
                         let (low, high) = (key(first), key(end));
@@ -204,7 +204,7 @@ mod tests {
                         let found: Vec<Key> = leaves.iter().flat_map(Leaf::existing).map(|(_, entry)| entry.key.clone()).collect();
                         prop_assert_eq!(found, deleted);
                     }
-                    Step::Remove(number) => {
+                    IndexOp::Remove(number) => {
                         index.remove(&key(number));
                         expected.remove(&number);
                     }

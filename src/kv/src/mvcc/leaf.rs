@@ -22,7 +22,7 @@ const GROWTH_ENTRIES: usize = 16;
 
 /// What the index knows about a key.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct IndexEntry {
     pub(crate) key: Key,
     /// The key's hash prefix, which locates the key's history in the tree.
     pub(crate) name: HashPrefix,
@@ -33,7 +33,7 @@ pub(crate) struct Entry {
 /// Fewer than [`LEAF`] keys, in order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leaf {
-    entries: Arc<Vec<Entry>>,
+    entries: Arc<Vec<IndexEntry>>,
     /// The keys whose last version is not a tombstone.
     existing: Positions,
 }
@@ -83,12 +83,12 @@ impl Leaf {
     }
 
     /// The entries within these bounds, and whether each key exists.
-    pub(crate) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a Entry, bool)> {
+    pub(crate) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a IndexEntry, bool)> {
         self.within(bounds).map(|at| (&self.entries[at], self.exists_at(at)))
     }
 
     /// The keys that exist, with their positions.
-    pub(crate) fn existing(&self) -> impl Iterator<Item = (usize, &Entry)> {
+    pub(crate) fn existing(&self) -> impl Iterator<Item = (usize, &IndexEntry)> {
         self.entries.iter().enumerate().filter(|(at, _)| self.exists_at(*at))
     }
 
@@ -104,7 +104,7 @@ impl Leaf {
     }
 
     /// Notes that a key exists now. If this fills the leaf, splits off its upper half and returns it.
-    pub(crate) fn insert(&mut self, entry: Entry) -> Option<Self> {
+    pub(crate) fn insert(&mut self, entry: IndexEntry) -> Option<Self> {
         let found = self.find(&entry.key);
         let (Ok(at) | Err(at)) = found;
         let entries = Arc::make_mut(&mut self.entries);
@@ -169,9 +169,9 @@ impl Leaf {
     }
 }
 
-impl FromIterator<(Entry, bool)> for Leaf {
+impl FromIterator<(IndexEntry, bool)> for Leaf {
     /// Builds a leaf from entries that are in order. The flag of each entry says whether its key exists.
-    fn from_iter<I: IntoIterator<Item = (Entry, bool)>>(entries: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = (IndexEntry, bool)>>(entries: I) -> Self {
         let mut existing = 0;
         let entries = entries.into_iter().enumerate().map(|(at, (entry, exists))| {
             existing |= Positions::from(exists) << at;
@@ -192,7 +192,7 @@ pub(crate) struct Deleted {
 
 impl Deleted {
     /// The key at a position, and when it was deleted.
-    pub(crate) fn get(&self, position: usize) -> (&Entry, Moment) {
+    pub(crate) fn get(&self, position: usize) -> (&IndexEntry, Moment) {
         let before = (self.keys.existing & below(position)).count_ones();
         (&self.keys.entries[position], Moment { sub: self.at.sub + before, ..self.at })
     }

@@ -16,7 +16,7 @@ use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader, pro
 use imbl::{OrdMap, Vector};
 
 use super::index::KeyIndex;
-use super::leaf::{Entry, Leaf};
+use super::leaf::{IndexEntry, Leaf};
 use crate::codec::invalid;
 use crate::hash::{Domain, Hasher};
 use crate::types::interval::Bounds;
@@ -244,7 +244,7 @@ impl Leases {
     }
 
     /// Attaches a key to its lease, if it has one.
-    pub(crate) fn attach(&mut self, entry: &Entry) {
+    pub(crate) fn attach(&mut self, entry: &IndexEntry) {
         if let Some(lease) = self.table.get_mut(&entry.lease) {
             lease.keys.insert(entry.clone());
             // So keys are dropped at least as fast as they are attached, however busy the store is.
@@ -306,7 +306,7 @@ impl Leases {
     pub(crate) fn decode_section(
         reader: &mut Reader,
         has_owners: bool,
-    ) -> Result<(Section, Digest), DecodeError> {
+    ) -> Result<(LeaseSection, Digest), DecodeError> {
         let mut leases = Vec::new();
         let mut hasher = Hasher::new(Domain::LeaseSection);
         for _ in 0..reader.u32()? {
@@ -323,11 +323,11 @@ impl Leases {
             hasher = terms.hash(id, hasher);
             leases.push((id, terms));
         }
-        Ok((Section(leases), hasher.finish()))
+        Ok((LeaseSection(leases), hasher.finish()))
     }
 
     /// Adds a section whose digest was verified. The keys are attached later.
-    pub(crate) fn restore_section(&mut self, section: Section) {
+    pub(crate) fn restore_section(&mut self, section: LeaseSection) {
         for (id, terms) in section.0 {
             self.by_renewal.insert(terms.renewal, id);
             self.insert(id, terms);
@@ -346,7 +346,7 @@ impl Leases {
 
 /// The leases of one section of a snapshot.
 #[derive(Debug)]
-pub(crate) struct Section(Vec<(i64, LeaseState)>);
+pub(crate) struct LeaseSection(Vec<(i64, LeaseState)>);
 
 fn section_of(id: i64) -> u64 {
     id as u64 % SECTIONS

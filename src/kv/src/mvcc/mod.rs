@@ -16,7 +16,7 @@ use bucket::HashPrefix;
 use consensusctl_core::{Decode, Encode, probe};
 use history::History;
 use index::KeyIndex;
-use leaf::{Deleted, Entry, Leaf};
+use leaf::{Deleted, IndexEntry, Leaf};
 use lease::Leases;
 use merkle::{BUCKETS, Tree};
 use version::{Content, Moment, Version};
@@ -110,7 +110,11 @@ impl Mvcc {
     }
 
     /// The keys of a range that may have existed as of `revision`; exactly those that did if nothing was written since.
-    fn candidates<'a>(&'a self, interval: Interval<'a>, revision: i64) -> impl Iterator<Item = &'a Entry> {
+    fn candidates<'a>(
+        &'a self,
+        interval: Interval<'a>,
+        revision: i64,
+    ) -> impl Iterator<Item = &'a IndexEntry> {
         let bounds = match interval {
             Interval::One(_) => None,
             Interval::From(_) | Interval::Between(..) => interval.bounds(),
@@ -215,7 +219,7 @@ impl Mvcc {
             let last = history.last().content();
             entries.push((
                 front(key),
-                Entry { key: key.clone(), name, lease: last.lease },
+                IndexEntry { key: key.clone(), name, lease: last.lease },
                 last.value.is_some(),
             ));
             let kept = history.versions().map(Version::at).filter(|at| at.revision >= self.compacted);
@@ -279,7 +283,7 @@ impl Writer<'_> {
             let (create, count) = last.map_or((at.revision, 1), |last| (last.create, last.count + 1));
             Content { at, create, count, value: Some(value), lease }
         });
-        let entry = || Entry { key: Key::clone(&key), name, lease };
+        let entry = || IndexEntry { key: Key::clone(&key), name, lease };
         if lease != lease_before {
             self.mvcc.leases.detach(lease_before, &key);
             self.mvcc.leases.attach(&entry());

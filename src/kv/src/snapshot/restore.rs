@@ -58,8 +58,8 @@ enum Decoded {
 #[derive(Debug)]
 enum Part {
     Clients(TablePart),
-    Sessions(session::Section),
-    Leases(lease::Section),
+    Sessions(session::SessionSection),
+    Leases(lease::LeaseSection),
     Block { before: Digest, slots: Vec<BucketSlot> },
     Outline { before: Digest, chains: Vec<Digest> },
     Run { key: Option<Key>, before: Digest, versions: Vec<Content<Bytes>> },

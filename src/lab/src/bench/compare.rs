@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::etcd::Etcd;
-use super::{BenchTarget, Echo, Fault, Figures, Load, Operation, measure};
+use super::{BenchTarget, Echo, Figures, Load, Operation, Outage, measure};
 
 /// How long to wait for a cluster's leader before a measurement.
 const LEADER_TIMEOUT: Duration = Duration::from_mins(1);
@@ -60,7 +60,7 @@ pub struct Plan {
     pub nodes: Option<u64>,
     /// The faults, which are measured one after the other. Other systems than protocols are measured only without a
     /// fault.
-    pub faults: Vec<Fault>,
+    pub faults: Vec<Outage>,
     /// How many times everything is repeated.
     pub rounds: u32,
     /// The loads, which are measured one after the other on the same cluster.
@@ -81,7 +81,7 @@ pub struct Measurement {
     /// How many nodes the cluster has.
     pub nodes: usize,
     /// How many of the nodes were down.
-    pub fault: Fault,
+    pub fault: Outage,
     /// How many callers there were.
     pub concurrency: usize,
     /// How many keys the callers used.
@@ -119,14 +119,14 @@ impl Plan {
 }
 
 /// The number of systems, each counted once for each fault under which it is measured.
-pub fn count_runs(systems: &[System], faults: &[Fault]) -> usize {
+pub fn count_runs(systems: &[System], faults: &[Outage]) -> usize {
     systems.iter().map(|system| faults_of(system, faults).count()).sum()
 }
 
 /// The faults under which a system is measured.
-fn faults_of<'a>(system: &System, faults: &'a [Fault]) -> impl Iterator<Item = Fault> + use<'a> {
+fn faults_of<'a>(system: &System, faults: &'a [Outage]) -> impl Iterator<Item = Outage> + use<'a> {
     let can_fail = matches!(system, System::Protocol(_));
-    faults.iter().copied().filter(move |fault| can_fail || *fault == Fault::None)
+    faults.iter().copied().filter(move |fault| can_fail || *fault == Outage::None)
 }
 
 /// Runs a plan round by round, and in each round one system after the other. Every second round has the opposite order,
@@ -162,12 +162,12 @@ pub async fn compare(
                         () = wait_for_interrupt(&mut interrupt) => return Ok(()),
                     };
                     let run =
-                        RunInfo { system: system.name(), nodes: nodes as usize, round, fault: Fault::None };
+                        RunInfo { system: system.name(), nodes: nodes as usize, round, fault: Outage::None };
                     measure_loads(plan, &etcd.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
                 System::Echo => {
                     let echo = Echo::start()?;
-                    let run = RunInfo { system: system.name(), nodes: 1, round, fault: Fault::None };
+                    let run = RunInfo { system: system.name(), nodes: 1, round, fault: Outage::None };
                     measure_loads(plan, &echo.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
             }
@@ -181,7 +181,7 @@ struct RunInfo {
     system: String,
     nodes: usize,
     round: u32,
-    fault: Fault,
+    fault: Outage,
 }
 
 /// Measures a target with each load of the plan. A `cluster` must have a leader before each measurement.
@@ -271,7 +271,7 @@ async fn measure_cluster(
     let connector = Connector::to_local(cluster.dir())?;
     let mut down = BTreeSet::new();
     for &fault in &plan.faults {
-        if fault == Fault::One && down.is_empty() {
+        if fault == Outage::One && down.is_empty() {
             down = cluster.resolve(&[Target::Follower]).await?;
             cluster.kill(down.clone(), KillSignal::Kill).await?;
         }

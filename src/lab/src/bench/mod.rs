@@ -19,19 +19,19 @@ use std::fmt;
 pub use compare::{Measurement, Plan, System, Update, compare, count_runs};
 pub use consensusctl_load::*;
 use serde::Serialize;
-pub use summary::{ArrivalsSummary, Ratio, Summary, ratios, summarize};
+pub use summary::{ArrivalsSummary, BenchSummary, Ratio, ratios, summarize};
 
 /// How many nodes are down during a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Fault {
+pub enum Outage {
     /// All nodes are running.
     None,
     /// One node, which is not the leader, was killed before the measurement.
     One,
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for Outage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::None => "none",

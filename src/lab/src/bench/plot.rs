@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use consensusctl_chart::{Axis, Chart, Drawing, Tick, escape};
 
-use super::{Fault, Load, Operation, Spread, Summary};
+use super::{BenchSummary, Load, Operation, Outage, Spread};
 
 /// The width of each of the two panels, in pixels.
 const PANEL_WIDTH: f64 = 480.0;
@@ -17,7 +17,7 @@ const HEADER_HEIGHT: f64 = 64.0;
 const COLOURS: usize = 4;
 
 /// What a panel shows of a summary.
-type Values = fn(&Summary) -> Spread;
+type Values = fn(&BenchSummary) -> Spread;
 
 /// The horizontal axis.
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ enum Over {
 }
 
 impl Over {
-    fn of(self, summary: &Summary) -> f64 {
+    fn of(self, summary: &BenchSummary) -> f64 {
         match self {
             Self::Callers => summary.concurrency as f64,
             Self::Stored(value_size) => (summary.keys * value_size as u64) as f64 / f64::from(1 << 20),
@@ -47,13 +47,13 @@ impl Over {
 ///
 /// # Errors
 /// If no command was answered.
-pub fn svg(title: &str, load: &Load, summaries: &[Summary]) -> Result<String, String> {
+pub fn svg(title: &str, load: &Load, summaries: &[BenchSummary]) -> Result<String, String> {
     let is_growth = load.operation == Operation::Growth;
     figure(title, if is_growth { Over::Stored(load.value_size) } else { Over::Callers }, summaries)
 }
 
-fn figure(title: &str, over: Over, summaries: &[Summary]) -> Result<String, String> {
-    let answered: Vec<&Summary> = summaries.iter().filter(|summary| summary.commands > 0).collect();
+fn figure(title: &str, over: Over, summaries: &[BenchSummary]) -> Result<String, String> {
+    let answered: Vec<&BenchSummary> = summaries.iter().filter(|summary| summary.commands > 0).collect();
     if answered.is_empty() {
         return Err("no command was answered, so there is nothing to draw".to_owned());
     }
@@ -87,12 +87,12 @@ fn without_spread(value: f64) -> Spread {
 }
 
 /// Draws one panel, with its heading above the origin. Both axes are logarithmic.
-fn panel(quantity: &str, over: Over, summaries: &[&Summary], values: Values) -> Drawing {
+fn panel(quantity: &str, over: Over, summaries: &[&BenchSummary], values: Values) -> Drawing {
     let horizontal = horizontal_axis(over, summaries);
     let mut chart = Chart::new(PANEL_WIDTH, PLOT_HEIGHT, horizontal, vertical_axis(summaries, values));
     for (name, fault) in lines(summaries) {
         let class = class_of(summaries, &name, fault);
-        let label = if fault == Fault::None { name.clone() } else { format!("{name}, one node down") };
+        let label = if fault == Outage::None { name.clone() } else { format!("{name}, one node down") };
         chart.name_series(&class, &label);
         let series = summaries.iter().filter(|one| one.protocol == name && one.fault == fault);
         let points = series.map(|one| (over.of(one), values(one)));
@@ -110,7 +110,7 @@ fn panel(quantity: &str, over: Over, summaries: &[&Summary], values: Values) -> 
 }
 
 /// An axis on which only the measured numbers of callers, or sizes of the store, have a label.
-fn horizontal_axis(over: Over, summaries: &[&Summary]) -> Axis {
+fn horizontal_axis(over: Over, summaries: &[&BenchSummary]) -> Axis {
     let mut measured: Vec<f64> = summaries.iter().map(|summary| over.of(summary)).collect();
     measured.sort_by(f64::total_cmp);
     measured.dedup();
@@ -119,7 +119,7 @@ fn horizontal_axis(over: Over, summaries: &[&Summary]) -> Axis {
 }
 
 /// An axis with round labels that covers the values of all rounds.
-fn vertical_axis(summaries: &[&Summary], values: Values) -> Axis {
+fn vertical_axis(summaries: &[&BenchSummary], values: Values) -> Axis {
     let spreads = summaries.iter().copied().map(values);
     let range = span(spreads.flat_map(|spread| [spread.min, spread.max]));
     let ticks = ticks(range.start, range.end).into_iter().map(|value| Tick { value, label: plain(value) });
@@ -127,7 +127,7 @@ fn vertical_axis(summaries: &[&Summary], values: Values) -> Axis {
 }
 
 /// The lines to draw: one for each protocol and fault, in the order of the summaries.
-fn lines(summaries: &[&Summary]) -> Vec<(String, Fault)> {
+fn lines(summaries: &[&BenchSummary]) -> Vec<(String, Outage)> {
     let mut lines = Vec::new();
     for one in summaries {
         let line = (one.protocol.clone(), one.fault);
@@ -139,15 +139,15 @@ fn lines(summaries: &[&Summary]) -> Vec<(String, Fault)> {
 }
 
 /// The CSS classes of a line: its protocol's colour, which is pale under a fault.
-fn class_of(summaries: &[&Summary], name: &str, fault: Fault) -> String {
+fn class_of(summaries: &[&BenchSummary], name: &str, fault: Outage) -> String {
     let mut names: Vec<&str> = summaries.iter().map(|one| one.protocol.as_str()).collect();
     names.sort_unstable();
     names.dedup();
     let place = names.iter().position(|known| *known == name).unwrap_or_default();
     let colour = place % COLOURS;
     match fault {
-        Fault::None => format!("colour-{colour}"),
-        Fault::One => format!("colour-{colour} degraded"),
+        Outage::None => format!("colour-{colour}"),
+        Outage::One => format!("colour-{colour} degraded"),
     }
 }
 
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn a_figure_has_a_line_for_each_protocol() {
         let mut down = measurement("b", 1, 40.0, 5.0);
-        down.fault = Fault::One;
+        down.fault = Outage::One;
         let rounds = [measurement("a", 1, 100.0, 1.0), measurement("b", 1, 50.0, 4.0), down];
         let svg = figure("put, 256 bytes", Over::Callers, &summarize(&rounds)).unwrap();
         assert!(svg.trim_start().starts_with("<svg") && svg.trim_end().ends_with("</svg>"), "{svg}");

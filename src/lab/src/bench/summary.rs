@@ -1,18 +1,18 @@
-//! [`Summary`] and [`Ratio`]: the results over all rounds, and the comparison of two protocols.
+//! [`BenchSummary`] and [`Ratio`]: the results over all rounds, and the comparison of two protocols.
 
 use serde::Serialize;
 
-use super::{Arrivals, Costs, Errors, Fault, Footprint, Latency, Measurement, Spread};
+use super::{Arrivals, Costs, Errors, Footprint, Latency, Measurement, Outage, Spread};
 
 /// The results of all rounds of one protocol, under one fault and with one load.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Summary {
+pub struct BenchSummary {
     /// The protocol, or the name of another system.
     pub protocol: String,
     /// How many nodes the cluster has.
     pub nodes: usize,
     /// How many of the nodes were down.
-    pub fault: Fault,
+    pub fault: Outage,
     /// How many callers there were.
     pub concurrency: usize,
     /// How many keys the callers used.
@@ -59,7 +59,7 @@ pub struct Ratio {
     /// The protocol that serves as the baseline of the ratios.
     pub to: String,
     /// How many nodes were down.
-    pub fault: Fault,
+    pub fault: Outage,
     /// How many callers there were.
     pub concurrency: usize,
     /// How many keys the callers used.
@@ -73,7 +73,7 @@ pub struct Ratio {
 }
 
 /// The measurements that are summarized together: a protocol, a fault, and the numbers of callers and keys.
-type SummaryKey = (String, Fault, (usize, u64));
+type SummaryKey = (String, Outage, (usize, u64));
 
 fn group(one: &Measurement) -> SummaryKey {
     (one.protocol.clone(), one.fault, (one.concurrency, one.keys))
@@ -92,19 +92,19 @@ fn groups(measurements: &[Measurement]) -> Vec<SummaryKey> {
 }
 
 /// Summarizes the rounds.
-pub fn summarize(measurements: &[Measurement]) -> Vec<Summary> {
+pub fn summarize(measurements: &[Measurement]) -> Vec<BenchSummary> {
     let of = |group: SummaryKey| summary(group, measurements);
     groups(measurements).into_iter().filter_map(of).collect()
 }
 
-fn summary(wanted: SummaryKey, measurements: &[Measurement]) -> Option<Summary> {
+fn summary(wanted: SummaryKey, measurements: &[Measurement]) -> Option<BenchSummary> {
     let rounds: Vec<&Measurement> = measurements.iter().filter(|one| group(one) == wanted).collect();
     let mut errors = Errors::default();
     for one in &rounds {
         errors.add(&one.figures.errors);
     }
     let (protocol, fault, (concurrency, keys)) = wanted;
-    Some(Summary {
+    Some(BenchSummary {
         protocol,
         nodes: rounds.first()?.nodes,
         fault,
@@ -214,7 +214,7 @@ pub(super) mod tests {
         Measurement {
             protocol: protocol.to_owned(),
             nodes: 4,
-            fault: Fault::None,
+            fault: Outage::None,
             concurrency: 64,
             keys: 1000,
             round,

@@ -1,10 +1,10 @@
-//! [`Command`]: a command line of a lesson, and what it must do.
+//! [`LessonCommand`]: a command line of a lesson, and what it must do.
 
 use consensusctl_core::NodeId;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::condition::Condition;
+use super::condition::LessonCondition;
 
 /// The commands that lessons may use.
 const COMMANDS: &[&str] = &[
@@ -89,7 +89,7 @@ pub(super) fn place_of(id: NodeId) -> String {
 /// A command of a lesson. Unless it does what its fields say, the lesson fails.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Command {
+pub struct LessonCommand {
     /// The command line, without the name of the program. `{node 3}` stands for the address of node 3.
     pub run: String,
     /// Whether the command must fail, because this is what the lesson shows.
@@ -103,7 +103,7 @@ pub struct Command {
     pub(super) prints: String,
     /// What the lesson waits for afterwards. All conditions must hold at the same time.
     #[serde(default)]
-    pub(super) until: Vec<Condition>,
+    pub(super) until: Vec<LessonCondition>,
     /// The choices that this command proves wrong. They belong to the question of the command's step, or of the
     /// previous step.
     #[serde(default)]
@@ -111,9 +111,9 @@ pub struct Command {
 }
 
 /// Reads a list of commands, each of which is a table, or only a command line.
-pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Command>, D::Error> {
+pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<LessonCommand>, D::Error> {
     let command = |value| match value {
-        toml::Value::String(run) => Ok(Command { run, ..Command::default() }),
+        toml::Value::String(run) => Ok(LessonCommand { run, ..LessonCommand::default() }),
         table => table.try_into().map_err(D::Error::custom),
     };
     Vec::deserialize(deserializer)?.into_iter().map(command).collect()

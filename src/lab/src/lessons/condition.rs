@@ -1,4 +1,4 @@
-//! [`Condition`]: something that a lesson waits for.
+//! [`LessonCondition`]: something that a lesson waits for.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -8,13 +8,13 @@ use serde_json::Value;
 /// A value is a JSON pointer into the output of `status`, a pointer into the part for one node, or a constant.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(super) struct Condition {
+pub(super) struct LessonCondition {
     left: String,
     operator: String,
     right: String,
 }
 
-impl TryFrom<String> for Condition {
+impl TryFrom<String> for LessonCondition {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -27,13 +27,13 @@ impl TryFrom<String> for Condition {
     }
 }
 
-impl From<Condition> for String {
-    fn from(Condition { left, operator, right }: Condition) -> Self {
+impl From<LessonCondition> for String {
+    fn from(LessonCondition { left, operator, right }: LessonCondition) -> Self {
         format!("{left} {operator} {right}")
     }
 }
 
-impl Condition {
+impl LessonCondition {
     /// Checks the condition against the output of `status`. The condition never holds for a missing field. It holds for
     /// a null field only in a comparison with `null`.
     pub(super) fn check(&self, status: &Value) -> Result<(), String> {
@@ -75,7 +75,7 @@ mod tests {
             "leader": null,
             "nodes": [{"id": 2, "last": 10, "role": "follower"}, {"id": 5, "last": 9}, {"id": 6, "last": null}],
         });
-        let holds = |text: &str| Condition::try_from(text.to_owned()).unwrap().check(&status).is_ok();
+        let holds = |text: &str| LessonCondition::try_from(text.to_owned()).unwrap().check(&status).is_ok();
         for text in ["/leader = null", "node2/last != 1", "node2/role = follower", "node2/last > node5/last"]
         {
             assert!(holds(text), "{text}");
@@ -89,6 +89,6 @@ mod tests {
         ] {
             assert!(!holds(text), "{text}");
         }
-        assert!(Condition::try_from("/leader is 1".to_owned()).is_err());
+        assert!(LessonCondition::try_from("/leader is 1".to_owned()).is_err());
     }
 }

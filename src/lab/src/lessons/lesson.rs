@@ -7,7 +7,7 @@ use consensusctl_server::registry;
 use serde::{Deserialize, Serialize};
 
 use super::answers::{choose, letters};
-use super::command::{self, Command, LIAR, place_of};
+use super::command::{self, LIAR, LessonCommand, place_of};
 use super::liar::Liar;
 
 macro_rules! built_in {
@@ -47,7 +47,7 @@ pub struct Lesson {
     pub(super) clusters: Vec<ClusterSpec>,
     /// The steps in order; at least one.
     #[serde(rename = "step")]
-    pub steps: Vec<Step>,
+    pub steps: Vec<LessonStep>,
 }
 
 /// A cluster that a lesson needs.
@@ -61,21 +61,21 @@ pub(super) struct ClusterSpec {
     pub(super) settings: toml::Table,
     /// Commands that run before the first step, and are not shown.
     #[serde(default, deserialize_with = "command::list")]
-    pub(super) prepare: Vec<Command>,
+    pub(super) prepare: Vec<LessonCommand>,
     pub(super) liar: Option<Liar>,
 }
 
 /// A step of a lesson: words, then commands, then a question.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Step {
+pub struct LessonStep {
     /// What is about to happen, and why.
     pub say: String,
     /// The protocol of the cluster that the step acts on, if that is not the lesson's first cluster.
     on: Option<String>,
     /// The commands that the step runs.
     #[serde(default, deserialize_with = "command::list")]
-    pub run: Vec<Command>,
+    pub run: Vec<LessonCommand>,
     /// A question about what happened, or about what the next step will show.
     pub question: Option<Question>,
 }
@@ -129,7 +129,7 @@ impl Lesson {
     }
 
     /// The position of the cluster that a step acts on.
-    pub fn cluster_of(&self, step: &Step) -> usize {
+    pub fn cluster_of(&self, step: &LessonStep) -> usize {
         self.clusters.iter().position(|cluster| step.on.as_ref() == Some(&cluster.protocol)).unwrap_or(0)
     }
 
@@ -141,7 +141,7 @@ impl Lesson {
     /// The choices of the question at step `position` that are refuted by the commands of that step and of the next
     /// step.
     pub(super) fn refuted(&self, position: usize) -> Vec<&String> {
-        self.steps[position..].iter().take(2).flat_map(Step::refutes).collect()
+        self.steps[position..].iter().take(2).flat_map(LessonStep::refutes).collect()
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -194,7 +194,7 @@ impl ClusterSpec {
     }
 }
 
-impl Step {
+impl LessonStep {
     fn refutes(&self) -> impl Iterator<Item = &String> {
         self.run.iter().flat_map(|command| &command.refutes)
     }

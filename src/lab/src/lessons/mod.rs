@@ -22,6 +22,6 @@ mod run;
 mod tests;
 
 pub use answers::{judge, letters};
-pub use command::Command;
-pub use lesson::{Lesson, Question, Step, built_in};
+pub use command::LessonCommand;
+pub use lesson::{Lesson, LessonStep, Question, built_in};
 pub use run::{LessonRun, Ran};

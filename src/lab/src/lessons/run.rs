@@ -18,8 +18,8 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::command::{Command, LIAR, place_of};
-use super::lesson::{AnswerSource, ClusterSpec, Lesson, Question, Step};
+use super::command::{LIAR, LessonCommand, place_of};
+use super::lesson::{AnswerSource, ClusterSpec, Lesson, LessonStep, Question};
 
 /// How many clusters of lessons a state directory can hold.
 const MAX_CLUSTERS: usize = 20;
@@ -80,12 +80,12 @@ impl LessonRun {
 
     /// Runs the commands of a step. Stops at a command that does not do what the lesson says; the error names that
     /// command.
-    pub async fn run(&self, step: &Step, on_command: impl FnMut(&Ran)) -> Result<()> {
+    pub async fn run(&self, step: &LessonStep, on_command: impl FnMut(&Ran)) -> Result<()> {
         self.clusters[self.lesson.cluster_of(step)].run_all(&step.run, on_command).await
     }
 
     /// The right answer to the question of a step, as text.
-    pub async fn answer(&self, step: &Step) -> Result<String> {
+    pub async fn answer(&self, step: &LessonStep) -> Result<String> {
         match &step.question {
             Some(Question { answer: Some(answer), .. }) => Ok(answer.clone()),
             Some(Question { from: Some(AnswerSource { run, field }), .. }) => {
@@ -149,8 +149,8 @@ impl LessonCluster {
         self.run_all(&spec.prepare, |_| {}).await
     }
 
-    async fn run_all(&self, commands: &[Command], mut on_command: impl FnMut(&Ran)) -> Result<()> {
-        for Command { run, fails, may_fail, prints, until, .. } in commands {
+    async fn run_all(&self, commands: &[LessonCommand], mut on_command: impl FnMut(&Ran)) -> Result<()> {
+        for LessonCommand { run, fails, may_fail, prints, until, .. } in commands {
             let ran = self.run(run).await?;
             on_command(&ran);
             if ran.succeeded == *fails && !may_fail {

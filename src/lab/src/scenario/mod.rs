@@ -35,8 +35,8 @@ use consensusctl_scenario::{Action, Engine, Failure, Invalid, Mistake, STEP_TIME
 use consensusctl_server::registry::Entry;
 use diagnostics::Diagnostics;
 pub use foreign::{Hooks, RunningCluster, System};
-use load::Clients;
-pub use report::{Report, TestResult};
+use load::ScenarioClients;
+pub use report::{ScenarioReport, TestResult};
 pub use run::{RunError, TestSetup, run};
 
 /// How often a condition is polled: often enough to see most leaders, but too rarely to be a load.
@@ -110,10 +110,10 @@ trait Harness {
     async fn view(&mut self) -> Result<View, Failure>;
 
     /// Carries out an action that concerns more than the clients. [`Subject::check`] has accepted it.
-    async fn perform(&mut self, action: Action, clients: &mut Clients) -> StepResult;
+    async fn perform(&mut self, action: Action, clients: &mut ScenarioClients) -> StepResult;
 
     /// Stops the clients, waits until the nodes have converged, and reads everything back.
-    async fn finish(&mut self, clients: &mut Clients) -> StepResult;
+    async fn finish(&mut self, clients: &mut ScenarioClients) -> StepResult;
 }
 
 /// Turns the error of a step into its failure.

@@ -1,4 +1,4 @@
-//! [`Report`]: the result of a scenario.
+//! [`ScenarioReport`]: the result of a scenario.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ impl TestResult {
 
 /// The result of running a scenario.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub struct ScenarioReport {
     /// The scenario, such as `chaos/pause`.
     pub scenario: String,
     /// What the scenario shows, in a sentence.
@@ -95,7 +95,7 @@ struct JsonReport<'a> {
     report: Option<&'a PathBuf>,
 }
 
-impl Serialize for Report {
+impl Serialize for ScenarioReport {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (summary, violation, no_verdict) = match &self.verdict {
             Verdict::Passed(summary) => (Some(summary), None, None),
@@ -126,7 +126,7 @@ impl Serialize for Report {
     }
 }
 
-impl Report {
+impl ScenarioReport {
     /// The scenario's outcome.
     pub fn outcome(&self) -> TestResult {
         match (&self.verdict, &self.failure) {
@@ -218,9 +218,9 @@ mod tests {
 
     use super::*;
 
-    fn report(failure: Option<Failure>, verdict: Verdict) -> Report {
+    fn report(failure: Option<Failure>, verdict: Verdict) -> ScenarioReport {
         let passed = failure.is_none() && matches!(verdict, Verdict::Passed(_));
-        Report {
+        ScenarioReport {
             scenario: "chaos/pause".to_owned(),
             shows: "nothing stale".to_owned(),
             protocol: "raft".to_owned(),
@@ -276,13 +276,13 @@ mod tests {
     #[test]
     fn outside_the_fault_model_a_violated_history_is_shown_but_does_not_fail_the_scenario() {
         let outside = Some("2 of 4 replicas lie: outside the fault model, which tolerates 1".to_owned());
-        let lied = Report { outside_the_fault_model: outside.clone(), ..report(None, violated()) };
+        let lied = ScenarioReport { outside_the_fault_model: outside.clone(), ..report(None, violated()) };
         assert_eq!((lied.outcome(), lied.failure_details()), (TestResult::Passed, String::new()));
         let label = "[2 of 4 replicas lie: outside the fault model, which tolerates 1; the history is violated, \
                      which is allowed there]";
         assert!(lied.line().ends_with(label), "{}", lied.line());
         let failure = Some(Failure::new("the status warns", "it does not"));
-        let failed = Report { outside_the_fault_model: outside, ..report(failure, violated()) };
+        let failed = ScenarioReport { outside_the_fault_model: outside, ..report(failure, violated()) };
         assert_eq!(failed.outcome(), TestResult::Failed);
     }
 

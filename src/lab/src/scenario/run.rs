@@ -14,9 +14,9 @@ use consensusctl_scenario::{Action, Failure, Next, Scenario, Script, View};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::load::{Clients, Journal};
+use super::load::{Journal, ScenarioClients};
 use super::{
-    Diagnostics, Harness, POLL, Report, STEP_TIMEOUT, StepResult, Subject, TestResult, foreign, own,
+    Diagnostics, Harness, POLL, STEP_TIMEOUT, ScenarioReport, StepResult, Subject, TestResult, foreign, own,
 };
 
 /// How long the checker may search for a verdict.
@@ -62,7 +62,7 @@ impl From<Error> for RunError {
 }
 
 /// One scenario on one subject.
-pub(super) struct Run<'a> {
+pub(super) struct ScenarioRun<'a> {
     pub(super) scenario: &'a Scenario,
     pub(super) setup: &'a TestSetup,
     pub(super) interrupted: watch::Receiver<bool>,
@@ -73,19 +73,19 @@ pub(super) struct Run<'a> {
 /// What is known about a scenario's run once its cluster is gone.
 pub(super) struct Ended {
     pub(super) failure: Option<Failure>,
-    pub(super) history: Recorded,
+    pub(super) history: RecordedRun,
     pub(super) diagnostics: Option<Diagnostics>,
     pub(super) outside_the_fault_model: Option<String>,
 }
 
 /// What the clients saw.
-pub(super) struct Recorded {
+pub(super) struct RecordedRun {
     pub(super) history: History,
     /// Why the history cannot be judged.
     pub(super) flaw: Option<String>,
 }
 
-impl Recorded {
+impl RecordedRun {
     /// Ends the recording. All clients must be gone.
     pub(super) fn of(journal: Arc<Journal>) -> Self {
         let history = Arc::into_inner(journal).map(Journal::finish);
@@ -107,10 +107,10 @@ pub async fn run(
     setup: &TestSetup,
     interrupted: watch::Receiver<bool>,
     on_progress: impl Fn(&str),
-) -> Result<Report, RunError> {
+) -> Result<ScenarioReport, RunError> {
     let started = Instant::now();
     on_progress("starting");
-    let run = Run { scenario, setup, interrupted, subject, on_progress: &on_progress };
+    let run = ScenarioRun { scenario, setup, interrupted, subject, on_progress: &on_progress };
     let (ended, keep) = match subject {
         Subject::Protocol(entry) => Box::pin(own::run(entry, &run)).await,
         Subject::System(system) => Box::pin(foreign::run_system(system, &run)).await,
@@ -120,7 +120,7 @@ pub async fn run(
     let (history, verdict, further) = run.until_interrupted(judge(ended.history)).await?;
     let unexpected = (!scenario.expect.linearizable).then(|| "linearizability is not expected".to_owned());
     let is_write = |it: &&consensusctl_check::Operation| it.response().is_some() && !it.op.is_read_only();
-    let mut report = Report {
+    let mut report = ScenarioReport {
         scenario: scenario.name.clone(),
         shows: scenario.shows.clone(),
         protocol: subject.name().to_owned(),
@@ -156,7 +156,7 @@ pub(super) fn file_name(scenario: &Scenario) -> String {
     if is_built_in { scenario.name.replace('/', "-") } else { stem.into_owned() }
 }
 
-fn save(report: &Report, history: &History) -> Result<(), Error> {
+fn save(report: &ScenarioReport, history: &History) -> Result<(), Error> {
     if let Some(path) = &report.history {
         let written = File::create(path).and_then(|file| history.write(BufWriter::new(file)));
         written.map_err(|error| Error::at("cannot write", path, &error))?;
@@ -176,7 +176,7 @@ fn save(report: &Report, history: &History) -> Result<(), Error> {
 }
 
 /// Runs the checker on a thread of its own, so that the runtime can still react to a Ctrl-C.
-async fn judge(Recorded { history, flaw }: Recorded) -> (History, Verdict, Vec<Explanation>) {
+async fn judge(RecordedRun { history, flaw }: RecordedRun) -> (History, Verdict, Vec<Explanation>) {
     if let Some(why) = flaw {
         return (history, Verdict::Unknown(why), Vec::new());
     }
@@ -191,7 +191,7 @@ async fn judge(Recorded { history, flaw }: Recorded) -> (History, Verdict, Vec<E
     judging.await.unwrap_or_else(failed)
 }
 
-impl Run<'_> {
+impl ScenarioRun<'_> {
     /// Starts the history of clients whose keys begin with `prefix`.
     pub(super) fn journal(&self, prefix: String) -> Arc<Journal> {
         let name = self.subject.name();
@@ -224,7 +224,7 @@ impl Run<'_> {
     pub(super) async fn drive(
         &self,
         harness: &mut impl Harness,
-        clients: &mut Clients,
+        clients: &mut ScenarioClients,
     ) -> Result<Option<Failure>, RunError> {
         let mut script = Script::new(self.scenario, self.subject.engine(), self.setup.seed);
         let result = self.until_interrupted(Box::pin(self.follow(&mut script, harness, clients))).await;
@@ -238,7 +238,7 @@ impl Run<'_> {
         &self,
         script: &mut Script,
         harness: &mut impl Harness,
-        clients: &mut Clients,
+        clients: &mut ScenarioClients,
     ) -> StepResult {
         for (kind, count) in &self.scenario.workload.clients {
             clients.start(*kind, *count).await?;
@@ -267,7 +267,7 @@ impl Run<'_> {
     }
 }
 
-async fn perform(action: Action, harness: &mut impl Harness, clients: &mut Clients) -> StepResult {
+async fn perform(action: Action, harness: &mut impl Harness, clients: &mut ScenarioClients) -> StepResult {
     match &action {
         Action::Start(kind, count) => return clients.start(*kind, *count).await,
         Action::ExpectServed(ids) => return clients.expect_served(ids).await,

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::respond::respond;
-use crate::lessons::{Lesson, LessonRun, Step, built_in, judge};
+use crate::lessons::{Lesson, LessonRun, LessonStep, built_in, judge};
 
 /// How often an empty line is sent. Writing it reveals a connection that is gone.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ pub(super) fn list(is_lesson: bool) -> Response {
 
 /// What the web UI may know of a lesson before it is carried out: everything but the answers.
 fn describe(name: &str, lesson: &Lesson) -> Value {
-    let step = |step: &Step| {
+    let step = |step: &LessonStep| {
         json!({
             "say": step.say,
             "run": step.run.iter().map(|command| &command.run).collect::<Vec<_>>(),
@@ -143,6 +143,6 @@ pub(super) async fn answer(
     respond(judged.await)
 }
 
-fn step_of(run: &LessonRun, position: usize) -> Result<&Step> {
+fn step_of(run: &LessonRun, position: usize) -> Result<&LessonStep> {
     run.lesson().steps.get(position).ok_or_else(|| Error::usage("the lesson has no such step"))
 }

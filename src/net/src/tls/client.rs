@@ -66,20 +66,20 @@ type ReadFiles = dyn Fn() -> Result<ClientFiles, String> + Send + Sync;
 /// The CA whose nodes a client accepts, and the client's own certificate if it has one. All clones change together.
 #[derive(Clone)]
 pub struct ClientTls {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<LoadedFiles>>,
     read_files: Option<Arc<ReadFiles>>,
 }
 
-struct State {
+struct LoadedFiles {
     files: ClientFiles,
     read_at: Instant,
     /// Why the files could not be used when they were last read.
     problem: Option<String>,
-    settings: Arc<Settings>,
+    settings: Arc<ClientSettings>,
 }
 
 #[derive(Clone, Debug)]
-struct Settings {
+struct ClientSettings {
     authorities: Arc<Authorities>,
     /// All revocations that this client has ever seen. A lost or outdated file thus undoes no revocation.
     revocations: Revocations,
@@ -107,8 +107,8 @@ impl ClientTls {
 
     /// Checks the files, and uses them.
     pub fn of(files: ClientFiles) -> Result<Self, InvalidCredentials> {
-        let settings = Arc::new(Settings::new(&files, Revocations::default())?);
-        let state = State { files, read_at: Instant::now(), problem: None, settings };
+        let settings = Arc::new(ClientSettings::new(&files, Revocations::default())?);
+        let state = LoadedFiles { files, read_at: Instant::now(), problem: None, settings };
         Ok(Self { state: Arc::new(Mutex::new(state)), read_files: None })
     }
 
@@ -124,7 +124,7 @@ impl ClientTls {
     /// Distrusts these certificates, too.
     pub fn revoke(&self, revocations: &Revocations) {
         let mut state = self.lock();
-        let mut settings = Settings::clone(&state.settings);
+        let mut settings = ClientSettings::clone(&state.settings);
         if settings.revocations.merge(revocations) {
             state.settings = Arc::new(settings);
         }
@@ -180,7 +180,7 @@ impl ClientTls {
     }
 
     /// The settings, after the files were read again if that is due.
-    async fn current(&self) -> Arc<Settings> {
+    async fn current(&self) -> Arc<ClientSettings> {
         if let Some(read_files) = self.read_files.clone().filter(|_| self.lock().begin_reload()) {
             let this = self.clone();
             let reload = move || {
@@ -193,12 +193,12 @@ impl ClientTls {
         Arc::clone(&self.lock().settings)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, LoadedFiles> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl LoadedFiles {
     /// Whether the caller should read the files now.
     fn begin_reload(&mut self) -> bool {
         let is_due = self.read_at.elapsed() >= RELOAD;
@@ -220,14 +220,14 @@ impl State {
 
     fn replace(&mut self, files: ClientFiles) -> Result<(), InvalidCredentials> {
         if files != self.files {
-            self.settings = Arc::new(Settings::new(&files, self.settings.revocations.clone())?);
+            self.settings = Arc::new(ClientSettings::new(&files, self.settings.revocations.clone())?);
             self.files = files;
         }
         Ok(())
     }
 }
 
-impl Settings {
+impl ClientSettings {
     fn new(files: &ClientFiles, mut revocations: Revocations) -> Result<Self, InvalidCredentials> {
         let authorities = Arc::new(Authorities::new(&files.ca)?);
         if authorities.issued.is_empty() {
@@ -265,7 +265,7 @@ impl Settings {
     }
 }
 
-impl ServerCertVerifier for Settings {
+impl ServerCertVerifier for ClientSettings {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,

@@ -71,9 +71,9 @@ impl CredentialFiles {
 
 /// What a port uses for TLS.
 #[derive(Clone)]
-pub struct ServerTls(watch::Sender<Settings>);
+pub struct ServerTls(watch::Sender<AcceptSettings>);
 
-struct Settings {
+struct AcceptSettings {
     config: Arc<ServerConfig>,
     /// Decides whose certificates are accepted; `None` if callers have no certificates.
     trust: Option<Arc<Trust>>,
@@ -135,20 +135,21 @@ impl ServerTls {
     /// Reads a PEM file with a private key and its certificates. Without a policy, callers are asked for no certificate.
     pub fn new(text: &str, policy: Option<TrustPolicy>) -> Result<Self, InvalidCredentials> {
         let trust = policy.map(Trust::new).transpose()?;
-        Ok(Self(watch::Sender::new(Settings::new(text, text, trust)?)))
+        Ok(Self(watch::Sender::new(AcceptSettings::new(text, text, trust)?)))
     }
 
     /// Uses another key and policy from now on. Connections stay open, unless the caller is no longer trusted.
     pub fn replace(&self, text: &str, policy: Option<TrustPolicy>) -> Result<(), InvalidCredentials> {
         let trust = policy.map(Trust::new).transpose()?;
-        self.0.send_replace(Settings::new(text, text, trust)?);
+        self.0.send_replace(AcceptSettings::new(text, text, trust)?);
         Ok(())
     }
 
     /// Waits while the policy [is incomplete](TrustPolicy::is_incomplete).
     pub(super) async fn wait_for_policy(&self) {
-        let is_complete =
-            |settings: &Settings| settings.trust.as_ref().is_none_or(|trust| !trust.policy.is_incomplete);
+        let is_complete = |settings: &AcceptSettings| {
+            settings.trust.as_ref().is_none_or(|trust| !trust.policy.is_incomplete)
+        };
         // This cannot fail, because `self` is a sender.
         let _ = self.0.subscribe().wait_for(is_complete).await;
     }
@@ -199,7 +200,7 @@ pub(super) struct Admitted {
     chain: Arc<[CertificateDer<'static>]>,
     roles: Roles,
     tls: ServerTls,
-    changes: watch::Receiver<Settings>,
+    changes: watch::Receiver<AcceptSettings>,
 }
 
 impl fmt::Debug for Admitted {
@@ -254,7 +255,11 @@ impl Credentials {
     /// Creates credentials from files. Fails unless the files' own policy identifies the certificate as belonging to
     /// `subject`.
     pub fn new(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
-        Ok(Self { subject, server: ServerTls(watch::Sender::new(Settings::of(subject, files)?)), file: None })
+        Ok(Self {
+            subject,
+            server: ServerTls(watch::Sender::new(AcceptSettings::of(subject, files)?)),
+            file: None,
+        })
     }
 
     /// Records the file that the credentials were read from.
@@ -274,10 +279,10 @@ impl Credentials {
     /// cuts this node off.
     pub fn replace(&self, files: &CredentialFiles) -> Result<(), InvalidCredentials> {
         let replace = |settings| drop(self.server.0.send_replace(settings));
-        let Err(unusable) = Settings::of(self.subject, files).map(replace) else { return Ok(()) };
+        let Err(unusable) = AcceptSettings::of(self.subject, files).map(replace) else { return Ok(()) };
         if files.policy.subjects.is_some() {
             let [member, server] = self.server.0.borrow().keys.clone();
-            replace(Settings::new(&member, &server, Some(Trust::new(files.policy.clone())?))?);
+            replace(AcceptSettings::new(&member, &server, Some(Trust::new(files.policy.clone())?))?);
         }
         Err(unusable)
     }
@@ -333,7 +338,7 @@ impl Credentials {
     }
 }
 
-impl Settings {
+impl AcceptSettings {
     fn of(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
         let trust = Trust::new(files.policy.clone())?;
         let own = certified_key(&files.member)?;

@@ -91,9 +91,9 @@ pub(super) struct Trust {
     listed: (i64, usize),
     /// The issuer and the file of each revocation list.
     list_issuers: Vec<(String, PathBuf)>,
-    members: Role,
-    operators: Role,
-    clients: Role,
+    members: RoleIssuers,
+    operators: RoleIssuers,
+    clients: RoleIssuers,
     /// The issuers of all roles.
     pub(super) all: Authorities,
     /// Checks that a caller has the key of its certificate, and refuses foreign certificates early. [`Trust::identify`]
@@ -103,14 +103,14 @@ pub(super) struct Trust {
 
 /// The issuers of a role, and the role's own revocation list.
 #[derive(Debug)]
-struct Role {
+struct RoleIssuers {
     authorities: Authorities,
     /// The scope of the entries in the role's list.
     scope: Scope<'static>,
     invalid_list: Option<PathBuf>,
 }
 
-impl Role {
+impl RoleIssuers {
     fn new(ca: &str, scope: Scope<'static>, crl: Option<&CrlFile>) -> Result<Self, InvalidCredentials> {
         let invalid_list = crl.filter(|file| !file.is_valid()).map(|file| file.path.clone());
         Ok(Self { authorities: Authorities::new(ca)?, scope, invalid_list })
@@ -176,9 +176,9 @@ impl Trust {
         .build()
         .map_err(|_| InvalidCredentials::NoCertificate)?;
         Ok(Self {
-            members: Role::new(&policy.member_ca, Scope::Members, policy.member_crl.as_ref())?,
-            operators: Role::new(&policy.operator_ca, Scope::All, None)?,
-            clients: Role::new(client_ca, Scope::Clients, policy.client_crl.as_ref())?,
+            members: RoleIssuers::new(&policy.member_ca, Scope::Members, policy.member_crl.as_ref())?,
+            operators: RoleIssuers::new(&policy.operator_ca, Scope::All, None)?,
+            clients: RoleIssuers::new(client_ca, Scope::Clients, policy.client_crl.as_ref())?,
             report: reported.report(),
             policy,
             revocations,
@@ -189,11 +189,11 @@ impl Trust {
         })
     }
 
-    fn roles(&self) -> impl Iterator<Item = &Role> {
+    fn roles(&self) -> impl Iterator<Item = &RoleIssuers> {
         [&self.members, &self.operators, &self.clients].into_iter()
     }
 
-    fn role_of(&self, holder: &Certified) -> &Role {
+    fn role_of(&self, holder: &Certified) -> &RoleIssuers {
         match holder.subject {
             Some(Subject::Node(_)) => &self.members,
             Some(Subject::Operator) => &self.operators,
@@ -237,7 +237,7 @@ impl Trust {
         Ok(holder)
     }
 
-    fn is_revoked_for(&self, role: &Role, chain: &[CertificateDer<'_>]) -> bool {
+    fn is_revoked_for(&self, role: &RoleIssuers, chain: &[CertificateDer<'_>]) -> bool {
         chain.iter().filter_map(Issued::parse).any(|issued| self.revocations.has_entry(&issued, role.scope))
     }
 
@@ -250,7 +250,7 @@ impl Trust {
         let own = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let issued = &Issued::parse(own).ok_or(CertificateError::BadEncoding)?;
         let verify = |by: &Authorities| by.verify(chain, Purpose::Client, &self.revocations);
-        let is_from = |role: &Role| verify(&role.authorities).is_ok();
+        let is_from = |role: &RoleIssuers| verify(&role.authorities).is_ok();
         let name = issued.common_name.clone();
         let (operator, user, admits_all) = match &self.policy.subjects {
             None => (

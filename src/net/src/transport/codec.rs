@@ -9,7 +9,7 @@ use consensusctl_core::transport::{Lane, Wire};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use super::counters::Counters;
+use super::counters::TransportCounters;
 
 /// How many bytes of ready messages tonic collects before it passes them to HTTP/2. This makes for few large writes
 /// under load, and no waiting otherwise.
@@ -24,13 +24,13 @@ const PADDING_BYTES: usize = 256;
 /// The codec of one stream.
 pub(super) struct LaneCodec<P> {
     incoming: Lane,
-    counters: Arc<Counters>,
+    counters: Arc<TransportCounters>,
     protocol: PhantomData<fn() -> P>,
 }
 
 impl<P: Wire> LaneCodec<P> {
     /// A codec for a stream whose incoming messages belong to `incoming`. Malformed messages are counted in `counters`.
-    pub(super) fn new(incoming: Lane, counters: Arc<Counters>) -> Self {
+    pub(super) fn new(incoming: Lane, counters: Arc<TransportCounters>) -> Self {
         Self { incoming, counters, protocol: PhantomData }
     }
 

@@ -7,7 +7,7 @@ use consensusctl_telemetry::LinkCounters;
 
 /// The live counters.
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
+pub(crate) struct TransportCounters {
     messages_sent: AtomicU64,
     bytes_sent: AtomicU64,
     messages_received: AtomicU64,
@@ -19,7 +19,7 @@ pub(crate) struct Counters {
     connected: AtomicU64,
 }
 
-impl Counters {
+impl TransportCounters {
     pub(crate) fn sent(&self, bytes: usize) {
         self.messages_sent.fetch_add(1, Relaxed);
         self.bytes_sent.fetch_add(bytes as u64, Relaxed);

@@ -14,13 +14,13 @@ use tonic::transport::ClientTlsConfig;
 use super::connection::acceptor::Acceptor;
 use super::connection::dial::{BadAddress, Dialer, Dialing};
 use super::connection::probe::ProbeService;
-use super::connection::server::{PeerServer, Shared};
+use super::connection::server::{PeerServer, SharedLinks};
 use super::faults::LinkFaults;
 use super::faults::filter::LinkContext;
 use super::faults::gate::Gate;
 use super::handshake::SharedHandshake;
 use super::handshake::heartbeats::Sender;
-use super::streams::clients::Clients;
+use super::streams::clients::ClientStreams;
 use super::streams::inbox::InboxSender;
 use super::streams::peers::Peers;
 use crate::tls::Credentials;
@@ -56,7 +56,7 @@ pub struct LinkSetup<P: Wire> {
 
 /// A replica's links to its peers and clients. Dropping this value stops all links immediately.
 pub struct Links<P: Wire> {
-    shared: Arc<Shared<P>>,
+    shared: Arc<SharedLinks<P>>,
     server: PeerServer<P>,
     acceptor: Acceptor,
     credentials: Credentials,
@@ -72,9 +72,9 @@ impl<P: Wire> Links<P> {
         let LinkSetup { me, cluster_id, hints, credentials, keys, handshake, checker, inbox, .. } = setup;
         let identity = Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys };
         let context = LinkContext::new(setup.gate, setup.faults, setup.recorder);
-        let clients = Arc::new(Clients::new(setup.clients, &context, checker.clone(), inbox.clone()));
+        let clients = Arc::new(ClientStreams::new(setup.clients, &context, checker.clone(), inbox.clone()));
         let peers = Peers::new(context, checker, inbox);
-        let shared = Arc::new(Shared { identity, peers, clients, handshake });
+        let shared = Arc::new(SharedLinks { identity, peers, clients, handshake });
         let server = PeerServer::new(Arc::clone(&shared));
         let acceptor = Acceptor::new(credentials.server());
         Self {

@@ -12,7 +12,7 @@ use consensusctl_wal as wal;
 
 /// The counters of a node, shared by the node's tasks and threads. Each counter has only one writer.
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
+pub(crate) struct NodeCounters {
     /// The keys, which count their own use.
     keys: Keys,
     pub(crate) fsyncs: AtomicU64,
@@ -75,7 +75,7 @@ pub struct Timings {
     pub request: Histogram,
 }
 
-impl Counters {
+impl NodeCounters {
     pub(crate) fn new(keys: Keys) -> Self {
         Self { keys, ..Self::default() }
     }
@@ -84,7 +84,7 @@ impl Counters {
         self.fsync_began_us.store(micros(now.since_origin()).max(1), Ordering::Relaxed);
     }
 
-    pub(crate) fn sync_ended(&self, now: Time, took: Duration, wal: &wal::Counters) {
+    pub(crate) fn sync_ended(&self, now: Time, took: Duration, wal: &wal::LogCounters) {
         self.timings.fsync.add(took);
         let took = micros(took);
         self.fsync_began_us.store(0, Ordering::Relaxed);

@@ -14,7 +14,7 @@ use tokio::task::AbortHandle;
 use super::threads::{self, ApplyOutputs, ThreadContext};
 use crate::core::Work;
 use crate::failure::NodeFailure;
-use crate::messages::Progress;
+use crate::messages::ApplyProgress;
 
 /// The stages that the threads own.
 pub(crate) struct Stages<M: StateMachine> {
@@ -30,7 +30,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     id: NodeId,
     context: &Arc<ThreadContext<P>>,
     stages: Stages<M>,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<ApplyProgress>,
     failed: &watch::Sender<Option<NodeFailure>>,
 ) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
     let Stages { logger, executor, mut observer, snapshot_store, data_dir } = stages;

@@ -28,11 +28,11 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use super::clock::Clock;
-use super::counters::{Counters, free_bytes};
+use super::counters::{NodeCounters, free_bytes};
 use super::quarantine::Quarantine;
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
-use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
+use crate::messages::{ApplyProgress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
 use crate::reply::{NodeReply, Responder};
 
 /// How long to wait before trying a full disk again. Only background work waits for this, not clients' writes.
@@ -69,7 +69,7 @@ pub(crate) struct ThreadContext<P: Protocol> {
     /// The replica's current epoch, which the core sets.
     pub(crate) epoch: Arc<AtomicU64>,
     pub(crate) clock: Clock,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) counters: Arc<NodeCounters>,
     pub(crate) recorder: Recorder,
     pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) leader_timeout: Duration,
@@ -247,7 +247,7 @@ pub(crate) struct ApplyOutputs<M: StateMachine> {
     pub(crate) apply: Sender<ToApply<M>>,
     pub(crate) queries: Sender<ToQueries<M>>,
     pub(crate) snapshot_store: Sender<ToSnapshotStore>,
-    pub(crate) progress: watch::Sender<Progress>,
+    pub(crate) progress: watch::Sender<ApplyProgress>,
 }
 
 impl<M: StateMachine> ApplyOutputs<M> {
@@ -317,7 +317,7 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
         }
         // Before the answers, so that a caller that gets one finds its effect in the status.
         observer.on_idle(executor.state());
-        outputs.progress.send_replace(Progress::of(&executor));
+        outputs.progress.send_replace(ApplyProgress::of(&executor));
         dispatch_queries(&mut done, &mut waiting, &outputs.queries);
         dispatch_results(context, &mut done, &mut waiting, &outputs.snapshot_store);
     }

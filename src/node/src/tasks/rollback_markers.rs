@@ -10,13 +10,15 @@ use consensusctl_coordination::{Commits, HandshakeSetup, Markers};
 use consensusctl_core::{DataId, FullProtocol, Lsn, NodeId, StateMachine};
 use consensusctl_net::transport::SharedHandshake;
 use consensusctl_telemetry::StorageFault;
-use consensusctl_wal::{GuardedDisk, PeerMarkers, RealDisk, RollbackMarker, Run, WalError, restored_from};
+use consensusctl_wal::{
+    GuardedDisk, IncarnationStart, PeerMarkers, RealDisk, RollbackMarker, WalError, restored_from,
+};
 use tokio::sync::watch;
 
 use crate::config::NodeConfig;
 use crate::failure::NodeFailure;
 use crate::handle::Handle;
-use crate::runtime::counters::Counters;
+use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::{Quarantine, storage_fault};
 
 /// How often to write the rollback markers. An older copy is noticed if it lacks records from before the last write.
@@ -83,8 +85,8 @@ impl MarkerFiles {
     pub(crate) fn begin<P: FullProtocol>(
         &mut self,
         config: &NodeConfig,
-        (run, key_is_spent): (Run, bool),
-        counters: Arc<Counters>,
+        (run, key_is_spent): (IncarnationStart, bool),
+        counters: Arc<NodeCounters>,
         replica: &P,
         options: &P::Options,
         alarm: Sender<ToMarkers>,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use super::attack::{AttackStrategy, FaultyReplica, Outbox, Vote, immediate};
+use super::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields, immediate};
 use crate::message::{Message, Sequence, View};
 
 /// The number of slots and checkpoints for which the accomplice remembers the votes of others: more than the widest
@@ -25,7 +25,7 @@ impl AttackStrategy for Accomplice {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         // The primary need not wait, because all replicas have its proposal.
-        let message = match Vote::of(&message).filter(|vote| vote.replica == me.id()) {
+        let message = match VoteFields::of(&message).filter(|vote| vote.replica == me.id()) {
             Some(vote) => {
                 match self.votes.get(&(vote.sequence, vote.view)).and_then(|votes| votes.get(&to)) {
                     Some(digest) => me.vote_for(&message, *digest),
@@ -47,7 +47,7 @@ impl AttackStrategy for Accomplice {
                 let body = pre_prepare.body;
                 (Some(body.view), body.sequence, body.digest)
             }
-            message => match Vote::of(message) {
+            message => match VoteFields::of(message) {
                 Some(vote) => (vote.view, vote.sequence, vote.digest),
                 None => return,
             },

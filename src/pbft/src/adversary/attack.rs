@@ -122,7 +122,7 @@ impl FaultyReplica {
 
     /// A copy of the vote in `message`, but for `digest`. `None` if the message is not a vote of this replica.
     pub(super) fn vote_for(&self, message: &Message, digest: Digest) -> Option<Message> {
-        let vote = Vote::of(message).filter(|vote| vote.replica == self.id())?;
+        let vote = VoteFields::of(message).filter(|vote| vote.replica == self.id())?;
         Some(match (message, vote.view) {
             (Message::Prepare(_), Some(view)) => self.prepare((view, vote.sequence), digest),
             (Message::Commit(_), Some(view)) => self.commit((view, vote.sequence), digest),
@@ -136,7 +136,7 @@ impl FaultyReplica {
 
 /// The fields that PREPARE, COMMIT and CHECKPOINT have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Vote {
+pub(super) struct VoteFields {
     /// The view of the vote; `None` for a CHECKPOINT.
     pub(super) view: Option<View>,
     pub(super) sequence: Sequence,
@@ -144,7 +144,7 @@ pub(super) struct Vote {
     pub(super) replica: NodeId,
 }
 
-impl Vote {
+impl VoteFields {
     /// The fields of a message, if it is a vote.
     pub(super) fn of(message: &Message) -> Option<Self> {
         let (view, sequence, digest, replica) = match message {

@@ -7,8 +7,8 @@ use consensusctl_core::{
 
 use super::judge::Verdict;
 use crate::message::{
-    Evidence, NewView, PrePrepare, Prepared, Sequence, Signed, SignedStatement, Stable, View, ViewChange,
-    Vote,
+    Evidence, NewView, PrePrepare, Prepared, Sequence, Signed, SignedStatement, SlotVote, Stable, View,
+    ViewChange,
 };
 use crate::proof::ConfigurationChain;
 
@@ -62,8 +62,8 @@ fn one(value: &impl ToString) -> FieldValue {
     FieldValue::One(value.to_string())
 }
 
-fn vote_fields(vote: Vote, signature: &Signature) -> Fields {
-    let Vote { view, sequence, digest, replica } = vote;
+fn vote_fields(vote: SlotVote, signature: &Signature) -> Fields {
+    let SlotVote { view, sequence, digest, replica } = vote;
     let mut fields = slot(view, sequence, digest);
     fields.extend([("replica", one(&replica)), ("signature", FieldValue::One(hex::encode(signature.0)))]);
     fields

@@ -28,7 +28,7 @@ pub struct Evidence {
 
 /// The fields that PRE-PREPARE, PREPARE and COMMIT have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Vote {
+pub(crate) struct SlotVote {
     pub(crate) view: View,
     pub(crate) sequence: Sequence,
     pub(crate) digest: Digest,
@@ -83,14 +83,14 @@ impl SignedStatement {
     }
 
     /// The statement's fields, if it is a PRE-PREPARE, PREPARE or COMMIT.
-    pub(crate) fn vote(&self) -> Option<Vote> {
+    pub(crate) fn vote(&self) -> Option<SlotVote> {
         let (view, sequence, digest, replica) = match self {
             Self::PrePrepare(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),
             Self::Prepare(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),
             Self::Commit(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),
             _ => return None,
         };
-        Some(Vote { view, sequence, digest, replica })
+        Some(SlotVote { view, sequence, digest, replica })
     }
 }
 

@@ -20,7 +20,7 @@ mod sizes;
 mod tests;
 
 pub use content::*;
-pub(crate) use evidence::Vote;
+pub(crate) use evidence::SlotVote;
 pub use evidence::{Evidence, SignedStatement};
 pub(crate) use kinds::Message;
 pub(crate) use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};

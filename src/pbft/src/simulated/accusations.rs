@@ -20,12 +20,12 @@ const MOST_PIECES: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Accusations {
     adversaries: BTreeSet<NodeId>,
-    nodes: BTreeMap<NodeId, NodeState>,
+    nodes: BTreeMap<NodeId, ReplicaKnowledge>,
 }
 
 /// A PRE-PREPARE, PREPARE or COMMIT.
 #[derive(Clone, Copy, Debug)]
-struct Vote {
+struct SeenVote {
     sequence: Sequence,
     view: View,
     signer: NodeId,
@@ -33,9 +33,9 @@ struct Vote {
 }
 
 #[derive(Debug, Default)]
-struct NodeState {
+struct ReplicaKnowledge {
     /// The vote that the replica handles in this step.
-    arriving: Option<Vote>,
+    arriving: Option<SeenVote>,
     /// The votes that the replica received and must remember.
     votes: BTreeMap<(Sequence, View, NodeId), Digest>,
     /// The high water mark after the last step. The replica remembers nothing above this mark.
@@ -84,7 +84,7 @@ impl Accusations {
             _ => return,
         };
         if signer != node {
-            self.nodes.entry(node).or_default().arriving = Some(Vote { sequence, view, signer, digest });
+            self.nodes.entry(node).or_default().arriving = Some(SeenVote { sequence, view, signer, digest });
         }
     }
 
@@ -119,7 +119,7 @@ impl Accusations {
         let Some(vote) = contradicted.filter(|vote| replica.accused().all(|id| id != vote.signer)) else {
             return Ok(());
         };
-        let Vote { sequence, view, signer, .. } = vote;
+        let SeenVote { sequence, view, signer, .. } = vote;
         let detail = format!(
             "node {node} received contradictory votes from node {signer} for {sequence} in view {view}, but holds \
                  no evidence against it"
@@ -135,7 +135,8 @@ impl Accusations {
     /// After a restart, the replica has forgotten the votes, but not the evidence on its disk.
     pub(super) fn restarted(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let state = self.nodes.entry(node).or_default();
-        *state = NodeState { durable: std::mem::take(&mut state.durable), ..NodeState::default() };
+        *state =
+            ReplicaKnowledge { durable: std::mem::take(&mut state.durable), ..ReplicaKnowledge::default() };
         let held: BTreeSet<NodeId> = replica.accused().collect();
         let Some(lost) = state.durable.difference(&held).next() else { return Ok(()) };
         let detail =
@@ -144,9 +145,9 @@ impl Accusations {
     }
 }
 
-impl NodeState {
+impl ReplicaKnowledge {
     /// Adds a vote. Returns the vote if it contradicts a vote that the replica must remember.
-    fn add(&mut self, vote: Vote, floor: Sequence) -> Option<Vote> {
+    fn add(&mut self, vote: SeenVote, floor: Sequence) -> Option<SeenVote> {
         let in_window = floor < vote.sequence && vote.sequence <= self.high_water_mark;
         let in_view = self.view.0.saturating_sub(VIEWS_BACK) <= vote.view.0 && vote.view <= self.view.next();
         if !in_window || !in_view {

@@ -38,11 +38,11 @@ pub(super) struct Departures {
     committed: BTreeMap<RequestId, Sequence>,
     /// The requests in each batch.
     batches: BTreeMap<Digest, Vec<RequestId>>,
-    nodes: BTreeMap<NodeId, NodeState>,
+    nodes: BTreeMap<NodeId, ObservedReplica>,
 }
 
 #[derive(Debug, Default)]
-struct NodeState {
+struct ObservedReplica {
     view: View,
     /// Whether the view has started here.
     active: bool,
@@ -105,8 +105,10 @@ impl Departures {
         }
     }
 
-    fn node(&mut self, node: NodeId) -> &mut NodeState {
-        self.nodes.entry(node).or_insert_with(|| NodeState { active: true, ..NodeState::default() })
+    fn node(&mut self, node: NodeId) -> &mut ObservedReplica {
+        self.nodes
+            .entry(node)
+            .or_insert_with(|| ObservedReplica { active: true, ..ObservedReplica::default() })
     }
 
     /// The operator asks the replica to hand over.
@@ -205,7 +207,7 @@ impl Departures {
         Ok(())
     }
 
-    fn note_status(&self, state: &mut NodeState, status: Status, now: Time) {
+    fn note_status(&self, state: &mut ObservedReplica, status: Status, now: Time) {
         let waits = !status.active && status.view > state.view;
         let (since, _) = state.lone_view_changes.entry(status.replica).or_default();
         *since = waits.then(|| since.unwrap_or(now));
@@ -225,7 +227,7 @@ impl Departures {
     }
 
     /// Whether there is a reason to ask for `view`.
-    fn may_leave(&self, state: &NodeState, view: View, replica: &Replica) -> bool {
+    fn may_leave(&self, state: &ObservedReplica, view: View, replica: &Replica) -> bool {
         let has_reason = if state.active {
             state.slow_slots >= SLOW_SLOTS
                 || self.has_primary_resigned(state, replica)
@@ -239,7 +241,7 @@ impl Departures {
     }
 
     /// Whether the primary has asked for the next view, or is this replica and was told to hand over.
-    fn has_primary_resigned(&self, state: &NodeState, replica: &Replica) -> bool {
+    fn has_primary_resigned(&self, state: &ObservedReplica, replica: &Replica) -> bool {
         self.voter_sets.primary(state.view).is_some_and(|primary| {
             state.wanted.get(&primary) == Some(&state.view.next())
                 || primary == replica.context().id && state.is_dismissed
@@ -247,7 +249,7 @@ impl Departures {
     }
 
     /// Whether a request has waited for its timer in this view, and is still not handed to the store.
-    fn is_request_ignored(&self, state: &NodeState, replica: &Replica) -> bool {
+    fn is_request_ignored(&self, state: &ObservedReplica, replica: &Replica) -> bool {
         if is_catching_up(state, replica) {
             return false;
         }
@@ -259,7 +261,7 @@ impl Departures {
     }
 
     /// Whether a quorum has left the previous view, and the next one has not started in time.
-    fn is_new_view_late(&self, state: &NodeState, replica: &Replica) -> bool {
+    fn is_new_view_late(&self, state: &ObservedReplica, replica: &Replica) -> bool {
         let wanting = state.wanted.values().filter(|wanted| **wanted >= state.view).count() + 1;
         let waited = replica.context().now.since(state.since);
         wanting >= self.voter_sets.thresholds(state.view).quorum
@@ -268,13 +270,13 @@ impl Departures {
 
     /// Whether a replica may ask for `view` to join others: f + 1 others want later views, and the replica asks for the
     /// lowest of these views.
-    fn may_join(&self, state: &NodeState, view: View) -> bool {
+    fn may_join(&self, state: &ObservedReplica, view: View) -> bool {
         let later: BTreeMap<_, _> = state.wanted.iter().filter(|(_, wanted)| **wanted > state.view).collect();
         later.len() > self.voter_sets.thresholds(state.view).f && later.values().min() == Some(&&view)
     }
 
     /// Whether a replica may ask for `view` to leave a convicted primary for the next primary that is not convicted.
-    fn may_leave_convicted(&self, state: &NodeState, view: View, replica: &Replica) -> bool {
+    fn may_leave_convicted(&self, state: &ObservedReplica, view: View, replica: &Replica) -> bool {
         let convicted: BTreeSet<NodeId> = replica.convicted().collect();
         let is_convicted = |view: u64| {
             self.voter_sets.primary(View(view)).is_some_and(|primary| convicted.contains(&primary))
@@ -287,19 +289,19 @@ impl Departures {
         let honest = self.nodes.iter().filter(|(id, _)| **id != node && !self.adversaries.contains(id));
         let others = self.settled(honest.map(|(_, state)| state.executed), replica.view());
         let now = replica.context().now;
-        let state = NodeState {
+        let state = ObservedReplica {
             view: replica.view(),
             active: replica.is_active(),
             since: now,
             started: (now, others),
             executed: replica.executed(),
-            ..NodeState::default()
+            ..ObservedReplica::default()
         };
         self.nodes.insert(node, state);
     }
 }
 
-impl NodeState {
+impl ObservedReplica {
     fn enter(&mut self, view: View, active: bool, now: Time) {
         self.view = view;
         self.active = active;
@@ -309,7 +311,7 @@ impl NodeState {
 }
 
 /// Whether the replica has not caught up since its start, although it knew in time that it was behind.
-fn is_catching_up(state: &NodeState, replica: &Replica) -> bool {
+fn is_catching_up(state: &ObservedReplica, replica: &Replica) -> bool {
     let (started, others) = state.started;
     let timer = replica.context().options.request_timer();
     let knew = state.informed.is_some_and(|informed| informed < started + timer);
@@ -318,7 +320,7 @@ fn is_catching_up(state: &NodeState, replica: &Replica) -> bool {
 }
 
 /// Whether a replica that left on its own has waited for long enough, so that this one may follow.
-fn may_follow(state: &mut NodeState, view: View, replica: &Replica) -> bool {
+fn may_follow(state: &mut ObservedReplica, view: View, replica: &Replica) -> bool {
     let context = replica.context();
     let first = context.options.request_timer() * FOLLOWED_AFTER;
     let has_waited = |(since, followed): &&mut (Option<Time>, u32)| {
@@ -337,7 +339,7 @@ fn ids(batch: &Batch) -> Vec<RequestId> {
     batch.0.iter().flat_map(|request| request.body.ids()).collect()
 }
 
-fn without_reason(node: NodeId, state: &NodeState, view: View) -> Violation {
+fn without_reason(node: NodeId, state: &ObservedReplica, view: View) -> Violation {
     let detail = format!(
         "node {node} leaves view {} for view {view}, but its primary ordered all requests in time, and no f + 1 others \
          asked for that view",

@@ -106,7 +106,7 @@ fn fingerprint(body: &impl Encode) -> u64 {
 
 /// What the invariant checker knows about a replica. Facts are stored by subject.
 #[derive(Debug, Default)]
-struct NodeState {
+struct ReplicaFacts {
     /// The facts that were on disk when the replica started, and those that it has written since.
     written: BTreeMap<(u8, View, Sequence), Fact>,
     /// The facts on the replica's disk.
@@ -132,7 +132,7 @@ struct NodeState {
 /// The promises of all honest replicas.
 #[derive(Debug, Default)]
 pub(super) struct Promises {
-    nodes: BTreeMap<NodeId, NodeState>,
+    nodes: BTreeMap<NodeId, ReplicaFacts>,
     /// The replicas that had a memory error. Their CHECKPOINTs may be wrong, and correct later.
     memory_errors: BTreeSet<NodeId>,
 }
@@ -207,10 +207,12 @@ impl Promises {
 
     /// The replica's disk is replaced, while this configuration is the newest.
     pub(super) fn lost(&mut self, node: NodeId, config_index: Sequence) {
-        let NodeState { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
+        let ReplicaFacts { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
         lost.append(&mut durable);
-        self.nodes
-            .insert(node, NodeState { lost, lost_in: Some(config_index), sent, ..NodeState::default() });
+        self.nodes.insert(
+            node,
+            ReplicaFacts { lost, lost_in: Some(config_index), sent, ..ReplicaFacts::default() },
+        );
     }
 
     /// Whether the fact is on the replica's disk, or was before the disk was replaced.
@@ -233,7 +235,7 @@ impl Promises {
 
     /// The highest view on the replica's disk.
     pub(super) fn view(&self, node: NodeId) -> View {
-        self.nodes.get(&node).map_or(View::ZERO, NodeState::durable_view)
+        self.nodes.get(&node).map_or(View::ZERO, ReplicaFacts::durable_view)
     }
 
     /// A message is sent. It must not contradict an earlier one, and its fact must be durable.
@@ -269,7 +271,7 @@ impl Promises {
     }
 }
 
-impl NodeState {
+impl ReplicaFacts {
     /// A replica that has left a view accepts and prepares nothing more in it, because its VIEW-CHANGE was complete.
     /// Views never go back.
     fn check_view(&mut self, node: NodeId, fact: Fact) -> CheckResult {

@@ -42,7 +42,7 @@ const KEPT_BYTES: usize = 64 << 20;
 /// The other replicas.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    others: BTreeMap<NodeId, Peer>,
+    others: BTreeMap<NodeId, PeerState>,
     /// When this replica's next STATUS is due.
     status_due: Time,
     /// The progress in this replica's last STATUS.
@@ -62,7 +62,7 @@ pub(crate) struct Help {
 
 /// What is known about another replica.
 #[derive(Clone, Debug, Default)]
-struct Peer {
+struct PeerState {
     /// The peer's last STATUS.
     status: Option<Status>,
     /// When the last message from the peer arrived.
@@ -87,7 +87,7 @@ struct Peer {
     catches_up: bool,
 }
 
-impl Peer {
+impl PeerState {
     /// A replica that has just returned.
     fn new(now: Time) -> Self {
         Self { heard: now, returned: Some(now), ..Self::default() }
@@ -149,14 +149,14 @@ fn slots_at_once(ctx: &Context) -> usize {
 impl Peers {
     /// Starts as if all other replicas had just returned.
     pub(crate) fn new(ctx: &Context) -> Self {
-        let others = ctx.others().map(|member| (member, Peer::new(ctx.now))).collect();
+        let others = ctx.others().map(|member| (member, PeerState::new(ctx.now))).collect();
         Self { others, status_due: ctx.now, reported: Sequence::ZERO, asked: ctx.id }
     }
 
     /// A configuration begins. Nothing is known about its `new` members yet.
     pub(crate) fn reconfigure(&mut self, new: &[NodeId], ctx: &Context) {
         self.others.retain(|id, _| ctx.is_peer(*id));
-        self.others.extend(new.iter().map(|member| (*member, Peer::new(ctx.now))));
+        self.others.extend(new.iter().map(|member| (*member, PeerState::new(ctx.now))));
     }
 
     /// The last STATUS of each replica, and when it was last heard.
@@ -181,7 +181,7 @@ impl Peers {
 
     /// Whether a replica was heard less than `recent` ago.
     pub(crate) fn heard_within(&self, id: NodeId, recent: Duration, ctx: &Context) -> bool {
-        let is_recent = |peer: &Peer| peer.status.is_some() && ctx.now.since(peer.heard) < recent;
+        let is_recent = |peer: &PeerState| peer.status.is_some() && ctx.now.since(peer.heard) < recent;
         id == ctx.id || self.others.get(&id).is_some_and(is_recent)
     }
 
@@ -237,7 +237,7 @@ impl Peers {
     /// state.
     pub(crate) fn oldest_needed(&self, ctx: &Context) -> Option<Sequence> {
         let size = ctx.disk.snapshot_size;
-        let needed = |(id, peer): (&NodeId, &Peer)| {
+        let needed = |(id, peer): (&NodeId, &PeerState)| {
             let needed = peer.status.map(|status| status.committed.max(status.fetching))?;
             let is_catching_up = peer.catches_up && self.heard_within(*id, CATCHING_UP, ctx);
             let most = if is_catching_up {
@@ -297,7 +297,7 @@ impl Peers {
             return None;
         }
         let is_ahead =
-            |(_, peer): &(&NodeId, &Peer)| peer.status.is_some_and(|status| status.committed > executed);
+            |(_, peer): &(&NodeId, &PeerState)| peer.status.is_some_and(|status| status.committed > executed);
         let after = self.others.range(self.asked.next()..).find(is_ahead);
         let next = after.or_else(|| self.others.iter().find(is_ahead)).map(|(id, _)| *id)?;
         self.asked = next;

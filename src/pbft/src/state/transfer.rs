@@ -123,7 +123,7 @@ impl Refusal {
 /// Fetches states, one at a time.
 #[derive(Debug, Default)]
 pub(crate) struct StateTransfer {
-    current: Option<Transfer>,
+    current: Option<IncomingTransfer>,
     /// The state that was installed last, and the time until which any progress by messages is better than another
     /// transfer. That period lasts as long as the state's transfer took, but at most one source's turn.
     installed: Option<(Sequence, Time)>,
@@ -131,7 +131,7 @@ pub(crate) struct StateTransfer {
 
 /// The transfer of a state to this replica.
 #[derive(Debug)]
-struct Transfer {
+struct IncomingTransfer {
     sequence: Sequence,
     digest: Digest,
     /// The last stable checkpoint when the transfer was last checked.
@@ -167,7 +167,7 @@ struct Transfer {
     shared: Option<Bytes>,
 }
 
-impl Transfer {
+impl IncomingTransfer {
     fn is_complete(&self) -> bool {
         self.pieces.is_some_and(|pieces| self.handed == pieces)
     }
@@ -220,12 +220,12 @@ impl StateTransfer {
 
     /// Whether the store's state is about to be replaced, so that it must not get any slots.
     pub(crate) fn is_replacing_store(&self) -> bool {
-        self.current.as_ref().is_some_and(Transfer::is_complete)
+        self.current.as_ref().is_some_and(IncomingTransfer::is_complete)
     }
 
     /// When the next replica is asked.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.current.as_ref().and_then(Transfer::deadline)
+        self.current.as_ref().and_then(IncomingTransfer::deadline)
     }
 
     /// The state that is being fetched; 0 if there is none, or while the transfer is still waiting for messages.
@@ -236,7 +236,7 @@ impl StateTransfer {
 
     /// A description for `status`, if a state is being fetched.
     pub(crate) fn describe(&self) -> Option<String> {
-        let Transfer { sequence, source, handed, pieces, waiting, .. } = self.current.as_ref()?;
+        let IncomingTransfer { sequence, source, handed, pieces, waiting, .. } = self.current.as_ref()?;
         if waiting.is_some() {
             return Some(format!("behind the stable checkpoint {sequence}"));
         }
@@ -261,7 +261,7 @@ impl StateTransfer {
         let Situation { executed, stable, digest: Some(digest), diverged: repair } = *at else {
             return Next::Wait;
         };
-        let settled = |transfer: &Transfer| transfer.is_complete() || transfer.newest == stable;
+        let settled = |transfer: &IncomingTransfer| transfer.is_complete() || transfer.newest == stable;
         if self.current.as_ref().is_some_and(settled) {
             return Next::Wait;
         }
@@ -291,7 +291,7 @@ impl StateTransfer {
         let source = ctx.next_peer(self.current.as_ref().map_or(ctx.id, |transfer| transfer.source));
         let deadline = if waits { after_gap_wait(ctx) } else { ctx.now };
         let patience = self.current.as_ref().map_or(PATIENCE_INTERVALS, |transfer| transfer.patience);
-        self.current = Some(Transfer {
+        self.current = Some(IncomingTransfer {
             sequence: at.stable,
             digest,
             newest: at.stable,
@@ -317,7 +317,7 @@ impl StateTransfer {
 
     /// Asks the next replica if the current one is too slow, or if no more messages arrive that could fill the gap.
     pub(crate) fn on_timer(&mut self, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
-        let is_due = |transfer: &&mut Transfer| transfer.deadline().is_some_and(|due| due <= ctx.now);
+        let is_due = |transfer: &&mut IncomingTransfer| transfer.deadline().is_some_and(|due| due <= ctx.now);
         let Some(transfer) = self.current.as_mut().filter(is_due) else { return Next::Wait };
         if at.executed >= at.stable && !transfer.repair {
             self.abandon(out); // The missing messages have arrived.
@@ -400,7 +400,7 @@ impl StateTransfer {
         out: &mut Out,
     ) -> Result<(), Refusal> {
         let State { sequence, pieces, number, data } = state;
-        let requested = |transfer: &&mut Transfer| {
+        let requested = |transfer: &&mut IncomingTransfer| {
             transfer.waiting.is_none()
                 && (transfer.sequence, transfer.source) == (sequence, from)
                 && !transfer.is_complete()
@@ -449,7 +449,9 @@ impl StateTransfer {
 
     /// The store has stored pieces, and expects `next`. If it has lost them, the transfer starts again.
     pub(crate) fn on_stored(&mut self, sequence: Sequence, next: u32, ctx: &Context, out: &mut Out) -> Next {
-        let lost = |transfer: &Transfer| transfer.sequence == sequence && next < transfer.handed && next == 0;
+        let lost = |transfer: &IncomingTransfer| {
+            transfer.sequence == sequence && next < transfer.handed && next == 0
+        };
         if self.current.as_ref().is_some_and(lost) {
             return self.ask_next_source(StoredPieces::Lost, ctx, out);
         }
@@ -468,7 +470,7 @@ impl StateTransfer {
     }
 
     /// The transfer of this state, if it has its manifest, and waits for the comparison.
-    fn uncompared(&mut self, sequence: Sequence) -> Option<&mut Transfer> {
+    fn uncompared(&mut self, sequence: Sequence) -> Option<&mut IncomingTransfer> {
         self.current.as_mut().filter(|it| it.sequence == sequence && it.handed > 0 && it.shared.is_none())
     }
 
@@ -496,7 +498,7 @@ impl StateTransfer {
 
     /// Drops a transfer that is no longer needed, because the missing messages have arrived.
     pub(crate) fn drop_unneeded(&mut self, executed: Sequence, out: &mut Out) {
-        let unneeded = |transfer: &&Transfer| {
+        let unneeded = |transfer: &&IncomingTransfer| {
             !transfer.repair && !transfer.is_complete() && transfer.sequence <= executed
         };
         if let Some(transfer) = self.current.as_ref().filter(unneeded) {

@@ -27,7 +27,7 @@ use crate::options::Options;
 use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
 use crate::server::reads::Reads;
-use crate::server::{Clients, Election, Server, Snapshots};
+use crate::server::{ClientRequests, Election, Server, Snapshots};
 use crate::storage::disk::Disk;
 use crate::storage::log::Log;
 use crate::storage::record::{Entry, Record, Term};
@@ -38,7 +38,7 @@ pub(crate) fn recover(
     recovered: Recovered<'_, Record>,
 ) -> Result<Server, RecoverError> {
     let Recovered { snapshot, snapshot_size, records, next_lsn, mut execute } = recovered;
-    let mut replay = Replay::new(snapshot.as_ref());
+    let mut replay = ReplayedState::new(snapshot.as_ref());
     for (lsn, record) in records {
         replay.apply(lsn, record)?;
         replay.execute_committed(&mut execute, &setup.options);
@@ -68,7 +68,7 @@ pub(crate) fn recover(
         term_pending,
         rng: ChaCha8Rng::seed_from_u64(setup.seed),
     };
-    let clients = Clients {
+    let clients = ClientRequests {
         proposals: Proposals::new(setup.incarnation),
         reads: Reads::new(setup.incarnation),
         timeout: setup.request_timeout,
@@ -139,7 +139,7 @@ fn entries_after(
     snapshot: Option<&SnapshotMeta>,
     records: Vec<(Lsn, Record)>,
 ) -> Result<Vec<Committed>, RecoverError> {
-    let mut replay = Replay::new(snapshot);
+    let mut replay = ReplayedState::new(snapshot);
     records.into_iter().try_for_each(|(lsn, record)| replay.apply(lsn, record))?;
     replay.assume_term();
     replay.check()?;
@@ -149,7 +149,7 @@ fn entries_after(
 
 /// The state according to the records read so far.
 #[derive(Default)]
-struct Replay {
+struct ReplayedState {
     /// The position of the newest snapshot.
     snapshot: (Index, Term),
     last_lsn: Lsn,
@@ -167,7 +167,7 @@ struct Replay {
     executed: Index,
 }
 
-impl Replay {
+impl ReplayedState {
     fn new(snapshot: Option<&SnapshotMeta>) -> Self {
         let snapshot = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
         Self { snapshot, executed: snapshot.0, ..Self::default() }

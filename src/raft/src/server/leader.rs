@@ -11,7 +11,7 @@ use consensusctl_core::{Index, NodeId, RequestId, Role, Tally, Time, probe};
 use super::election::Elected;
 use super::progress::{Mode, Progress};
 use super::reads::ReadRequest;
-use super::transfer::{BECAUSE_OF_DISK, Transfer};
+use super::transfer::{BECAUSE_OF_DISK, LeadershipTransfer};
 use super::{Out, Raft, RoleState, Server};
 use crate::message::Attempt;
 use crate::storage::record::{Entry, Payload};
@@ -30,7 +30,7 @@ pub(crate) struct Leader {
     pub(crate) confirming: Option<(Index, Vec<ReadRequest>)>,
     /// The read requests that wait for the next round of read confirmation.
     pub(crate) reads: Vec<ReadRequest>,
-    pub(crate) transfer: Option<Transfer>,
+    pub(crate) transfer: Option<LeadershipTransfer>,
     /// The commands of the uncommitted entries: a repeated proposal is not appended again.
     pub(crate) tail: BTreeSet<RequestId>,
     /// The last forward accepted from each peer.

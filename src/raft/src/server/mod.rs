@@ -84,7 +84,7 @@ pub(crate) struct Server {
     pub(crate) lost: Option<LostCommit>,
 
     pub(crate) election: Election,
-    pub(crate) clients: Clients,
+    pub(crate) clients: ClientRequests,
     pub(crate) snapshots: Snapshots,
 }
 
@@ -108,7 +108,7 @@ pub(crate) struct Election {
 
 /// The requests of this server's clients.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ClientRequests {
     pub(crate) proposals: Proposals,
     pub(crate) reads: Reads,
     /// How long each request may take.

@@ -11,7 +11,7 @@ pub(crate) const BECAUSE_OF_DISK: &str = "transfers leadership because of its di
 
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Transfer {
+pub(crate) struct LeadershipTransfer {
     pub(crate) target: NodeId,
     /// When the leader gives up the transfer and accepts proposals again.
     pub(crate) deadline: Time,
@@ -60,7 +60,7 @@ impl Leading<'_> {
             return self.server.note("no transfer: the target is not another voter", out);
         }
         let deadline = self.server.now + self.server.options.election_timeout_max();
-        self.leader.transfer = Some(Transfer { target, deadline });
+        self.leader.transfer = Some(LeadershipTransfer { target, deadline });
         self.server.note("leadership is being transferred", out);
         self.continue_transfer(target, out);
     }

@@ -37,7 +37,7 @@ pub(super) struct Quorums {
     now: Moment,
     /// All configurations that were ever written.
     configurations: BTreeMap<(Index, Term), Arc<Configuration>>,
-    servers: BTreeMap<NodeId, Server>,
+    servers: BTreeMap<NodeId, ObservedServer>,
     /// The requests for a read point that servers sent before their last start.
     earlier_attempts: BTreeSet<(NodeId, Attempt)>,
     /// The message that is being handled, if it may start or join an election.
@@ -46,7 +46,7 @@ pub(super) struct Quorums {
 
 /// What a server has been told, and has asked, since its start.
 #[derive(Debug, Default)]
-struct Server {
+struct ObservedServer {
     /// The configurations that the server has used, each with the last moment of its use.
     used: Vec<(Arc<Configuration>, Moment)>,
     /// The term and the index of the server's last entry.
@@ -73,7 +73,7 @@ struct Server {
     confirmed: BTreeMap<(NodeId, DataId), Moment>,
 }
 
-impl Server {
+impl ObservedServer {
     /// Whether a quorum has confirmed a round that began after a moment (Diss. §6.4).
     fn has_led_since(&self, id: NodeId, moment: Moment) -> bool {
         self.used.iter().rev().take_while(|(_, until)| *until >= moment).any(|(configuration, _)| {
@@ -86,7 +86,7 @@ impl Server {
 }
 
 impl Quorums {
-    fn tick(&mut self, node: NodeId) -> (Moment, &mut Server) {
+    fn tick(&mut self, node: NodeId) -> (Moment, &mut ObservedServer) {
         self.now += 1;
         (self.now, self.servers.entry(node).or_default())
     }

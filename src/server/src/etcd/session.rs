@@ -10,7 +10,7 @@ use consensusctl_client::proto::pb::session::{
     SummarizeRequest, SummarizeResponse,
 };
 use consensusctl_client::proto::{Execution, LARGE_RESULT, MAX_BATCH_COMMANDS, outcome_of, session_of};
-use consensusctl_coordination::Summary;
+use consensusctl_coordination::ReadSummary;
 use consensusctl_core::{Decode, Encode};
 use consensusctl_kv::{self as kv, Command, KvError, Op, RangeRequest, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -77,7 +77,7 @@ impl SessionService for SessionHandler {
         // The keys and values are shared with the store.
         let _held = caller.hold(size_of_val(kvs));
         let bytes = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
-        let summarize = async move { Summary::of(reply, limit as usize).to_bytes() };
+        let summarize = async move { ReadSummary::of(reply, limit as usize).to_bytes() };
         let summary = if bytes >= LARGE_RESULT {
             let permit = self.service.queues.digests.acquire(&flow).await;
             // The task is cancelled if the caller gives up.
@@ -87,7 +87,7 @@ impl SessionService for SessionHandler {
         } else {
             summarize.await
         };
-        let is_small = limit <= Summary::SMALL as u64;
+        let is_small = limit <= ReadSummary::SMALL as u64;
         let signature = if is_small { signer.sign(nonce, &range, &summary) } else { None };
         Ok(Response::new(SummarizeResponse { summary, signature: signature.unwrap_or_default() }))
     }

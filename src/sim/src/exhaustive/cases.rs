@@ -3,7 +3,7 @@
 use consensusctl_core::simulation::Simulated;
 use consensusctl_core::{FaultModel, NodeId};
 
-use super::cluster::{Action, Place};
+use super::cluster::{NodeAction, Place};
 
 /// A cluster, and a script whose lines are taken in order. All choices of each line are tried.
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub(super) struct Case {
 /// One way to take a line of a script.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Choice {
-    At(Place, Action),
+    At(Place, NodeAction),
     /// The places whose bits are set now talk to the second twin, and all others to the first.
     Split(u8),
 }
@@ -31,7 +31,7 @@ const TWINS: &[NodeId] = &[NodeId(1), NodeId(2), NodeId(3), NodeId(4), NodeId(1)
 pub(super) const TWIN: Place = 4;
 
 /// A line of a script in which any one of `places` takes `action`.
-fn at(places: &[Place], action: Action) -> Vec<Choice> {
+fn at(places: &[Place], action: NodeAction) -> Vec<Choice> {
     places.iter().map(|place| Choice::At(*place, action)).collect()
 }
 
@@ -43,7 +43,7 @@ pub(super) fn of<P: Simulated>() -> Vec<Case> {
 }
 
 fn with_crashes(is_reconfigurable: bool) -> Vec<Case> {
-    use Action::{Crash, Propose, Read, Remove, Timer};
+    use NodeAction::{Crash, Propose, Read, Remove, Timer};
     let any = |action| at(&[0, 1, 2], action);
     // A follower refuses its vote until its own timer has expired, so it takes two to replace the first leader.
     let first = || at(&[0], Timer);
@@ -77,7 +77,7 @@ fn with_crashes(is_reconfigurable: bool) -> Vec<Case> {
 }
 
 fn with_lies() -> Vec<Case> {
-    use Action::{Crash, Propose, Resign};
+    use NodeAction::{Crash, Propose, Resign};
     // The twins are interchangeable, so node 2 begins with the first one.
     let splits = |step| (0..16).step_by(step).map(Choice::Split).collect();
     vec![

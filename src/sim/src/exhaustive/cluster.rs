@@ -28,7 +28,7 @@ pub type Place = usize;
 
 /// What can happen at a node, apart from the arrival of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Action {
+pub enum NodeAction {
     /// The node's records become durable.
     Sync,
     /// The node's clock advances to its next deadline. Nothing else moves the clock.
@@ -47,7 +47,7 @@ pub enum Action {
 
 /// A result of an honest node's step, which no other node may contradict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(super) enum SafetyClaim {
     /// The slot with this fingerprint is committed at this index.
     Slot(Index, u64),
     /// The node leads this epoch.
@@ -61,9 +61,9 @@ pub(super) enum Claim {
 pub struct Reaction<M> {
     /// The messages that have left the node, with their receivers.
     pub sent: Vec<(NodeId, M)>,
-    /// Whether something waits for [`Action::Sync`].
+    /// Whether something waits for [`NodeAction::Sync`].
     pub needs_sync: bool,
-    pub(super) claims: Vec<Claim>,
+    pub(super) claims: Vec<SafetyClaim>,
 }
 
 /// The state machine: the list of all commands.
@@ -196,29 +196,29 @@ impl<P: Simulated> SteppedCluster<P> {
     }
 
     /// Lets the node at `place` take a step other than receiving a message.
-    pub fn act(&mut self, place: Place, action: Action) -> CheckResult<Reaction<P::Message>> {
+    pub fn act(&mut self, place: Place, action: NodeAction) -> CheckResult<Reaction<P::Message>> {
         let mut step = self.step(place);
         match action {
-            Action::Sync => step.sync()?,
-            Action::Timer => {
+            NodeAction::Sync => step.sync()?,
+            NodeAction::Timer => {
                 let Host { now, stages, .. } = &mut *step.host;
                 *now = (*now).max(stages.sequencer.deadline().unwrap_or_default());
             }
-            Action::Propose => {
+            NodeAction::Propose => {
                 step.propose(Journal::encode_command(&(step.host.requests << 8 | place as u64)));
             }
-            Action::Read => step.read(),
-            Action::Remove(id) => {
+            NodeAction::Read => step.read(),
+            NodeAction::Remove(id) => {
                 let request = MembershipRequest { remove: vec![id], ..MembershipRequest::default() };
                 if let Ok(change) = request.from(step.host.stages.sequencer.protocol().configuration()) {
                     step.propose(change.to_command());
                 }
             }
-            Action::Resign => {
+            NodeAction::Resign => {
                 step.invariants.iter_mut().for_each(|invariants| invariants.dismissed(step.host.id));
                 step.inputs.push_back(Input::TransferLeadership(None).into());
             }
-            Action::Crash => step.restart()?,
+            NodeAction::Crash => step.restart()?,
         }
         step.finish()
     }
@@ -231,16 +231,16 @@ impl<P: Simulated> SteppedCluster<P> {
         print.value()
     }
 
-    fn step(&mut self, place: Place) -> Step<'_, P> {
+    fn step(&mut self, place: Place) -> NodeStep<'_, P> {
         let host = &mut self.hosts[place];
         let invariants = (!self.adversaries.contains(&host.id)).then_some(&mut self.invariants);
         let reaction = Reaction { sent: Vec::new(), needs_sync: false, claims: Vec::new() };
-        Step { host, setup: &self.setup, invariants, inputs: VecDeque::new(), reaction }
+        NodeStep { host, setup: &self.setup, invariants, inputs: VecDeque::new(), reaction }
     }
 }
 
 /// One step of a node: an input, and all that follows from it within the node.
-struct Step<'a, P: Simulated> {
+struct NodeStep<'a, P: Simulated> {
     host: &'a mut Host<P>,
     setup: &'a ClusterSetup<P>,
     /// The checker of the protocol's invariants; `None` for an adversary.
@@ -249,12 +249,12 @@ struct Step<'a, P: Simulated> {
     reaction: Reaction<P::Message>,
 }
 
-impl<P: Simulated> Step<'_, P> {
+impl<P: Simulated> NodeStep<'_, P> {
     fn check(&mut self, check: impl FnOnce(&mut P::InvariantChecker, NodeId) -> CheckResult) -> CheckResult {
         self.invariants.as_mut().map_or(Ok(()), |invariants| check(invariants, self.host.id))
     }
 
-    fn claim(&mut self, claim: Claim) {
+    fn claim(&mut self, claim: SafetyClaim) {
         self.host.history.bytes(format!("{claim:?}").as_bytes());
         self.reaction.claims.extend(self.invariants.is_some().then_some(claim));
     }
@@ -336,7 +336,7 @@ impl<P: Simulated> Step<'_, P> {
         if let Some(epoch) = protocol.leads().then(|| protocol.status().epoch)
             && self.host.led.replace(epoch) != Some(epoch)
         {
-            self.claim(Claim::Leads(epoch));
+            self.claim(SafetyClaim::Leads(epoch));
         }
         for (to, message) in effects.send {
             self.check(|invariants, id| invariants.sent(id, to, &message))?;
@@ -353,7 +353,7 @@ impl<P: Simulated> Step<'_, P> {
     }
 
     fn commit(&mut self, slot: &Committed) -> CheckResult {
-        self.claim(Claim::Slot(slot.index, fingerprint(slot)));
+        self.claim(SafetyClaim::Slot(slot.index, fingerprint(slot)));
         self.check(|invariants, id| invariants.committed(id, slot))
     }
 
@@ -361,7 +361,7 @@ impl<P: Simulated> Step<'_, P> {
         match &work {
             ExecutorWork::Commit(slots) => slots.iter().try_for_each(|slot| self.commit(slot))?,
             ExecutorWork::Read { id: read, at, .. } => {
-                self.claim(Claim::ReadPoint(*at));
+                self.claim(SafetyClaim::ReadPoint(*at));
                 self.check(|invariants, id| invariants.read_granted(id, *read))?;
             }
             _ => {}

@@ -8,7 +8,7 @@
 use consensusctl_core::{Index, NodeId};
 
 use super::cases::{Case, Choice, TWIN};
-use super::cluster::{Action, Place};
+use super::cluster::{NodeAction, Place};
 
 /// The largest number of places in a case.
 const PLACES: usize = TWIN + 1;
@@ -21,23 +21,23 @@ pub(super) enum Stimulus {
         from: Place,
         number: usize,
     },
-    Action(Action),
+    Action(NodeAction),
 }
 
 /// A step that the node at a place can take.
-pub(super) type Step = (Place, Stimulus);
+pub(super) type EnabledStep = (Place, Stimulus);
 
 /// The state of the whole cluster.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct State {
+pub(super) struct ClusterState {
     /// The fingerprint of each node.
     pub(super) nodes: [u64; PLACES],
     /// What was committed when the last read began.
     pub(super) read_floor: Index,
     /// The messages and syncs that are under way, in the order of the plain schedule.
-    queue: Vec<Step>,
+    queue: Vec<EnabledStep>,
     /// The steps that are held back, sorted.
-    delayed: Vec<Step>,
+    delayed: Vec<EnabledStep>,
     isolated: Option<Place>,
     /// A bit for each place that talks to the second twin, as in [`Choice::Split`].
     split: u8,
@@ -49,25 +49,25 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Move {
     /// The first step in the queue.
-    Next(Step),
+    Next(EnabledStep),
     /// The next line of the script. It is a deviation unless the cluster is at rest.
     Line(Choice),
     /// A step that was held back. It is possible whenever the cluster is at rest, and need never come.
-    Release(Step),
+    Release(EnabledStep),
     /// The end of an isolation. It is possible whenever the cluster is at rest, and need never come.
     Heal,
     /// A deviation: the first step in the queue is held back. This stands for loss and reordering, and for a stalled
     /// disk.
-    Delay(Step),
+    Delay(EnabledStep),
     /// A deviation: the first message in the queue arrives, and a copy of it is held back.
-    Duplicate(Step),
+    Duplicate(EnabledStep),
     /// A deviation: all messages from and to this place are lost.
     Isolate(Place),
     /// A deviation: a timer expires that the script does not name.
     Timer(Place),
 }
 
-impl State {
+impl ClusterState {
     /// All moves, and whether each is a deviation.
     pub(super) fn moves(&self, case: &Case) -> Vec<(Move, bool)> {
         let line = case.script.get(self.line).into_iter().flatten().copied();
@@ -93,7 +93,7 @@ impl State {
     }
 
     /// Makes a move. Returns the step that a node takes in it, if any.
-    pub(super) fn make(&mut self, chosen: Move) -> Option<Step> {
+    pub(super) fn make(&mut self, chosen: Move) -> Option<EnabledStep> {
         if let Move::Delay(step) | Move::Duplicate(step) = chosen {
             self.delayed.insert(self.delayed.partition_point(|other| *other < step), step);
         }
@@ -103,7 +103,7 @@ impl State {
             Move::Release(step) => {
                 return Some(self.delayed.remove(self.delayed.partition_point(|other| *other < step)));
             }
-            Move::Timer(place) => return Some((place, Stimulus::Action(Action::Timer))),
+            Move::Timer(place) => return Some((place, Stimulus::Action(NodeAction::Timer))),
             Move::Heal => self.isolated = None,
             Move::Isolate(place) => {
                 self.isolated = Some(place);
@@ -136,7 +136,7 @@ impl State {
 
     /// Ensures that the node at `place` has one sync under way if `is_needed`, and none otherwise.
     pub(super) fn set_sync(&mut self, place: Place, is_needed: bool) {
-        let sync = (place, Stimulus::Action(Action::Sync));
+        let sync = (place, Stimulus::Action(NodeAction::Sync));
         if !is_needed {
             self.queue.retain(|step| *step != sync);
             self.delayed.retain(|step| *step != sync);
@@ -146,8 +146,8 @@ impl State {
     }
 
     /// Adds a step to the queue. The queue is sorted by link, and each link keeps its order.
-    fn enqueue(&mut self, step: Step) {
-        let link = |(to, stimulus): Step| match stimulus {
+    fn enqueue(&mut self, step: EnabledStep) {
+        let link = |(to, stimulus): EnabledStep| match stimulus {
             Stimulus::Message { from, .. } => (to, from),
             Stimulus::Action(_) => (to, PLACES),
         };
@@ -156,6 +156,6 @@ impl State {
 }
 
 /// Whether a step is a message from or to this place.
-fn crosses((to, stimulus): Step, place: Place) -> bool {
+fn crosses((to, stimulus): EnabledStep, place: Place) -> bool {
     matches!(stimulus, Stimulus::Message { from, .. } if from == place || to == place)
 }

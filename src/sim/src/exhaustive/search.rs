@@ -16,8 +16,8 @@ use consensusctl_core::transport::Lane;
 use consensusctl_core::{Index, NodeId};
 
 use super::cases::{Case, Choice, TWIN};
-use super::cluster::{Action, Claim, Place, Reaction, SteppedCluster};
-use super::schedule::{Move, State, Step, Stimulus};
+use super::cluster::{NodeAction, Place, Reaction, SafetyClaim, SteppedCluster};
+use super::schedule::{ClusterState, EnabledStep, Move, Stimulus};
 use super::{Counterexample, Explored};
 use crate::invariants::agreement::Agreement;
 use crate::run::catching;
@@ -32,7 +32,7 @@ struct Transition {
     /// The messages that the node has sent, each as its receiver and the message's number.
     sent: Vec<(NodeId, usize)>,
     needs_sync: bool,
-    claims: Vec<Claim>,
+    claims: Vec<SafetyClaim>,
 }
 
 /// How a state was reached.
@@ -59,18 +59,18 @@ pub(super) struct Search<'a, P: Simulated> {
     messages: Vec<P::Message>,
     /// The positions in `messages`, by lane and encoding.
     numbers: HashMap<(Lane, Vec<u8>), usize>,
-    run: Run,
+    run: SearchPath,
     /// Real nodes, and the steps that they have taken.
-    real: Option<(SteppedCluster<P>, Vec<Step>)>,
+    real: Option<(SteppedCluster<P>, Vec<EnabledStep>)>,
 }
 
 /// The way to the current state.
 #[derive(Default)]
-struct Run {
+struct SearchPath {
     /// Each move of the run, and whether the move is a deviation.
     moves: Vec<(Move, bool)>,
-    steps: Vec<Step>,
-    claims: Vec<(NodeId, Claim)>,
+    steps: Vec<EnabledStep>,
+    claims: Vec<(NodeId, SafetyClaim)>,
 }
 
 impl<'a, P: Simulated> Search<'a, P> {
@@ -86,7 +86,7 @@ impl<'a, P: Simulated> Search<'a, P> {
             transitions: HashMap::new(),
             messages: Vec::new(),
             numbers: HashMap::new(),
-            run: Run::default(),
+            run: SearchPath::default(),
             real: None,
         }
     }
@@ -97,7 +97,7 @@ impl<'a, P: Simulated> Search<'a, P> {
         self.round = deviations;
         let ended = catching(|| {
             let cluster = self.start()?;
-            let mut first = State::default();
+            let mut first = ClusterState::default();
             (0..self.case.nodes.len()).for_each(|place| first.nodes[place] = cluster.fingerprint(place));
             self.visit(&first, 0)
         });
@@ -130,7 +130,7 @@ impl<'a, P: Simulated> Search<'a, P> {
     }
 
     /// Continues from a state in all ways. After an error, [`Self::run`] holds the counterexample.
-    fn visit(&mut self, state: &State, deviations: u8) -> CheckResult {
+    fn visit(&mut self, state: &ClusterState, deviations: u8) -> CheckResult {
         if self.visited.len() >= self.most_states {
             return Ok(());
         }
@@ -165,9 +165,9 @@ impl<'a, P: Simulated> Search<'a, P> {
         Ok(())
     }
 
-    fn take(&mut self, state: &mut State, step @ (place, stimulus): Step) -> CheckResult {
+    fn take(&mut self, state: &mut ClusterState, step @ (place, stimulus): EnabledStep) -> CheckResult {
         self.run.steps.push(step);
-        if stimulus == Stimulus::Action(Action::Read) {
+        if stimulus == Stimulus::Action(NodeAction::Read) {
             state.read_floor = self.run.committed();
         }
         let key = (state.nodes[place], stimulus);
@@ -183,7 +183,7 @@ impl<'a, P: Simulated> Search<'a, P> {
         for claim in &transition.claims {
             self.run.add(node, *claim, state.read_floor)?;
             let leaders =
-                self.run.claims.iter().filter(|(_, claim)| matches!(claim, Claim::Leads(_))).count();
+                self.run.claims.iter().filter(|(_, claim)| matches!(claim, SafetyClaim::Leads(_))).count();
             self.leaders = self.leaders.max(leaders);
             self.slots = self.slots.max(self.run.committed());
         }
@@ -191,9 +191,9 @@ impl<'a, P: Simulated> Search<'a, P> {
     }
 
     /// Takes the run's last step on real nodes. The nodes start again unless they are still on this run.
-    fn execute(&mut self, (place, _): Step) -> CheckResult<Transition> {
+    fn execute(&mut self, (place, _): EnabledStep) -> CheckResult<Transition> {
         let is_on_this_run =
-            |taken: &Vec<Step>| self.run.steps[..self.run.steps.len() - 1].starts_with(taken);
+            |taken: &Vec<EnabledStep>| self.run.steps[..self.run.steps.len() - 1].starts_with(taken);
         let (mut cluster, taken) = match self.real.take() {
             Some((cluster, taken)) if is_on_this_run(&taken) => (cluster, taken.len()),
             _ => (self.start()?, 0),
@@ -229,17 +229,17 @@ impl<'a, P: Simulated> Search<'a, P> {
             |place: Place| format!("n{}{}", self.case.nodes[place], if place == TWIN { "'" } else { "" });
         let action = |place, action| {
             let what = match action {
-                Action::Sync => "syncs".to_owned(),
-                Action::Timer => "waits for its next timer".to_owned(),
-                Action::Propose => "gets a command".to_owned(),
-                Action::Read => "gets a read".to_owned(),
-                Action::Remove(id) => format!("is asked to remove n{id}"),
-                Action::Resign => "is asked to resign".to_owned(),
-                Action::Crash => "crashes and restarts".to_owned(),
+                NodeAction::Sync => "syncs".to_owned(),
+                NodeAction::Timer => "waits for its next timer".to_owned(),
+                NodeAction::Propose => "gets a command".to_owned(),
+                NodeAction::Read => "gets a read".to_owned(),
+                NodeAction::Remove(id) => format!("is asked to remove n{id}"),
+                NodeAction::Resign => "is asked to resign".to_owned(),
+                NodeAction::Crash => "crashes and restarts".to_owned(),
             };
             format!("{} {what}", name(place))
         };
-        let step = |(place, stimulus): Step| match stimulus {
+        let step = |(place, stimulus): EnabledStep| match stimulus {
             Stimulus::Action(what) => action(place, what),
             Stimulus::Message { from, number } => {
                 format!("{} ← {} {}", name(place), name(from), P::describe(&self.messages[number]))
@@ -250,7 +250,7 @@ impl<'a, P: Simulated> Search<'a, P> {
             Move::Release(late) => format!("{} (late)", step(late)),
             Move::Delay(next) => format!("held back: {}", step(next)),
             Move::Duplicate(next) => format!("{} (a copy is held back)", step(next)),
-            Move::Timer(place) => action(place, Action::Timer),
+            Move::Timer(place) => action(place, NodeAction::Timer),
             Move::Isolate(place) => format!("{} is isolated", name(place)),
             Move::Heal => "the isolation ends".to_owned(),
             Move::Line(Choice::At(place, what)) => action(place, what),
@@ -264,27 +264,29 @@ impl<'a, P: Simulated> Search<'a, P> {
     }
 }
 
-impl Run {
+impl SearchPath {
     /// The last index that any node has committed.
     fn committed(&self) -> Index {
-        let index = |(_, claim): &(NodeId, Claim)| {
-            if let Claim::Slot(index, _) = claim { *index } else { Index::ZERO }
+        let index = |(_, claim): &(NodeId, SafetyClaim)| {
+            if let SafetyClaim::Slot(index, _) = claim { *index } else { Index::ZERO }
         };
         self.claims.iter().map(index).max().unwrap_or_default()
     }
 
     /// Adds a node's claim, unless it contradicts an earlier one.
-    fn add(&mut self, node: NodeId, claim: Claim, read_floor: Index) -> CheckResult {
-        if let Claim::ReadPoint(at) = claim {
+    fn add(&mut self, node: NodeId, claim: SafetyClaim, read_floor: Index) -> CheckResult {
+        if let SafetyClaim::ReadPoint(at) = claim {
             return Agreement::read_point(node, at, read_floor);
         }
         for (other, earlier) in &self.claims {
             match (claim, *earlier) {
-                (Claim::Slot(index, this), Claim::Slot(at, that)) if index == at && this != that => {
+                (SafetyClaim::Slot(index, this), SafetyClaim::Slot(at, that))
+                    if index == at && this != that =>
+                {
                     let detail = format!("nodes {other} and {node} execute different slots at index {index}");
                     return Err(Violation::new("state-machine-safety", detail));
                 }
-                (Claim::Leads(epoch), Claim::Leads(led)) if epoch == led && node != *other => {
+                (SafetyClaim::Leads(epoch), SafetyClaim::Leads(led)) if epoch == led && node != *other => {
                     let detail = format!("nodes {other} and {node} both lead epoch {epoch}");
                     return Err(Violation::new("election-safety", detail));
                 }

@@ -7,11 +7,11 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Sim
 use consensusctl_core::{FaultModel, Input, NodeId};
 use consensusctl_telemetry::{FaultFact, HealFact, Place};
 use consensusctl_wal as wal;
-use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, Inspection};
+use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, InspectOptions};
 
 use super::schedule::{Injection, Target};
 use crate::faults::Fault;
-use crate::world::event::{SimEvent, Step};
+use crate::world::event::{SimEvent, StageStep};
 use crate::world::network::is_partition;
 use crate::world::node::{
     Availability, ClientRequest, DiskCopy, NodeCrash, PendingCrash, ReplyTo, WrongState,
@@ -282,14 +282,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let mut segments = Vec::new();
         let disk = &self.nodes[n].disk;
         let inspected =
-            wal::inspect(disk, Path::new(DATA_DIR), &Inspection::default(), &mut |entry| match entry {
-                wal::Entry::Segment(segment) => segments.push((segment.id, segment.file)),
-                wal::Entry::Batch(batch) if batch.state == BatchState::Ok && batch.bytes > 0 => {
+            wal::inspect(disk, Path::new(DATA_DIR), &InspectOptions::default(), &mut |entry| match entry {
+                wal::InspectedEntry::Segment(segment) => segments.push((segment.id, segment.file)),
+                wal::InspectedEntry::Batch(batch) if batch.state == BatchState::Ok && batch.bytes > 0 => {
                     let file =
                         segments.iter().find(|(id, _)| *id == batch.segment).map(|(_, file)| file.clone());
                     places.push((file.unwrap_or_default(), batch.offset, batch.bytes));
                 }
-                wal::Entry::Batch(_) | wal::Entry::Record(_) => {}
+                wal::InspectedEntry::Batch(_) | wal::InspectedEntry::Record(_) => {}
             });
         places.pop();
         places.extend(snapshot_files(disk));
@@ -363,7 +363,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return;
         }
         if node.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.log.sync_waits)) {
-            let what = SimEvent::Node { node: n, incarnation: node.incarnation, step: Step::LogSynced };
+            let what = SimEvent::Node { node: n, incarnation: node.incarnation, step: StageStep::LogSynced };
             self.queue.immediately(what);
         }
     }

@@ -12,7 +12,7 @@ use consensusctl_wal::FaultyDisk;
 
 use super::requested_changes::MemberCommand;
 use crate::world::links::address_of;
-use crate::world::node::{ClientRequest, KeyState, Node, ReplyTo, Storage};
+use crate::world::node::{ClientRequest, KeyState, ReplyTo, SimNode, Storage};
 use crate::world::{CLUSTER_ID, Workload, World};
 
 /// The client whose key a forged change adds. That change is signed with a revoked operator key.
@@ -192,7 +192,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
         let voters = repeated.map_or_else(|| self.draw_voters(rng), |(_, voters)| voters.clone());
         let has_just_lost =
-            |node: &Node<P, W>| node.storage.lost_at.is_some_and(|at| self.now < at + UNNOTICED_LOSS_US);
+            |node: &SimNode<P, W>| node.storage.lost_at.is_some_and(|at| self.now < at + UNNOTICED_LOSS_US);
         let nodes = voters.iter().map(|id| &self.nodes[id.position()]);
         let faulty = nodes.filter(|node| node.is_faulty() || has_just_lost(node)).count();
         if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {

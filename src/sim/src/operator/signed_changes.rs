@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use consensusctl_coordination::{
-    ChangeStep, Claim, CurrentMembers, DesiredMembers, ListedNodes, MemberSearch,
+    ChangeStep, CurrentMembers, DesiredMembers, ListedNodes, MemberSearch, NodeClaim,
 };
 use consensusctl_core::machine::Snapshot;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
@@ -185,7 +185,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// What a node says about itself, if it responds. A Byzantine node may claim to be far ahead, or to have nothing.
-    fn claim_of(&mut self, n: usize) -> Option<Claim> {
+    fn claim_of(&mut self, n: usize) -> Option<NodeClaim> {
         let node = &self.nodes[n];
         let replica = node.replica.as_ref().filter(|_| node.pause.faults == 0)?;
         let configuration = replica.executor.configuration().index;
@@ -193,13 +193,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let status = replica.sequencer.status();
         let adopted = status.adopted.map_or(configuration, Index);
         let can_vote = !status.needs_key && !node.storage.full;
-        let truth = Claim { configuration, adopted, applied, can_vote };
+        let truth = NodeClaim { configuration, adopted, applied, can_vote };
         let far = Index(u64::MAX);
-        let everywhere = |at| Claim { configuration: at, adopted: at, applied: at, can_vote };
+        let everywhere = |at| NodeClaim { configuration: at, adopted: at, applied: at, can_vote };
         Some(match self.plan.options.seed / 3 % 4 {
             _ if !node.is_lying() => truth,
             0 => truth,
-            1 => Claim { applied: far, ..truth },
+            1 => NodeClaim { applied: far, ..truth },
             2 => everywhere(far),
             _ => everywhere(Index::ZERO),
         })

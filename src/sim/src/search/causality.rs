@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::sweep::run_all;
 use crate::Simulator;
-use crate::run::{Failure, Report, RunOptions};
+use crate::run::{Failure, RunOptions, RunReport};
 use crate::trace::Tracing;
 
 /// How many times a run is continued from each moment.
@@ -65,7 +65,7 @@ impl Chances {
 pub fn analyze_causality(
     simulator: Simulator,
     options: &RunOptions,
-    failing: &Report,
+    failing: &RunReport,
     failure: &Failure,
     progress: &(dyn Fn() + Sync),
 ) -> Chances {

@@ -5,7 +5,7 @@
 //! favour of more promising ones.
 
 use crate::coverage::Coverage;
-use crate::run::{Report, RunOptions};
+use crate::run::{RunOptions, RunReport};
 
 /// Chooses the runs of a guided sweep.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl Guide {
     }
 
     /// Notes what a run has reached.
-    pub(crate) fn learn(&mut self, report: &Report) {
+    pub(crate) fn learn(&mut self, report: &RunReport) {
         let new = self.reached.add(&report.coverage);
         if let Some(tried) = self.tried.iter_mut().find(|tried| tried.seed == report.seed) {
             tried.promise += new;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use consensusctl_core::Scheme;
 use consensusctl_core::simulation::Probe;
 use consensusctl_core::text::joined;
-use consensusctl_scenario::{Invalid, Mistake, Replay, ReplayedFault, Scenario};
+use consensusctl_scenario::{Invalid, Mistake, ReplaySection, ReplayedFault, Scenario};
 
 use crate::{Fault, FaultMix, Injection, RunOptions, Shrunk, Target};
 
@@ -111,7 +111,7 @@ fn steps_of(injection: &Injection, nodes: usize) -> Vec<(u64, String)> {
 /// The options that repeat a saved run. `nodes` is the size of its cluster, and `probes` are those of its protocol.
 pub(crate) fn options_for(
     scenario: &Scenario,
-    replay: &Replay,
+    replay: &ReplaySection,
     nodes: u64,
     probes: &[&'static Probe],
 ) -> Result<RunOptions, Mistake> {

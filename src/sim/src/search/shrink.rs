@@ -1,7 +1,7 @@
 //! Finds a small schedule of faults that still causes a failure.
 
 use crate::Simulator;
-use crate::run::{Report, RunOptions};
+use crate::run::{RunOptions, RunReport};
 use crate::trace::Tracing;
 
 /// The maximum number of runs for shrinking one failure. These runs take about a minute.
@@ -16,14 +16,14 @@ pub struct Shrunk {
     /// The options that repeat the shrunk run.
     pub options: RunOptions,
     /// The report of the shrunk run, with the last steps as a trace.
-    pub report: Report,
+    pub report: RunReport,
     /// The number of faults in the original schedule.
     pub faults_before: usize,
 }
 
 /// Removes as many faults as possible while the run still violates the same invariant. This is delta debugging (Zeller
 /// and Hildebrandt, 2002) over the schedule.
-pub fn shrink(simulator: Simulator, options: &RunOptions, failing: &Report) -> Shrunk {
+pub fn shrink(simulator: Simulator, options: &RunOptions, failing: &RunReport) -> Shrunk {
     let options = &options.with(&failing.participants);
     let quiet = RunOptions { tracing: Tracing::Off, ..options.clone() };
     let wanted = failing.failure.as_ref().map(|failure| failure.invariant);

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::guided::Guide;
 use crate::Simulator;
-use crate::run::{Report, RunOptions};
+use crate::run::{RunOptions, RunReport};
 use crate::stats::Stats;
 
 /// The number of runs after which a guided sweep looks at the coverage. It does not depend on the number of threads,
@@ -34,7 +34,7 @@ pub struct SweepReport {
     /// The sums of all counts.
     pub stats: Stats,
     /// The failed run with the lowest seed. All lower seeds were run.
-    pub failure: Option<Report>,
+    pub failure: Option<RunReport>,
     /// The number of violations of each invariant.
     pub violations: BTreeMap<&'static str, u64>,
     /// The seeds without a verdict on their history, with the reason.
@@ -94,7 +94,7 @@ pub(super) fn run_all(
     options: &[RunOptions],
     jobs: usize,
     progress: &(dyn Fn(u64) + Sync),
-) -> Vec<Report> {
+) -> Vec<RunReport> {
     let next = AtomicUsize::new(0);
     let reports = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
@@ -119,7 +119,7 @@ impl SweepReport {
         self.failure.as_ref().is_some_and(|report| !report.participants.outside_the_fault_model)
     }
 
-    fn add(&mut self, report: Report) {
+    fn add(&mut self, report: RunReport) {
         self.runs += 1;
         self.stats.add(&report.stats);
         if let Some(why) = &report.unknown {

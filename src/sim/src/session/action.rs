@@ -11,17 +11,17 @@ use consensusctl_scenario::{DiskFault, Fault, Invalid, Partition};
 use consensusctl_telemetry::{Fact, FaultFact, HealFact, LifecycleFact, Place, ProtocolFact};
 
 use super::link::{encode, number};
-use super::user::{Answer, User};
+use super::user::{UserAnswer, UserWorkload};
 use crate::nemesis::script::{check_fault, engine, positions};
 use crate::world::World;
-use crate::world::node::Node;
+use crate::world::node::SimNode;
 
 const ACTIONS: &str = "the actions are kill, pause, resume, cluster restart, partition, link, disk, byzantine, heal, \
                        lead ID, kv put KEY VALUE --node ID, kv get KEY --node ID and kv del KEY --node ID";
 
 /// Something that the user does at a certain time.
 #[derive(Clone, Debug)]
-pub(super) struct Action {
+pub(super) struct UserAction {
     pub(super) at_us: u64,
     /// The action's words as in a shell.
     pub(super) text: String,
@@ -41,7 +41,7 @@ pub(super) enum Effect {
     Request(usize, Op),
 }
 
-impl Action {
+impl UserAction {
     pub(super) fn parse<P: Simulated>(at_us: u64, words: &[&str], nodes: u64) -> Result<Self, Invalid> {
         let node = |id| number("the node", id, 1..=nodes).map(NodeId);
         let request = |id, op| Ok::<_, Invalid>(Effect::Request(node(id)?.position(), op));
@@ -106,8 +106,8 @@ fn check<P: Simulated>(fault: &Fault) -> Result<(), Invalid> {
     }
 }
 
-impl<P: Simulated> World<P, User> {
-    pub(super) fn perform(&mut self, action: &Action) -> CheckResult {
+impl<P: Simulated> World<P, UserWorkload> {
+    pub(super) fn perform(&mut self, action: &UserAction) -> CheckResult {
         match &action.effect {
             Effect::Faults(faults) => faults.iter().try_for_each(|fault| self.cause_visibly(fault.clone())),
             Effect::Heal => self.healing().into_iter().try_for_each(|fault| self.cause_visibly(fault)),
@@ -172,7 +172,7 @@ impl<P: Simulated> World<P, User> {
 
     /// The commands that end all faults and attacks, and let all nodes run.
     pub(super) fn healing(&self) -> Vec<Fault> {
-        let those = |is_affected: fn(&Node<P, User>) -> bool| {
+        let those = |is_affected: fn(&SimNode<P, UserWorkload>) -> bool| {
             let ids: BTreeSet<NodeId> =
                 self.nodes.iter().filter(|it| is_affected(it)).map(|it| it.id).collect();
             (!ids.is_empty()).then_some(ids)
@@ -181,7 +181,7 @@ impl<P: Simulated> World<P, User> {
             (!self.injected.partition.is_healed()).then(|| Fault::Partition(Partition::default())),
             (!self.injected.links.is_empty()).then_some(Fault::HealLinks),
             those(|node| node.storage.fault().is_some()).map(|ids| Fault::Disk { ids, fault: DiskFault::Ok }),
-            those(Node::is_lying).map(|ids| Fault::SetAttack { ids, attack: None }),
+            those(SimNode::is_lying).map(|ids| Fault::SetAttack { ids, attack: None }),
             those(|node| node.pause.faults > 0).map(|ids| Fault::Resume { ids }),
             those(|node| node.replica.is_none()).map(|ids| Fault::Restart { ids, rolling: false }),
         ];
@@ -192,7 +192,7 @@ impl<P: Simulated> World<P, User> {
         let Some(leader) = self.leader().filter(|leader| self.nodes[*leader].pause.faults == 0) else {
             self.workload
                 .answers
-                .push(Answer { ok: false, text: "no node leads that could hand over".to_owned() });
+                .push(UserAnswer { ok: false, text: "no node leads that could hand over".to_owned() });
             return Ok(());
         };
         self.trace_at(leader, || ProtocolFact::AskedToHandOver { to: id });

@@ -7,7 +7,7 @@ use consensusctl_core::simulation::Simulated;
 use consensusctl_scenario::Invalid;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-use super::action::Action;
+use super::action::UserAction;
 
 /// The longest session, in microseconds. Rewinding replays it from the start.
 pub(super) const MAX_TIME_US: u64 = 3_600_000_000;
@@ -47,7 +47,7 @@ pub struct Link {
     pub(super) seed: u64,
     /// The time up to which the session has run. Actions may be later.
     pub(super) until_us: u64,
-    pub(super) actions: Vec<Action>,
+    pub(super) actions: Vec<UserAction>,
 }
 
 impl Link {
@@ -85,17 +85,17 @@ impl Link {
         Ok(link)
     }
 
-    fn parse_action<P: Simulated>(&self, text: &str) -> Result<Action, Invalid> {
+    fn parse_action<P: Simulated>(&self, text: &str) -> Result<UserAction, Invalid> {
         let (time, words) = text.split_once(':').ok_or(Invalid::new("expected TIME:WORDS").hint(EXAMPLE))?;
         let earliest = self.actions.last().map_or(0, |action| action.at_us);
         let at_us = number("its time", time, earliest..=MAX_TIME_US)?;
         let words = words.split('+').map(|word| percent_decode_str(word).decode_utf8());
         let words: Vec<_> = words.collect::<Result<_, _>>().map_err(|_| Invalid::new("it is not UTF-8"))?;
-        Action::parse::<P>(at_us, &words.iter().map(AsRef::as_ref).collect::<Vec<_>>(), self.nodes)
+        UserAction::parse::<P>(at_us, &words.iter().map(AsRef::as_ref).collect::<Vec<_>>(), self.nodes)
     }
 
     /// Replaces the actions from this position on by one action, unless the link would exceed its limits.
-    pub(super) fn replace_from(&mut self, position: usize, action: Action) -> Result<(), Invalid> {
+    pub(super) fn replace_from(&mut self, position: usize, action: UserAction) -> Result<(), Invalid> {
         let bytes: usize =
             self.actions[..position].iter().chain([&action]).map(|it| it.encoded.len() + 1).sum();
         if position >= MAX_ACTIONS || bytes > MAX_BYTES - RESERVED_BYTES {

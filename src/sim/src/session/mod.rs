@@ -17,20 +17,20 @@ mod user;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use action::{Action, Effect};
+use action::{Effect, UserAction};
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{Heartbeat, Message as _, MessagePhase, NodeId};
 use consensusctl_scenario::Invalid;
 use consensusctl_telemetry::scene::{Charge, KeyListing, KeyQuery, Sample, Scene};
 use consensusctl_telemetry::{Event, Fact, TracedMessage};
 use link::{Link, MAX_TIME_US};
-pub use user::Answer;
-use user::User;
+pub use user::UserAnswer;
+use user::UserWorkload;
 
 use crate::run::{catching, report};
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{Failure, FaultMix, Report, RunOptions, Tracing};
+use crate::{Failure, FaultMix, RunOptions, RunReport, Tracing};
 
 const SECOND_US: u64 = 1_000_000;
 
@@ -43,7 +43,7 @@ const MAX_SAMPLES: usize = 600;
 
 /// A simulated cluster that a user can break, write to and look at, at any virtual time.
 pub struct Session<P: Simulated> {
-    world: World<P, User>,
+    world: World<P, UserWorkload>,
     link: Link,
     /// How many of the link's actions have happened.
     performed: usize,
@@ -74,7 +74,7 @@ impl<P: Simulated> Session<P> {
             tracing,
             ..RunOptions::default()
         };
-        let mut world = World::<P, User>::new(options, Trace::new(tracing));
+        let mut world = World::<P, UserWorkload>::new(options, Trace::new(tracing));
         world.observed.invariants.allow_lasting_faults();
         let checked = catching(|| (0..world.nodes.len()).try_for_each(|n| world.start(n)));
         Self { world, link, performed: 0, checked, samples: BTreeMap::new() }
@@ -119,7 +119,7 @@ impl<P: Simulated> Session<P> {
         if self.checked.is_err() {
             return Err(Invalid::new("the run has ended with a violation").hint("rewind it"));
         }
-        let action = Action::parse::<P>(self.now_us(), words, self.link.nodes)?;
+        let action = UserAction::parse::<P>(self.now_us(), words, self.link.nodes)?;
         let commands = match action.effect {
             Effect::Faults(_) => vec![action.text.clone()],
             Effect::Heal => self.world.healing().iter().map(ToString::to_string).collect(),
@@ -131,7 +131,11 @@ impl<P: Simulated> Session<P> {
     }
 
     /// Runs instant by instant up to a time, or until `is_enough`.
-    fn run_until(&mut self, to_us: u64, is_enough: impl Fn(&World<P, User>) -> bool) -> Result<(), Invalid> {
+    fn run_until(
+        &mut self,
+        to_us: u64,
+        is_enough: impl Fn(&World<P, UserWorkload>) -> bool,
+    ) -> Result<(), Invalid> {
         if self.checked.is_ok() {
             self.checked = catching(|| {
                 self.finish_instant()?;
@@ -253,7 +257,7 @@ impl<P: Simulated> Session<P> {
     }
 
     /// The results of requests since the last call.
-    pub fn take_answers(&mut self) -> Vec<Answer> {
+    pub fn take_answers(&mut self) -> Vec<UserAnswer> {
         std::mem::take(&mut self.world.workload.answers)
     }
 }
@@ -269,8 +273,8 @@ fn is_heartbeat<P: Simulated>(message: &TracedMessage, committed: u64) -> bool {
 }
 
 /// Runs a link up to its time. There is no verdict if the session reaches its limit before that.
-pub(crate) fn replay<P: Simulated>(link: &Link, tracing: Tracing) -> Report {
+pub(crate) fn replay<P: Simulated>(link: &Link, tracing: Tracing) -> RunReport {
     let mut session = Session::<P>::new(link.clone(), tracing);
     let unknown = session.advance(link.until_us).err().map(|why| why.message);
-    Report { unknown, ..report(session.world, Vec::new(), session.checked) }
+    RunReport { unknown, ..report(session.world, Vec::new(), session.checked) }
 }

@@ -1,4 +1,4 @@
-//! [`User`]: the key-value store as a workload that makes no requests of its own.
+//! [`UserWorkload`]: the key-value store as a workload that makes no requests of its own.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use consensusctl_kv::{Command, Credential, Op, Payload, Read, Reply, Response, S
 use consensusctl_telemetry::{Event, RawEvent, Terms};
 use serde::Serialize;
 
-use crate::run::Report;
+use crate::run::RunReport;
 use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::stages::REAL_REQUEST_TIMEOUT;
@@ -19,7 +19,7 @@ const TIMEOUT_US: u64 = REAL_REQUEST_TIMEOUT.as_micros() as u64 + 1_000_000;
 
 /// The result of a user's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Answer {
+pub struct UserAnswer {
     /// Whether the request has succeeded.
     pub ok: bool,
     /// The result, or why there is none.
@@ -28,15 +28,15 @@ pub struct Answer {
 
 /// The user's requests. Each is a client of its own, with one attempt.
 #[derive(Default)]
-pub(super) struct User {
+pub(super) struct UserWorkload {
     /// The requests that their nodes have not answered, by their numbers.
-    calls: BTreeMap<usize, Call>,
+    calls: BTreeMap<usize, UserCall>,
     begun: usize,
     /// The answers that the user has not seen yet.
-    pub(super) answers: Vec<Answer>,
+    pub(super) answers: Vec<UserAnswer>,
 }
 
-struct Call {
+struct UserCall {
     op: Op,
     began: u64,
     /// Set once the node has accepted the request.
@@ -45,13 +45,13 @@ struct Call {
     is_awaited: bool,
 }
 
-impl User {
+impl UserWorkload {
     pub(super) fn is_waiting(&self) -> bool {
         self.calls.values().any(|call| call.is_awaited)
     }
 }
 
-impl Call {
+impl UserCall {
     fn request(&self) -> ClientRequest<Store> {
         let credential = Credential::Anonymous;
         let op = self.op.clone();
@@ -62,16 +62,16 @@ impl Call {
         }
     }
 
-    fn failure(&self, never_executed: bool, why: &str) -> Answer {
+    fn failure(&self, never_executed: bool, why: &str) -> UserAnswer {
         let effect = if never_executed || self.op.is_read_only() {
             "nothing was done"
         } else {
             "it may have been done, or may still be: read the key before you try again"
         };
-        Answer { ok: false, text: format!("{effect} ({why})") }
+        UserAnswer { ok: false, text: format!("{effect} ({why})") }
     }
 
-    fn answer(&self, result: AttemptResult<Reply>, took_us: u64) -> Answer {
+    fn answer(&self, result: AttemptResult<Reply>, took_us: u64) -> UserAnswer {
         let text = match result {
             AttemptResult::Reply(Ok(Response::Range(range))) if !range.kvs.is_empty() => {
                 String::from_utf8_lossy(&range.kvs[0].value).into_owned()
@@ -86,15 +86,15 @@ impl Call {
             AttemptResult::Unreachable => return self.failure(true, "the node is down"),
             AttemptResult::Broken => return self.failure(false, "the connection broke"),
         };
-        Answer { ok: true, text: format!("{text} ({:.1} ms)", took_us as f64 / 1e3) }
+        UserAnswer { ok: true, text: format!("{text} ({:.1} ms)", took_us as f64 / 1e3) }
     }
 }
 
-impl<P: Simulated> World<P, User> {
+impl<P: Simulated> World<P, UserWorkload> {
     /// Sends a request to a node.
     pub(super) fn call(&mut self, node: usize, op: Op) {
         let client = self.workload.begun;
-        let call = Call { op, began: self.now, ticket: None, is_awaited: true };
+        let call = UserCall { op, began: self.now, ticket: None, is_awaited: true };
         let caller = ReplyTo::Client { client, attempt: 0 };
         self.queue.immediately(SimEvent::Request { node, caller, request: call.request() });
         self.queue.at(self.now + TIMEOUT_US, SimEvent::GiveUp { client, attempt: 0 });
@@ -118,7 +118,7 @@ impl<P: Simulated> World<P, User> {
     }
 }
 
-impl Workload for User {
+impl Workload for UserWorkload {
     type Machine = Store;
     type Task = ();
 
@@ -182,7 +182,7 @@ impl Workload for User {
     }
 
     /// Judges nothing more. A session may end during a fault, so only the invariants apply.
-    fn judge<P: Simulated>(_: &World<P, Self>, _: &mut Report) -> CheckResult {
+    fn judge<P: Simulated>(_: &World<P, Self>, _: &mut RunReport) -> CheckResult {
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Configuration, Encode as _, Index, SimpleStateMachine, State, StateMachine};
 use consensusctl_engine::{ApplyResult, apply_slot};
 
-use crate::run::Report;
+use crate::run::RunReport;
 use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::{RngStream, Workload, WorkloadSetup, World};
@@ -28,27 +28,27 @@ pub trait SimulatedMachine: SimpleStateMachine {
 }
 
 pub(crate) struct Simple<M: SimulatedMachine> {
-    clients: Vec<Client<M>>,
+    clients: Vec<SimpleClient<M>>,
     pause: u64,
     /// The answered calls, each with the last slot that was committed at its answer, and with its encoded reply.
-    answered: Vec<(Call<M>, Index, Bytes)>,
+    answered: Vec<(SimpleCall<M>, Index, Bytes)>,
 }
 
-struct Client<M: SimulatedMachine> {
+struct SimpleClient<M: SimulatedMachine> {
     rng: Rng,
     attempt: u64,
-    call: Option<Call<M>>,
+    call: Option<SimpleCall<M>>,
     served: bool,
 }
 
-struct Call<M: SimulatedMachine> {
-    request: Request<M>,
+struct SimpleCall<M: SimulatedMachine> {
+    request: SimpleRequest<M>,
     /// The last slot that was committed when the call began.
     after: Index,
     began: u64,
 }
 
-enum Request<M: SimulatedMachine> {
+enum SimpleRequest<M: SimulatedMachine> {
     Ordered(Bytes),
     Read(M::Query),
 }
@@ -60,7 +60,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
     fn new(setup: &WorkloadSetup<'_>) -> Self {
         let client = |number| {
             let rng = Rng::new(setup.options.variant_seed(), RngStream::Clients as u64 + number as u64);
-            Client { rng, attempt: 0, call: None, served: false }
+            SimpleClient { rng, attempt: 0, call: None, served: false }
         };
         Self {
             clients: (0..setup.options.clients).map(client).collect(),
@@ -77,14 +77,17 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         let endpoints = world.endpoints();
         let after = world.observed.agreement.last();
         let now = world.now;
-        let Client { rng, attempt, call, .. } = &mut world.workload.clients[client];
+        let SimpleClient { rng, attempt, call, .. } = &mut world.workload.clients[client];
         let (noted, request) = if rng.chance(700) {
             let bytes = M::encode_command(&M::draw_command(rng));
-            (Request::Ordered(bytes.clone()), ClientRequest::Command(bytes))
+            (SimpleRequest::Ordered(bytes.clone()), ClientRequest::Command(bytes))
         } else {
-            (Request::Read(M::draw_query(&mut rng.clone())), ClientRequest::Linearizable(M::draw_query(rng)))
+            (
+                SimpleRequest::Read(M::draw_query(&mut rng.clone())),
+                ClientRequest::Linearizable(M::draw_query(rng)),
+            )
         };
-        *call = Some(Call { request: noted, after, began: now });
+        *call = Some(SimpleCall { request: noted, after, began: now });
         let node = *rng.pick(&endpoints);
         let caller = ReplyTo::Client { client, attempt: *attempt };
         world.queue.at(now + rng.between(50, 400), SimEvent::Request { node, caller, request });
@@ -132,7 +135,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
 
     /// Applies the agreed slots to a single copy. A command's reply must come from a slot that was committed during the
     /// call. A query's reply must come from a state of that time. No execution explains two calls.
-    fn judge<P: Simulated>(world: &World<P, Self>, _: &mut Report) -> CheckResult {
+    fn judge<P: Simulated>(world: &World<P, Self>, _: &mut RunReport) -> CheckResult {
         let mut state = State::new(M::default(), &Configuration::default(), P::FAULT_MODEL);
         let mut states = vec![M::default()];
         let mut executions = BTreeMap::<_, Vec<Index>>::new();
@@ -150,14 +153,14 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
             states.push(state.machine.clone());
         }
         // The calls are in the order of their ends, so each can take the first execution that fits.
-        for (Call { request, after, began }, until, reply) in &world.workload.answered {
+        for (SimpleCall { request, after, began }, until, reply) in &world.workload.answered {
             let (is_explained, what) = match request {
-                Request::Ordered(command) => {
+                SimpleRequest::Ordered(command) => {
                     let slots = executions.entry((command.clone(), reply.clone())).or_default();
                     let first = slots.iter().position(|slot| after < slot && slot <= until);
                     (first.map(|first| slots.remove(first)).is_some(), M::describe_command(command.clone()))
                 }
-                Request::Read(query) => {
+                SimpleRequest::Read(query) => {
                     let mut states = states[after.0 as usize..=until.0 as usize].iter();
                     (
                         states.any(|state| StateMachine::query(state, query).to_bytes() == reply),

@@ -18,7 +18,7 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     Node {
         node: usize,
         incarnation: u32,
-        step: Step<P, W>,
+        step: StageStep<P, W>,
     },
     /// A message reaches a node, whether or not the node has crashed since the message was sent.
     Deliver {
@@ -78,7 +78,7 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
 }
 
 /// The next step of one of a node's stages.
-pub(crate) enum Step<P: Simulated, W: Workload> {
+pub(crate) enum StageStep<P: Simulated, W: Workload> {
     /// The signatures of a message have been checked.
     Message { from: NodeId, sent: Sent, message: Checked<P::Message> },
     /// A message of a client with a key arrives.

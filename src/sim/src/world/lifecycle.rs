@@ -12,8 +12,8 @@ use consensusctl_engine::{EngineConfig, OpenError, Opened};
 use consensusctl_telemetry::{FoundOnDisk, LifecycleFact};
 use consensusctl_wal::{Crash, Disk as _, PeerMarkers, RollbackMarker, WalError, WalOptions};
 
-use super::event::{AttemptResult, SimEvent, Step};
-use super::links::Links;
+use super::event::{AttemptResult, SimEvent, StageStep};
+use super::links::NodeLinks;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, Workload, World};
@@ -84,7 +84,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    fn started(&mut self, n: usize, opened: Opened<P, W::Machine>, links: Links) -> CheckResult {
+    fn started(&mut self, n: usize, opened: Opened<P, W::Machine>, links: NodeLinks) -> CheckResult {
         let node = &mut self.nodes[n];
         self.observed.stats.restarts += u64::from(node.incarnation > 0);
         self.observed.stats.torn_writes += u64::from(opened.recovery.torn.is_some());
@@ -149,8 +149,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         // First, the log thread prepares the next segment.
-        self.queue.immediately(SimEvent::Node { node: n, incarnation, step: Step::LogWrite });
-        self.queue.immediately(SimEvent::Node { node: n, incarnation, step: Step::Links });
+        self.queue.immediately(SimEvent::Node { node: n, incarnation, step: StageStep::LogWrite });
+        self.queue.immediately(SimEvent::Node { node: n, incarnation, step: StageStep::Links });
         self.set_timer(n);
         W::on_start(self, n);
         self.open_links(n)

@@ -18,9 +18,9 @@ use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{Configuration, FaultModel, Lsn, NodeId};
 use consensusctl_engine::Opened;
-use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker, WalError};
+use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker, WalError};
 
-use super::event::{SimEvent, Step};
+use super::event::{SimEvent, StageStep};
 use super::node::{Availability, NodeCrash};
 use super::{CLUSTER_ID, DATA_DIR, Workload, World};
 
@@ -34,7 +34,7 @@ const WRITE_TICKS: u64 = 2;
 const PROBE_TICKS: u64 = 4;
 
 /// The links of a running node.
-pub(crate) struct Links {
+pub(crate) struct NodeLinks {
     /// The rollback markers on the node's disk.
     markers: Markers,
     handshake: Handshake,
@@ -57,7 +57,7 @@ pub(crate) struct Links {
     ticks: u64,
 }
 
-impl Links {
+impl NodeLinks {
     /// Checks that a node calls each other member at the address in its configuration, unless it knows that the member
     /// was removed.
     fn check_addresses(&self, me: NodeId) -> CheckResult {
@@ -79,7 +79,12 @@ pub(crate) fn address_of(id: NodeId) -> String {
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// The links of a node that has just opened its data directory.
-    pub(super) fn new_links(&self, n: usize, mut markers: Markers, opened: &Opened<P, W::Machine>) -> Links {
+    pub(super) fn new_links(
+        &self,
+        n: usize,
+        mut markers: Markers,
+        opened: &Opened<P, W::Machine>,
+    ) -> NodeLinks {
         let node = &self.nodes[n];
         let replica = opened.sequencer.protocol();
         let setup = HandshakeSetup {
@@ -89,7 +94,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 .filter(|_| P::FAULT_MODEL == FaultModel::Byzantine)
                 .cloned(),
             key_is_spent: opened.recovery.key_is_spent,
-            run: Run::new(&opened.data_dir, opened.recovery.last_lsn),
+            run: IncarnationStart::new(&opened.data_dir, opened.recovery.last_lsn),
             first_state: None,
             instance: node.incarnation.into(),
             process_id: node.incarnation,
@@ -103,7 +108,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let decided = replica.decided_configuration();
         addresses.follow(replica.configuration());
         addresses.cut_off(decided.removed());
-        Links {
+        NodeLinks {
             markers,
             handshake,
             commits,
@@ -125,7 +130,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn write_markers(&mut self, n: usize, floor: Option<u64>) -> Result<(), WalError> {
         let node = &mut self.nodes[n];
         let replica = node.replica.as_mut().expect("only running nodes have links");
-        let Links { markers, handshake, commits, ticks, .. } = &mut replica.links;
+        let NodeLinks { markers, handshake, commits, ticks, .. } = &mut replica.links;
         let known = commits.add_to(handshake.remembered().clone(), replica.core.incarnation);
         let known = PeerMarkers { floor: floor.or(known.floor), ..known };
         if known != markers.of_peers || *ticks == 0 {
@@ -140,9 +145,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn has_link(&mut self, from: usize, to: usize, message: &P::Message) -> bool {
         let lane = P::lane(message);
         let id = self.nodes[to].id;
-        let Links { addresses, named, .. } = &mut self.replica(from).links;
+        let NodeLinks { addresses, named, .. } = &mut self.replica(from).links;
         if addresses.call_back(id, lane, || named.remove(&id)) {
-            self.later(from, 0, Step::Dial);
+            self.later(from, 0, StageStep::Dial);
         }
         let (caller, target) = if matches!(lane, Lane::Request(_)) { (from, to) } else { (to, from) };
         let links = |n: usize| self.nodes[n].replica.as_ref().map(|replica| &replica.links);
@@ -170,13 +175,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
             links
                 .connections
                 .retain(|peer, _| links.addresses.peers().contains_key(&NodeId::from_position(*peer)));
-            self.later(n, 0, Step::Dial);
+            self.later(n, 0, StageStep::Dial);
         }
     }
 
     /// Does what the tasks of a node's links do from time to time.
     pub(super) fn on_links_tick(&mut self, n: usize) -> CheckResult {
-        self.later(n, TICK_US, Step::Links);
+        self.later(n, TICK_US, StageStep::Links);
         let id = self.nodes[n].id;
         let now = self.nodes[n].clock.at(self.now);
         let replica = self.replica(n);
@@ -245,7 +250,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             links.connections.insert(target, incarnation);
             links.reporting.remove(&ids[1]);
             if is_new {
-                self.queue.immediately(SimEvent::Node { node: target, incarnation, step: Step::Dial });
+                self.queue.immediately(SimEvent::Node { node: target, incarnation, step: StageStep::Dial });
             }
         }
         for n in [caller, target] {

@@ -29,7 +29,7 @@ use consensusctl_wal::WalOptions;
 use costs::Costs;
 use event::{AttemptResult, EventQueue, Phase, Sent, SimEvent};
 use network::{Delivery, Network};
-use node::{Node, ReplyTo};
+use node::{ReplyTo, SimNode};
 use overhead::Overhead;
 use participants::Participants;
 use phases::SERVED_BOUND;
@@ -102,7 +102,7 @@ pub(crate) struct World<P: Simulated, W: Workload> {
     /// The steps of a scenario, until they are done.
     pub(crate) scripted: Option<Scripted>,
     pub(crate) injected: Injected,
-    pub(crate) nodes: Vec<Node<P, W>>,
+    pub(crate) nodes: Vec<SimNode<P, W>>,
     pub(crate) workload: W,
     pub(crate) operator: Operator,
     pub(crate) clients: VotingClients<P>,
@@ -175,9 +175,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             (0..participants.nodes).filter(|n| !adversaries.contains(&members[*n])).collect();
         let mut settings = stream(RngStream::Settings);
         let mut clocks = stream(RngStream::Clocks);
-        let node = |id: &NodeId| Node::new(*id, clocks.below(1 << 40), adversaries.contains(id));
+        let node = |id: &NodeId| SimNode::new(*id, clocks.below(1 << 40), adversaries.contains(id));
         let mut nodes: Vec<_> = members.iter().map(node).collect();
-        nodes.extend(participants.twins().map(|id| Node::twin(id, clocks.below(1 << 40))));
+        nodes.extend(participants.twins().map(|id| SimNode::twin(id, clocks.below(1 << 40))));
         let wal = WalOptions::with_segment_bytes(if W::IS_INTERACTIVE {
             INTERACTIVE_SEGMENT_BYTES
         } else {

@@ -17,7 +17,7 @@ use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
 
 use super::Workload;
 use super::event::SimEvent;
-use super::links::Links;
+use super::links::NodeLinks;
 
 /// A node's clock. It has its own rate and can jump forward.
 #[derive(Clone, Copy, Debug)]
@@ -152,7 +152,7 @@ pub(crate) struct NodeCrash {
 }
 
 /// A node of the simulated cluster.
-pub(crate) struct Node<P: Simulated, W: Workload> {
+pub(crate) struct SimNode<P: Simulated, W: Workload> {
     pub(crate) id: NodeId,
     name: String,
     /// Where the node's events happen. Unlike the id, the place tells a node from its twin.
@@ -243,7 +243,7 @@ pub(crate) struct Pause<P: Simulated, W: Workload> {
     pub(crate) events: Vec<SimEvent<P, W>>,
 }
 
-impl<P: Simulated, W: Workload> Node<P, W> {
+impl<P: Simulated, W: Workload> SimNode<P, W> {
     pub(crate) fn new(id: NodeId, shows: u64, byzantine: bool) -> Self {
         Self {
             id,
@@ -310,7 +310,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) executor: Executor<W::Machine>,
     pub(crate) snapshot_store: SnapshotStore<W::Machine>,
     pub(crate) checker: P::Checker,
-    pub(crate) links: Links,
+    pub(crate) links: NodeLinks,
     pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
     pub(crate) apply: ApplyThread<W::Machine>,
@@ -322,7 +322,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
 
 impl<P: Simulated, W: Workload> Replica<P, W> {
     /// A node that has just started. Its log has `old_segments` segments.
-    pub(crate) fn new(opened: Opened<P, W::Machine>, links: Links, old_segments: usize) -> Self {
+    pub(crate) fn new(opened: Opened<P, W::Machine>, links: NodeLinks, old_segments: usize) -> Self {
         let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
         Self {
             sequencer,

@@ -8,7 +8,7 @@ use consensusctl_scenario::{LinkEffect, LinkFault, Partition};
 use consensusctl_telemetry::Standing;
 use consensusctl_telemetry::scene::{Charge, LogView, Scene, SceneLink, SceneNode};
 
-use super::node::Node;
+use super::node::SimNode;
 use super::participants::TWIN;
 use super::{Workload, World};
 
@@ -56,7 +56,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// A node as the web UI shows it. A paused node does not answer, as in a real cluster.
-    fn scene_node(&self, node: &Node<P, W>) -> SceneNode {
+    fn scene_node(&self, node: &SimNode<P, W>) -> SceneNode {
         let replica = node.replica.as_ref().filter(|_| node.pause.faults == 0);
         let status = replica.map(|replica| replica.sequencer.status());
         let inspection = replica.map(|replica| replica.sequencer.protocol().inspect(node.clock.at(self.now)));

@@ -17,7 +17,7 @@ use consensusctl_core::{
 };
 use consensusctl_telemetry::{ClientFact, Place};
 
-use super::event::{AttemptResult, SimEvent, Step};
+use super::event::{AttemptResult, SimEvent, StageStep};
 use super::network::Delivery;
 use super::node::{ClientRequest, ReplyTo};
 use super::stages::REQUEST_TIMEOUT;
@@ -54,7 +54,7 @@ pub(crate) enum ProcessStep<M> {
 
 /// All client processes that have a key, and their files.
 pub(crate) struct VotingClients<P: Simulated> {
-    running: BTreeMap<u32, Process<P>>,
+    running: BTreeMap<u32, VotingProcess<P>>,
     last_pid: u32,
     gateway: Option<u32>,
     /// The checkpoint that a process has saved, and the index of the operator's checkpoint from which the saved
@@ -69,7 +69,7 @@ pub(crate) struct VotingClients<P: Simulated> {
     rng: Rng,
 }
 
-struct Process<P: Simulated> {
+struct VotingProcess<P: Simulated> {
     kind: ProcessKind,
     calls: QuorumCalls<P>,
     /// The checker of incoming messages. The process's links get the checker only once, as real links do.
@@ -104,7 +104,7 @@ struct Caller {
 /// The replicas that have answered a call, by their answer and the index of their configuration.
 type Answers = BTreeMap<(Bytes, Index), BTreeSet<NodeId>>;
 
-impl<P: Simulated> Process<P> {
+impl<P: Simulated> VotingProcess<P> {
     fn note_answers(&mut self, sender: NodeId, message: &P::Message) {
         let Some((configuration, outcomes)) = P::outcomes(message) else { return };
         for (id, outcome) in outcomes {
@@ -226,7 +226,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let client = P::voting_client(setup.clone(), &self.plan.settings)?;
         let votes = P::FAULT_MODEL.max_byzantine(contacts.len()) + 1;
         let calls = QuorumCalls::new(time(self.now), setup, votes, |_| client);
-        let process = Process {
+        let process = VotingProcess {
             kind,
             checker: calls.checker(),
             calls,
@@ -307,7 +307,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A replica sends a message on the streams that the processes have opened.
     pub(super) fn send_to_clients(&mut self, from: usize, message: &P::Message) {
-        let is_linked = |process: &Process<P>| process.members.contains(&self.nodes[from].id);
+        let is_linked = |process: &VotingProcess<P>| process.members.contains(&self.nodes[from].id);
         let linked = self.clients.running.iter().filter(|(_, process)| is_linked(process));
         let linked = linked.filter(|_| matches!(P::lane(message), Lane::Response(_)));
         for (pid, node) in linked.map(|(pid, process)| (*pid, process.node)).collect::<Vec<_>>() {
@@ -383,7 +383,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    fn advance_process(&mut self, pid: u32, process: &mut Process<P>) -> CheckResult {
+    fn advance_process(&mut self, pid: u32, process: &mut VotingProcess<P>) -> CheckResult {
         let is_connected = |id: &&NodeId| {
             let n = id.position();
             self.nodes[n].replica.is_some() && self.hear_each_other(self.place_of_process(process.node, n), n)
@@ -412,7 +412,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             for place in self.places(process.node, to.position()) {
                 for at in self.arrivals(self.place_of_process(process.node, place), place, &message) {
                     let incarnation = self.nodes[place].incarnation;
-                    let step = Step::FromClient(message.clone());
+                    let step = StageStep::FromClient(message.clone());
                     self.queue.at(at, SimEvent::Node { node: place, incarnation, step });
                 }
             }
@@ -471,7 +471,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         ))
     }
 
-    fn note_proposals(&mut self, process: &mut Process<P>, proposals: &[Proposal]) -> CheckResult {
+    fn note_proposals(&mut self, process: &mut VotingProcess<P>, proposals: &[Proposal]) -> CheckResult {
         self.observed.invariants.proposed(CLIENT, proposals);
         for Proposal { id, command, .. } in proposals {
             self.clients.generations.insert(id.incarnation, process.generation);

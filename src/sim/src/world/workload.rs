@@ -8,7 +8,7 @@ use super::World;
 use super::event::AttemptResult;
 use super::node::{ClientRequest, ReplyTo};
 use super::participants::Participants;
-use crate::run::{Report, RunOptions};
+use crate::run::{RunOptions, RunReport};
 
 pub(crate) type ReplyOf<W> = <<W as Workload>::Machine as StateMachine>::Reply;
 
@@ -72,11 +72,11 @@ pub(crate) trait Workload: Sized {
     /// Whether a client has got an answer to a call that started after the faults had ended.
     fn is_served(&self, client: usize) -> bool;
 
-    /// Judges a run in which no invariant was violated. Sets [`Report::unknown`] if there is no verdict.
-    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult;
+    /// Judges a run in which no invariant was violated. Sets [`RunReport::unknown`] if there is no verdict.
+    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut RunReport) -> CheckResult;
 
     /// Adds what only the workload knows to the report, such as the clients' history.
-    fn finish(&mut self, _report: &mut Report) {}
+    fn finish(&mut self, _report: &mut RunReport) {}
 
     /// A node has started.
     fn on_start<P: Simulated>(_world: &mut World<P, Self>, _node: usize) {}

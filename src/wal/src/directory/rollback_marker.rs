@@ -67,7 +67,7 @@ impl Lineage {
     const MAX_INCARNATIONS: usize = 1024;
 
     /// Adds an incarnation. The addition must be durable before the incarnation's first handshake with a peer.
-    pub fn begin(&mut self, run: &Run) {
+    pub fn begin(&mut self, run: &IncarnationStart) {
         self.0.drain(..(self.0.len() + 1).saturating_sub(Self::MAX_INCARNATIONS));
         self.0.push((run.incarnation, run.found.last_lsn));
     }
@@ -88,14 +88,14 @@ impl Lineage {
 
 /// What an incarnation of a node found in its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Run {
+pub struct IncarnationStart {
     /// The number of this incarnation, which grows with every start.
     pub incarnation: u64,
     /// The durable position of the previous incarnation, according to the directory.
     pub found: RollbackMarker,
 }
 
-impl Run {
+impl IncarnationStart {
     /// The incarnation that has just opened a directory, whose log ends with `last_lsn`.
     pub fn new(dir: &DataDir, last_lsn: Lsn) -> Self {
         let found = RollbackMarker { data_id: dir.data_id(), incarnation: dir.last_incarnation, last_lsn };

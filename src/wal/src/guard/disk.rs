@@ -19,10 +19,10 @@ use crate::snapshot::snapshot_index;
 /// The disk of a running node. After [`guard`](Self::guard), an operation fails if someone else has removed, replaced
 /// or resized its file. The disk also keeps the directory's inventory. Clones share state.
 #[derive(Clone, Debug)]
-pub struct GuardedDisk(Arc<Shared>);
+pub struct GuardedDisk(Arc<GuardState>);
 
 #[derive(Debug)]
-struct Shared {
+struct GuardState {
     dir: PathBuf,
     owner: Identity,
     /// The lock file. The mutex is held while names are changed or compared, so that no check sees half of a change.
@@ -123,7 +123,7 @@ impl LockFile {
 impl GuardedDisk {
     /// A disk for the data directory `dir`. The disk checks nothing yet.
     pub fn new(dir: PathBuf, owner: Identity) -> Self {
-        Self(Arc::new(Shared { dir, owner, lock_file: Mutex::default(), files: Mutex::default() }))
+        Self(Arc::new(GuardState { dir, owner, lock_file: Mutex::default(), files: Mutex::default() }))
     }
 
     /// The data directory.

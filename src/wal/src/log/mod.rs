@@ -40,7 +40,7 @@ const PAGE_BYTES: u64 = 4096;
 
 /// What a log has done since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Counters {
+pub struct LogCounters {
     /// Batches written.
     pub batches: u64,
     /// The number of records in all batches written.
@@ -97,7 +97,7 @@ pub struct Wal {
     probing: bool,
     buffer: Vec<u8>,
     failed: Option<WalError>,
-    counters: Counters,
+    counters: LogCounters,
 }
 
 impl Wal {
@@ -246,7 +246,7 @@ impl Wal {
     }
 
     /// What the log has done since it was opened.
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> LogCounters {
         self.counters
     }
 

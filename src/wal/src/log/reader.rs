@@ -18,7 +18,7 @@ const SPANS_PER_SEGMENT: u64 = 128;
 
 /// Consecutive batches of one segment, which are read together.
 #[derive(Clone, Debug)]
-struct Span {
+struct BatchSpan {
     records: Range<Lsn>,
     segment: u64,
     salt: Salt,
@@ -33,7 +33,7 @@ pub struct LogReader {
     dir: PathBuf,
     span_bytes: u64,
     /// The locations of the records in the segments that are still needed, in order. Never locked during I/O.
-    spans: Arc<Mutex<VecDeque<Span>>>,
+    spans: Arc<Mutex<VecDeque<BatchSpan>>>,
 }
 
 impl LogReader {
@@ -57,7 +57,7 @@ impl LogReader {
             _ => {
                 let records = batch.first..batch.next_lsn();
                 let bytes = batch.offset..batch.end();
-                spans.push_back(Span { records, segment, salt, bytes });
+                spans.push_back(BatchSpan { records, segment, salt, bytes });
             }
         }
     }
@@ -127,13 +127,13 @@ impl LogReader {
         self.read_span(&span).or_else(|error| self.span_of(lsn).map_or(Ok(Vec::new()), |_| Err(error)))
     }
 
-    fn span_of(&self, lsn: Lsn) -> Option<Span> {
+    fn span_of(&self, lsn: Lsn) -> Option<BatchSpan> {
         let spans = self.spans();
         let span = spans.get(spans.partition_point(|span| span.records.end <= lsn))?;
         span.records.contains(&lsn).then(|| span.clone())
     }
 
-    fn read_span(&self, span: &Span) -> Result<Vec<(Lsn, Bytes)>, WalError> {
+    fn read_span(&self, span: &BatchSpan) -> Result<Vec<(Lsn, Bytes)>, WalError> {
         let path = segment_path(&self.dir, span.segment);
         let file = self.disk.open(&path, OpenMode::Read).map_err(cannot("open", &path))?;
         let mut buf = vec![0; (span.bytes.end - span.bytes.start) as usize];
@@ -160,7 +160,7 @@ impl LogReader {
         Ok(records)
     }
 
-    fn spans(&self) -> MutexGuard<'_, VecDeque<Span>> {
+    fn spans(&self) -> MutexGuard<'_, VecDeque<BatchSpan>> {
         // No change of the list can panic halfway.
         self.spans.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -12,7 +12,7 @@ use super::prepare::{Preparation, Segment};
 use super::reader::LogReader;
 use super::scan::{LogEnd, SegmentScan, find_end, segment_ids};
 use super::segment::{Salt, UNFINISHED, segment_path};
-use super::{Counters, FullSegment, Wal};
+use super::{FullSegment, LogCounters, Wal};
 use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
@@ -108,7 +108,7 @@ impl Wal {
             probing: false,
             buffer: Vec::new(),
             failed: None,
-            counters: Counters::default(),
+            counters: LogCounters::default(),
         };
         Ok((wal, Opened { next_lsn: end.next_lsn, torn, records }))
     }

@@ -34,10 +34,10 @@ const NAME_ENDING: &str = ".snap";
 
 /// A node's snapshots, of which only the newest is kept. Clones share state and can be used from any thread.
 #[derive(Clone, Debug)]
-pub struct Snapshots(Arc<Shared>);
+pub struct Snapshots(Arc<SharedSnapshots>);
 
 #[derive(Debug)]
-struct Shared {
+struct SharedSnapshots {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     identity: Identity,
@@ -65,7 +65,7 @@ impl Snapshots {
             remove_older(&*disk, dir, &identity, newest.index)?;
         }
         let newest = Mutex::new(newest);
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(SharedSnapshots {
             disk,
             dir: dir.to_owned(),
             identity,

@@ -231,11 +231,11 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     drop(dir);
     let before_restart = disk.crash(&Crash::Keep);
     let (dir, last_lsn) = opened(&disk);
-    assert!(!Run::new(&dir, last_lsn).lacks(&marker), "this is the newest one");
+    assert!(!IncarnationStart::new(&dir, last_lsn).lacks(&marker), "this is the newest one");
     let newer = RollbackMarker { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
     drop(dir);
     let (mut dir, last_lsn) = opened(&before_restart);
-    assert!(Run::new(&dir, last_lsn).lacks(&newer), "the copy does not know of the last start");
+    assert!(IncarnationStart::new(&dir, last_lsn).lacks(&newer), "the copy does not know of the last start");
     let new_id = DataId::new(90, 1);
     dir.renew(new_id).unwrap();
     assert_eq!((dir.data_id(), dir.incarnation()), (new_id, 91));
@@ -243,9 +243,9 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     let dir = open_dir(&before_restart, false).unwrap();
     assert_eq!((dir.data_id(), dir.incarnation()), (new_id, 92));
     let new = open_dir(&FaultyDisk::new(), true).unwrap();
-    assert!(Run::new(&new, Lsn(0)).is_first(), "an operator has started over");
+    assert!(IncarnationStart::new(&new, Lsn(0)).is_first(), "an operator has started over");
     let of_old_directory = RollbackMarker { last_lsn: Lsn(99), ..newer };
-    assert!(!Run::new(&dir, Lsn(1)).lacks(&of_old_directory), "the node has a new directory");
+    assert!(!IncarnationStart::new(&dir, Lsn(1)).lacks(&of_old_directory), "the node has a new directory");
 
     let path = Path::new("/anchor");
     assert_eq!(RollbackMarker::read(&disk, path, &identity()), Ok(None));

@@ -4,19 +4,19 @@ use consensusctl_core::{Configuration, Digest, Epoch, Index, SnapshotMeta};
 
 use super::*;
 
-fn inspect_from(disk: &FaultyDisk, from: u64) -> Vec<Entry> {
+fn inspect_from(disk: &FaultyDisk, from: u64) -> Vec<InspectedEntry> {
     let before = disk.counters();
     let render = |bytes: &[u8]| format!("{} bytes", bytes.len());
-    let inspection = Inspection { from: Lsn(from), render: Some(&render) };
+    let inspection = InspectOptions { from: Lsn(from), render: Some(&render) };
     let mut entries = Vec::new();
     inspect(disk, Path::new(DIR), &inspection, &mut |entry| entries.push(entry)).unwrap();
     assert_eq!(disk.counters(), before, "inspection changes nothing");
     entries
 }
 
-fn batches(entries: &[Entry]) -> Vec<(u64, u64, Option<u64>, BatchState)> {
-    let batch = |entry: &Entry| match entry {
-        Entry::Batch(batch) => Some((batch.segment, batch.offset, batch.batch, batch.state)),
+fn batches(entries: &[InspectedEntry]) -> Vec<(u64, u64, Option<u64>, BatchState)> {
+    let batch = |entry: &InspectedEntry| match entry {
+        InspectedEntry::Batch(batch) => Some((batch.segment, batch.offset, batch.batch, batch.state)),
         _ => None,
     };
     entries.iter().filter_map(batch).collect()
@@ -40,7 +40,7 @@ fn an_intact_log_is_shown_from_the_requested_record() {
         [(1, 512, Some(1), ok), (1, 872, Some(2), ok), (1, 1432, Some(3), ok), (2, 512, Some(4), ok)]
     );
     let text = RecordReport { lsn: 2, bytes: 8, text: "8 bytes".to_owned() };
-    assert!(entries.contains(&Entry::Record(text)));
+    assert!(entries.contains(&InspectedEntry::Record(text)));
     assert_eq!(batches(&inspect_from(&model.disk, 5)), batches(&entries)[2..]);
 }
 
@@ -61,7 +61,7 @@ fn a_segment_with_a_damaged_header_is_reported() {
     let model = log();
     model.disk.rot(&segment(2), 20, 4);
     let problem = inspect_from(&model.disk, 0).into_iter().find_map(|entry| match entry {
-        Entry::Segment(SegmentReport { id: 2, problem, .. }) => problem,
+        InspectedEntry::Segment(SegmentReport { id: 2, problem, .. }) => problem,
         _ => None,
     });
     assert!(problem.is_some_and(|problem| problem.contains("header")));

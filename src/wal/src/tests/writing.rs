@@ -37,7 +37,7 @@ fn a_batch_takes_one_write_and_one_sync() {
     let after = model.disk.counters();
     assert_eq!(after.operations - before.operations, 2);
     assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (1, 1));
-    let expected = Counters { batches: 1, records: 20, bytes: 320, syncs: 1, last_sync_bytes: 320 };
+    let expected = LogCounters { batches: 1, records: 20, bytes: 320, syncs: 1, last_sync_bytes: 320 };
     assert_eq!(model.wal.counters(), expected);
     model.wal.sync().unwrap();
     assert_eq!(model.disk.counters(), after, "a sync with nothing to do does not touch the disk");

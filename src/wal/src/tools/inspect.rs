@@ -19,7 +19,7 @@ pub type Render<'a> = &'a dyn Fn(&[u8]) -> String;
 
 /// What to show of a log.
 #[derive(Default)]
-pub struct Inspection<'a> {
+pub struct InspectOptions<'a> {
     /// Batches that end before this record are skipped.
     pub from: Lsn,
     /// How to format records; if `None`, records are not shown.
@@ -29,7 +29,7 @@ pub struct Inspection<'a> {
 /// An entry of a log, in the order in which it is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-pub enum Entry {
+pub enum InspectedEntry {
     /// A segment begins.
     Segment(SegmentReport),
     /// A batch, or what is left of one.
@@ -96,7 +96,7 @@ pub struct RecordReport {
     pub lsn: u64,
     /// The record's length in bytes, without framing.
     pub bytes: u64,
-    /// The record's content, as formatted by [`Inspection::render`].
+    /// The record's content, as formatted by [`InspectOptions::render`].
     pub text: String,
 }
 
@@ -112,8 +112,8 @@ pub(crate) fn log_dir(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, WalError> 
 pub fn inspect(
     disk: &dyn Disk,
     dir: &Path,
-    inspection: &Inspection<'_>,
-    visit: &mut dyn FnMut(Entry),
+    inspection: &InspectOptions<'_>,
+    visit: &mut dyn FnMut(InspectedEntry),
 ) -> Result<(), WalError> {
     let dir = log_dir(disk, dir)?;
     let bad = find_bad(disk, &dir)?;
@@ -121,18 +121,18 @@ pub fn inspect(
         let path = segment_path(&dir, id);
         let buf = Bytes::from(read_file(disk, &path)?);
         let scan = SegmentScan::of(&path, &buf);
-        visit(Entry::Segment(report_segment(&path, id, buf.len() as u64, scan.as_ref())));
+        visit(InspectedEntry::Segment(report_segment(&path, id, buf.len() as u64, scan.as_ref())));
         let batches = scan.map(|scan| scan.batches).unwrap_or_default();
         let mut bad = bad.iter().filter(|bad| bad.segment == id).peekable();
         for batch in &batches {
             while let Some(bad) = bad.next_if(|bad| bad.offset <= batch.offset) {
-                visit(Entry::Batch(bad.clone()));
+                visit(InspectedEntry::Batch(bad.clone()));
             }
             if batch.next_lsn() > inspection.from {
                 show_batch(id, &buf, batch, inspection, visit);
             }
         }
-        bad.for_each(|bad| visit(Entry::Batch(bad.clone())));
+        bad.for_each(|bad| visit(InspectedEntry::Batch(bad.clone())));
     }
     Ok(())
 }
@@ -153,10 +153,10 @@ fn show_batch(
     segment: u64,
     buf: &Bytes,
     batch: &Batch,
-    inspection: &Inspection<'_>,
-    visit: &mut dyn FnMut(Entry),
+    inspection: &InspectOptions<'_>,
+    visit: &mut dyn FnMut(InspectedEntry),
 ) {
-    visit(Entry::Batch(BatchReport {
+    visit(InspectedEntry::Batch(BatchReport {
         segment,
         offset: batch.offset,
         bytes: batch.bytes,
@@ -169,7 +169,7 @@ fn show_batch(
     for (lsn, record) in records_of(buf, batch) {
         let lsn = lsn.0;
         let bytes = record.len() as u64;
-        visit(Entry::Record(RecordReport { lsn, bytes, text: render(&record) }));
+        visit(InspectedEntry::Record(RecordReport { lsn, bytes, text: render(&record) }));
     }
 }
 

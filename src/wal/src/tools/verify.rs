@@ -17,7 +17,7 @@ use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
 /// The contents of a data directory, and any problems found. The directory is sound if `problems` is empty.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Report {
+pub struct DirectoryReport {
     /// The path that was checked.
     pub dir: PathBuf,
     /// The directory's owner, if it can be read.
@@ -67,15 +67,15 @@ pub struct SnapshotReport {
 /// Reads and checks everything in a data directory. Returns an error only if the directory cannot be read at all;
 /// damage is in the report. No lock is taken: if the node is running, files may change meanwhile, and a write in
 /// progress may look torn.
-pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Report, WalError> {
+pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<DirectoryReport, WalError> {
     verify_as(disk, dir, None)
 }
 
 /// Checks a data directory like [`verify`]. If `owner` is given, the directory must belong to that node.
-pub fn verify_as(disk: &dyn Disk, dir: &Path, owner: Option<&Identity>) -> Result<Report, WalError> {
+pub fn verify_as(disk: &dyn Disk, dir: &Path, owner: Option<&Identity>) -> Result<DirectoryReport, WalError> {
     disk.list(dir).map_err(cannot("list", dir))?;
     let identity = owner.cloned().or_else(|| directory_owner(disk, dir).ok().flatten());
-    let mut report = Report { dir: dir.to_owned(), identity, ..Report::default() };
+    let mut report = DirectoryReport { dir: dir.to_owned(), identity, ..DirectoryReport::default() };
     for check in [check_directory, check_log, check_snapshots] {
         if let Err(error) = check(disk, dir, &mut report) {
             report.problems.push(error);
@@ -84,7 +84,7 @@ pub fn verify_as(disk: &dyn Disk, dir: &Path, owner: Option<&Identity>) -> Resul
     Ok(report)
 }
 
-fn check_directory(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
+fn check_directory(disk: &dyn Disk, dir: &Path, report: &mut DirectoryReport) -> Result<(), WalError> {
     let found =
         read_identity(disk, dir)?.ok_or_else(|| WalError::FileMissing { path: dir.join(IDENTITY) })?;
     let (boots, _) = read_boots(disk, dir)?;
@@ -92,7 +92,7 @@ fn check_directory(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(
     check_files(disk, dir, report.identity.as_ref().unwrap_or(&found))
 }
 
-fn check_log(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
+fn check_log(disk: &dyn Disk, dir: &Path, report: &mut DirectoryReport) -> Result<(), WalError> {
     let dir = log_dir(disk, dir)?;
     let mut scans = Vec::new();
     for id in segment_ids(disk, &dir)? {
@@ -114,7 +114,7 @@ fn check_log(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), Wal
     Ok(())
 }
 
-fn check_snapshots(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
+fn check_snapshots(disk: &dyn Disk, dir: &Path, report: &mut DirectoryReport) -> Result<(), WalError> {
     let dir = dir.join(SNAPSHOTS);
     for index in snapshot_indices(disk, &dir)? {
         match check_snapshot(disk, &snapshot_path(&dir, index), report.identity.as_ref()) {

@@ -248,9 +248,9 @@ fn install_program() -> CliResult<&'static str> {
 }
 
 /// The user, the group and the mode of a file.
-type Access = (u32, u32, u32);
-const PUBLIC: Access = (0, 0, 0o644);
-const PRIVATE: Access = (0, 0, 0o600);
+type FileAccess = (u32, u32, u32);
+const PUBLIC: FileAccess = (0, 0, 0o644);
+const PRIVATE: FileAccess = (0, 0, 0o600);
 
 /// Reads a file only if it is a regular file. The service's user could have put a link or a pipe in the place of a
 /// file.
@@ -263,7 +263,7 @@ fn read(file: &Path) -> CliResult<Vec<u8>> {
 }
 
 /// Replaces a file in one step, and follows no link that has its name.
-fn write(path: &Path, contents: &[u8], (user, group, mode): Access) -> CliResult {
+fn write(path: &Path, contents: &[u8], (user, group, mode): FileAccess) -> CliResult {
     let dir = path.parent().unwrap_or(Path::new("/"));
     let replace = || -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o755).create(dir)?;

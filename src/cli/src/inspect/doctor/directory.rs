@@ -10,13 +10,13 @@ use consensusctl_core::text::shell_path;
 use consensusctl_node::{Clock, free_bytes, storage_fault};
 use consensusctl_server::registry;
 use consensusctl_telemetry::{DiskReport, Latency, Measurements, NodeStatus, ProblemKind};
-use consensusctl_wal::{RealDisk, Report, bytes_on_disk, holds_data, in_use, verify};
+use consensusctl_wal::{DirectoryReport, RealDisk, bytes_on_disk, holds_data, in_use, verify};
 
 use super::Diagnosis;
 use crate::{CliError, CliResult};
 
 /// Checks the files and tests the disk, against the settings in `file`, or else the defaults.
-pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnosis>, Report)> {
+pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnosis>, DirectoryReport)> {
     if !dir.is_dir() || !holds_data(&RealDisk, dir) {
         return Err(CliError::usage(format!("{} is not the data directory of a node", dir.display())));
     }

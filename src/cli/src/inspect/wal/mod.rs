@@ -9,8 +9,8 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_core::text::{counted, shell_path};
 use consensusctl_core::{Lsn, NodeId};
 use consensusctl_wal::{
-    BatchState, DataDirContents, Entry, Inspection, RealDisk, Report, clean, directory_owner, file_owners,
-    holds_data, in_use, inspect, list_data_dir, verify,
+    BatchState, DataDirContents, DirectoryReport, InspectOptions, InspectedEntry, RealDisk, clean,
+    directory_owner, file_owners, holds_data, in_use, inspect, list_data_dir, verify,
 };
 use serde::Serialize;
 
@@ -162,7 +162,7 @@ fn of_config(context: &Context<'_>, file: &Path) -> CliResult<Vec<PathBuf>> {
 struct Located<'a> {
     dir: &'a Path,
     #[serde(flatten)]
-    entry: &'a Entry,
+    entry: &'a InspectedEntry,
 }
 
 fn inspect_all(context: &mut Context<'_>, args: &InspectArgs) -> CliResult {
@@ -172,12 +172,12 @@ fn inspect_all(context: &mut Context<'_>, args: &InspectArgs) -> CliResult {
         if !context.out.is_json() {
             context.out.line(&dir.display().to_string())?;
         }
-        let mut inspection = Inspection { from: Lsn(args.from), render: None };
+        let mut inspection = InspectOptions { from: Lsn(args.from), render: None };
         if args.records {
             inspection.render = Some(&render);
         }
         let mut shown = Ok(());
-        let mut show = |entry: Entry| {
+        let mut show = |entry: InspectedEntry| {
             if shown.is_ok() {
                 shown = show_entry(context.out, &dir, &entry);
             }
@@ -188,12 +188,12 @@ fn inspect_all(context: &mut Context<'_>, args: &InspectArgs) -> CliResult {
     Ok(())
 }
 
-fn show_entry(out: &mut Output, dir: &Path, entry: &Entry) -> CliResult {
+fn show_entry(out: &mut Output, dir: &Path, entry: &InspectedEntry) -> CliResult {
     if out.is_json() {
         return out.object(&Located { dir, entry });
     }
     out.line(&match entry {
-        Entry::Segment(segment) => {
+        InspectedEntry::Segment(segment) => {
             let recycled = if segment.recycled { ", recycled" } else { "" };
             let problem = segment.problem.as_ref().map_or_else(String::new, |problem| format!(": {problem}"));
             format!(
@@ -204,7 +204,7 @@ fn show_entry(out: &mut Output, dir: &Path, entry: &Entry) -> CliResult {
                 counted(segment.batches, "batch", "batches")
             )
         }
-        Entry::Batch(batch) => {
+        InspectedEntry::Batch(batch) => {
             let state = match batch.state {
                 BatchState::Ok => "ok",
                 BatchState::Torn => "torn",
@@ -219,7 +219,7 @@ fn show_entry(out: &mut Output, dir: &Path, entry: &Entry) -> CliResult {
                 counted(batch.records.into(), "record", "records")
             )
         }
-        Entry::Record(record) => {
+        InspectedEntry::Record(record) => {
             format!("      record {} ({}): {}", record.lsn, count_bytes(record.bytes), record.text)
         }
     })
@@ -249,7 +249,7 @@ fn verify_all(context: &mut Context<'_>, args: &DirArgs) -> CliResult {
         .hint(format!("inspect it with: consensusctl wal inspect {}", quoted.join(" "))))
 }
 
-pub(super) fn describe(report: &Report) -> String {
+pub(super) fn describe(report: &DirectoryReport) -> String {
     let sound = if report.problems.is_empty() { "sound" } else { "DAMAGED" };
     let torn =
         if report.torn.is_some() { ", a torn write at the end (removed when the node starts)" } else { "" };

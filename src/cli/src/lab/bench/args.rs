@@ -9,7 +9,7 @@ use consensusctl_cluster::usable_memory;
 use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
-    Api, Fault, Load, MAX_CONCURRENCY, MAX_KEYS, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation, System,
+    Api, Load, MAX_CONCURRENCY, MAX_KEYS, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation, Outage, System,
 };
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
@@ -138,7 +138,7 @@ enum FaultArg {
 
 /// What to measure: the validated options.
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct BenchSettings {
     pub(super) target: Clusters,
     /// The load. Each measurement replaces the load's numbers of callers and keys.
     pub(super) load: Load,
@@ -163,11 +163,11 @@ pub(super) enum Clusters {
 pub(super) struct TemporaryClusters {
     pub(super) systems: Vec<System>,
     pub(super) nodes: Option<u64>,
-    pub(super) faults: Vec<Fault>,
+    pub(super) faults: Vec<Outage>,
     pub(super) in_process: bool,
 }
 
-impl Settings {
+impl BenchSettings {
     /// Adds watches to the load.
     pub(super) fn with_watchers(mut self, watchers: usize) -> CliResult<Self> {
         if watchers > 0 && self.load.value_size < MIN_WATCHED_BYTES {
@@ -266,7 +266,7 @@ impl Settings {
 }
 
 impl LoadArgs {
-    pub(super) fn validate(mut self, operation: Operation) -> CliResult<Settings> {
+    pub(super) fn validate(mut self, operation: Operation) -> CliResult<BenchSettings> {
         if matches!(operation, Operation::Growth | Operation::Kubernetes) {
             let name = operation.name();
             if self.compare.iter().any(|other| other == "echo") {
@@ -321,7 +321,7 @@ impl LoadArgs {
         let plot = self.plot.clone();
         let keys = vec![load.keys];
         let history = self.history.clone();
-        Ok(Settings { target: self.target(&load)?, keys, load, concurrency, rounds, plot, history })
+        Ok(BenchSettings { target: self.target(&load)?, keys, load, concurrency, rounds, plot, history })
     }
 
     fn target(self, load: &Load) -> CliResult<Clusters> {
@@ -335,20 +335,20 @@ impl LoadArgs {
             return Err(CliError::usage(message).hint("leave out --api client"));
         }
         let faults = distinct(self.fault).into_iter().map(|fault| match fault {
-            FaultArg::None => Fault::None,
-            FaultArg::One => Fault::One,
+            FaultArg::None => Outage::None,
+            FaultArg::One => Outage::One,
         });
-        let mut faults: Vec<Fault> = faults.collect();
+        let mut faults: Vec<Outage> = faults.collect();
         // Measure without a fault first, because a killed node stays down.
         faults.sort_unstable();
-        if !others.is_empty() && !faults.contains(&Fault::None) {
+        if !others.is_empty() && !faults.contains(&Outage::None) {
             let message = "--fault one: other systems are measured only without a fault";
             return Err(CliError::usage(message).hint("leave out --compare, or use --fault none,one"));
         }
         for protocol in &protocols {
             check_connections(load.api, load.connections, protocol.connect.is_some())?;
             if let Some(nodes) = self.nodes
-                && faults.contains(&Fault::One)
+                && faults.contains(&Outage::One)
                 && protocol.max_faults(nodes) == 0
             {
                 return Err(CliError::usage(format!(

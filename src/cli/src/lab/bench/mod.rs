@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io::BufWriter;
 use std::path::Path;
 
-use args::{Clusters, LoadArgs, Settings, TemporaryClusters, check_connections};
+use args::{BenchSettings, Clusters, LoadArgs, TemporaryClusters, check_connections};
 use clap::Subcommand;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::MAX_BATCH_COMMANDS;
@@ -15,8 +15,8 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, NodeState, this_program};
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
-    BenchTarget, Fault, Load, MAX_HISTORY_BYTES, Measurement, Operation, Plan, Recorded, SystemCalls, Update,
-    compare, measure, plot, record,
+    BenchTarget, Load, MAX_HISTORY_BYTES, Measurement, Operation, Outage, Plan, Recorded, SystemCalls,
+    Update, compare, measure, plot, record,
 };
 use print::BenchResults;
 use tokio::sync::watch;
@@ -189,7 +189,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
 /// Measures protocols in turn, on temporary clusters.
 async fn measure_temporary(
     context: &mut Context<'_>,
-    settings: &Settings,
+    settings: &BenchSettings,
     clusters: &TemporaryClusters,
     interrupted: watch::Receiver<bool>,
     measured: &mut Vec<Measurement>,
@@ -228,7 +228,7 @@ async fn measure_temporary(
 /// Measures a running cluster as it is.
 async fn measure_running(
     context: &mut Context<'_>,
-    settings: &Settings,
+    settings: &BenchSettings,
     interrupted: watch::Receiver<bool>,
     measured: &mut Vec<Measurement>,
 ) -> CliResult {
@@ -252,7 +252,7 @@ async fn measure_running(
                 measure(&target, &load, interrupted.clone()).await.map_err(|error| cannot(&error))?
             };
             let protocol = protocol.clone();
-            let one = Measurement { protocol, nodes, fault: Fault::None, concurrency, keys, round, figures };
+            let one = Measurement { protocol, nodes, fault: Outage::None, concurrency, keys, round, figures };
             bar.suspend(|| note(context, &load, &one));
             measured.push(one);
             bar.inc(1);
@@ -292,7 +292,7 @@ fn note(context: &mut Context<'_>, load: &Load, one: &Measurement) {
 }
 
 /// The target of the load, and the number of nodes in the cluster as far as it is known.
-async fn target(context: &mut Context<'_>, settings: &Settings) -> CliResult<(BenchTarget, usize)> {
+async fn target(context: &mut Context<'_>, settings: &BenchSettings) -> CliResult<(BenchTarget, usize)> {
     let (endpoints, connector) = match context.selection()? {
         Selection::Local(_) => return local_target(context).await,
         _ if settings.load.system_calls => return Err(CliError::usage("--syscalls needs a supervisor")),
@@ -377,7 +377,7 @@ fn cannot(error: &ClientError) -> CliError {
     }
 }
 
-fn draw(settings: &Settings, results: &BenchResults<'_>) -> CliResult {
+fn draw(settings: &BenchSettings, results: &BenchResults<'_>) -> CliResult {
     let Some(file) = &settings.plot else { return Ok(()) };
     let svg = plot::svg(&results.title(), &settings.load, &results.summary).map_err(CliError::failed)?;
     files::write(file, &svg)

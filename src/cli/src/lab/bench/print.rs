@@ -2,12 +2,12 @@
 
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
-    Api, ArrivalsSummary, Costs, Errors, Footprint, Latency, Load, Measurement, Operation, Ratio, Spread,
-    Summary, count_runs, ratios, summarize,
+    Api, ArrivalsSummary, BenchSummary, Costs, Errors, Footprint, Latency, Load, Measurement, Operation,
+    Ratio, Spread, count_runs, ratios, summarize,
 };
 use serde::Serialize;
 
-use super::args::{Clusters, Settings};
+use super::args::{BenchSettings, Clusters};
 use crate::{CliError, CliResult, Output};
 
 /// The results of all measurements.
@@ -20,7 +20,7 @@ pub(super) struct BenchResults<'a> {
     /// Whether the benchmark ended before all measurements were made.
     interrupted: bool,
     measurements: &'a [Measurement],
-    pub(super) summary: Vec<Summary>,
+    pub(super) summary: Vec<BenchSummary>,
     ratios: Vec<Ratio>,
     #[serde(skip)]
     planned: usize,
@@ -47,7 +47,11 @@ impl Machine {
 }
 
 impl<'a> BenchResults<'a> {
-    pub(super) fn of(settings: &'a Settings, measurements: &'a [Measurement], interrupted: bool) -> Self {
+    pub(super) fn of(
+        settings: &'a BenchSettings,
+        measurements: &'a [Measurement],
+        interrupted: bool,
+    ) -> Self {
         let clusters = match &settings.target {
             Clusters::Temporary(clusters) => count_runs(&clusters.systems, &clusters.faults),
             Clusters::Running => 1,
@@ -141,7 +145,7 @@ impl<'a> BenchResults<'a> {
 
     fn print_growth(&self, out: &mut Output) -> CliResult {
         out.line("medians of all rounds; for each node, disk bytes per byte put and memory per stored byte")?;
-        let row = |one: &Summary| {
+        let row = |one: &BenchSummary| {
             let smallest = self.summary.iter().find(|first| first.protocol == one.protocol).unwrap_or(one);
             let mut row = vec![stored(self.load, one.keys), one.protocol.clone()];
             row.extend(rates(one.per_second));
@@ -300,7 +304,7 @@ fn stored(load: &Load, keys: u64) -> String {
     format!("{} MiB", (keys * load.value_size as u64).div_ceil(1 << 20))
 }
 
-fn summary_row(one: &Summary) -> Vec<String> {
+fn summary_row(one: &BenchSummary) -> Vec<String> {
     let mut row =
         vec![one.protocol.clone(), one.nodes.to_string(), one.fault.to_string(), one.concurrency.to_string()];
     row.extend(rates(one.per_second));
@@ -309,7 +313,7 @@ fn summary_row(one: &Summary) -> Vec<String> {
     row
 }
 
-fn arrivals_row(one: &Summary, arrivals: &ArrivalsSummary) -> Vec<String> {
+fn arrivals_row(one: &BenchSummary, arrivals: &ArrivalsSummary) -> Vec<String> {
     let mut row = vec![one.protocol.clone(), one.fault.to_string(), one.concurrency.to_string()];
     row.extend(rates(arrivals.per_second));
     row.extend(latencies(&arrivals.latency_ms));
@@ -321,7 +325,7 @@ fn rates(per_second: Spread) -> [String; 3] {
     [median, min, max].map(|rate| format!("{rate:.0}"))
 }
 
-fn costs_row(one: &Summary) -> Vec<String> {
+fn costs_row(one: &BenchSummary) -> Vec<String> {
     let mut row = vec![one.protocol.clone(), one.fault.to_string(), one.concurrency.to_string()];
     row.push(one.cpu_us.map_or_else(|| "-".to_owned(), |cpu| format!("{cpu:.1}")));
     row.push(one.system_calls.map_or_else(|| "-".to_owned(), small));

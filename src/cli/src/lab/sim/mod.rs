@@ -17,8 +17,8 @@ use consensusctl_lab::scenario::Subject;
 use consensusctl_scenario::{Invalid, Scenario};
 use consensusctl_server::registry;
 use consensusctl_sim::{
-    Failure, FaultMix, Link, Participants, Report, RunOptions, Shrunk, Simulator, Stats, Sweep, SweepReport,
-    Tracing, parse_adversary,
+    Failure, FaultMix, Link, Participants, RunOptions, RunReport, Shrunk, Simulator, Stats, Sweep,
+    SweepReport, Tracing, parse_adversary,
 };
 use consensusctl_telemetry::{Event, EventKind};
 use serde::Serialize;
@@ -524,7 +524,7 @@ fn failure_message(failure: &Failure, participants: &Participants) -> String {
 }
 
 fn report_failure(program: Program, protocol: &str, shrunk: &Shrunk) -> FailureReport {
-    let Report { seed, participants, schedule, trace, failure, .. } = &shrunk.report;
+    let RunReport { seed, participants, schedule, trace, failure, .. } = &shrunk.report;
     let failure = failure.clone().unwrap_or_else(|| Failure {
         invariant: "not-repeatable",
         detail: "the run did not fail again, which is a bug in the simulator".to_owned(),

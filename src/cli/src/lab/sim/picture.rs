@@ -6,7 +6,7 @@ use std::path::Path;
 use consensusctl_core::text::counted;
 use consensusctl_lab::ui::picture::{Caption, PicturedViolation, html};
 use consensusctl_server::registry::Entry;
-use consensusctl_sim::{Report, RunOptions, Tracing};
+use consensusctl_sim::{RunOptions, RunReport, Tracing};
 use consensusctl_telemetry::Event;
 
 use crate::shell::files;
@@ -23,7 +23,7 @@ pub(super) fn write(
     file: &Path,
     entry: &Entry,
     options: &RunOptions,
-    report: &Report,
+    report: &RunReport,
     out: &mut Output,
 ) -> CliResult {
     let protocol = entry.name;
@@ -58,8 +58,8 @@ pub(super) fn write(
 }
 
 /// The last events, with the roles that the nodes have at the first of these events.
-fn last(report: &Report) -> Vec<Event> {
-    let Report { trace, earlier_roles, .. } = report;
+fn last(report: &RunReport) -> Vec<Event> {
+    let RunReport { trace, earlier_roles, .. } = report;
     let (earlier, shown) = trace.split_at(trace.len().saturating_sub(EVENTS));
     let roles = earlier_roles
         .iter()

@@ -3,14 +3,14 @@
 use std::io::BufWriter;
 use std::path::Path;
 
-use consensusctl_lab::scenario::{Report, TestResult};
+use consensusctl_lab::scenario::{ScenarioReport, TestResult};
 use quick_junit::{NonSuccessKind, TestCase, TestCaseStatus, TestSuite};
 
 use crate::shell::files;
 use crate::{CliError, CliResult};
 
 /// Writes the results, with a suite for each protocol.
-pub(super) fn write(path: &Path, reports: &[Report]) -> CliResult {
+pub(super) fn write(path: &Path, reports: &[ScenarioReport]) -> CliResult {
     let mut junit = quick_junit::Report::new("consensusctl");
     for of_protocol in reports.chunk_by(|one, other| one.protocol == other.protocol) {
         let mut suite = TestSuite::new(&*of_protocol[0].protocol);
@@ -21,7 +21,7 @@ pub(super) fn write(path: &Path, reports: &[Report]) -> CliResult {
     junit.serialize(BufWriter::new(file)).map_err(|error| CliError::cannot("write", path, error))
 }
 
-fn case(report: &Report) -> TestCase {
+fn case(report: &ScenarioReport) -> TestCase {
     let status = match report.outcome() {
         TestResult::Passed => TestCaseStatus::success(),
         outcome => {

@@ -11,8 +11,8 @@ use consensusctl_cluster::this_program;
 use consensusctl_core::text::{counted, joined};
 use consensusctl_lab::scenario;
 use consensusctl_lab::scenario::{
-    Hooks, Report, RunError, RunningCluster, SCENARIOS, Subject, System, TestResult, TestSetup, select,
-    suites,
+    Hooks, RunError, RunningCluster, SCENARIOS, ScenarioReport, Subject, System, TestResult, TestSetup,
+    select, suites,
 };
 use consensusctl_scenario::{Mistake, Scenario};
 use consensusctl_server::registry;
@@ -330,7 +330,7 @@ async fn run_all(
     let begun = Instant::now();
     let interrupt = Interrupt::listen()?;
     let bar = context.out.progress(cases.len() as u64, "starting");
-    let mut reports: Vec<Report> = Vec::new();
+    let mut reports: Vec<ScenarioReport> = Vec::new();
     for (scenario, subject) in cases {
         let line = bar.clone();
         let path = format!("{} with {}", scenario.name, subject.name());
@@ -352,17 +352,17 @@ async fn run_all(
         junit::write(path, &reports)?;
     }
     match (&reports[..], &setup.reports) {
-        ([Report { page: Some(page), .. }], _) => {
+        ([ScenarioReport { page: Some(page), .. }], _) => {
             context.out.note(&format!("the report is {}", page.display()));
         }
         (_, Some(dir)) => context.out.note(&format!("the reports are in {}", dir.display())),
         _ => {}
     }
-    let outcomes: Vec<TestResult> = reports.iter().map(Report::outcome).collect();
+    let outcomes: Vec<TestResult> = reports.iter().map(ScenarioReport::outcome).collect();
     sum_up(context, &outcomes, begun.elapsed().as_secs_f64())
 }
 
-fn show(context: &mut Context<'_>, report: &Report) -> CliResult {
+fn show(context: &mut Context<'_>, report: &ScenarioReport) -> CliResult {
     if context.out.is_json() {
         return context.out.object(report);
     }

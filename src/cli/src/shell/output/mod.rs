@@ -395,9 +395,9 @@ mod tests {
 
     /// A writer whose content the test can read afterwards.
     #[derive(Clone, Default)]
-    struct Shared(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Shared {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -407,15 +407,15 @@ mod tests {
         }
     }
 
-    impl Shared {
+    impl SharedBuffer {
         fn text(&self) -> String {
             String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
         }
     }
 
-    fn output(format: Format) -> (Output, Shared, Shared) {
-        let results = Shared::default();
-        let messages = Shared::default();
+    fn output(format: Format) -> (Output, SharedBuffer, SharedBuffer) {
+        let results = SharedBuffer::default();
+        let messages = SharedBuffer::default();
         (Output::to(format, Box::new(results.clone()), Box::new(messages.clone())), results, messages)
     }
 

@@ -23,7 +23,7 @@ pub use running::{Hooks, RunningCluster};
 pub use system::System;
 pub(super) use system::run_system;
 
-use super::{Clients, Harness, StepResult, step_failed};
+use super::{Harness, ScenarioClients, StepResult, step_failed};
 
 /// How long a node may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -39,12 +39,12 @@ enum NodeFault {
 
 /// The faults of all links.
 #[derive(Clone, Debug, Default)]
-struct Links {
+struct LinkConditions {
     partition: Partition,
     faults: Vec<LinkFault>,
 }
 
-impl Links {
+impl LinkConditions {
     fn effects(&self, from: NodeId, to: NodeId) -> impl Iterator<Item = LinkEffect> {
         self.faults.iter().filter(move |fault| fault.affects(from, to)).map(|fault| fault.effect)
     }
@@ -59,7 +59,7 @@ impl Links {
 trait Control {
     async fn set_node(&mut self, id: NodeId, fault: NodeFault) -> Result<(), Error>;
 
-    async fn set_links(&mut self, links: &Links) -> Result<(), Error>;
+    async fn set_links(&mut self, links: &LinkConditions) -> Result<(), Error>;
 
     /// Fails if a node has exited by itself.
     fn check(&mut self) -> StepResult {
@@ -70,11 +70,11 @@ trait Control {
 struct Foreign<C> {
     control: C,
     /// The nodes by id. A node's id is its position, counted from 1.
-    nodes: BTreeMap<NodeId, Node>,
-    links: Links,
+    nodes: BTreeMap<NodeId, ForeignNode>,
+    links: LinkConditions,
 }
 
-struct Node {
+struct ForeignNode {
     address: String,
     client: NodeClient,
     process: Process,
@@ -91,7 +91,7 @@ impl<C: Control> Foreign<C> {
             let client = client.map_err(|error| Error::usage(error.of_one_node()))?;
             Ok((
                 id,
-                Node {
+                ForeignNode {
                     address: address.clone(),
                     client,
                     process: Process::Running,
@@ -101,13 +101,13 @@ impl<C: Control> Foreign<C> {
             ))
         };
         let nodes = (1..).map(NodeId).zip(addresses).map(node).collect::<Result<_, Error>>()?;
-        Ok(Self { control, nodes, links: Links::default() })
+        Ok(Self { control, nodes, links: LinkConditions::default() })
     }
 
-    fn clients(&self, run: &super::run::Run<'_>, prefix: String, access: Access) -> Clients {
+    fn clients(&self, run: &super::run::ScenarioRun<'_>, prefix: String, access: Access) -> ScenarioClients {
         let nodes: BTreeMap<_, _> = self.nodes.iter().map(|(id, node)| (*id, node.address.clone())).collect();
         let connector = Connector::to_any_node(nodes.values().cloned().collect(), access);
-        Clients::new(run, run.journal(prefix), connector, nodes, true)
+        ScenarioClients::new(run, run.journal(prefix), connector, nodes, true)
     }
 
     /// Brings a node into the state that `fault` leads to, from whichever state it is in.
@@ -163,7 +163,7 @@ impl<C: Control> Foreign<C> {
 impl<C: Control> Harness for Foreign<C> {
     async fn view(&mut self) -> Result<View, Failure> {
         self.control.check()?;
-        let ask = async |node: &mut Node| {
+        let ask = async |node: &mut ForeignNode| {
             if node.process != Process::Running {
                 return Err("it is not running".to_owned());
             }
@@ -193,12 +193,12 @@ impl<C: Control> Harness for Foreign<C> {
         Ok(view)
     }
 
-    async fn perform(&mut self, action: Action, _: &mut Clients) -> StepResult {
+    async fn perform(&mut self, action: Action, _: &mut ScenarioClients) -> StepResult {
         let Action::Fault(fault) = action else { return Ok(()) };
         self.inject(fault).await.map_err(step_failed)
     }
 
-    async fn finish(&mut self, clients: &mut Clients) -> StepResult {
+    async fn finish(&mut self, clients: &mut ScenarioClients) -> StepResult {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         // The clients go on while the nodes come back.
         clients.expect_served(&ids).await?;

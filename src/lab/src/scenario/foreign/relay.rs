@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::Links;
+use super::LinkConditions;
 
 /// The maximum number of bytes that the relay reads at once.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -37,16 +37,16 @@ const FIRST_CONNECTION: Duration = Duration::from_secs(10);
 const MAX_QUESTIONS: usize = 1024;
 
 /// A question about which node owns a socket: the socket's local and remote port, and the channel for the answer.
-type Question = ((u16, u16), oneshot::Sender<NodeId>);
+type OwnerQuery = ((u16, u16), oneshot::Sender<NodeId>);
 
 /// The relays of all nodes. Dropping this closes their connections.
 pub(super) struct Relay {
-    links: watch::Sender<Links>,
+    links: watch::Sender<LinkConditions>,
     /// The node of each process group.
     groups: watch::Sender<BTreeMap<Pid, NodeId>>,
     /// Whether any node has connected.
     is_used: watch::Sender<bool>,
-    questions: mpsc::Sender<Question>,
+    questions: mpsc::Sender<OwnerQuery>,
     tasks: JoinSet<()>,
 }
 
@@ -108,7 +108,7 @@ impl Relay {
 
     /// Replaces the faults of all links. Fails if the nodes connect to each other directly, so that the faults would
     /// have no effect.
-    pub(super) async fn set(&self, links: Links) -> Result<(), Error> {
+    pub(super) async fn set(&self, links: LinkConditions) -> Result<(), Error> {
         let mut is_used = self.is_used.subscribe();
         let has_links = self.groups.borrow().len() > 1;
         if has_links && timeout(FIRST_CONNECTION, is_used.wait_for(|is_used| *is_used)).await.is_err() {
@@ -125,8 +125,8 @@ async fn relay(
     mut near: TcpStream,
     to: NodeId,
     target: String,
-    questions: mpsc::Sender<Question>,
-    links: watch::Receiver<Links>,
+    questions: mpsc::Sender<OwnerQuery>,
+    links: watch::Receiver<LinkConditions>,
 ) -> io::Result<()> {
     let (answer, origin) = oneshot::channel();
     questions
@@ -180,7 +180,11 @@ fn owners(groups: &BTreeMap<Pid, NodeId>) -> BTreeMap<(u16, u16), NodeId> {
     tables.iter().flat_map(|table| table.lines()).filter_map(socket).collect()
 }
 
-async fn until_connected(links: &watch::Receiver<Links>, from: NodeId, to: NodeId) -> io::Result<()> {
+async fn until_connected(
+    links: &watch::Receiver<LinkConditions>,
+    from: NodeId,
+    to: NodeId,
+) -> io::Result<()> {
     links.clone().wait_for(|links| !links.is_cut(from, to)).await.map(drop).map_err(io::Error::other)
 }
 
@@ -189,7 +193,7 @@ async fn pass(
     mut source: ReadHalf<'_>,
     mut sink: WriteHalf<'_>,
     (from, to): (NodeId, NodeId),
-    links: &watch::Receiver<Links>,
+    links: &watch::Receiver<LinkConditions>,
 ) -> io::Result<()> {
     let (sender, mut chunks) = mpsc::channel(MAX_CHUNKS);
     let read = async move {

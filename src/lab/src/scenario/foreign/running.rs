@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_check::{Call, Consistency};
+use consensusctl_check::{Consistency, Invocation};
 use consensusctl_client::{Client, Options};
 use consensusctl_cluster::{Access, Error};
 use consensusctl_core::NodeId;
@@ -23,8 +23,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use toml::Spanned;
 
-use super::{Control, Foreign, Links, NodeFault, System, shell};
-use crate::scenario::run::{Ended, Keep, Recorded, Run};
+use super::{Control, Foreign, LinkConditions, NodeFault, System, shell};
+use crate::scenario::run::{Ended, Keep, RecordedRun, ScenarioRun};
 use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT};
 
 /// The endpoints of a cluster, and how to cause faults in it.
@@ -159,7 +159,7 @@ impl Control for HookControl<'_> {
         self.run(hook.as_ref(), (id, id), signal).await
     }
 
-    async fn set_links(&mut self, links: &Links) -> Result<(), Error> {
+    async fn set_links(&mut self, links: &LinkConditions) -> Result<(), Error> {
         let Hooks { cut, heal, .. } = &self.cluster.hooks;
         let ids = NodeId::up_to(self.cluster.endpoints.len() as u64);
         // A hook that fails must not keep the other nodes from being healed.
@@ -182,7 +182,10 @@ impl Control for HookControl<'_> {
 }
 
 /// Runs the scenario, ends all faults even if it fails or is interrupted, and deletes its keys.
-pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(Ended, Keep), RunError> {
+pub(crate) async fn run_on(
+    running: &RunningCluster,
+    run: &ScenarioRun<'_>,
+) -> Result<(Ended, Keep), RunError> {
     let temp = tempfile::Builder::new().prefix("consensusctl-test-").tempdir();
     let temp = temp.map_err(|error| Error::io("cannot create a temporary directory", &error))?;
     let mut cluster = Foreign::new(
@@ -203,7 +206,7 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
 
     // Others may compact at any time, after which events lack their previous values.
     let op = Op::Compact(CompactionRequest { revision: i64::MAX });
-    let _unknown = journal.attempt(Call {
+    let _unknown = journal.attempt(Invocation {
         client: clients.new_id(),
         session: None,
         op,
@@ -232,7 +235,7 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
     let diagnostics =
         failure.as_ref().map(|_| Diagnostics::collect([], None, journal.observations().last_error.clone()));
     drop(clients);
-    let mut history = Recorded::of(journal);
+    let mut history = RecordedRun::of(journal);
     if let Err(error) = &ours {
         history.history.header.about.extend(["; a violation in it may be false: ", &error.to_string()]);
         history.flaw = Some(error.clone().of_one_node());
@@ -263,8 +266,9 @@ async fn delete(
 
 /// Tries to end every fault. The error names each node that may still be paused or down.
 async fn heal(cluster: &mut Foreign<HookControl<'_>>) -> Result<(), String> {
-    let mut errors =
-        Vec::from_iter(cluster.control.set_links(&Links::default()).await.err().map(|it| it.to_string()));
+    let mut errors = Vec::from_iter(
+        cluster.control.set_links(&LinkConditions::default()).await.err().map(|it| it.to_string()),
+    );
     for (id, node) in &cluster.nodes {
         // If its kill has failed too, the node may be dead instead, but nothing here can tell.
         if node.may_be_paused

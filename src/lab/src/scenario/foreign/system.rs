@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 use toml::Spanned;
 
 use super::relay::Relay;
-use super::{Control, Foreign, Links, NodeFault, shell};
-use crate::scenario::run::{Ended, Keep, Recorded, Run};
+use super::{Control, Foreign, LinkConditions, NodeFault, shell};
+use crate::scenario::run::{Ended, Keep, RecordedRun, ScenarioRun};
 use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT, StepResult};
 
 /// A shell script that runs the command in `$1`, beside a process that kills their whole group once its standard input
@@ -144,7 +144,7 @@ impl Control for Processes {
         Ok(())
     }
 
-    async fn set_links(&mut self, links: &Links) -> Result<(), Error> {
+    async fn set_links(&mut self, links: &LinkConditions) -> Result<(), Error> {
         self.relay.set(links.clone()).await
     }
 
@@ -159,7 +159,7 @@ impl Control for Processes {
 }
 
 /// Starts a cluster of a system, runs the scenario on it, and kills it.
-pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended, Keep), RunError> {
+pub(crate) async fn run_system(system: &System, run: &ScenarioRun<'_>) -> Result<(Ended, Keep), RunError> {
     let temp = tempfile::Builder::new().prefix("consensusctl-test-").tempdir();
     let temp = temp.map_err(|error| Error::io("cannot create a temporary directory", &error))?;
     let count = run.scenario.cluster.nodes(consensusctl_core::FaultModel::Crash);
@@ -216,7 +216,7 @@ pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended,
 async fn drive(
     cluster: &mut Foreign<Processes>,
     ready: &BTreeMap<NodeId, String>,
-    run: &Run<'_>,
+    run: &ScenarioRun<'_>,
 ) -> Result<Ended, RunError> {
     let start = async {
         let Foreign { control, nodes, .. } = &mut *cluster;
@@ -251,5 +251,5 @@ async fn drive(
     let logs = cluster.nodes.keys().map(|id| cluster.control.log(*id));
     let diagnostics =
         failure.as_ref().map(|_| Diagnostics::collect(logs, None, journal.observations().last_error.clone()));
-    Ok(Ended { failure, history: Recorded::of(journal), diagnostics, outside_the_fault_model: None })
+    Ok(Ended { failure, history: RecordedRun::of(journal), diagnostics, outside_the_fault_model: None })
 }

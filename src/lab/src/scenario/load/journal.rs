@@ -5,11 +5,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_check::{Call, CallOutcome, Header, History, Recorder, Ticket, WatchRecord};
+use consensusctl_check::{CallOutcome, Header, History, Invocation, Recorder, Ticket, WatchRecord};
 use consensusctl_client::Error;
 use consensusctl_core::NodeId;
 use consensusctl_kv::{KeyRange, RangeRequest, Response};
-use consensusctl_scenario::{Span, Writes};
+use consensusctl_scenario::{FaultSpan, Writes};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -94,7 +94,7 @@ impl Journal {
     /// Makes a call and records its outcome. `node` is set if only one node is asked.
     pub(crate) async fn call(
         &self,
-        call: Call,
+        call: Invocation,
         node: Option<NodeId>,
         answer: impl Future<Output = Result<Response, Error>>,
     ) -> Result<Response, Error> {
@@ -116,7 +116,7 @@ impl Journal {
     }
 
     /// Records a call that gets no answer. Its outcome stays unknown, unless it is [ruled out](Self::rule_out).
-    pub(crate) fn attempt(&self, call: Call) -> Ticket {
+    pub(crate) fn attempt(&self, call: Invocation) -> Ticket {
         self.recorder.invoke(self.now(), call)
     }
 
@@ -136,7 +136,7 @@ impl Journal {
     }
 
     /// Records a fault that has ended.
-    pub(crate) fn fault(&self, Span { what, from, until }: Span) {
+    pub(crate) fn fault(&self, FaultSpan { what, from, until }: FaultSpan) {
         self.recorder.fault(from.as_micros() as u64, until.as_micros() as u64, what);
     }
 

@@ -54,7 +54,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use watcher::Watcher;
 
-use super::run::Run;
+use super::run::ScenarioRun;
 use super::{STEP_TIMEOUT, StepResult};
 
 /// The options of patient clients. The timeout is long enough to outlast a fault and the election after it, so that few
@@ -77,7 +77,7 @@ const PENDING_READS: usize = 4;
 
 /// The clients of a scenario. Dropping this aborts them immediately.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ScenarioClients {
     pub(crate) journal: Arc<Journal>,
     /// How new clients of the whole cluster connect.
     pub(crate) connector: Connector,
@@ -103,10 +103,10 @@ fn cannot_connect(error: Error) -> Failure {
     Failure::new("clients can connect", error)
 }
 
-impl Clients {
+impl ScenarioClients {
     /// Creates an empty set of clients. The run's seed determines the clients' requests, not their timing.
     pub(super) fn new(
-        run: &Run<'_>,
+        run: &ScenarioRun<'_>,
         journal: Arc<Journal>,
         connector: Connector,
         nodes: BTreeMap<NodeId, String>,

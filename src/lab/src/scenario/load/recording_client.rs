@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_check as check;
-use consensusctl_check::{Call, Notification, WatchRecord};
+use consensusctl_check::{Invocation, Notification, WatchRecord};
 use consensusctl_client::{Client, Consistency, Error, HeldLock, NodeClient, WatchEnd};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::lease_name;
@@ -146,8 +146,8 @@ impl RecordingClient {
         key
     }
 
-    fn linearizable(&self, op: Op) -> Call {
-        Call { client: self.id, session: None, op, consistency: check::Consistency::Linearizable }
+    fn linearizable(&self, op: Op) -> Invocation {
+        Invocation { client: self.id, session: None, op, consistency: check::Consistency::Linearizable }
     }
 
     /// Records a watch of all changes so far in the queue of a lock. Without this watch, the checker would have to
@@ -183,7 +183,7 @@ impl RecordingClient {
         to_recorded: impl FnOnce(T) -> Response,
     ) -> Result<T, Error> {
         // The history needs no session: to it, all attempts of a call are one call.
-        let call = Call { client: self.id, session: None, op, consistency };
+        let call = Invocation { client: self.id, session: None, op, consistency };
         let mut answer = None;
         let recorded = async {
             let response = response.await?;

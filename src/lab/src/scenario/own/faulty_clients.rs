@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_check::{Call, Consistency};
+use consensusctl_check::{Consistency, Invocation};
 use consensusctl_client::{Client, Error, Options, VARIANT_A, VARIANT_B};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::routines::expect_version;
 use super::{Failure, OwnCluster, STEP_TIMEOUT, StepResult};
-use crate::scenario::load::{Clients, Journal, one};
+use crate::scenario::load::{Journal, ScenarioClients, one};
 
 /// How many pairs of requests a client that equivocates sends.
 const PAIRS: u64 = 15;
@@ -35,7 +35,7 @@ impl OwnCluster {
     /// Runs a client that writes a key and equivocates each time: it sends two different requests with the same id, one
     /// to half of the nodes and the other to the rest. The history shows two calls each time. The call whose value is
     /// not read back was never executed. Checks that one call of each pair was executed.
-    pub(super) async fn write_equivocating(&self, key: &str, clients: &mut Clients) -> StepResult {
+    pub(super) async fn write_equivocating(&self, key: &str, clients: &mut ScenarioClients) -> StepResult {
         let failed = |why: String| Failure::new("one of two requests with the same id is answered", why);
         let connector = self.equivocating_connector().map_err(|error| failed(error.to_string()))?;
         let options = Options { timeout: STEP_TIMEOUT, ..Options::default() };
@@ -62,7 +62,7 @@ impl OwnCluster {
 
     /// Starts two clients: one claims the id of the load's clients but signs with another key, and the other has an id
     /// that the cluster does not know.
-    pub(super) fn start_impostors(&mut self, clients: &Clients) -> StepResult {
+    pub(super) fn start_impostors(&mut self, clients: &ScenarioClients) -> StepResult {
         let no_ids = || Failure::new("clients have ids", "this protocol's clients do not sign");
         for (id, seed) in [(clients.connector.client().ok_or_else(no_ids)?, 1), (UNKNOWN_CLIENT, 2)] {
             let connector = clients
@@ -75,7 +75,7 @@ impl OwnCluster {
     }
 
     /// Waits until the impostors have given up, and checks that none of their writes was executed.
-    pub(super) async fn expect_impostors_ignored(&mut self, clients: &mut Clients) -> StepResult {
+    pub(super) async fn expect_impostors_ignored(&mut self, clients: &mut ScenarioClients) -> StepResult {
         while let Some(asked) = self.routines.impostors.join_next().await {
             asked.map_err(|error| Failure::new("the impostors give up", error))??;
         }
@@ -92,7 +92,7 @@ async fn write_pair(
 ) -> Result<(), Error> {
     let side = |id, word| {
         let op = Op::Txn(written(key, &format!("{word} {time}")));
-        let call = Call { client: id, session: None, op, consistency: Consistency::Linearizable };
+        let call = Invocation { client: id, session: None, op, consistency: Consistency::Linearizable };
         let (sender, receiver) = oneshot::channel();
         let lost = || Error::Unknown { message: "the client has stopped".to_owned() };
         let answer = async move { receiver.await.unwrap_or_else(|_| Err(lost())) };

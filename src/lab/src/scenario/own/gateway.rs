@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::routines::write_once;
 use super::{Failure, OwnCluster, StepResult};
-use crate::scenario::load::{Clients, PATIENT};
+use crate::scenario::load::{PATIENT, ScenarioClients};
 
 /// How many callers write through the gateway at the same time.
 const CALLERS: usize = 4;
@@ -25,7 +25,11 @@ pub(super) struct TestGateway {
 
 impl OwnCluster {
     /// Lets several callers of a gateway write a key. The first time, this starts the gateway.
-    pub(super) async fn write_through_gateway(&mut self, key: &str, clients: &mut Clients) -> StepResult {
+    pub(super) async fn write_through_gateway(
+        &mut self,
+        key: &str,
+        clients: &mut ScenarioClients,
+    ) -> StepResult {
         let gateway = match self.routines.gateway.take() {
             Some(gateway) => gateway,
             None => self.serve_gateway().await.map_err(|error| Failure::new("a gateway can start", error))?,

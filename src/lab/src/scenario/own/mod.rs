@@ -23,8 +23,8 @@ use consensusctl_server::registry::Entry;
 use routines::{Routine, RoutineState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::run::{Ended, Keep, Recorded, Run};
-use super::{Clients, Diagnostics, Harness, POLL, RunError, STEP_TIMEOUT, StepResult, step_failed};
+use super::run::{Ended, Keep, RecordedRun, ScenarioRun};
+use super::{Diagnostics, Harness, POLL, RunError, STEP_TIMEOUT, ScenarioClients, StepResult, step_failed};
 use crate::ui::picture::{Caption, html};
 
 /// How many events of each node the picture of a failed scenario shows.
@@ -64,7 +64,7 @@ pub(super) fn check(protocol: &Entry, scenario: &Scenario, engine: &Engine) -> R
 }
 
 /// Starts a cluster, runs the scenario on it, and takes it down.
-pub(super) async fn run(protocol: &'static Entry, run: &Run<'_>) -> Result<(Ended, Keep), RunError> {
+pub(super) async fn run(protocol: &'static Entry, run: &ScenarioRun<'_>) -> Result<(Ended, Keep), RunError> {
     let spec = &run.scenario.cluster;
     let setup = run.setup;
     let mut config = ClusterConfig::defaults(protocol);
@@ -98,7 +98,7 @@ pub(super) async fn run(protocol: &'static Entry, run: &Run<'_>) -> Result<(Ende
 async fn drive(
     protocol: &'static Entry,
     cluster: SupervisedCluster,
-    run: &Run<'_>,
+    run: &ScenarioRun<'_>,
 ) -> Result<Ended, RunError> {
     let (connector, nodes) = addresses(&cluster).await?;
     let journal = run.journal(String::new());
@@ -115,8 +115,9 @@ async fn drive(
     for (id, attack) in &run.scenario.cluster.malicious {
         own.note_attack(&[*id].into(), Some(attack), nodes.len());
     }
-    let failure =
-        run.drive(&mut own, &mut Clients::new(run, Arc::clone(&journal), connector, nodes, false)).await?;
+    let failure = run
+        .drive(&mut own, &mut ScenarioClients::new(run, Arc::clone(&journal), connector, nodes, false))
+        .await?;
     own.routines.end().await;
     let mut diagnostics = None;
     if let Some(failure) = &failure {
@@ -127,7 +128,7 @@ async fn drive(
         own.draw(run.scenario, failure).await;
     }
     let outside_the_fault_model = own.outside_the_fault_model;
-    Ok(Ended { failure, history: Recorded::of(journal), diagnostics, outside_the_fault_model })
+    Ok(Ended { failure, history: RecordedRun::of(journal), diagnostics, outside_the_fault_model })
 }
 
 /// How clients reach the current members: all of them, and each one.
@@ -191,7 +192,7 @@ impl Harness for OwnCluster {
         })
     }
 
-    async fn perform(&mut self, action: Action, clients: &mut Clients) -> StepResult {
+    async fn perform(&mut self, action: Action, clients: &mut ScenarioClients) -> StepResult {
         if let Action::Scale(nodes) = action {
             self.count_adversaries(nodes as usize);
         }
@@ -209,7 +210,7 @@ impl Harness for OwnCluster {
         Ok(())
     }
 
-    async fn finish(&mut self, clients: &mut Clients) -> StepResult {
+    async fn finish(&mut self, clients: &mut ScenarioClients) -> StepResult {
         if self.outside_the_fault_model.is_some() {
             return Ok(());
         }

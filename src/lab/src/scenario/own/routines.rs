@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::gateway::TestGateway;
 use super::{OwnCluster, StepResult, members, step_failed};
-use crate::scenario::load::{Clients, RecordingClient, one, put};
+use crate::scenario::load::{RecordingClient, ScenarioClients, one, put};
 
 /// How often a client in a new incarnation writes.
 const RENEWED_WRITES: u64 = 5;
@@ -80,7 +80,11 @@ impl Routine {
 }
 
 impl OwnCluster {
-    pub(super) async fn run_routine(&mut self, routine: Routine, clients: &mut Clients) -> StepResult {
+    pub(super) async fn run_routine(
+        &mut self,
+        routine: Routine,
+        clients: &mut ScenarioClients,
+    ) -> StepResult {
         let dir = self.cluster.dir();
         match routine {
             Routine::ReplaceWhileKilling { old, victim } => self.replace_while_killing(old, victim).await,

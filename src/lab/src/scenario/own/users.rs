@@ -4,7 +4,7 @@ use consensusctl_client::{Consistency, Error, Options, User, hash_password};
 use consensusctl_cluster::ObservedNode;
 use consensusctl_kv::{AlarmOp, AuthOp, AuthResult, ROOT, RangeRequest};
 
-use super::{Clients, Failure, OwnCluster, STEP_TIMEOUT, StepResult};
+use super::{Failure, OwnCluster, STEP_TIMEOUT, ScenarioClients, StepResult};
 
 /// How many slots the adversary gets for its attempts.
 const SLOTS: u64 = 10;
@@ -12,7 +12,7 @@ const SLOTS: u64 = 10;
 impl OwnCluster {
     /// Stops the clients and enables auth. Expects that it stays enabled while an adversary has commands ordered, and
     /// that no token expires, no alarm is raised, and no history is compacted. Disables auth again.
-    pub(super) async fn expect_root_unchallenged(&mut self, clients: &mut Clients) -> StepResult {
+    pub(super) async fn expect_root_unchallenged(&mut self, clients: &mut ScenarioClients) -> StepResult {
         let failed = |error: Error| Failure::new("root can use the cluster", error.to_string());
         clients.stop().await;
         clients.abort().await;

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::server::{Shared, host_of};
+use super::server::{SharedLinks, host_of};
 use crate::tls::PeerIdentity;
 use crate::transport::faults::Direction;
 use crate::transport::faults::filter::LinkContext;
@@ -122,10 +122,10 @@ impl<'a> Prober<'a> {
 }
 
 /// Answers the handshake messages of peers.
-pub(crate) struct ProbeService<P: Wire>(Arc<Shared<P>>);
+pub(crate) struct ProbeService<P: Wire>(Arc<SharedLinks<P>>);
 
 impl<P: Wire> ProbeService<P> {
-    pub(crate) fn server(shared: Arc<Shared<P>>) -> LinkServiceServer<Self> {
+    pub(crate) fn server(shared: Arc<SharedLinks<P>>) -> LinkServiceServer<Self> {
         LinkServiceServer::new(Self(shared)).max_decoding_message_size(MAX_BYTES)
     }
 

@@ -19,19 +19,19 @@ use crate::tls;
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
 use crate::transport::handshake::{SharedHandshake, UNVERSIONED, is_versioned};
-use crate::transport::streams::clients::{ClientProcess, Clients};
+use crate::transport::streams::clients::{ClientProcess, ClientStreams};
 use crate::transport::streams::peer::{OutgoingStream, Peer};
 use crate::transport::streams::peers::Peers;
 
 /// State shared by all tasks of a replica's links.
-pub(crate) struct Shared<P: Wire> {
+pub(crate) struct SharedLinks<P: Wire> {
     pub(crate) identity: Identity,
     pub(crate) peers: Peers<P>,
-    pub(crate) clients: Arc<Clients<P>>,
+    pub(crate) clients: Arc<ClientStreams<P>>,
     pub(crate) handshake: Arc<SharedHandshake>,
 }
 
-impl<P: Wire> Shared<P> {
+impl<P: Wire> SharedLinks<P> {
     /// Identifies the peer that makes a call.
     pub(crate) fn peer<T>(&self, request: &Request<T>) -> Result<Arc<Peer<P>>, Status> {
         match self.caller(request)? {
@@ -102,7 +102,7 @@ impl<P: Wire> Shared<P> {
 /// The receiving end of a replica's links: the gRPC service of its protocol, which accepts the streams that peers and
 /// clients open. Cheap to clone.
 pub(crate) struct PeerServer<P: Wire> {
-    shared: Arc<Shared<P>>,
+    shared: Arc<SharedLinks<P>>,
     readers: Arc<Mutex<Readers>>,
 }
 
@@ -116,7 +116,7 @@ impl<P: Wire> Clone for PeerServer<P> {
 }
 
 impl<P: Wire> PeerServer<P> {
-    pub(crate) fn new(shared: Arc<Shared<P>>) -> Self {
+    pub(crate) fn new(shared: Arc<SharedLinks<P>>) -> Self {
         Self { shared, readers: Arc::default() }
     }
 

@@ -17,7 +17,7 @@ use tonic::Status;
 use super::gate::Gate;
 use super::run_state::RunState;
 use super::{Direction, FaultState, LinkFaults, MessageInfo};
-use crate::transport::counters::Counters;
+use crate::transport::counters::TransportCounters;
 
 /// How many delayed messages a stream holds. A full stream takes no more until a message is due, and the queue before
 /// it fills up.
@@ -31,7 +31,7 @@ pub(crate) struct LinkContext {
     pub(crate) peer: NodeId,
     pub(crate) run_state: RunState,
     pub(crate) faults: LinkFaults,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) counters: Arc<TransportCounters>,
     pub(crate) recorder: Recorder,
 }
 

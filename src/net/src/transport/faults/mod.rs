@@ -77,10 +77,10 @@ impl Rule {
 /// The faults on one node's links. Cheap to clone; all clones share the same faults. Faults apply to each message when
 /// it leaves and again when it arrives, and changes take effect on existing connections.
 #[derive(Clone, Debug)]
-pub struct LinkFaults(Arc<Shared>);
+pub struct LinkFaults(Arc<SharedFaults>);
 
 #[derive(Debug)]
-struct Shared {
+struct SharedFaults {
     seed: u64,
     /// Whether no faults are set. Healthy links then need not take the lock.
     clear: AtomicBool,
@@ -96,7 +96,11 @@ struct Faults {
 impl LinkFaults {
     /// Starts without faults. The seed drives the random choices of later faults.
     pub fn new(seed: u64) -> Self {
-        Self(Arc::new(Shared { seed, clear: AtomicBool::new(true), faults: RwLock::new(Faults::default()) }))
+        Self(Arc::new(SharedFaults {
+            seed,
+            clear: AtomicBool::new(true),
+            faults: RwLock::new(Faults::default()),
+        }))
     }
 
     fn change(&self, change: impl FnOnce(&mut Faults)) {

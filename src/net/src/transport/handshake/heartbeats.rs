@@ -44,14 +44,14 @@ pub(crate) struct Sender {
 #[derive(Debug)]
 pub(crate) struct Heartbeats {
     origin: Instant,
-    state: Mutex<State>,
+    state: Mutex<HeartbeatState>,
     /// The socket statistics of the peer's current stream. Each new stream replaces them, which ends the old stream.
     incoming: watch::Sender<SocketStatistics>,
     pub(crate) round_trips: Arc<Histogram>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct HeartbeatState {
     monitor: LinkMonitor,
     dial_error: Option<String>,
     dial_failures: u64,
@@ -69,7 +69,7 @@ impl Heartbeats {
         }
     }
 
-    fn lock(&self) -> (MutexGuard<'_, State>, Time) {
+    fn lock(&self) -> (MutexGuard<'_, HeartbeatState>, Time) {
         (self.state.lock().unwrap_or_else(PoisonError::into_inner), Time::from_origin(self.origin.elapsed()))
     }
 

@@ -1,4 +1,4 @@
-//! [`Clients`]: the streams that clients open to this replica.
+//! [`ClientStreams`]: the streams that clients open to this replica.
 //!
 //! Unlike peers, clients come and go, and a replica never connects to them. Messages to a client are sent on the
 //! streams that it has open at that moment.
@@ -44,7 +44,7 @@ pub(crate) struct ClientProcess {
 }
 
 /// All clients that have a key, and their streams.
-pub(crate) struct Clients<P: Wire> {
+pub(crate) struct ClientStreams<P: Wire> {
     /// The clients that the cluster started with.
     bootstrap: BTreeSet<NodeId>,
     /// What the links of all clients share.
@@ -73,7 +73,7 @@ struct OpenStream<M> {
     incarnation: Arc<AtomicU64>,
 }
 
-impl<P: Wire> Clients<P> {
+impl<P: Wire> ClientStreams<P> {
     /// Accepts the `bootstrap` clients. Their messages are checked by `checker` and put into `inbox`. Link faults do
     /// not apply to clients, only to members.
     pub(crate) fn new(

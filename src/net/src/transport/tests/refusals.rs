@@ -15,7 +15,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use super::rig::{CLIENT, Replica, TestCluster, pair, until};
 use crate::transport::codec::LaneCodec;
-use crate::transport::counters::Counters;
+use crate::transport::counters::TransportCounters;
 use crate::transport::handshake::UNVERSIONED;
 use crate::transport::handshake::metadata::write_introduction;
 
@@ -43,7 +43,7 @@ async fn open_stream_with(
     let mut request = Request::new(tokio_stream::iter([ToyMessage::ask(1)]).chain(tokio_stream::pending()));
     introduce(request.metadata_mut());
     let path = PathAndQuery::try_from(format!("/{}/Ask", Toy::SERVICE)).unwrap();
-    let codec = LaneCodec::<Toy>::new(Lane::Response(0), Arc::new(Counters::default()));
+    let codec = LaneCodec::<Toy>::new(Lane::Response(0), Arc::new(TransportCounters::default()));
     client.streaming(request, path, codec).await.map(tonic::Response::into_inner)
 }
 
@@ -321,7 +321,7 @@ async fn a_client_cannot_open_a_lane_for_replicas() {
         request.metadata_mut().insert(key, AsciiMetadataValue::try_from(value).unwrap());
     }
     let path = PathAndQuery::try_from(format!("/{}/Tell", Toy::SERVICE)).unwrap();
-    let codec = LaneCodec::<Toy>::new(Lane::Response(1), Arc::new(Counters::default()));
+    let codec = LaneCodec::<Toy>::new(Lane::Response(1), Arc::new(TransportCounters::default()));
     let status = client.streaming(request, path, codec).await.unwrap_err();
     assert_eq!(
         (status.code(), status.message()),

@@ -11,7 +11,7 @@ use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::transport::{Subject, Wire};
 use consensusctl_core::{Keys, Lsn, NodeId, Presentation as _, Scheme, SecretKey};
 use consensusctl_telemetry::{Event, Position, Recorder, Terms};
-use consensusctl_wal::{PeerMarkers, RollbackMarker, Run};
+use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -220,7 +220,7 @@ fn handshake_at(address: String) -> Arc<SharedHandshake> {
     let incarnation = RUNS.fetch_add(1, Ordering::Relaxed);
     // The replica finds all that its earlier incarnations wrote, so no peer takes it for an older copy.
     let found = RollbackMarker { incarnation: incarnation - 1, ..RollbackMarker::default() };
-    let run = Run { incarnation, found };
+    let run = IncarnationStart { incarnation, found };
     let mut markers = PeerMarkers::default();
     markers.runs.begin(&run);
     let setup = HandshakeSetup {

@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, Vote};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields};
 use crate::message::{
     Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchState, Message, NewView,
     PrePrepare, Prepare, Reply, Sequence, Signed, State, Statement, Status, View, ViewChange,
@@ -64,7 +64,7 @@ fn next(me: &FaultyReplica) -> NodeId {
 fn digest(message: &Message) -> Option<Digest> {
     match message {
         Message::PrePrepare { pre_prepare, .. } => Some(pre_prepare.body.digest),
-        message => Vote::of(message).map(|vote| vote.digest),
+        message => VoteFields::of(message).map(|vote| vote.digest),
     }
 }
 

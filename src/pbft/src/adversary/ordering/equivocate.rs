@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, SlotId, Vote, immediate};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, SlotId, VoteFields, immediate};
 use crate::message::{Batch, Message, PrePrepare, Signed};
 
 /// The number of slots for which the adversary remembers both sides: more than the widest window.
@@ -107,7 +107,7 @@ impl Equivocate {
     /// The vote for `to`, if it differs from the true vote. For a slot that this replica proposed, the vote matches the
     /// PRE-PREPARE that `to` received.
     fn vote(&self, me: &FaultyReplica, to: NodeId, message: &Message) -> Option<Message> {
-        let vote = Vote::of(message)?;
+        let vote = VoteFields::of(message)?;
         let slot = (vote.view.unwrap_or_default(), vote.sequence);
         if !is_lied_to(me, slot, to) {
             return None;

@@ -2,7 +2,7 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, Vote};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields};
 use crate::message::{Batch, Message};
 
 /// Replaces the digest in the replica's PREPAREs, COMMITs, CHECKPOINTs and PRE-PREPAREs, with valid signatures. Half of
@@ -23,7 +23,7 @@ impl AttackStrategy for WrongDigest {
                     batch: if with_batch { batch } else { Batch::default() },
                 }
             }
-            message => Vote::of(&message)
+            message => VoteFields::of(&message)
                 .and_then(|vote| me.vote_for(&message, me.other(vote.digest)))
                 .unwrap_or(message),
         };

@@ -89,7 +89,8 @@ fn old_messages_are_replayed_unchanged() {
     }
     assert!((400..600).contains(&sent.len()), "a fourth of 2000: {}", sent.len());
     assert!(sent.iter().all(|outgoing| arrived.contains(&outgoing.message) && outgoing.to != NodeId(1)));
-    let view = |outgoing: &Outgoing<Message>| attack::Vote::of(&outgoing.message).unwrap().view.unwrap().0;
+    let view =
+        |outgoing: &Outgoing<Message>| attack::VoteFields::of(&outgoing.message).unwrap().view.unwrap().0;
     let late = sent.iter().skip(300).map(view);
     assert!(late.clone().any(|view| view < 500), "some are very old");
     let own = to(3, commit(1, 1, Digest([5; 32])));

@@ -228,7 +228,7 @@ fn an_equivocating_backup_sends_different_votes_to_different_replicas() {
     let sent = tampered(&mut byzantine, (2..=4).map(|id| to(id, prepare(1, 1, digest))).collect());
     let digests: Vec<_> = sent
         .iter()
-        .filter_map(|outgoing| attack::Vote::of(&outgoing.message))
+        .filter_map(|outgoing| attack::VoteFields::of(&outgoing.message))
         .map(|vote| vote.digest)
         .collect();
     assert!(digests.contains(&digest) && digests.iter().any(|other| *other != digest), "{digests:?}");
@@ -246,7 +246,7 @@ fn an_accomplice_votes_for_the_digest_that_the_receiver_votes_for() {
     byzantine.observe(NodeId(4), &prepare(4, 1, two), &mut sent);
     let votes: Vec<_> = sent
         .iter()
-        .map(|outgoing| (outgoing.to.0, attack::Vote::of(&outgoing.message).unwrap().digest))
+        .map(|outgoing| (outgoing.to.0, attack::VoteFields::of(&outgoing.message).unwrap().digest))
         .collect();
     assert_eq!(votes, [(3, one), (3, one), (4, two), (4, two)]);
     // A known vote is not answered again. The replica's own vote is changed to match it.
@@ -254,7 +254,7 @@ fn an_accomplice_votes_for_the_digest_that_the_receiver_votes_for() {
     byzantine.observe(NodeId(4), &commit(4, 1, two), &mut sent);
     assert_eq!(sent, []);
     let changed = tampered(&mut byzantine, vec![to(4, commit(1, 1, one))]);
-    assert_eq!(attack::Vote::of(&changed[0].message).unwrap().digest, two);
+    assert_eq!(attack::VoteFields::of(&changed[0].message).unwrap().digest, two);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use consensusctl_core::{Outgoing, Time};
 
-use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, Vote};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields};
 use crate::message::Message;
 
 /// How long the adversary holds messages back, in tenths of the request timer. The rest is the time that a busy machine
@@ -47,7 +47,7 @@ fn is_held(me: &FaultyReplica, message: &Message) -> bool {
     match message {
         Message::PrePrepare { pre_prepare, .. } => pre_prepare.body.replica == me.id(),
         Message::Prepare(_) | Message::Commit(_) => {
-            !me.is_primary(me.view) && Vote::of(message).is_some_and(|vote| vote.replica == me.id())
+            !me.is_primary(me.view) && VoteFields::of(message).is_some_and(|vote| vote.replica == me.id())
         }
         _ => false,
     }

@@ -93,7 +93,7 @@ struct SentRequest {
     doublings: u32,
 }
 
-type Out = ClientOutput<Message>;
+type ClientOut = ClientOutput<Message>;
 
 impl Client {
     /// A client with the limits of `options`.
@@ -154,7 +154,7 @@ impl Client {
     }
 
     /// Asks all contacts for later members.
-    fn ask_for_members(&mut self, now: Time, out: &mut Out) {
+    fn ask_for_members(&mut self, now: Time, out: &mut ClientOut) {
         self.asked_members = Some(now);
         let fetch = FetchMembers { after: self.members.after() };
         out.messages.extend(self.contacts.iter().map(|id| (*id, Message::FetchMembers(fetch))));
@@ -166,7 +166,7 @@ impl Client {
         now: Time,
         from: NodeId,
         successors: Vec<ConfigurationCertificate>,
-        out: &mut Out,
+        out: &mut ClientOut,
     ) {
         if successors.is_empty() {
             if self.asked_members.is_none_or(|asked| now.since(asked) >= FETCH_INTERVAL) {
@@ -226,7 +226,7 @@ impl Client {
     /// Switches to the latest configuration, if that is new. Its members must answer everything that is outstanding.
     /// Answers of former and new members do not count together, because more than f replicas of both groups together
     /// may be Byzantine.
-    pub(crate) fn follow_members(&mut self, now: Time, out: &mut Out) {
+    pub(crate) fn follow_members(&mut self, now: Time, out: &mut ClientOut) {
         let latest = self.checker.configurations().latest();
         if latest.after() <= self.members.after() || !self.trusts(&latest) {
             return;
@@ -240,7 +240,7 @@ impl Client {
         }
     }
 
-    pub(crate) fn on_propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut Out) {
+    pub(crate) fn on_propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOut) {
         for proposal in proposals {
             let RequestId { origin, incarnation, counter } = proposal.id;
             assert_eq!(
@@ -272,7 +272,7 @@ impl Client {
     }
 
     /// Sends the queued commands in requests that are as large as possible, as far as the span and the window allow.
-    fn send_queued(&mut self, now: Time, out: &mut Out) {
+    fn send_queued(&mut self, now: Time, out: &mut ClientOut) {
         if self.asked_members.is_none() && self.queue.has_any() {
             self.ask_for_members(now, out);
         }
@@ -295,7 +295,7 @@ impl Client {
 
     /// Sends a request to the primary. Sends it to all replicas if the view is unknown, because the first primary may
     /// have been replaced long ago, and once per [`BROADCAST_INTERVAL`]. Returns whether only the primary gets it.
-    fn send(&mut self, now: Time, request: &Signed<Request>, out: &mut Out) -> bool {
+    fn send(&mut self, now: Time, request: &Signed<Request>, out: &mut ClientOut) -> bool {
         let recently = self.last_broadcast.is_some_and(|last| now.since(last) < BROADCAST_INTERVAL);
         let Some(view) = self.confirmed_view().filter(|_| recently) else {
             self.last_broadcast = Some(now);
@@ -306,7 +306,7 @@ impl Client {
         true
     }
 
-    fn send_to_all(&self, request: &Signed<Request>, out: &mut Out) {
+    fn send_to_all(&self, request: &Signed<Request>, out: &mut ClientOut) {
         let to_each = |member: &NodeId| (*member, Message::Request(request.clone()));
         out.messages.extend(self.members.quorum.members().iter().map(to_each));
     }
@@ -346,7 +346,7 @@ impl Client {
         );
     }
 
-    pub(crate) fn on_reply(&mut self, now: Time, reply: Signed<Reply>, out: &mut Out) {
+    pub(crate) fn on_reply(&mut self, now: Time, reply: Signed<Reply>, out: &mut ClientOut) {
         let reply = Arc::new(reply);
         let Reply { view, client, incarnation, ref results, replica, .. } = reply.body;
         if (client, incarnation) != (self.id, self.incarnation) || view.config_index() != self.members.after()
@@ -381,7 +381,7 @@ impl Client {
 
     /// Reports the replicas that contradict the accepted result, and sends their replies to the others, at most once
     /// per [`DISPUTE_INTERVAL`].
-    fn dispute(&mut self, now: Time, votes: &Votes, accepted: &Outcome, out: &mut Out) {
+    fn dispute(&mut self, now: Time, votes: &Votes, accepted: &Outcome, out: &mut ClientOut) {
         for (dissenter, reply) in votes.dissenters(accepted) {
             out.dissenters.insert(dissenter);
             let recently = self.disputed.get(&dissenter).is_some_and(|at| now.since(*at) < DISPUTE_INTERVAL);
@@ -393,7 +393,7 @@ impl Client {
     }
 
     /// Accepts a result that f + 1 replicas gave, one of which is honest.
-    fn accept(&self, counter: u64, result: Outcome, out: &mut Out) {
+    fn accept(&self, counter: u64, result: Outcome, out: &mut ClientOut) {
         match result {
             Outcome::Answered(answer) => out.answers.push((self.request_id(counter), answer)),
             Outcome::Forgotten => unreachable!("only the deadline ends a command whose answer is forgotten"),
@@ -404,7 +404,7 @@ impl Client {
         }
     }
 
-    pub(crate) fn run_timers(&mut self, now: Time, out: &mut Out) {
+    pub(crate) fn run_timers(&mut self, now: Time, out: &mut ClientOut) {
         while let Some((_, counter)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
             let never_sent = !self.commands.contains_key(&counter);
             self.forget(counter, None);
@@ -423,7 +423,7 @@ impl Client {
 
     /// Sends a request to all replicas. The primary may have changed, or may be faulty, and then the backups must know
     /// that the request is waiting.
-    fn send_again(&mut self, now: Time, number: u64, out: &mut Out) {
+    fn send_again(&mut self, now: Time, number: u64, out: &mut ClientOut) {
         let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
         sent.doublings = sent.doublings.saturating_add(1);
         sent.is_private = false;
@@ -461,7 +461,7 @@ impl Client {
         Some(command)
     }
 
-    fn reject(&self, counter: u64, reason: RejectReason, never_executed: bool, out: &mut Out) {
+    fn reject(&self, counter: u64, reason: RejectReason, never_executed: bool, out: &mut ClientOut) {
         let leader = Some(self.members.quorum.primary(self.view()));
         out.rejected.push((self.request_id(counter), Rejection { reason, never_executed, leader }));
     }

@@ -66,8 +66,8 @@ impl Harness {
         }
     }
 
-    fn step(&mut self, act: impl FnOnce(&mut Client, Time, &mut Out)) {
-        let mut out = Out::default();
+    fn step(&mut self, act: impl FnOnce(&mut Client, Time, &mut ClientOut)) {
+        let mut out = ClientOut::default();
         act(&mut self.client, self.now, &mut out);
         for (to, message) in out.messages {
             match message {

@@ -6,7 +6,7 @@ use consensusctl_core::{
     Checked, ClientSetup, Configuration, Distrust, NodeId, Proposal, Time, TrustedCheckpoint, VotingClient,
 };
 
-use super::{Client, Out};
+use super::{Client, ClientOut};
 use crate::check::Checker;
 use crate::message::Message;
 use crate::options::Options;
@@ -42,7 +42,7 @@ impl VotingClient for Client {
         }
     }
 
-    fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>, out: &mut Out) {
+    fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>, out: &mut ClientOut) {
         let own = self.checkpoint();
         let configurations = self.checker.configurations();
         let known = configurations.beginning_after(given.index.into()).map(|known| known.checkpoint().digest);
@@ -71,7 +71,7 @@ impl VotingClient for Client {
         self.checker.clone()
     }
 
-    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut Out) {
+    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOut) {
         self.on_propose(now, proposals, out);
     }
 
@@ -79,7 +79,7 @@ impl VotingClient for Client {
         &self.members.configuration
     }
 
-    fn on_message(&mut self, now: Time, from: NodeId, message: Checked<Message>, out: &mut Out) {
+    fn on_message(&mut self, now: Time, from: NodeId, message: Checked<Message>, out: &mut ClientOut) {
         match message.into_inner() {
             Message::Reply(reply) => self.on_reply(now, reply, out),
             Message::Members(successors) | Message::Successors(successors) => {
@@ -89,11 +89,11 @@ impl VotingClient for Client {
         }
     }
 
-    fn look_for_members(&mut self, now: Time, out: &mut Out) {
+    fn look_for_members(&mut self, now: Time, out: &mut ClientOut) {
         self.ask_for_members(now, out);
     }
 
-    fn on_timeout(&mut self, now: Time, out: &mut Out) {
+    fn on_timeout(&mut self, now: Time, out: &mut ClientOut) {
         self.run_timers(now, out);
     }
 

@@ -34,7 +34,7 @@ pub(crate) struct Log {
     /// The total size of all entries up to the base, since this log was created.
     base_end: u64,
     /// The entries that were evicted from memory, as runs.
-    runs: VecDeque<Run>,
+    runs: VecDeque<StoredEntries>,
     /// The entries in memory, which follow the evicted entries.
     slots: VecDeque<LogSlot>,
     durable: Index,
@@ -42,7 +42,7 @@ pub(crate) struct Log {
 
 /// Consecutive entries of one term that are only on disk: as many as fit into one message.
 #[derive(Debug)]
-struct Run {
+struct StoredEntries {
     last: Index,
     term: Term,
     /// The records from the run's first entry to its last. Other records may be in between.
@@ -118,7 +118,7 @@ impl Log {
         is_evicted.then(|| self.runs.partition_point(|run| run.last < index))
     }
 
-    fn run(&self, index: Index) -> Option<&Run> {
+    fn run(&self, index: Index) -> Option<&StoredEntries> {
         self.run_position(index).map(|position| &self.runs[position])
     }
 
@@ -232,9 +232,10 @@ impl Log {
             let fits = index.0 - before.0 <= options.max_append_entries as u64
                 && end - start <= options.max_append_bytes as u64;
             // A run whose beginning is compacted would always fit, and keep its first record for ever.
-            let can_grow = |run: &mut Run| run.term == term && fits && *run.records.start() > self.base_lsn;
+            let can_grow =
+                |run: &mut StoredEntries| run.term == term && fits && *run.records.start() > self.base_lsn;
             let first = self.runs.pop_back_if(can_grow).map_or(lsn, |run| *run.records.start());
-            self.runs.push_back(Run { last: index, term, records: first..=lsn, end });
+            self.runs.push_back(StoredEntries { last: index, term, records: first..=lsn, end });
         }
         // Release the memory when a long tail has become short.
         if self.slots.capacity() > 4096 && self.slots.len() < self.slots.capacity() / 4 {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::{Bearer, Header};
-use consensusctl_coordination::{Availability, AvailabilityJudge, Freshness, Summary};
+use consensusctl_coordination::{Availability, AvailabilityJudge, Freshness, ReadSummary};
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{self as consensus, Encode as _, FaultModel, Time};
 use consensusctl_kv::{
@@ -317,7 +317,7 @@ impl Upstream for NodeUpstream {
 
 impl SummarySigner for NodeUpstream {
     fn sign(&self, nonce: u64, range: &Bytes, summary: &Bytes) -> Option<Bytes> {
-        let statement = Summary::statement(self.node.cluster_id(), nonce, range, summary);
+        let statement = ReadSummary::statement(self.node.cluster_id(), nonce, range, summary);
         Some(self.node.sign(&statement)?.to_bytes())
     }
 }

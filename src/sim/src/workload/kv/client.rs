@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_check::{Call, CallOutcome, Consistency, Ticket};
+use consensusctl_check::{CallOutcome, Consistency, Invocation, Ticket};
 use consensusctl_coordination::{
     AfterFailure, AttemptFailure, Attempts, Retry, SequenceNumbers, next_endpoint,
 };
@@ -17,7 +17,7 @@ use consensusctl_telemetry::{ClientFact, Place};
 use super::Kv;
 use super::gateway_reads::GatewayRead;
 use super::requests::Requests;
-use super::settings::Settings;
+use super::settings::WorkloadSettings;
 use crate::world::World;
 use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::ReplyTo;
@@ -34,10 +34,10 @@ const CALL_TIMEOUT_US: (u64, u64) = (500_000, 4_000_000);
 const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
 
 /// A session with its id, as its clients know it.
-pub(super) type Session = (u64, SequenceNumbers);
+pub(super) type KnownSession = (u64, SequenceNumbers);
 
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct KvClient {
     pub(super) rng: Rng,
     pub(super) requests: Requests,
     pub(super) user: &'static str,
@@ -83,14 +83,14 @@ fn micros(time: Time) -> u64 {
     time.since_origin().as_micros() as u64
 }
 
-impl Client {
+impl KvClient {
     /// Creates client `number` of `clients`, whose calls are `pause` microseconds apart on average.
     pub(super) fn new(
         (number, clients): (usize, usize),
         mut rng: Rng,
         pause: u64,
         (endpoints, is_bft): (&[usize], bool),
-        settings: &Settings,
+        settings: &WorkloadSettings,
     ) -> Self {
         let user = if number == 0 { 0 } else { 1 + (number - 1) % Generator::USERS.len() };
         let processes = [
@@ -123,7 +123,7 @@ impl Client {
     }
 
     /// What the client asks for next. If its session is not among those that are `open`, it opens one first.
-    pub(super) fn next_request(&mut self, open: &BTreeMap<usize, Session>) -> (Op, Consistency) {
+    pub(super) fn next_request(&mut self, open: &BTreeMap<usize, KnownSession>) -> (Op, Consistency) {
         if self.session.is_some_and(|session| !open.contains_key(&session)) {
             return (Op::OpenSession, Consistency::Linearizable);
         }
@@ -165,7 +165,7 @@ impl<P: Simulated> World<P, Kv> {
             client.rng.between(FIRST_ATTEMPT.0, if is_slow { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 });
         let deadline = self.now + client.rng.between(CALL_TIMEOUT_US.0, CALL_TIMEOUT_US.1).max(first);
         let attempts = Attempts::new(retry, time(deadline), Duration::from_micros(first));
-        let call = || Call { client: c as u64, session: tag, op: op.clone(), consistency };
+        let call = || Invocation { client: c as u64, session: tag, op: op.clone(), consistency };
         let ticket = is_recorded(&op).then(|| self.workload.recorder.invoke(self.now, call()));
         let command = Command { session: tag, op };
         client.current = Some(PendingCall { ticket, command, consistency, began: self.now, attempts });

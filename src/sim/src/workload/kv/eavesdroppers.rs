@@ -14,7 +14,7 @@ use consensusctl_kv::{
     Model, Op, Read, Reply, Response, Store, WatchRequest, WatchResponseKind, Watches,
 };
 
-use super::settings::Settings;
+use super::settings::WorkloadSettings;
 use super::{Asker, Kv};
 use crate::world::World;
 
@@ -29,22 +29,22 @@ pub(super) struct Eavesdropper {
     started: Index,
     /// The node's first read point since its start.
     first: Option<Index>,
-    attempt: Option<Attempt>,
+    attempt: Option<WatchAttempt>,
     pub(super) sights: Vec<Sight>,
 }
 
 #[derive(Debug)]
-struct Attempt {
+struct WatchAttempt {
     credential: Credential,
     /// The keys of each watch. A watch's id is its position plus one.
     keys: Vec<KeyRange>,
     /// The index of the oldest state that may decide whether the attempt is permitted.
     since: Index,
-    stage: Stage,
+    stage: AttemptStage,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum AttemptStage {
     /// The eavesdropper waits for a read point.
     Reading,
     CatchingUp(Index),
@@ -80,7 +80,7 @@ fn last_request(keys: &[KeyRange]) -> WatchRequest {
 }
 
 impl Eavesdropper {
-    pub(super) fn new(rng: Rng, settings: &Settings) -> Self {
+    pub(super) fn new(rng: Rng, settings: &WorkloadSettings) -> Self {
         let generator = Generator { keys: Arc::clone(&settings.keys), ..Generator::default() };
         Self { rng, generator, started: Index::ZERO, first: None, attempt: None, sights: Vec::new() }
     }
@@ -105,11 +105,11 @@ impl Eavesdropper {
             (WatchAccess::FRESHNESS, committed)
         };
         let read_point = freshness.read_point(self.first);
-        self.attempt = Some(Attempt {
+        self.attempt = Some(WatchAttempt {
             credential,
             keys,
             since,
-            stage: read_point.map_or(Stage::Reading, Stage::CatchingUp),
+            stage: read_point.map_or(AttemptStage::Reading, AttemptStage::CatchingUp),
         });
         read_point.is_none()
     }
@@ -121,13 +121,15 @@ impl Eavesdropper {
             return;
         };
         self.first.get_or_insert(status.applied);
-        self.attempt.iter_mut().for_each(|attempt| attempt.stage = Stage::CatchingUp(status.applied));
+        self.attempt.iter_mut().for_each(|attempt| attempt.stage = AttemptStage::CatchingUp(status.applied));
     }
 
     /// Checks that a stream which is not due for a check still has its permissions. `events` must be as new as the
     /// store.
     pub(super) fn check_access(&self, store: &Store, events: &EventBuffer) -> CheckResult {
-        let Some(Attempt { credential, stage: Stage::Watching(watches, access), .. }) = &self.attempt else {
+        let Some(WatchAttempt { credential, stage: AttemptStage::Watching(watches, access), .. }) =
+            &self.attempt
+        else {
             return Ok(());
         };
         let action = || Action::Watch(watches.keys().cloned().collect());
@@ -145,37 +147,37 @@ impl Eavesdropper {
 
     /// Takes the next step of the eavesdropper's stream, or ends it.
     pub(super) fn serve(&mut self, store: &Store, events: &EventBuffer) -> CheckResult {
-        let Some(Attempt { credential, keys, since, stage }) = &mut self.attempt else { return Ok(()) };
+        let Some(WatchAttempt { credential, keys, since, stage }) = &mut self.attempt else { return Ok(()) };
         let passes = |check: &WatchCheck| store.query(&question(credential, check.action.clone())).is_ok();
         let goes_on = match stage {
-            Stage::Reading => true,
-            Stage::CatchingUp(read_point) if store.applied() < *read_point => true,
-            Stage::CatchingUp(_) if store.applied() < *since => {
+            AttemptStage::Reading => true,
+            AttemptStage::CatchingUp(read_point) if store.applied() < *read_point => true,
+            AttemptStage::CatchingUp(_) if store.applied() < *since => {
                 let detail =
                     format!("index {} decides about a caller, but {since} was committed", store.applied());
                 return Err(Violation::new("access-rests-on-fresh-state", detail).at(store.applied()));
             }
-            Stage::CatchingUp(_) => {
+            AttemptStage::CatchingUp(_) => {
                 let check = WatchAccess::before_creating(keys[0].clone(), events);
                 let is_allowed = passes(&check);
-                *stage = Stage::Admitted(check);
+                *stage = AttemptStage::Admitted(check);
                 is_allowed
             }
-            Stage::Admitted(check) => {
+            AttemptStage::Admitted(check) => {
                 let mut watches = Watches::default();
                 let mut access = WatchAccess::new(events);
                 access.on_created(check);
                 watches.create(last_request(keys), events);
-                *stage = Stage::Watching(watches, access);
+                *stage = AttemptStage::Watching(watches, access);
                 true
             }
             // A repair has rolled the state back.
-            Stage::Watching(watches, _)
+            AttemptStage::Watching(watches, _)
                 if store.revision() < events.through() || watches.are_ahead_of(events) =>
             {
                 false
             }
-            Stage::Watching(watches, access) => {
+            AttemptStage::Watching(watches, access) => {
                 if keys.len() < MOST_WATCHES && self.rng.chance(100) {
                     let more = draw_keys(&self.generator, &mut self.rng);
                     let check = WatchAccess::before_creating(more.clone(), events);

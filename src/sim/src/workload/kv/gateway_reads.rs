@@ -1,7 +1,7 @@
 //! The gateway's reads of ranges under BFT: the [`ReadAgreement`] of real gateways, with replicas that lie to it.
 
 use bytes::Bytes;
-use consensusctl_coordination::{ReadAgreement, ReadStep, Summary};
+use consensusctl_coordination::{ReadAgreement, ReadStep, ReadSummary};
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::{Encode as _, NodeId};
 use consensusctl_kv::{Command, Credential, KvError, Op, Payload, RangeRequest, Read, Reply, Response};
@@ -50,7 +50,7 @@ impl<P: Simulated> World<P, Kv> {
         };
         let mut order: Vec<_> = (0..members.len()).collect();
         order.rotate_left(client.rng.below(members.len() as u64) as usize);
-        let small = *client.rng.pick(&[0, 100, Summary::SMALL]);
+        let small = *client.rng.pick(&[0, 100, ReadSummary::SMALL]);
         let (agreement, step) =
             ReadAgreement::start(read.range.clone(), barrier.revision(), &order, votes, small);
         read.agreement = Some((agreement, members));
@@ -77,7 +77,7 @@ impl<P: Simulated> World<P, Kv> {
             reply = reply.and_then(|truth| lie(truth, &mut rng));
         }
         let is_late = client.rng.chance(200);
-        let step = agreement.on_answer(position, limit, reply.map(|reply| Summary::of(reply, limit)));
+        let step = agreement.on_answer(position, limit, reply.map(|reply| ReadSummary::of(reply, limit)));
         let late = (is_late && matches!(step, ReadStep::Ask(..))).then(|| agreement.on_late());
         for step in [Some(step), late].into_iter().flatten() {
             self.continue_read(c, step);

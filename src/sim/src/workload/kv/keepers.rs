@@ -1,7 +1,7 @@
 //! The tasks of a node that propose on their own: the [`LeaseKeeper`] and the [`Maintainer`] of real nodes, and the checks
 //! of what they propose.
 
-use consensusctl_check::{Call, Consistency};
+use consensusctl_check::{Consistency, Invocation};
 use consensusctl_coordination::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{Encode as _, FaultModel, NodeId, Time, WallTime};
@@ -11,10 +11,10 @@ use consensusctl_kv::{
 };
 
 use super::leases::{LeaseTimes, expiry_vote};
-use super::settings::{MemberLimits, Settings};
+use super::settings::{MemberLimits, WorkloadSettings};
 use super::{Asker, Kv, Task};
 use crate::world::World;
-use crate::world::event::Step;
+use crate::world::event::StageStep;
 use crate::world::node::{ClientRequest, ReplyTo};
 
 /// The first client id under which the history records the members' votes for compactions.
@@ -41,7 +41,7 @@ pub(super) struct Keepers {
 }
 
 impl Keepers {
-    pub(super) fn new(id: NodeId, fault_model: FaultModel, settings: &Settings) -> Self {
+    pub(super) fn new(id: NodeId, fault_model: FaultModel, settings: &WorkloadSettings) -> Self {
         let limits = settings.limits_of(id);
         Self {
             leases: LeaseKeeper::new(fault_model, Expiry::new(settings.max_expiry_votes)),
@@ -111,7 +111,7 @@ impl Keepers {
 impl<P: Simulated> World<P, Kv> {
     /// The interval of a node's tasks has passed. A Byzantine node votes to expire all leases at once.
     pub(super) fn on_tick(&mut self, n: usize) -> CheckResult {
-        self.later(n, CHECK_INTERVAL.as_micros() as u64, Step::Task(Task::Tick));
+        self.later(n, CHECK_INTERVAL.as_micros() as u64, StageStep::Task(Task::Tick));
         self.report_to_gateway(n);
         if self.nodes[n].byzantine {
             let votes: Vec<_> = self.store(n).leases().renewed_after(0).map(expiry_vote).collect();
@@ -180,7 +180,7 @@ impl<P: Simulated> World<P, Kv> {
             // It explains why reads are refused later.
             let client = FIRST_MEMBER_ID + n as u64;
             let op = Op::Compact(CompactionRequest { revision });
-            let call = Call { client, session: None, op, consistency: Consistency::Linearizable };
+            let call = Invocation { client, session: None, op, consistency: Consistency::Linearizable };
             let _ = self.workload.recorder.invoke(self.now, call);
         }
         self.propose(n, Asker::Maintainer, vote);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_check::{Call, Consistency};
+use consensusctl_check::{Consistency, Invocation};
 use consensusctl_coordination::LeaseKeeper;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{NodeId, Time};
@@ -98,7 +98,10 @@ impl<P: Simulated> World<P, Kv> {
             let client = HOLDERS + n as u64;
             let op = op.clone();
             let consistency = Consistency::Linearizable;
-            let _ = self.workload.recorder.invoke(self.now, Call { client, session: None, op, consistency });
+            let _ = self
+                .workload
+                .recorder
+                .invoke(self.now, Invocation { client, session: None, op, consistency });
         }
         let request = Self::request_for(self.credential(n, ROOT, None), Command { session: None, op }, None);
         self.request(n, ReplyTo::Nobody, request);

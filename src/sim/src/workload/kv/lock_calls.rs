@@ -1,7 +1,7 @@
 //! The [`QueueCall`]s that nodes run for the [`Locker`](super::lockers::Locker)s, as etcd's `Lock` and `Election`
 //! services do. A call may outlive its caller's interest, and its requests may be late.
 
-use consensusctl_check::{Call, Consistency, Ticket};
+use consensusctl_check::{Consistency, Invocation, Ticket};
 use consensusctl_coordination::{QueueCall, QueueStep, Withdrawal};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_kv::{Command, Op, ROOT, RangeRequest, Reply, Response};
@@ -74,7 +74,7 @@ impl<P: Simulated> World<P, Kv> {
         let programs = &mut self.workload.programs[program];
         // A program may have several requests at a time, so in the history, each has a client of its own.
         let client = FIRST_CLIENT * (program as u64 + 1) + programs.last;
-        let call = || Call { client, session: None, op: op.clone(), consistency };
+        let call = || Invocation { client, session: None, op: op.clone(), consistency };
         let ticket = (!matches!(op, Op::Lease(_))).then(|| self.workload.recorder.invoke(self.now, call()));
         let caller = programs.ask(program, Asker::Locker(LockRequest { ticket, node, purpose }));
         let request = Self::request_for(credential, Command { session: None, op }, Some(consistency));

@@ -82,7 +82,7 @@ enum Method {
 }
 
 /// What a program does at a tick.
-enum Action {
+enum LockerAction {
     Lease(LeaseOp),
     Observe,
     Call(Method),
@@ -118,7 +118,7 @@ impl Locker {
         self.lease.as_mut()?.awaited.take()
     }
 
-    fn on_tick(&mut self, now: u64) -> Option<Action> {
+    fn on_tick(&mut self, now: u64) -> Option<LockerAction> {
         // The program may also stop without unlocking. Then the lock is free when the lease ends.
         self.lease.take_if(|lease| now >= lease.renewed + lease.ttl || self.rng.chance(50));
         let Some(lease) = &self.lease else {
@@ -127,21 +127,21 @@ impl Locker {
             }
             self.lease_id += 1;
             self.requested = now;
-            return Some(Action::Lease(LeaseOp::Grant {
+            return Some(LockerAction::Lease(LeaseOp::Grant {
                 id: self.lease_id,
                 ttl: self.rng.between(2, 4) as i64,
             }));
         };
         Some(match (lease.awaited, lease.holding, self.rng.below(10)) {
-            (Some(call), _, 0..7) if now >= call.deadline => Action::Retry,
-            (None, None, 0..7) | (None, Some(_), 0) => Action::Call(Method::Acquire),
-            (None, Some(_), 1 | 2) => Action::Call(Method::Unlock),
-            (None, Some(created), 3 | 4) => Action::Call(Method::Resign(created)),
+            (Some(call), _, 0..7) if now >= call.deadline => LockerAction::Retry,
+            (None, None, 0..7) | (None, Some(_), 0) => LockerAction::Call(Method::Acquire),
+            (None, Some(_), 1 | 2) => LockerAction::Call(Method::Unlock),
+            (None, Some(created), 3 | 4) => LockerAction::Call(Method::Resign(created)),
             (None, Some(created), 5 | 6) => {
-                Action::Call(Method::Proclaim(created - i64::from(self.rng.chance(300))))
+                LockerAction::Call(Method::Proclaim(created - i64::from(self.rng.chance(300))))
             }
-            (_, _, 9) => Action::Observe,
-            _ => Action::Lease(LeaseOp::KeepAlive(vec![self.lease_id])),
+            (_, _, 9) => LockerAction::Observe,
+            _ => LockerAction::Lease(LeaseOp::KeepAlive(vec![self.lease_id])),
         })
     }
 
@@ -237,16 +237,16 @@ impl<P: Simulated> World<P, Kv> {
         }
         let locker = &mut self.workload.programs[n].locker;
         match locker.on_tick(self.now) {
-            Some(Action::Lease(op)) => {
+            Some(LockerAction::Lease(op)) => {
                 let purpose = Purpose::Lease { id: locker.lease_id, sent: self.now };
                 self.request_for_lock(n, n, Op::Lease(op), purpose, 0);
             }
-            Some(Action::Observe) => {
+            Some(LockerAction::Observe) => {
                 let first = locker.queue.first();
                 self.request_for_lock(n, n, Op::Range(first), Purpose::Observe, 0);
             }
-            Some(Action::Call(method)) => self.begin_lock_call(n, method, n)?,
-            Some(Action::Retry) => self.retry_lock_call(n)?,
+            Some(LockerAction::Call(method)) => self.begin_lock_call(n, method, n)?,
+            Some(LockerAction::Retry) => self.retry_lock_call(n)?,
             None => {}
         }
         self.wake_lock_calls(n)

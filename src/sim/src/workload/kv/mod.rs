@@ -20,7 +20,7 @@ mod work;
 
 use std::collections::BTreeMap;
 
-use client::{Client, Session};
+use client::{KnownSession, KvClient};
 use consensusctl_check::{CallOutcome, Consistency, Header, Limits, Recorder, Verdict};
 use consensusctl_coordination::CHECK_INTERVAL;
 use consensusctl_core::machine::Observer;
@@ -39,11 +39,11 @@ use lockers::Locker;
 use logins::Logins;
 use oracle::Answers;
 use restores::FormerCluster;
-use settings::Settings;
+use settings::WorkloadSettings;
 use watchers::{WatchStream, Watcher};
 
-use crate::run::Report;
-use crate::world::event::{AttemptResult, Step};
+use crate::run::RunReport;
+use crate::world::event::{AttemptResult, StageStep};
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::{RngStream, Workload, WorkloadSetup, World};
 
@@ -51,9 +51,9 @@ use crate::world::{RngStream, Workload, WorkloadSetup, World};
 const CHECK_STEPS: u64 = 3_000_000;
 
 pub(crate) struct Kv {
-    settings: Settings,
-    clients: Vec<Client>,
-    sessions: BTreeMap<usize, Session>,
+    settings: WorkloadSettings,
+    clients: Vec<KvClient>,
+    sessions: BTreeMap<usize, KnownSession>,
     logins: Logins,
     /// The programs at each node.
     programs: Vec<Programs>,
@@ -185,8 +185,10 @@ impl Workload for Kv {
     fn new(&WorkloadSetup { options, protocol, participants, endpoints, pause }: &WorkloadSetup<'_>) -> Self {
         let varied =
             |stream: RngStream, number: u64| Rng::new(options.variant_seed(), stream as u64 + number);
-        let mut settings =
-            Settings::draw(&mut Rng::new(options.seed, RngStream::Watchers as u64), participants.nodes);
+        let mut settings = WorkloadSettings::draw(
+            &mut Rng::new(options.seed, RngStream::Watchers as u64),
+            participants.nodes,
+        );
         if let Some(scenario) = options.script() {
             settings.fit(scenario);
         }
@@ -204,7 +206,7 @@ impl Workload for Kv {
         };
         let client = |number| {
             let rng = varied(RngStream::Clients, number as u64);
-            Client::new((number, options.clients), rng, pause, (endpoints, participants.is_bft), &settings)
+            KvClient::new((number, options.clients), rng, pause, (endpoints, participants.is_bft), &settings)
         };
         let clients = counted(options.clients as u64, "client", "clients");
         let about = format!("{participants}, {clients}, faults {}", options.faults);
@@ -268,7 +270,7 @@ impl Workload for Kv {
                     None => return Ok(()),
                 };
                 if world.nodes[node].replica.is_some() {
-                    world.later(node, 0, Step::Task(task));
+                    world.later(node, 0, StageStep::Task(task));
                 }
             }
             ReplyTo::Script { .. } | ReplyTo::Nobody => {}
@@ -288,7 +290,7 @@ impl Workload for Kv {
     }
 
     /// Judges the run's answers and history. The order that the nodes agreed on only guides the checker's search.
-    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult {
+    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut RunReport) -> CheckResult {
         let (witness, expected) = world.replay()?;
         for (node, programs) in world.nodes.iter().zip(&world.workload.programs) {
             programs.watcher.judge(node.name(), &expected)?;
@@ -303,7 +305,7 @@ impl Workload for Kv {
         Ok(())
     }
 
-    fn finish(&mut self, report: &mut Report) {
+    fn finish(&mut self, report: &mut RunReport) {
         report.history = std::mem::replace(&mut self.recorder, Recorder::new(Header::default())).finish();
         report.stats.changes_watched = self.programs.iter().map(|programs| programs.watcher.changes()).sum();
         report.stats.locks_taken = self.locks_taken();
@@ -328,7 +330,7 @@ impl Workload for Kv {
         world.open_stream(node);
         world.eavesdrop(node);
         world.note_renewals(node);
-        world.later(node, CHECK_INTERVAL.as_micros() as u64, Step::Task(Task::Tick));
+        world.later(node, CHECK_INTERVAL.as_micros() as u64, StageStep::Task(Task::Tick));
     }
 
     fn on_task<P: Simulated>(world: &mut World<P, Self>, node: usize, task: Task) -> CheckResult {

@@ -13,7 +13,7 @@ use consensusctl_kv::{
     TxnRequest,
 };
 
-use super::settings::Settings;
+use super::settings::WorkloadSettings;
 
 /// How many keys a transaction writes to fill the store. The protocols' small limit for requests allows this.
 pub(super) const BULK: usize = 50;
@@ -35,7 +35,7 @@ pub(super) struct Requests {
 
 impl Requests {
     /// Creates the requests of one client. The first of the `clients` is the administrator.
-    pub(super) fn new(client: usize, clients: usize, settings: &Settings, rng: &mut Rng) -> Self {
+    pub(super) fn new(client: usize, clients: usize, settings: &WorkloadSettings, rng: &mut Rng) -> Self {
         let generator = Generator {
             keys: Arc::clone(&settings.keys),
             revision: 1,

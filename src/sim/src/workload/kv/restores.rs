@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use consensusctl_check::Call;
+use consensusctl_check::Invocation;
 use consensusctl_coordination::SequenceNumbers;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Committed, Encode as _, Epoch, Index, NodeId, Proposal, RequestId, State, WallTime};
@@ -109,7 +109,7 @@ impl<P: Simulated> World<P, Kv> {
             sessions.insert(session, (opened.session, SequenceNumbers::new(settings.store.session_window)));
         } else if super::client::is_recorded(&op) && op != Op::OpenSession {
             let at = 2 * state.applied.0;
-            let ticket = recorder.invoke(at, Call { client: c as u64, session: None, op, consistency });
+            let ticket = recorder.invoke(at, Invocation { client: c as u64, session: None, op, consistency });
             recorder.complete(at + 1, ticket, None, super::outcome_of(reply));
         }
     }

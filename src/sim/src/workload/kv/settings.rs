@@ -1,4 +1,4 @@
-//! [`Settings`]: the features and sizes of a run. Each limit is small in some runs, so that they reach it.
+//! [`WorkloadSettings`]: the features and sizes of a run. Each limit is small in some runs, so that they reach it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) struct MemberLimits {
 
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-pub(super) struct Settings {
+pub(super) struct WorkloadSettings {
     pub(super) store: StoreConfig,
     pub(super) watches: WatchLimits,
     /// How many bytes of changes a node keeps for watches, and the gateway for each replica.
@@ -43,7 +43,7 @@ pub(super) struct Settings {
     pub(super) misconfigured: Option<NodeId>,
 }
 
-impl Settings {
+impl WorkloadSettings {
     pub(super) fn draw(rng: &mut Rng, nodes: usize) -> Self {
         let numbered = |count: usize| (0..count).map(|number| Bytes::from(format!("k{number:04}"))).collect();
         let keys: Vec<Bytes> = match rng.weighted(&[25, 25, 25, 12, 10, 3]) {

@@ -8,7 +8,7 @@ use consensusctl_telemetry::ClientFact;
 use super::watchers::WatchStream;
 use super::{Kv, Task};
 use crate::world::World;
-use crate::world::event::{SimEvent, Step};
+use crate::world::event::{SimEvent, StageStep};
 
 impl<P: Simulated> World<P, Kv> {
     /// The client of a node that has just started continues its watches there.
@@ -32,7 +32,7 @@ impl<P: Simulated> World<P, Kv> {
     fn wake_stream(&mut self, n: usize, delay: u64) {
         let Some(stream) = &mut self.workload.programs[n].stream else { return };
         if !std::mem::replace(&mut stream.is_due, true) {
-            self.later(n, delay, Step::Task(Task::Watches));
+            self.later(n, delay, StageStep::Task(Task::Watches));
         }
     }
 
@@ -97,7 +97,7 @@ impl<P: Simulated> World<P, Kv> {
         if let Some(lacking) = stream.watches.next_read() {
             let result = replica.executor.state().changes(&lacking.keys, lacking.from, response_bytes);
             let at = self.now + programs.watcher.reading_time();
-            let step = Step::Task(Task::PastRead(Box::new(result)));
+            let step = StageStep::Task(Task::PastRead(Box::new(result)));
             self.queue.at(at, SimEvent::Node { node: n, incarnation: node.incarnation, step });
         }
         let responses: Vec<WatchResponse> = std::iter::from_fn(|| stream.watches.next_response()).collect();

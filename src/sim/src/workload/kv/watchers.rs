@@ -12,7 +12,7 @@ use consensusctl_kv::{
     WatchResponseKind, Watches,
 };
 
-use super::settings::Settings;
+use super::settings::WorkloadSettings;
 use super::watch_requests::CarelessClient;
 use crate::invariants::difference::first_difference;
 
@@ -38,7 +38,7 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchStream {
-    pub(super) fn new(settings: &Settings) -> Self {
+    pub(super) fn new(settings: &WorkloadSettings) -> Self {
         let buffer = EventBuffer::new(settings.buffer_bytes);
         let watches = Watches::new(settings.watches);
         Self { buffer, watches, past: None, is_due: false, careless: CarelessClient::new(settings.watches) }
@@ -108,7 +108,7 @@ impl Watched {
 
 impl Watcher {
     /// A client whose first watch gets all changes, and whose others have random keys and filters.
-    pub(super) fn new(mut rng: Rng, settings: &Settings) -> Self {
+    pub(super) fn new(mut rng: Rng, settings: &WorkloadSettings) -> Self {
         let generator = Generator { keys: Arc::clone(&settings.keys), ..Generator::default() };
         let progress_notify = rng.chance(300);
         let watch = |id| {
@@ -331,7 +331,7 @@ mod tests {
 
     /// A watcher whose first watch, of all keys, begins at revision 4.
     fn watcher() -> Watcher {
-        let mut watcher = Watcher::new(Rng::new(1, 1), &Settings::draw(&mut Rng::new(1, 1), 1));
+        let mut watcher = Watcher::new(Rng::new(1, 1), &WorkloadSettings::draw(&mut Rng::new(1, 1), 1));
         watcher.watches[0].request =
             WatchRequest { id: 1, keys: KeyRange::ALL, prev_kv: true, ..Default::default() };
         assert_eq!(watcher.reconnect().len(), WATCHES);

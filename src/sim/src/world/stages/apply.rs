@@ -8,7 +8,7 @@ use consensusctl_core::{Digest, Index, Input, RejectReason, Rejection, StateMach
 use consensusctl_engine::{Event, Executed, ExecutorWork, Query};
 use consensusctl_telemetry::FaultFact;
 
-use crate::world::event::{AttemptResult, SimEvent, Step};
+use crate::world::event::{AttemptResult, SimEvent, StageStep};
 use crate::world::node::WrongState;
 use crate::world::{ReplyOf, Workload, World};
 
@@ -33,7 +33,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         replica.apply.work.push_back((now, work));
         if !std::mem::replace(&mut replica.apply.busy, true) {
-            self.hand_over(n, Step::Execute);
+            self.hand_over(n, StageStep::Execute);
         }
     }
 
@@ -83,7 +83,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         W::on_executed(self, n, done.applied.is_some() && !self.nodes[n].byzantine)?;
         self.compare_states(n, &done)?;
         self.replica(n).apply.done = done;
-        self.later(n, cost, Step::Executed);
+        self.later(n, cost, StageStep::Executed);
         Ok(())
     }
 
@@ -175,7 +175,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.apply.listings.remove(&query.id);
         replica.apply.queries_busy_until = replica.apply.queries_busy_until.max(now) + cost;
         let delay = replica.apply.queries_busy_until - now;
-        self.later(n, delay, Step::Reply(Ticket::Read(query.id), reply));
+        self.later(n, delay, StageStep::Reply(Ticket::Read(query.id), reply));
     }
 
     /// Answers the caller that waits for this ticket, if there still is one.
@@ -205,7 +205,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let now = self.now;
         let incarnation = self.nodes[n].incarnation;
         let replica = self.replica(n);
-        let event = SimEvent::Node { node: n, incarnation, step: Step::Core(event.into()) };
+        let event = SimEvent::Node { node: n, incarnation, step: StageStep::Core(event.into()) };
         if delay == 0 && replica.core.reports_at < now {
             self.queue.immediately(event);
         } else {

@@ -14,7 +14,7 @@ use consensusctl_telemetry::{DecisionCause, DiskFact, EventKind};
 use super::traces::is_traced;
 use crate::coverage;
 use crate::invariants::agreement::Agreement;
-use crate::world::event::{AttemptResult, Sent, SimEvent, Step};
+use crate::world::event::{AttemptResult, Sent, SimEvent, StageStep};
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::voting_clients::CLIENT;
 use crate::world::{Workload, World};
@@ -49,7 +49,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let known = self.replica(to).sequencer.protocol().configuration().index;
         match checked {
             Ok(message) if delay > 0 => {
-                self.later(to, delay, Step::Message { from: sender, sent, message });
+                self.later(to, delay, StageStep::Message { from: sender, sent, message });
                 Ok(())
             }
             Ok(message) => self.arrived(to, sender, sent, message),
@@ -140,7 +140,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let replica = self.replica(n);
         replica.core.requests.push((caller, request));
         if !std::mem::replace(&mut replica.core.waking, true) {
-            self.hand_over(n, Step::Wake);
+            self.hand_over(n, StageStep::Wake);
         }
     }
 
@@ -230,8 +230,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let at = node.clock.when(self.now, deadline);
         if replica.core.timer_at.is_none_or(|timer| timer > at) {
             replica.core.timer_at = Some(at);
-            self.queue
-                .at(at, SimEvent::Node { node: n, incarnation: node.incarnation, step: Step::Timer(at) });
+            self.queue.at(
+                at,
+                SimEvent::Node { node: n, incarnation: node.incarnation, step: StageStep::Timer(at) },
+            );
         }
     }
 
@@ -362,7 +364,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         for request in effects.read_records.drain(..) {
             let delay = self.sync_delay(n) / 4;
-            self.later(n, delay, Step::ReadRecords(request));
+            self.later(n, delay, StageStep::ReadRecords(request));
         }
         for work in effects.execute.drain(..) {
             if self.crash_if_due(n) {

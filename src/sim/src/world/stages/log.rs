@@ -6,14 +6,14 @@ use consensusctl_telemetry::DiskFact;
 use consensusctl_wal::Preparation;
 
 use super::FULL_DISK_RETRY;
-use crate::world::event::Step;
+use crate::world::event::StageStep;
 use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn wake_log(&mut self, n: usize) {
         let replica = self.replica(n);
         if !std::mem::replace(&mut replica.log.busy, true) {
-            self.hand_over(n, Step::LogWrite);
+            self.hand_over(n, StageStep::LogWrite);
         }
     }
 
@@ -33,7 +33,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.replica(n).log.syncing = true;
                 let delay = self.sync_delay(n);
                 self.replica(n).totals.fsync_last_us = delay;
-                self.later(n, delay, Step::LogSynced);
+                self.later(n, delay, StageStep::LogSynced);
                 Ok(())
             }
             Ok(false) => {
@@ -91,7 +91,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if let Some(preparation) = replica.logger.preparation() {
             replica.log.preparing = true;
             let delay = self.handover.between(100, 5000);
-            self.later(n, delay, Step::Prepare(Box::new(preparation)));
+            self.later(n, delay, StageStep::Prepare(Box::new(preparation)));
         }
         if more {
             self.wake_log(n);
@@ -110,9 +110,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let prepared = preparation.run();
         if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
-            self.later(n, FULL_DISK_RETRY, Step::Retry);
+            self.later(n, FULL_DISK_RETRY, StageStep::Retry);
         }
-        self.hand_over(n, Step::Prepared(Box::new(prepared)));
+        self.hand_over(n, StageStep::Prepared(Box::new(prepared)));
     }
 
     pub(super) fn read_records(&mut self, n: usize, request: RecordRequest) -> CheckResult {

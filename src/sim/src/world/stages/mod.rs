@@ -14,7 +14,7 @@ pub(crate) use core::{REAL_REQUEST_TIMEOUT, RECORD_OVERHEAD, REQUEST_TIMEOUT};
 use consensusctl_core::simulation::{CheckResult, Simulated};
 
 use super::World;
-use super::event::{AttemptResult, SimEvent, Step};
+use super::event::{AttemptResult, SimEvent, StageStep};
 use super::node::Replica;
 use crate::world::Workload;
 
@@ -23,29 +23,29 @@ const FULL_DISK_RETRY: u64 = 500_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Carries out a step of a running node.
-    pub(crate) fn step(&mut self, n: usize, step: Step<P, W>) -> CheckResult {
+    pub(crate) fn step(&mut self, n: usize, step: StageStep<P, W>) -> CheckResult {
         match step {
-            Step::Message { from, sent, message } => self.arrived(n, from, sent, message)?,
-            Step::FromClient(message) => self.on_client_message(n, message)?,
-            Step::Links => self.on_links_tick(n)?,
-            Step::Dial => self.dial_all(n, false)?,
-            Step::Core(event) => self.core(n, event)?,
-            Step::Timer(at) => self.on_timer(n, at)?,
-            Step::Wake => self.wake(n)?,
-            Step::LogWrite => self.log_write(n)?,
-            Step::LogSynced => self.log_synced(n)?,
-            Step::Prepare(preparation) => self.prepare(n, *preparation),
-            Step::Prepared(prepared) => {
+            StageStep::Message { from, sent, message } => self.arrived(n, from, sent, message)?,
+            StageStep::FromClient(message) => self.on_client_message(n, message)?,
+            StageStep::Links => self.on_links_tick(n)?,
+            StageStep::Dial => self.dial_all(n, false)?,
+            StageStep::Core(event) => self.core(n, event)?,
+            StageStep::Timer(at) => self.on_timer(n, at)?,
+            StageStep::Wake => self.wake(n)?,
+            StageStep::LogWrite => self.log_write(n)?,
+            StageStep::LogSynced => self.log_synced(n)?,
+            StageStep::Prepare(preparation) => self.prepare(n, *preparation),
+            StageStep::Prepared(prepared) => {
                 self.replica(n).log.prepared = Some(*prepared);
                 self.wake_log(n);
             }
-            Step::Retry => self.retry(n),
-            Step::ReadRecords(request) => self.read_records(n, request)?,
-            Step::Execute => self.execute(n)?,
-            Step::Executed => self.executed(n)?,
-            Step::Reply(ticket, reply) => self.reply(n, ticket, AttemptResult::Reply(reply)),
-            Step::SnapshotStore => self.snapshot_store(n)?,
-            Step::Task(task) => W::on_task(self, n, task)?,
+            StageStep::Retry => self.retry(n),
+            StageStep::ReadRecords(request) => self.read_records(n, request)?,
+            StageStep::Execute => self.execute(n)?,
+            StageStep::Executed => self.executed(n)?,
+            StageStep::Reply(ticket, reply) => self.reply(n, ticket, AttemptResult::Reply(reply)),
+            StageStep::SnapshotStore => self.snapshot_store(n)?,
+            StageStep::Task(task) => W::on_task(self, n, task)?,
         }
         Ok(())
     }
@@ -56,7 +56,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Passes work to the next stage, immediately or after a moment.
-    fn hand_over(&mut self, n: usize, step: Step<P, W>) {
+    fn hand_over(&mut self, n: usize, step: StageStep<P, W>) {
         let what = SimEvent::Node { node: n, incarnation: self.nodes[n].incarnation, step };
         if self.handover.chance(700) {
             self.queue.immediately(what);
@@ -67,7 +67,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    pub(crate) fn later(&mut self, n: usize, delay: u64, step: Step<P, W>) {
+    pub(crate) fn later(&mut self, n: usize, delay: u64, step: StageStep<P, W>) {
         let what = SimEvent::Node { node: n, incarnation: self.nodes[n].incarnation, step };
         self.queue.at(self.now + delay, what);
     }

@@ -6,7 +6,7 @@ use consensusctl_engine::{ExecutorWork, SnapshotResult, SnapshotWork};
 use consensusctl_telemetry::SnapshotFact;
 
 use super::FULL_DISK_RETRY;
-use crate::world::event::Step;
+use crate::world::event::StageStep;
 use crate::world::{Workload, World};
 
 /// The longest time for work of the snapshot store that reads or writes no piece, in microseconds.
@@ -23,7 +23,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !std::mem::replace(&mut replica.apply.snapshotting, true) {
             let longest = if replica.snapshot_store.is_next_quick() { QUICK } else { self.plan.piece_delay };
             let delay = self.handover.between(20, longest);
-            self.later(n, delay, Step::SnapshotStore);
+            self.later(n, delay, StageStep::SnapshotStore);
         }
     }
 
@@ -87,7 +87,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.give_executor(n, ExecutorWork::Replace { meta, state, repair });
             }
             SnapshotResult::Shrunk => {}
-            SnapshotResult::Full => self.later(n, FULL_DISK_RETRY, Step::Retry),
+            SnapshotResult::Full => self.later(n, FULL_DISK_RETRY, StageStep::Retry),
         }
         Ok(())
     }

@@ -38,32 +38,33 @@ pub struct Received<M> {
 
 /// Creates an inbox in which up to `messages` messages of each sender may wait.
 pub fn inbox<M: Message>(messages: usize) -> (InboxSender<M>, Inbox<M>) {
-    let state = State { queues: BTreeMap::new(), round_robin: VecDeque::new(), senders: 1, closed: false };
-    let shared = Arc::new(Shared { state: Mutex::new(state), arrived: Notify::new(), messages });
+    let state =
+        InboxState { queues: BTreeMap::new(), round_robin: VecDeque::new(), senders: 1, closed: false };
+    let shared = Arc::new(SharedInbox { state: Mutex::new(state), arrived: Notify::new(), messages });
     (InboxSender(Arc::clone(&shared)), Inbox(shared))
 }
 
 /// The sending half of an inbox. Cheap to clone; when the last clone is dropped, the inbox ends.
 #[derive(Debug)]
-pub struct InboxSender<M>(Arc<Shared<M>>);
+pub struct InboxSender<M>(Arc<SharedInbox<M>>);
 
 /// The receiving half of an inbox.
 #[derive(Debug)]
-pub struct Inbox<M>(Arc<Shared<M>>);
+pub struct Inbox<M>(Arc<SharedInbox<M>>);
 
 /// The receiving half of the inbox was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Closed;
 
 #[derive(Debug)]
-struct Shared<M> {
-    state: Mutex<State<M>>,
+struct SharedInbox<M> {
+    state: Mutex<InboxState<M>>,
     arrived: Notify,
     messages: usize,
 }
 
 #[derive(Debug)]
-struct State<M> {
+struct InboxState<M> {
     /// One queue for each sender so far. There are few, since all are members or clients with keys.
     queues: BTreeMap<NodeId, SenderQueue<M>>,
     /// The senders whose queue is not empty, in round-robin order.
@@ -88,8 +89,8 @@ impl<M> Default for SenderQueue<M> {
     }
 }
 
-impl<M> Shared<M> {
-    fn lock(&self) -> MutexGuard<'_, State<M>> {
+impl<M> SharedInbox<M> {
+    fn lock(&self) -> MutexGuard<'_, InboxState<M>> {
         self.state.lock().expect("no panic while the lock is held")
     }
 }
@@ -199,7 +200,7 @@ impl<M: Message> Inbox<M> {
     /// Takes the messages that have already arrived: up to `limit`, and up to `MAX_PER_SENDER` of each sender.
     pub fn take(&mut self, into: &mut Vec<Received<M>>, limit: usize) -> usize {
         let mut state = self.0.lock();
-        let State { queues, round_robin, .. } = &mut *state;
+        let InboxState { queues, round_robin, .. } = &mut *state;
         let mut taken: BTreeMap<NodeId, usize> = BTreeMap::new();
         let before = into.len();
         let mut passed = 0;

@@ -9,7 +9,7 @@ use consensusctl_core::Message;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use crate::transport::counters::Counters;
+use crate::transport::counters::TransportCounters;
 use crate::transport::endpoint::MAX_MESSAGE_BYTES;
 
 /// The limits of a queue whose receiver is connected but reads slowly or not at all. A single message may exceed the
@@ -33,7 +33,7 @@ const DISCONNECTED_BYTES: usize = 1024 * 1024;
 pub(crate) struct Queue<M> {
     inner: Arc<Mutex<Inner<M>>>,
     bounds: QueueLimits,
-    counters: Arc<Counters>,
+    counters: Arc<TransportCounters>,
 }
 
 struct Inner<M> {
@@ -49,7 +49,7 @@ struct Inner<M> {
 }
 
 impl<M: Message> Queue<M> {
-    pub(crate) fn new(counters: Arc<Counters>, bounds: QueueLimits) -> Self {
+    pub(crate) fn new(counters: Arc<TransportCounters>, bounds: QueueLimits) -> Self {
         let inner = Inner {
             messages: VecDeque::new(),
             bytes: 0,

@@ -7,10 +7,10 @@ use tonic::{Code, Status};
 
 use super::{PEER_QUEUE, Queue};
 use crate::transport::MAX_MESSAGE_BYTES;
-use crate::transport::counters::Counters;
+use crate::transport::counters::TransportCounters;
 
-fn queue() -> (Queue<ToyMessage>, Arc<Counters>) {
-    let counters = Arc::new(Counters::default());
+fn queue() -> (Queue<ToyMessage>, Arc<TransportCounters>) {
+    let counters = Arc::new(TransportCounters::default());
     (Queue::new(Arc::clone(&counters), PEER_QUEUE), counters)
 }
 
