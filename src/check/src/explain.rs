@@ -191,9 +191,13 @@ pub(crate) fn describe(operation: &Operation) -> String {
 
 /// Formats bytes for people: as text where possible, and shortened.
 pub(crate) fn show(bytes: &[u8]) -> String {
-    const SHOWN: usize = 40;
-    let text = bytes[..bytes.len().min(SHOWN)].escape_ascii().to_string();
-    if bytes.len() > SHOWN { format!("\"{text}…\" ({} bytes)", bytes.len()) } else { format!("\"{text}\"") }
+    const MAX_SHOWN_BYTES: usize = 40;
+    let text = bytes[..bytes.len().min(MAX_SHOWN_BYTES)].escape_ascii().to_string();
+    if bytes.len() > MAX_SHOWN_BYTES {
+        format!("\"{text}…\" ({} bytes)", bytes.len())
+    } else {
+        format!("\"{text}\"")
+    }
 }
 
 pub(crate) fn keys(key: &[u8], range_end: &[u8]) -> String {
@@ -299,7 +303,7 @@ pub(crate) fn response(response: &Response) -> String {
 }
 
 fn found(reply: &RangeResponse) -> String {
-    const SHOWN: usize = 4;
+    const MAX_SHOWN_KEYS: usize = 4;
     if reply.kvs.is_empty() {
         return if reply.count == 0 {
             "nothing".to_owned()
@@ -307,9 +311,9 @@ fn found(reply: &RangeResponse) -> String {
             counted(reply.count.unsigned_abs(), "key", "keys")
         };
     }
-    let mut shown: Vec<_> = reply.kvs.iter().take(SHOWN).map(key_value).collect();
-    if reply.kvs.len() > SHOWN {
-        shown.push(format!("and {} more", reply.kvs.len() - SHOWN));
+    let mut shown: Vec<_> = reply.kvs.iter().take(MAX_SHOWN_KEYS).map(key_value).collect();
+    if reply.kvs.len() > MAX_SHOWN_KEYS {
+        shown.push(format!("and {} more", reply.kvs.len() - MAX_SHOWN_KEYS));
     }
     shown.join(", ")
 }

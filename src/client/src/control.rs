@@ -24,7 +24,7 @@ use crate::{Download, Error};
 
 /// The default timeout of control calls. Nodes answer these calls without waiting for their disks or peers, except for
 /// a transfer of leadership.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The minimum timeout for a transfer of leadership, in which the leader waits for its successor to catch up and to be
 /// elected.
@@ -73,7 +73,7 @@ impl ControlClient {
     /// Creates a client of the node at `host:port`. Most calls need the certificate of the cluster's operator. Sends
     /// nothing yet. Must be called within a tokio runtime.
     pub fn new(address: &str, tls: Option<&ClientTls>) -> Result<Self, Error> {
-        Ok(Self { endpoint: Endpoint::new(address, tls)?, timeout: TIMEOUT })
+        Ok(Self { endpoint: Endpoint::new(address, tls)?, timeout: DEFAULT_TIMEOUT })
     }
 
     /// Sets the timeout of each call.

@@ -83,6 +83,8 @@ pub use etcd::node::{NodeClient, NodeWatch};
 pub use lock::HeldLock;
 pub use login::{hash_password, sign_token, unix_seconds};
 pub use options::{Consistency, Options, User};
-pub use quorum::{CheckpointStore, DEFAULT_RETRY, EquivocatingClient, QuorumConfig, VARIANT_A, VARIANT_B};
+pub use quorum::{
+    CheckpointStore, DEFAULT_RETRY_INTERVAL, EquivocatingClient, QuorumConfig, VARIANT_A, VARIANT_B,
+};
 pub use store::Client;
 pub use watch::{Watch, WatchEnd};

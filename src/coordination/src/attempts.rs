@@ -16,7 +16,7 @@ const BACKOFF: Backoff = Backoff { first: Duration::from_millis(10), limit: Dura
 
 /// The minimum time that must be left for a further attempt. A shorter attempt would end without an answer, and so make
 /// a clear outcome unknown.
-const ATTEMPT_MIN: Duration = Duration::from_millis(20);
+const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(20);
 
 /// When a call may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,7 +125,7 @@ impl Attempts {
         let rounds = self.failed.is_multiple_of(endpoints).then(|| self.failed / endpoints);
         let next = now + rounds.map_or(Duration::ZERO, |rounds| BACKOFF.delay(rounds as u32 - 1));
         let is_safe = self.retry != Retry::IfNotExecuted || !self.maybe_executed;
-        if is_safe && next + ATTEMPT_MIN <= self.deadline {
+        if is_safe && next + MIN_ATTEMPT_TIME <= self.deadline {
             AfterFailure::Again(next)
         } else if self.maybe_executed {
             AfterFailure::Unknown

@@ -21,7 +21,7 @@ use crate::{Attestation, KeptState};
 /// The first bytes of every backup file.
 const MAGIC: &[u8; 8] = b"CCTLCOPY";
 /// The version of the backup format.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// The bit in the format's field that stands for [`BackupOrigin::may_be_behind`]. A version that could not show this
 /// mark refuses the backup.
 const MAY_BE_BEHIND: u32 = 1 << 16;
@@ -82,7 +82,9 @@ pub enum BackupError {
     #[error("it is not a backup")]
     NotABackup,
     /// Another version of this program wrote the backup.
-    #[error("it has format {found}, but this version reads format {FORMAT}: use the version that wrote it")]
+    #[error(
+        "it has format {found}, but this version reads format {FORMAT_VERSION}: use the version that wrote it"
+    )]
     OtherFormat {
         /// The format of the backup.
         found: u32,
@@ -110,7 +112,7 @@ pub fn backup_parts<'a>(
     snapshot: &'a dyn Snapshot,
 ) -> impl Iterator<Item = Bytes> + use<'a> {
     let mut header = BytesMut::from(&MAGIC[..]);
-    header.put_u32_le(if origin.may_be_behind { FORMAT | MAY_BE_BEHIND } else { FORMAT });
+    header.put_u32_le(if origin.may_be_behind { FORMAT_VERSION | MAY_BE_BEHIND } else { FORMAT_VERSION });
     header.put_u64_le(origin.cluster_id);
     header.put_u64_le(snapshot.index().0);
     header.put_slice(&snapshot.digest().0);
@@ -177,7 +179,7 @@ impl<M: StateMachine> Backup<M> {
             return Err(BackupError::NotABackup);
         }
         let found = head.u32().map_err(damaged)?;
-        if found & !MAY_BE_BEHIND != FORMAT {
+        if found & !MAY_BE_BEHIND != FORMAT_VERSION {
             return Err(BackupError::OtherFormat { found });
         }
         let cluster_id = head.u64().map_err(damaged)?;

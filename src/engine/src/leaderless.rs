@@ -5,7 +5,7 @@ use std::time::Duration;
 use consensusctl_core::{NodeId, Time};
 
 /// How late a replica must be for a deadline to count as having been frozen.
-const FROZEN: Duration = Duration::from_millis(500);
+const FREEZE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The time without a leader. A follower notices a failure only after a timeout, so that time begins in retrospect, with
 /// the leader's last message.
@@ -26,7 +26,9 @@ impl Leaderless {
     /// Notices whether the replica was frozen. Must be called before each input. A replica that was frozen has had no
     /// leader, even if it is the leader.
     pub(crate) fn wake(&mut self, now: Time, deadline: impl FnOnce() -> Option<Time>) {
-        if now.since(self.settled) > FROZEN && deadline().is_some_and(|due| now.since(due) > FROZEN) {
+        if now.since(self.settled) > FREEZE_THRESHOLD
+            && deadline().is_some_and(|due| now.since(due) > FREEZE_THRESHOLD)
+        {
             self.leader = None;
         }
     }

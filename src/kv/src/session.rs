@@ -30,7 +30,7 @@ fn limits(&StoreConfig { session_window, session_reply_bytes, .. }: &StoreConfig
 }
 
 /// How many consecutive session ids share a section. A snapshot transfers a section as a whole.
-const SECTION: u64 = 64;
+const SESSIONS_PER_SECTION: u64 = 64;
 
 /// The user who opened a session; `None` if auth was not enabled.
 pub(crate) type Owner = Option<Digest>;
@@ -143,7 +143,7 @@ impl Sessions {
         }
         let mut sections: BTreeMap<u64, Hasher> = BTreeMap::new();
         for (id, session) in &self.table {
-            let number = id / SECTION;
+            let number = id / SESSIONS_PER_SECTION;
             let hasher = sections.remove(&number).unwrap_or_else(|| Hasher::new(Domain::SessionSection));
             let digest = session.digest.as_ref().expect("stale digests were computed above");
             sections.insert(number, hasher.digest(digest));
@@ -152,8 +152,8 @@ impl Sessions {
     }
 
     pub(crate) fn encode_section(&self, number: u64, buf: &mut BytesMut) {
-        let first = number * SECTION;
-        let sessions = || self.table.range(first..=first + (SECTION - 1));
+        let first = number * SESSIONS_PER_SECTION;
+        let sessions = || self.table.range(first..=first + (SESSIONS_PER_SECTION - 1));
         buf.put_u32_le(sessions().count() as u32);
         for (id, session) in sessions() {
             buf.put_u64_le(*id);
@@ -196,7 +196,7 @@ impl Sessions {
     pub(crate) fn weights(&self) -> BTreeMap<u64, usize> {
         let mut weights = BTreeMap::new();
         for (id, session) in &self.table {
-            *weights.entry(id / SECTION).or_default() += 64 + session.replies.weight();
+            *weights.entry(id / SESSIONS_PER_SECTION).or_default() += 64 + session.replies.weight();
         }
         weights
     }

@@ -18,7 +18,7 @@ use crate::measure::LoadState;
 use crate::{Caller, Load, MIN_WATCHED_BYTES};
 
 /// The number of kinds of objects.
-const KINDS: u64 = 20;
+const OBJECT_KINDS: u64 = 20;
 
 /// The number of objects in a page, as `kubectl` asks for.
 const PAGE_OBJECTS: i64 = 500;
@@ -31,7 +31,7 @@ const COMPACTION_INTERVAL: Duration = Duration::from_mins(3);
 
 /// The distance between two keys that are updated in a row. It is a prime above the number of keys, so the updates
 /// visit every key, and alternate between the kinds.
-const STRIDE: u128 = 2_147_483_647;
+const KEY_STRIDE: u128 = 2_147_483_647;
 
 /// The last revision of each object that the callers have seen, like the API server's cache.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl Objects {
 
     /// Updates the next object with a conditional write. If the object has changed, tries again with its new revision.
     pub(crate) async fn update(&self, caller: &Caller, number: u64, largest: Bytes) -> Result<(), Error> {
-        let key = (u128::from(number) * STRIDE % self.0.len() as u128) as u64;
+        let key = (u128::from(number) * KEY_STRIDE % self.0.len() as u128) as u64;
         let bytes = (largest.len() * (1 + key as usize % 8) / 8).max(MIN_WATCHED_BYTES.min(largest.len()));
         let put = PutRequest { key: name(key), value: largest.slice(..bytes), ..PutRequest::default() };
         let known = &self.0[key as usize];
@@ -64,7 +64,7 @@ impl Objects {
 
 /// The keys of one kind of object. Successive values of `number` select the kinds in turn.
 pub(crate) fn kind(number: u64, load: &Load) -> Range<u64> {
-    let kinds = KINDS.min(load.keys);
+    let kinds = OBJECT_KINDS.min(load.keys);
     let start = |kind| load.keys * kind / kinds;
     start(number % kinds)..start(number % kinds + 1)
 }

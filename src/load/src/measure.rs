@@ -29,7 +29,7 @@ const ERROR_PAUSE: Duration = Duration::from_millis(10);
 /// own length. A stall then counts as low throughput.
 const MAX_EXTENSION: Duration = Duration::from_secs(30);
 /// How many callers write the keys before a read benchmark: enough for large batches, but too few to overload a node.
-const FILLERS: usize = 64;
+const FILL_CALLERS: usize = 64;
 /// How many times a write is attempted while the keys are written before a measurement.
 const FILL_ATTEMPTS: usize = 20;
 
@@ -399,7 +399,7 @@ async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> 
         shared.next.store(growth::existing_keys(&callers[0], shared.load.keys).await?, Relaxed);
     }
     let mut filling = JoinSet::new();
-    for caller in callers.iter().cycle().take(FILLERS.min(shared.load.concurrency)) {
+    for caller in callers.iter().cycle().take(FILL_CALLERS.min(shared.load.concurrency)) {
         let caller = caller.clone();
         let shared = Arc::clone(shared);
         filling.spawn(async move {

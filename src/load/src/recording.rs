@@ -23,7 +23,7 @@ pub const MAX_HISTORY_BYTES: usize = 512 << 20;
 /// The memory that a recorded call takes besides its values, in bytes.
 const CALL_BYTES: usize = 768;
 /// How long the watch of the prefix may take to catch up after the load.
-const CATCH_UP: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often the key that marks the end is written while the watch catches up.
 const END_INTERVAL: Duration = Duration::from_millis(500);
@@ -157,7 +157,7 @@ impl PrefixWatch {
                 Ok(revisions) => return Ok(revisions),
                 Err(why) => why,
             },
-            _ = timeout(CATCH_UP, mark_end) => format!("it did not catch up within {} s", CATCH_UP.as_secs()),
+            _ = timeout(CATCH_UP_TIMEOUT, mark_end) => format!("it did not catch up within {} s", CATCH_UP_TIMEOUT.as_secs()),
         };
         Err(Error::Unreachable { message: format!("the history needs a watch of its keys: {why}") })
     }

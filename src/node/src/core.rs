@@ -41,7 +41,7 @@ const MAX_BATCH: usize = 1024;
 const MAX_RECORDED: usize = 2;
 
 /// The time between two samples of the counters, for the web UI's charts.
-const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many samples of the counters are kept: the ten minutes that the web UI's charts show.
 const MAX_SAMPLES: usize = 600;
 
@@ -167,7 +167,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     fn sample(&mut self) {
         let now = self.clock.now();
         let passed = now.since(self.sampled);
-        if passed < SAMPLE_EVERY {
+        if passed < SAMPLE_INTERVAL {
             return;
         }
         self.sampled = now;

@@ -14,7 +14,7 @@ use super::event::{Event, Fact};
 use super::raw_event::{RawEvent, Terms};
 
 /// How many events a node keeps: the last seconds under load, and minutes without. This takes about 2 MiB.
-const EVENTS: usize = 8192;
+const MAX_EVENTS: usize = 8192;
 
 /// The longest command whose text is kept, in bytes.
 const MAX_COMMAND_BYTES: usize = 512;
@@ -77,7 +77,7 @@ impl Recorder {
     /// Records the events of `node`. `started` gives one moment twice: by the monotonic clock, and in microseconds
     /// since the Unix epoch.
     pub fn new(node: NodeId, terms: Terms, started: (Instant, u64)) -> Self {
-        let new = ArrayQueue::new(EVENTS);
+        let new = ArrayQueue::new(MAX_EVENTS);
         Self(Some(Arc::new(Ring {
             node,
             terms,
@@ -144,7 +144,7 @@ impl Drained {
         let numbered = (self.next..).zip(new);
         self.events.extend(numbered);
         self.next = self.events.back().map_or(self.next, |(number, _)| self.next.max(number + 1));
-        while self.events.len() > EVENTS {
+        while self.events.len() > MAX_EVENTS {
             self.events.pop_front();
         }
     }
@@ -166,14 +166,14 @@ mod tests {
     fn the_newest_events_replace_the_oldest() {
         let recorder = recorder();
         let note = |number: usize| recorder.record(|| RawEvent::Executed(Index(number as u64)));
-        (0..EVENTS + 10).for_each(note);
+        (0..MAX_EVENTS + 10).for_each(note);
         let start = Position::default();
         let all = recorder.read(start, usize::MAX);
-        assert_eq!((all.events.len(), all.next.next, all.skipped), (EVENTS, EVENTS as u64 + 10, 10));
+        assert_eq!((all.events.len(), all.next.next, all.skipped), (MAX_EVENTS, MAX_EVENTS as u64 + 10, 10));
         assert_eq!(all.events[0].fact.slots(), Some((0, 10)));
         note(0);
         let new = recorder.read(all.next, usize::MAX);
-        assert_eq!((new.events.len(), new.next.next, new.skipped), (1, EVENTS as u64 + 11, 0));
+        assert_eq!((new.events.len(), new.next.next, new.skipped), (1, MAX_EVENTS as u64 + 11, 0));
         let again = recorder.read(start, 5);
         assert_eq!((again.events.len(), again.next), (5, new.next), "another reader gets them, too");
         let earlier = Position { run: 1, ..new.next };

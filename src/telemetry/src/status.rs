@@ -108,7 +108,7 @@ impl NodeStatus {
     /// [falsify](AttackKind::FALSE_STATUS) it.
     #[must_use]
     pub fn reported(mut self) -> Self {
-        const FAR: u64 = 1_000_000_000;
+        const EXAGGERATION: u64 = 1_000_000_000;
         let lies = |how: &Attack| {
             how.attack_kind == AttackKind::FALSE_STATUS.name && how.from_epoch <= self.replica.epoch
         };
@@ -124,7 +124,7 @@ impl NodeStatus {
             &mut replica.epoch,
             &mut members.index,
         ] {
-            *number = number.saturating_add(FAR);
+            *number = number.saturating_add(EXAGGERATION);
         }
         replica.role = Role::Leader;
         replica.leader = Some(self.id);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use consensusctl_client::ControlClient;
 use consensusctl_cluster::Access;
-use consensusctl_net::tls::{ClientTls, Issued, VALIDITY};
+use consensusctl_net::tls::{ClientTls, DEFAULT_VALIDITY, Issued};
 
 use crate::support::{Gateway, Lab, Mode, Node, eventually, is_installed};
 
@@ -152,7 +152,7 @@ fn the_ca_of_a_running_cluster_can_be_rotated() {
 fn a_supervisor_renews_certificates_long_before_they_expire() {
     let lab = Lab::up(1, Mode::InProcess);
     lab.run(&["keys", "renew", "--valid-for", "30days", "--host", "store.example.org"]).ok();
-    let half = VALIDITY.as_secs() / (2 * 24 * 60 * 60);
+    let half = DEFAULT_VALIDITY.as_secs() / (2 * 24 * 60 * 60);
     eventually("a renewal", || {
         lab.status()["nodes"][0]["certificate_days"].as_u64().filter(|days| *days > half)
     });

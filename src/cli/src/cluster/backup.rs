@@ -29,7 +29,7 @@ use crate::shell::parse::positive_duration;
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// How many states a save tries to download under BFT.
-const ATTEMPTS: usize = 5;
+const MAX_DOWNLOAD_ATTEMPTS: usize = 5;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -165,7 +165,7 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     let bar = context.out.byte_progress(0, "saving");
     let attempts = async {
         // Under BFT, replicas keep one state for each user, and another save may replace it before this one has begun.
-        for _ in 1..if connector.counts_votes() { ATTEMPTS } else { 1 } {
+        for _ in 1..if connector.counts_votes() { MAX_DOWNLOAD_ATTEMPTS } else { 1 } {
             match download(connector, timeout, &new.part, &bar).await? {
                 Ok(backup) => return Ok(backup),
                 Err(_) => tokio::time::sleep(Duration::from_millis(rand::random_range(0..500))).await,

@@ -336,9 +336,9 @@ fn confirm_wipe(context: &mut Context<'_>, dir: &ClusterDir) -> CliResult {
 
 async fn has_last_copy_in_memory(dir: &ClusterDir) -> bool {
     /// How long to wait for the cluster's status. A supervisor that does not answer must still be stopped.
-    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+    const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
     let status = async { SupervisedCluster::open(dir.clone()).await?.status(false).await };
-    matches!(tokio::time::timeout(TIMEOUT, status).await, Ok(Ok(status)) if status.last_copies().next().is_some())
+    matches!(tokio::time::timeout(STATUS_TIMEOUT, status).await, Ok(Ok(status)) if status.last_copies().next().is_some())
 }
 
 async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {

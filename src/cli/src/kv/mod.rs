@@ -300,9 +300,9 @@ impl KvArgs {
 
 /// The first keys with a prefix, and the number of the others, for people. A user may delete keys without reading them.
 async fn keys_with(connector: &Connector, timeout: Duration, prefix: &OsStr) -> Vec<String> {
-    const SHOWN: i64 = 10;
+    const MAX_SHOWN_KEYS: i64 = 10;
     let (key, range_end) = span(bytes(prefix.to_owned()), true);
-    let range = RangeRequest { key, range_end, limit: SHOWN, keys_only: true, ..Default::default() };
+    let range = RangeRequest { key, range_end, limit: MAX_SHOWN_KEYS, keys_only: true, ..Default::default() };
     let get = async |client: &Client| client.get(range, Consistency::Linearizable).await;
     let Ok(found) = once(connector, timeout, get).await else {
         return vec![format!("all keys that begin with `{}`", prefix.display())];

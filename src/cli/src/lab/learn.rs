@@ -13,7 +13,7 @@ use crate::shell::files;
 use crate::{CliError, CliResult, Context, Page, Span, Tone, interrupted};
 
 /// The width of paragraphs without a terminal.
-const COLUMNS: usize = 80;
+const DEFAULT_COLUMNS: usize = 80;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -111,7 +111,7 @@ async fn take(
     let mut printed = Ok(());
     let shown = lesson_run.run(step, |Ran { command, output, .. }| {
         let mut page = Page::default();
-        page.prose("\n", Tone::Plain, COLUMNS);
+        page.prose("\n", Tone::Plain, DEFAULT_COLUMNS);
         page.line(Span::new(&format!("$ {command}"), Tone::Faint));
         for line in output.trim_end().lines() {
             page.line(Span::plain(line));
@@ -159,7 +159,7 @@ async fn read_answer(context: &mut Context<'_>, question: &Question, right: &str
 }
 
 fn say(context: &mut Context<'_>, text: &str, tone: Tone) -> CliResult {
-    let columns = context.out.screen().map_or(COLUMNS, |(columns, _)| columns.min(100));
+    let columns = context.out.screen().map_or(DEFAULT_COLUMNS, |(columns, _)| columns.min(100));
     let mut page = Page::default();
     page.prose(text, tone, columns);
     context.out.page(&page)

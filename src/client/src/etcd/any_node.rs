@@ -35,7 +35,7 @@ use crate::watch::{SeenRevision, Watch, follow};
 use crate::watch_budget::WatchBudget;
 
 /// How long to look for the leader. Knowing the leader only saves time, so the search must be short.
-const LEADER_SEARCH: Duration = Duration::from_millis(300);
+const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A client of nodes that can each serve every request.
 ///
@@ -130,7 +130,7 @@ impl AnyNode {
     /// Looks for the leader for a short time. If that fails, calls still work, because every node can serve them.
     pub(crate) async fn look_for_leader(&self) {
         if self.nodes.endpoints().len() > 1 {
-            let _ = timeout(LEADER_SEARCH, self.find_leader()).await;
+            let _ = timeout(LEADER_SEARCH_TIMEOUT, self.find_leader()).await;
         }
     }
 

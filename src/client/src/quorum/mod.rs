@@ -67,7 +67,7 @@ const INBOX_CAPACITY: usize = 1024;
 
 /// The default time after which a request without enough replies is sent again, to all replicas. This is several times
 /// as long as ordering takes, and short compared to the time after which replicas replace an idle primary.
-pub const DEFAULT_RETRY: Duration = Duration::from_millis(300);
+pub const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The cluster and the identity of a client that compares the replicas' answers.
 #[derive(Clone, Debug)]

@@ -48,7 +48,7 @@ impl MemberEndpoints {
         let voters = self.now();
         let order = voters.preferred().clone();
         let (mut read, mut step) =
-            ReadAgreement::start(range, revision, &order, voters.votes, ReadSummary::SMALL);
+            ReadAgreement::start(range, revision, &order, voters.votes, ReadSummary::MAX_WHOLE_BYTES);
         let range = read.request().to_bytes();
         let nonce = rand::random();
         let mut answers = FuturesUnordered::new();
@@ -67,7 +67,7 @@ impl MemberEndpoints {
         let mut source = None;
         let mut slow = Vec::new();
         while let ReadStep::Ask(replicas, limit) = step {
-            source = replicas.first().copied().filter(|_| limit > ReadSummary::SMALL).or(source);
+            source = replicas.first().copied().filter(|_| limit > ReadSummary::MAX_WHOLE_BYTES).or(source);
             answers.extend(replicas.into_iter().map(|replica| ask(replica, limit)));
             let time_at = |rate| Duration::from_secs(limit as u64) / rate;
             let next = async {
@@ -90,7 +90,7 @@ impl MemberEndpoints {
         Some(reply)
     }
 
-    /// Asks a voter for its summary. If the request's limit is above `ReadSummary::SMALL`, the answer needs no signature,
+    /// Asks a voter for its summary. If the request's limit is above `ReadSummary::MAX_WHOLE_BYTES`, the answer needs no signature,
     /// because its digest is already agreed.
     async fn summarize(
         &self,
@@ -105,7 +105,7 @@ impl MemberEndpoints {
             SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING_BYTES);
         let SummarizeResponse { summary, signature } =
             client.summarize(size.mark(Request::new(request.clone()))).await.ok()?.into_inner();
-        if limit <= ReadSummary::SMALL {
+        if limit <= ReadSummary::MAX_WHOLE_BYTES {
             let statement = ReadSummary::statement(self.cluster_id, request.nonce, &request.range, &summary);
             voters.keys[replica]?.verify(&statement, &Signature::from_bytes(signature).ok()?).then_some(())?;
         }

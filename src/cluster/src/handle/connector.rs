@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_client::{Client, DEFAULT_RETRY, Error as ClientError, Options, QuorumConfig, User};
+use consensusctl_client::{
+    Client, DEFAULT_RETRY_INTERVAL, Error as ClientError, Options, QuorumConfig, User,
+};
 use consensusctl_core::{Keys, NodeId, SecretKey, TrustedCluster};
 use consensusctl_server::ApiSettings;
 use consensusctl_server::registry::{Connect, Entry};
@@ -186,7 +188,7 @@ impl Connector {
 /// The retry interval in the protocol's section, or else the default.
 fn retry_of(config: &ClusterConfig) -> Duration {
     let ms = config.options.get(RETRY_OPTION).and_then(toml::Value::as_integer);
-    ms.and_then(|ms| u64::try_from(ms).ok()).map_or(DEFAULT_RETRY, Duration::from_millis)
+    ms.and_then(|ms| u64::try_from(ms).ok()).map_or(DEFAULT_RETRY_INTERVAL, Duration::from_millis)
 }
 
 #[cfg(test)]
@@ -216,7 +218,7 @@ mod tests {
     #[test]
     fn the_retry_interval_of_clients_is_an_option_of_the_protocol() {
         let mut config = ClusterConfig::defaults(raft());
-        assert_eq!(retry_of(&config), DEFAULT_RETRY);
+        assert_eq!(retry_of(&config), DEFAULT_RETRY_INTERVAL);
         config.options.insert(RETRY_OPTION.to_owned(), toml::Value::Integer(70));
         assert_eq!(retry_of(&config), Duration::from_millis(70));
     }

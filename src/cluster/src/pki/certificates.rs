@@ -23,7 +23,9 @@ use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
-use consensusctl_net::tls::{CertificateAuthority, CredentialFiles, Credentials, Issued, REVOKED, VALIDITY};
+use consensusctl_net::tls::{
+    CertificateAuthority, CredentialFiles, Credentials, DEFAULT_VALIDITY, Issued, REVOKED,
+};
 use consensusctl_telemetry::NodeStatus;
 use consensusctl_wal::final_name;
 
@@ -56,7 +58,7 @@ pub struct CertificateTerms {
     pub hosts: Vec<String>,
     /// Whether a node keeps the names and addresses of its last certificate.
     pub keeps_hosts: bool,
-    /// For how long the certificates are valid, instead of [`VALIDITY`].
+    /// For how long the certificates are valid, instead of [`DEFAULT_VALIDITY`].
     pub validity: Option<Duration>,
 }
 
@@ -268,7 +270,7 @@ fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority>
             "run this where `cluster new` or `cluster up` has written the configuration and its keys",
         ));
     }
-    let ca = open_ca(&key_file)?.valid_for(terms.validity.unwrap_or(VALIDITY));
+    let ca = open_ca(&key_file)?.valid_for(terms.validity.unwrap_or(DEFAULT_VALIDITY));
     if next.exists() {
         return Ok(ca.trusting(open_ca(&next)?.certificate()));
     }

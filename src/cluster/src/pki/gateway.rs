@@ -11,7 +11,9 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use consensusctl_client::Client;
-use consensusctl_net::tls::{ClientTls, RELOAD, Revocations, ServerTls, Subjects, TrustPolicy, revoked_in};
+use consensusctl_net::tls::{
+    ClientTls, RELOAD_INTERVAL, Revocations, ServerTls, Subjects, TrustPolicy, revoked_in,
+};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -88,7 +90,7 @@ impl GatewayTls {
     ) -> Infallible {
         let mut last_problem = None;
         loop {
-            let _ = timeout(RELOAD, reported.changed()).await;
+            let _ = timeout(RELOAD_INTERVAL, reported.changed()).await;
             let mut revocations = reported.borrow().clone();
             if let (Some(revocations), Some(upstream)) = (&mut revocations, upstream) {
                 revocations.merge(&upstream.revocations().await);
@@ -161,6 +163,6 @@ async fn follow_nodes(
             tracing::warn!("too few nodes say which certificates are revoked");
         }
         was_answered = answer.is_some();
-        sleep(RELOAD).await;
+        sleep(RELOAD_INTERVAL).await;
     }
 }

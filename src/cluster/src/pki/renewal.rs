@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use consensusctl_client::Error as ClientError;
 use consensusctl_core::NodeId;
-use consensusctl_net::tls::{RELOAD, VALIDITY};
+use consensusctl_net::tls::{DEFAULT_VALIDITY, RELOAD_INTERVAL};
 use consensusctl_server::Handle;
 use consensusctl_telemetry::ConfigurationReport;
 use futures_util::future::join_all;
@@ -51,7 +51,7 @@ pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<Credentia
             });
             last = Some(files);
         }
-        sleep(RELOAD).await;
+        sleep(RELOAD_INTERVAL).await;
     }
 }
 
@@ -73,7 +73,7 @@ fn renew_if_due(dir: &ClusterDir) -> Result<()> {
     }
     let files = config.members.iter().map(|member| certificate_file(dir.path(), member.id));
     let mut all = files.chain([operator_file(dir.path())]).filter_map(|file| issued(&file));
-    if all.any(|certificate| certificate.time_left() < VALIDITY / 2) {
+    if all.any(|certificate| certificate.time_left() < DEFAULT_VALIDITY / 2) {
         certify(&config, dir.path(), &CertificateTerms { keeps_hosts: true, ..CertificateTerms::default() })?;
         tracing::info!("renewed the certificates");
     }

@@ -30,7 +30,7 @@ use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMark
 
 /// How long a handshake counts as recent: the time of a few probes. A process that is silent for longer has probably
 /// ended.
-pub(super) const RECENT: Duration = Duration::from_secs(3);
+pub(super) const PROCESS_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The domain separator for signatures of rollback markers.
 const DOMAIN: &[u8] = b"consensusctl anchor 1";
@@ -164,7 +164,7 @@ impl Handshake {
     }
 
     fn running(&self, peer: NodeId, now: Time) -> Option<&PeerProcess> {
-        self.processes.get(&peer).filter(|process| now < process.heard + RECENT)
+        self.processes.get(&peer).filter(|process| now < process.heard + PROCESS_SILENCE_TIMEOUT)
     }
 
     /// The message with which a node calls a peer. On a new connection, the node sends a greeting that `is_first`, and

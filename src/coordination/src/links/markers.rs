@@ -20,7 +20,7 @@ use super::handshake::{Handshake, HandshakeSetup};
 /// that floor. The maximum is twice as far. Such a node's incarnations then count up by one, and the cluster may not
 /// have seen the last ones before its host was lost. While the clock has always been right, an incarnation is the time
 /// of the start. The comparison of two processes relies on that.
-const UNSEEN: u64 = 30_000;
+const UNSEEN_INCARNATIONS: u64 = 30_000;
 
 /// What the core knows about committed slots, for the next incarnation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -97,7 +97,11 @@ impl Markers {
     /// turns out to be an older copy.
     pub fn inform<P: Protocol>(&self, config: EngineConfig<P>, new_id: DataId) -> EngineConfig<P> {
         let PeerMarkers { old_copy, floor, set_aside, committed, .. } = self.of_peers;
-        let unseen = if Some(config.started.0) < floor { UNSEEN + config.seed % UNSEEN } else { 0 };
+        let unseen = if Some(config.started.0) < floor {
+            UNSEEN_INCARNATIONS + config.seed % UNSEEN_INCARNATIONS
+        } else {
+            0
+        };
         let floor = floor.map(|seen| seen.saturating_add(unseen));
         let own = self.own.map(|marker| marker.incarnation);
         let floor = own.max(floor).unwrap_or_default().min(DataId::MAX_INCARNATION);

@@ -4,7 +4,7 @@ use consensusctl_core::{DataId, Lsn, NodeId, Scheme, SecretKey, Time};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker};
 
-use super::handshake::{Greeting, Handshake, HandshakeSetup, OLD_COPY, RECENT};
+use super::handshake::{Greeting, Handshake, HandshakeSetup, OLD_COPY, PROCESS_SILENCE_TIMEOUT};
 
 const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);
@@ -124,7 +124,7 @@ fn a_new_directory_needs_a_new_key() {
 
 #[test]
 fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
-    let later = Time::ZERO + RECENT;
+    let later = Time::ZERO + PROCESS_SILENCE_TIMEOUT;
     let told = |mut node: Handshake, mut witness: Handshake| {
         greet_in_vain(&node, &mut witness, later);
         assert!(greet(&mut node, &mut witness, later).is_err());
@@ -165,7 +165,7 @@ fn of_two_processes_the_younger_stays() {
     );
     assert!(older.verify(WITNESS, "b", &witness.greeting(NODE, now, false), now).is_err());
     assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");
-    assert_eq!(greet(&mut older, &mut witness, now + RECENT).unwrap_err(), OLD_COPY);
+    assert_eq!(greet(&mut older, &mut witness, now + PROCESS_SILENCE_TIMEOUT).unwrap_err(), OLD_COPY);
 }
 
 #[test]

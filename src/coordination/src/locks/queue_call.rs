@@ -240,7 +240,7 @@ impl QueueCall {
     pub fn abandon(self) -> Option<Withdrawal> {
         let created = self.created_here?;
         let request = self.if_unchanged(created, self.delete());
-        Some(Withdrawal { request, attempts_left: Withdrawal::ATTEMPTS })
+        Some(Withdrawal { request, attempts_left: Withdrawal::MAX_ATTEMPTS })
     }
 
     fn begin_writing(&mut self, existing: &KeyValue) -> QueueStage {
@@ -291,7 +291,7 @@ impl Withdrawal {
 
     /// The maximum number of attempts to delete the key. The attempts outlast the lease that a caller without a lease
     /// is given.
-    const ATTEMPTS: usize = 60;
+    const MAX_ATTEMPTS: usize = 60;
 }
 
 impl Iterator for Withdrawal {

@@ -34,7 +34,7 @@ pub enum ReadSummary {
 
 impl ReadSummary {
     /// The size limit for a result that a replica returns whole, in bytes, unless the client asks for more.
-    pub const SMALL: usize = 16 << 10;
+    pub const MAX_WHOLE_BYTES: usize = 16 << 10;
 
     /// The summary of a replica's reply, which is whole if it has at most `limit` bytes. The summary leaves out the
     /// current revision, which differs between replicas.

@@ -11,7 +11,7 @@ use crate::{Decode, DecodeError, Digest, Encode, Reader};
 
 /// How many consecutive numbers are hashed together. After a few executions, only the blocks at both ends of the window
 /// are hashed again, not up to a megabyte of replies.
-const BLOCK: u64 = 32;
+const REPLIES_PER_BLOCK: u64 = 32;
 
 /// The limits on how much a reply cache keeps.
 #[derive(Clone, Copy, Debug)]
@@ -67,13 +67,13 @@ impl ReplyCache {
         let reply = Some(reply).filter(|reply| reply.len() <= limits.reply_bytes);
         self.bytes += reply.as_ref().map_or(0, Bytes::len);
         self.kept.insert(number, reply);
-        self.hashed.remove(&(number / BLOCK));
+        self.hashed.remove(&(number / REPLIES_PER_BLOCK));
         while let Some((oldest, reply)) =
             self.kept.get_min().cloned().filter(|(oldest, _)| self.is_too_old(*oldest, limits))
         {
             self.bytes -= reply.map_or(0, |reply| reply.len());
             self.kept.remove(&oldest);
-            self.hashed.remove(&(oldest / BLOCK));
+            self.hashed.remove(&(oldest / REPLIES_PER_BLOCK));
         }
         while self.bytes > limits.total_bytes {
             self.forget_oldest_reply();
@@ -85,15 +85,15 @@ impl ReplyCache {
         let oldest = oldest.expect("`bytes` is the total size of the kept replies");
         let reply = self.kept.insert(oldest, None).flatten();
         self.bytes -= reply.map_or(0, |reply| reply.len());
-        self.hashed.remove(&(oldest / BLOCK));
+        self.hashed.remove(&(oldest / REPLIES_PER_BLOCK));
     }
 
     /// The digest of the numbers and replies. Hashes only the blocks that have changed since the last call.
     pub fn digest(&mut self) -> Digest {
         let mut hasher = Hasher::new(Domain::ReplyCache);
-        let mut next = self.kept.get_min().map(|(number, _)| number / BLOCK);
+        let mut next = self.kept.get_min().map(|(number, _)| number / REPLIES_PER_BLOCK);
         while let Some(block) = next {
-            let numbers = block * BLOCK..=block * BLOCK + (BLOCK - 1);
+            let numbers = block * REPLIES_PER_BLOCK..=block * REPLIES_PER_BLOCK + (REPLIES_PER_BLOCK - 1);
             let digest = self.hashed.entry(block).or_insert_with(|| {
                 let mut buf = BytesMut::new();
                 for (number, reply) in self.kept.range(numbers.clone()) {
@@ -104,7 +104,9 @@ impl ReplyCache {
             });
             hasher = hasher.u64(block).digest(digest);
             let after = numbers.end().checked_add(1);
-            next = after.and_then(|after| self.kept.range(after..).next()).map(|(number, _)| number / BLOCK);
+            next = after
+                .and_then(|after| self.kept.range(after..).next())
+                .map(|(number, _)| number / REPLIES_PER_BLOCK);
         }
         hasher.finish()
     }
@@ -162,7 +164,7 @@ mod tests {
             }
             let mut decoded = ReplyCache::from_bytes(replies.to_bytes()).unwrap();
             prop_assert_eq!(replies.digest(), decoded.digest());
-            let blocks = replies.kept.keys().map(|number| number / BLOCK).collect::<std::collections::BTreeSet<_>>();
+            let blocks = replies.kept.keys().map(|number| number / REPLIES_PER_BLOCK).collect::<std::collections::BTreeSet<_>>();
             prop_assert_eq!(replies.hashed.len(), blocks.len(), "digests of blocks that are gone are dropped");
 
             let (number, reply) = replies.kept.get_max().cloned().unwrap();

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{Decode, DecodeError, Digest, Encode, Index, MembershipChange, Proposal, Reader};
 
-const COMMAND: u8 = 0;
+const COMMAND_TAG: u8 = 0;
 
 /// A deterministic state machine that is small enough to be encoded for every snapshot and every checkpoint. Each
 /// simple state machine is also a [`StateMachine`]. [`Default`] is the state before the first command. A snapshot
@@ -69,7 +69,7 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
 fn decode_command<S: SimpleStateMachine>(bytes: &Bytes) -> Result<Option<S::Command>, UnknownCommand> {
     match bytes.first().copied() {
         None | Some(MembershipChange::COMMAND) => Ok(None),
-        Some(COMMAND) => S::Command::from_bytes(bytes.slice(1..)).map(Some).map_err(|_| UnknownCommand),
+        Some(COMMAND_TAG) => S::Command::from_bytes(bytes.slice(1..)).map(Some).map_err(|_| UnknownCommand),
         Some(_) => Err(UnknownCommand),
     }
 }
@@ -98,7 +98,7 @@ impl<S: SimpleStateMachine> StateMachine for S {
     const SNAPSHOT_FORMAT: u32 = 2;
 
     fn encode_command(command: &S::Command) -> Bytes {
-        [&[COMMAND], &command.to_bytes()[..]].concat().into()
+        [&[COMMAND_TAG], &command.to_bytes()[..]].concat().into()
     }
 
     fn check_command(bytes: &Bytes) -> Result<(), UnknownCommand> {

@@ -11,7 +11,7 @@
 
 /// The space that is kept free besides the next snapshot, in bytes. The log grows into this space until the alarm is
 /// raised, and between two early snapshots.
-const RESERVE: u64 = 64 << 20;
+const RESERVE_BYTES: u64 = 64 << 20;
 
 /// The divisor that limits the reserve to a fraction of the disk, so that a tiny disk stays usable.
 const RESERVE_PARTS: u64 = 6;
@@ -37,6 +37,6 @@ impl DiskSpace {
     }
 
     fn reserve(self) -> u64 {
-        RESERVE.min(self.total / RESERVE_PARTS)
+        RESERVE_BYTES.min(self.total / RESERVE_PARTS)
     }
 }

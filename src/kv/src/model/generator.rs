@@ -6,7 +6,7 @@ use bytes::Bytes;
 use consensusctl_core::simulation::Rng;
 use consensusctl_core::{NodeId, Scheme, SecretKey};
 
-use crate::mvcc::bucket::{BLOCK, HashPrefix};
+use crate::mvcc::bucket::{HISTORIES_PER_BLOCK, HashPrefix};
 use crate::{
     Access, Action, Alarm, AlarmKind, AlarmOp, AuthOp, CompactionRequest, Compare, CompareResult,
     CompareTarget, DeleteRangeRequest, KeyRange, LeaseOp, MAX_LEASE_TTL, Op, Password, Permission,
@@ -60,7 +60,7 @@ impl Generator {
         static KEYS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
             let keys = (0..u32::MAX).map(|number| format!("h{number:x}"));
             let colliding = keys.filter(|key| HashPrefix::of(key.as_bytes()).bucket() == 0);
-            colliding.take(2 * BLOCK + 8).map(Bytes::from).collect()
+            colliding.take(2 * HISTORIES_PER_BLOCK + 8).map(Bytes::from).collect()
         });
         &KEYS
     }

@@ -12,7 +12,7 @@ use crate::types::key::Key;
 
 /// How many histories of a bucket are hashed together. A snapshot transfers such a block as a whole, unless it is too
 /// large.
-pub(crate) const BLOCK: usize = 64;
+pub(crate) const HISTORIES_PER_BLOCK: usize = 64;
 
 /// The number of bits in a [`HashPrefix`] that follow the number of its bucket.
 const PLACE_BITS: u32 = 52;
@@ -111,8 +111,8 @@ impl Bucket {
     /// The digest of everything that precedes each block.
     pub(crate) fn before_blocks(&self) -> Vec<Digest> {
         // The digest after the last block is that of the bucket, and is not needed.
-        let blocks = self.slots.len().div_ceil(BLOCK);
-        let later = self.slots.chunks(BLOCK).scan(EMPTY, |before, block| {
+        let blocks = self.slots.len().div_ceil(HISTORIES_PER_BLOCK);
+        let later = self.slots.chunks(HISTORIES_PER_BLOCK).scan(EMPTY, |before, block| {
             *before = block_digest(before, chains(block));
             Some(*before)
         });
@@ -255,7 +255,7 @@ impl Bucket {
 /// attacker who can choose keys could otherwise forge a state with the same digest. Each block is chained to the ones
 /// before it, so that any block can be verified without the others.
 fn digest_of(slots: &[BucketSlot]) -> Digest {
-    slots.chunks(BLOCK).fold(EMPTY, |before, block| block_digest(&before, chains(block)))
+    slots.chunks(HISTORIES_PER_BLOCK).fold(EMPTY, |before, block| block_digest(&before, chains(block)))
 }
 
 fn chains(slots: &[BucketSlot]) -> impl Iterator<Item = &Digest> {

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use consensusctl_core::probe;
 use imbl::OrdMap;
 
-use super::leaf::{IndexEntry, LEAF, Leaf, Positions};
+use super::leaf::{IndexEntry, Leaf, MAX_LEAF_KEYS, Positions};
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
 
@@ -137,7 +137,7 @@ impl FromIterator<(IndexEntry, bool)> for KeyIndex {
     /// Builds the index from entries that are in order. The flag of each entry says whether its key exists.
     fn from_iter<I: IntoIterator<Item = (IndexEntry, bool)>>(entries: I) -> Self {
         let mut entries = entries.into_iter();
-        let leaves = std::iter::repeat_with(|| entries.by_ref().take(LEAF / 2).collect::<Leaf>());
+        let leaves = std::iter::repeat_with(|| entries.by_ref().take(MAX_LEAF_KEYS / 2).collect::<Leaf>());
         let leaves = leaves.take_while(|leaf| !leaf.is_empty());
         Self { leaves: leaves.map(|leaf| (Key::clone(leaf.first()), leaf)).collect() }
     }
@@ -154,7 +154,7 @@ mod tests {
     use crate::types::interval::Interval;
 
     /// A number of keys that fills several leaves.
-    const KEYS: u16 = 2 * LEAF as u16;
+    const KEYS: u16 = 2 * MAX_LEAF_KEYS as u16;
 
     fn key(number: u16) -> Key {
         Key::from(&number.to_be_bytes()[..])

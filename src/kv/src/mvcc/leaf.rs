@@ -15,7 +15,7 @@ use crate::types::key::Key;
 pub(crate) type Positions = u128;
 
 /// The number of keys at which a leaf is split. A write that creates a key copies a leaf if it is shared with a clone.
-pub(crate) const LEAF: usize = Positions::BITS as usize;
+pub(crate) const MAX_LEAF_KEYS: usize = Positions::BITS as usize;
 
 /// By how many entries a leaf grows. Doubling would leave much of the index's memory unused.
 const GROWTH_ENTRIES: usize = 16;
@@ -30,7 +30,7 @@ pub(crate) struct IndexEntry {
     pub(crate) lease: i64,
 }
 
-/// Fewer than [`LEAF`] keys, in order.
+/// Fewer than [`MAX_LEAF_KEYS`] keys, in order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leaf {
     entries: Arc<Vec<IndexEntry>>,
@@ -118,14 +118,16 @@ impl Leaf {
             self.existing = self.existing & below(at) | (self.existing & !below(at)) << 1;
         }
         self.existing |= 1 << at;
-        if entries.len() < LEAF {
+        if entries.len() < MAX_LEAF_KEYS {
             return None;
         }
-        let upper =
-            Self { entries: Arc::new(entries.split_off(LEAF / 2)), existing: self.existing >> (LEAF / 2) };
+        let upper = Self {
+            entries: Arc::new(entries.split_off(MAX_LEAF_KEYS / 2)),
+            existing: self.existing >> (MAX_LEAF_KEYS / 2),
+        };
         // A new allocation, because allocators do not move one that shrinks only by half.
-        *entries = entries.drain(..LEAF / 2).collect();
-        self.existing &= below(LEAF / 2);
+        *entries = entries.drain(..MAX_LEAF_KEYS / 2).collect();
+        self.existing &= below(MAX_LEAF_KEYS / 2);
         Some(upper)
     }
 

@@ -31,7 +31,7 @@ pub const MIN_LEASE_TTL: i64 = 2;
 pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 
 /// How many sections the leases form. A lease's id determines its section, which is hashed and transferred as a whole.
-const SECTIONS: u64 = 64;
+const SECTION_COUNT: u64 = 64;
 
 /// The size of an encoded lease, in bytes.
 const LEASE_BYTES: usize = 41;
@@ -349,7 +349,7 @@ impl Leases {
 pub(crate) struct LeaseSection(Vec<(i64, LeaseState)>);
 
 fn section_of(id: i64) -> u64 {
-    id as u64 % SECTIONS
+    id as u64 % SECTION_COUNT
 }
 
 impl LeaseState {

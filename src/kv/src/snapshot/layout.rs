@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::machine::{MAX_PIECE_BYTES, TablePartId};
 use consensusctl_core::{Decode, Digest, Encode, Reader, State, probe, put_bytes};
 
-use crate::mvcc::bucket::{BLOCK, Bucket, BucketSlot, HashPrefix};
+use crate::mvcc::bucket::{Bucket, BucketSlot, HISTORIES_PER_BLOCK, HashPrefix};
 use crate::mvcc::history::History;
 use crate::mvcc::version::Version;
 use crate::store::Store;
@@ -80,7 +80,7 @@ enum Fragment {
 }
 
 /// What an abridged piece begins with, in place of the number of its nodes.
-const ABRIDGED: u32 = 0;
+const ABRIDGED_MARKER: u32 = 0;
 
 impl Layout {
     /// Splits a store into pieces of about `bytes`. A piece is larger only if it contains a single version or part that
@@ -141,14 +141,14 @@ impl Layout {
         }
         fragments.push(Fragment::Literal(literal.freeze()));
         probe!(Bft, "a piece leaves out buckets that its receiver has");
-        Some((ABRIDGED, fragments).to_bytes())
+        Some((ABRIDGED_MARKER, fragments).to_bytes())
     }
 
     /// Undoes [`abridge`](Self::abridge) with the buckets of `store`. Returns `None` if the piece is not abridged, or is
     /// invalid.
     pub(crate) fn complete(&self, store: &State<Store>, piece: Bytes) -> Option<Bytes> {
         let mut reader = Reader::new(piece);
-        reader.u32().ok().filter(|first| *first == ABRIDGED)?;
+        reader.u32().ok().filter(|first| *first == ABRIDGED_MARKER)?;
         let fragments = reader.list().ok()?;
         let mut buf = BytesMut::new();
         reader.finish().ok()?;
@@ -191,8 +191,8 @@ impl LayoutBuilder {
     fn add_bucket(&mut self, number: u32, bucket: &Bucket) {
         for (block, before) in bucket.before_blocks().into_iter().enumerate().rev() {
             probe!("a bucket has several blocks", if block > 0);
-            let first = block * BLOCK;
-            let slots = first..bucket.slots().len().min(first + BLOCK);
+            let first = block * HISTORIES_PER_BLOCK;
+            let slots = first..bucket.slots().len().min(first + HISTORIES_PER_BLOCK);
             let content = &bucket.slots()[slots.clone()];
             let weight = 40 + content.iter().map(|slot| slot.history.weight()).sum::<usize>();
             let place = SlotRange { bucket: number, slots: slots.clone() };

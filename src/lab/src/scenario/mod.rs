@@ -40,7 +40,7 @@ pub use report::{ScenarioReport, TestResult};
 pub use run::{RunError, TestSetup, run};
 
 /// How often a condition is polled: often enough to see most leaders, but too rarely to be a load.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a step.
 type StepResult = Result<(), Failure>;

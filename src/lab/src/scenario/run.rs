@@ -16,13 +16,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::load::{Journal, ScenarioClients};
 use super::{
-    Diagnostics, Harness, POLL, STEP_TIMEOUT, ScenarioReport, StepResult, Subject, TestResult, foreign, own,
+    Diagnostics, Harness, POLL_INTERVAL, STEP_TIMEOUT, ScenarioReport, StepResult, Subject, TestResult,
+    foreign, own,
 };
 
 /// How long the checker may search for a verdict.
 const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
 /// How often the cluster is looked at while a script only waits for writes.
-const IDLE_POLL: Duration = Duration::from_millis(500);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest that an action may take: a few of them wait several times.
 const ACTION_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(5);
 
@@ -254,8 +255,10 @@ impl ScenarioRun<'_> {
                 // The final state of such a store need not be right.
                 (Next::Done, _) if !self.scenario.expect.linearizable => return Ok(()),
                 (Next::Done, _) => return harness.finish(clients).await,
-                (Next::Wait, None) => sleep(POLL).await,
-                (Next::Wait, Some(total)) => drop(timeout(IDLE_POLL, journal.wait_for_writes(total)).await),
+                (Next::Wait, None) => sleep(POLL_INTERVAL).await,
+                (Next::Wait, Some(total)) => {
+                    drop(timeout(IDLE_POLL_INTERVAL, journal.wait_for_writes(total)).await)
+                }
                 (Next::Do(action), _) => {
                     let done = timeout(ACTION_TIMEOUT, perform(action, harness, clients)).await;
                     done.map_err(|_| {

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::commands::UiCommand;
 
 /// How long a read or write may take.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Requests that the supervisor does not know.
 #[derive(Deserialize)]
@@ -126,7 +126,7 @@ pub(super) async fn client(cluster: &mut Cluster, node: NodeId) -> Result<consen
     let node = status.node(node).ok_or_else(|| Error::usage("there is no such node"))?;
     let connector = Connector::to_any_node(vec![node.client_address().to_owned()], cluster.access().clone());
     connector
-        .connect(Options { timeout: TIMEOUT, sessions: false, ..Options::default() })
+        .connect(Options { timeout: REQUEST_TIMEOUT, sessions: false, ..Options::default() })
         .await
         .map_err(failed)
 }

@@ -22,7 +22,7 @@ use super::respond::respond;
 use crate::lessons::{Lesson, LessonRun, LessonStep, built_in, judge};
 
 /// How often an empty line is sent. Writing it reveals a connection that is gone.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lessons in progress, by id. Ids are not reused, so a tab cannot reach the successor of its lesson.
 #[derive(Clone, Debug, Default)]
@@ -96,7 +96,7 @@ pub(super) async fn begin(
     };
     let keep_alives = stream::unfold(run, |run| async {
         let run = run?;
-        tokio::time::sleep(KEEP_ALIVE).await;
+        tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
         Some((String::new(), Some(run)))
     });
     let lines = stream::iter([first.to_string()]).chain(keep_alives);

@@ -43,7 +43,7 @@ const BUSY_INTERVALS: u32 = 5;
 const SAMPLE_MESSAGES: usize = 40;
 
 /// The number of intervals between two samples of a busy cluster's messages.
-const SAMPLE_EVERY: u64 = 25;
+const INTERVALS_PER_SAMPLE: u64 = 25;
 
 /// The most events in one message. A browser needs several times the size of a message to read it.
 const MESSAGE_EVENTS: usize = 250;
@@ -142,7 +142,7 @@ impl Live {
             (0, 0)
         };
         let is_sampled = self.busy >= BUSY_INTERVALS || self.burst.max(notable.len()) > MAX_BURST;
-        let kept = if self.ticks.is_multiple_of(SAMPLE_EVERY) || self.busy < BUSY_INTERVALS {
+        let kept = if self.ticks.is_multiple_of(INTERVALS_PER_SAMPLE) || self.busy < BUSY_INTERVALS {
             SAMPLE_MESSAGES
         } else {
             0

@@ -15,7 +15,7 @@ use procfs_core::net::TcpNetEntry;
 use tokio::net::{TcpListener, TcpStream};
 
 /// How many times to look for a connection. A listing can skip a socket while others come and go.
-const ATTEMPTS: usize = 3;
+const MAX_LOOKUPS: usize = 3;
 
 /// The other end of a connection to the web UI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl PeerUser {
             }
         };
         // After a reset, the owner that was found may be that of a new connection from the same port.
-        let owner = (0..ATTEMPTS).find_map(look_up).filter(|_| stream.peer_addr().is_ok());
+        let owner = (0..MAX_LOOKUPS).find_map(look_up).filter(|_| stream.peer_addr().is_ok());
         Self { is_this_user: owner.is_some_and(|user| user == me || user.is_root()) }
     }
 }

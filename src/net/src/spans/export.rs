@@ -18,7 +18,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 use crate::log_throttle::RepeatedWarning;
 
 /// How long a process that stops waits for the collector to take its last spans.
-const LAST_EXPORT: Duration = Duration::from_millis(500);
+const LAST_EXPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long an export may take, unless the environment says otherwise. This is OTLP's default.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,7 +68,7 @@ impl SpanExport {
 impl Drop for SpanExport {
     fn drop(&mut self) {
         // If the collector does not answer, the last spans are lost.
-        let _ = self.provider.shutdown_with_timeout(LAST_EXPORT);
+        let _ = self.provider.shutdown_with_timeout(LAST_EXPORT_TIMEOUT);
     }
 }
 

@@ -25,7 +25,7 @@ use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate, X509V
 use super::{InvalidCredentials, Issued, Revocations};
 
 /// The longest time between two checks of an open connection's certificate. The wall clock can jump.
-pub(super) const RECHECK: Duration = Duration::from_mins(10);
+pub(super) const MAX_RECHECK_INTERVAL: Duration = Duration::from_mins(10);
 
 /// What a certificate is used for.
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +67,7 @@ impl Authorities {
     pub(super) fn recheck_in(&self, chain: &[CertificateDer<'_>]) -> Duration {
         let presented: Vec<_> = chain.iter().filter_map(Issued::parse).collect();
         let times_left = presented.iter().chain(&self.issued).map(Issued::time_left);
-        times_left.filter(|left| !left.is_zero()).fold(RECHECK, Ord::min)
+        times_left.filter(|left| !left.is_zero()).fold(MAX_RECHECK_INTERVAL, Ord::min)
     }
 
     /// Checks that one of these CAs vouches for the first certificate of a chain.

@@ -17,7 +17,7 @@ use time::OffsetDateTime;
 use super::Issued;
 
 /// The default validity of certificates: five years. The CA's own certificate does not expire.
-pub const VALIDITY: Duration = Duration::from_hours(5 * 365 * 24);
+pub const DEFAULT_VALIDITY: Duration = Duration::from_hours(5 * 365 * 24);
 
 /// How the common name of a CA begins.
 const NAME: &str = "consensusctl authority";
@@ -63,7 +63,7 @@ impl CertificateAuthority {
             issuer: Issuer::new(params, key),
             trusted: certificate.clone(),
             certificate,
-            validity: VALIDITY,
+            validity: DEFAULT_VALIDITY,
         })
     }
 

@@ -29,7 +29,7 @@ use super::revocations::Scope;
 use super::{CrlFile, Issued, Revocations, is_due, revoked_in};
 
 /// How often nodes, gateways and clients read their TLS files.
-pub const RELOAD: Duration = Duration::from_secs(1);
+pub const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The contents of a client's TLS files.
 #[derive(Clone, PartialEq, Eq)]
@@ -166,7 +166,7 @@ impl ClientTls {
     /// Completes when the chain of a server is no longer accepted, with the reason.
     async fn distrusted(self, chain: Vec<CertificateDer<'static>>) -> rustls::Error {
         // The handshake has just checked it, and most connections end sooner.
-        sleep(RELOAD).await;
+        sleep(RELOAD_INTERVAL).await;
         loop {
             let settings = self.current().await;
             let recheck_at = Instant::now() + settings.authorities.recheck_in(&chain);
@@ -174,7 +174,7 @@ impl ClientTls {
                 return error;
             }
             while Instant::now() < recheck_at && Arc::ptr_eq(&settings, &self.current().await) {
-                sleep(RELOAD).await;
+                sleep(RELOAD_INTERVAL).await;
             }
         }
     }
@@ -201,7 +201,7 @@ impl ClientTls {
 impl LoadedFiles {
     /// Whether the caller should read the files now.
     fn begin_reload(&mut self) -> bool {
-        let is_due = self.read_at.elapsed() >= RELOAD;
+        let is_due = self.read_at.elapsed() >= RELOAD_INTERVAL;
         if is_due {
             self.read_at = Instant::now();
         }

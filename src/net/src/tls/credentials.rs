@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 use zeroize::Zeroizing;
 
-use super::authorities::RECHECK;
+use super::authorities::MAX_RECHECK_INTERVAL;
 use super::peer::PeerVerifier;
 use super::problem::describe;
 use super::trust::{Certified, Roles, Trust};
@@ -237,7 +237,8 @@ impl Admitted {
     /// key could simply stay connected.
     pub(super) async fn distrusted(mut self) {
         loop {
-            let next = self.tls.trust().map_or(RECHECK, |trust| trust.all.recheck_in(&self.chain));
+            let next =
+                self.tls.trust().map_or(MAX_RECHECK_INTERVAL, |trust| trust.all.recheck_in(&self.chain));
             let _ = timeout(next, self.changes.changed()).await;
             if self.tls.identify(&self.chain, self.roles).as_ref() != Ok(&self.holder) {
                 return;

@@ -33,9 +33,9 @@ mod revocations;
 mod trust;
 
 pub use accept::{PeerIdentity, ServerStream, accept};
-pub use ca::{CertificateAuthority, VALIDITY};
+pub use ca::{CertificateAuthority, DEFAULT_VALIDITY};
 pub(crate) use client::ClientStream;
-pub use client::{ClientFiles, ClientTls, RELOAD};
+pub use client::{ClientFiles, ClientTls, RELOAD_INTERVAL};
 pub use client_policy::ClientPolicy;
 pub(crate) use credentials::HANDSHAKE_TIMEOUT;
 pub use credentials::{CredentialFiles, Credentials, InvalidCredentials, ServerTls, keeping_revocations};

@@ -36,7 +36,7 @@ use crate::messages::{ApplyProgress, QuietProgress, ToApply, ToLog, ToQueries, T
 use crate::reply::{NodeReply, Responder};
 
 /// How long to wait before trying a full disk again. Only background work waits for this, not clients' writes.
-const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often an idle node tests its disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -200,7 +200,7 @@ pub(crate) fn run_segments<P: Protocol>(
             Some(ToSegments::Prepare(preparation)) => {
                 let prepared = preparation.run();
                 if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
-                    retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
+                    retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY_INTERVAL);
                 }
                 let _ = log.send(ToLog::Prepared(prepared));
             }
@@ -445,7 +445,7 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
             report_snapshot(context, result, apply);
         }
         if snapshot_store.wants_retry() {
-            retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
+            retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY_INTERVAL);
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::message::REQUEST_BYTES;
 const MAX_RETRY_FACTOR: u32 = 8;
 
 /// The number of latencies whose median the retry timer follows.
-const SAMPLES: usize = 5;
+const LATENCY_SAMPLES: usize = 5;
 
 /// The largest window, in bytes. The smallest has room for one request.
 const MAX_WINDOW: usize = 16 * REQUEST_BYTES;
@@ -38,7 +38,7 @@ pub(super) struct Congestion {
 
 impl Congestion {
     pub(super) fn new(retry: Duration) -> Self {
-        let latencies = [Duration::ZERO; SAMPLES].into();
+        let latencies = [Duration::ZERO; LATENCY_SAMPLES].into();
         Self { retry, latencies, window: 4 * REQUEST_BYTES, outstanding: 0, retried: (Time::ZERO, 0) }
     }
 
@@ -68,8 +68,8 @@ impl Congestion {
 
     /// How long to wait for a request that was already sent again `retries` times.
     pub(super) fn timer(&self, retries: u32) -> Duration {
-        let mut latencies: [Duration; SAMPLES] = std::array::from_fn(|at| self.latencies[at]);
-        let (_, median, _) = latencies.select_nth_unstable(SAMPLES / 2);
+        let mut latencies: [Duration; LATENCY_SAMPLES] = std::array::from_fn(|at| self.latencies[at]);
+        let (_, median, _) = latencies.select_nth_unstable(LATENCY_SAMPLES / 2);
         let first = self.retry.max(median.saturating_mul(2));
         Backoff { first, limit: self.retry.saturating_mul(MAX_RETRY_FACTOR) }.delay(retries)
     }

@@ -29,11 +29,11 @@ const REFUSALS_AT_ONCE: usize = PIECES_AT_ONCE as usize;
 const HEARD_INTERVALS: u32 = 5;
 /// The number of slots by which a replica may seem to be behind without lacking anything. About as many slots are
 /// executed under full load while a STATUS is in transit.
-const BEHIND: u64 = 8;
+const LAG_THRESHOLD: u64 = 8;
 /// The number of status intervals without a message after which a peer counts as absent.
 const AWAY_INTERVALS: u32 = 3;
 /// How long a peer may be catching up after an absence.
-pub(crate) const CATCHING_UP: Duration = Duration::from_secs(3);
+pub(crate) const CATCH_UP_PERIOD: Duration = Duration::from_secs(3);
 
 /// The least number of bytes that may be written, however small the state, before a state that a peer is fetching is
 /// dropped together with the slots after it. The peer then fetches a newer state.
@@ -199,7 +199,7 @@ impl Peers {
     /// Whether a replica has returned recently, so that it may send a lot and vote late.
     pub(crate) fn is_catching_up(&self, id: NodeId, now: Time) -> bool {
         let returned = self.others.get(&id).and_then(|peer| peer.returned);
-        returned.is_some_and(|returned| now.since(returned) < CATCHING_UP)
+        returned.is_some_and(|returned| now.since(returned) < CATCH_UP_PERIOD)
     }
 
     /// The last slot that f + 1 others have reported as committed. One of these replicas is honest, so this replica can
@@ -214,7 +214,7 @@ impl Peers {
 
     /// Whether this replica is so far behind that the others send it what it lacks.
     pub(crate) fn is_behind(&self, executed: Sequence, ctx: &Context) -> bool {
-        self.settled(ctx).0 > executed.0 + BEHIND
+        self.settled(ctx).0 > executed.0 + LAG_THRESHOLD
     }
 
     /// The replicas that are catching up.
@@ -226,7 +226,7 @@ impl Peers {
     /// fetches, but the data that a state holds in memory is at most what has overwritten it.
     pub(crate) fn fetching(&self, ctx: &Context) -> BTreeSet<Sequence> {
         let most = KEPT_BYTES.max(ctx.disk.snapshot_size.0 / 2);
-        let heard = self.others.iter().filter(|(id, _)| self.heard_within(**id, CATCHING_UP, ctx));
+        let heard = self.others.iter().filter(|(id, _)| self.heard_within(**id, CATCH_UP_PERIOD, ctx));
         let fetching = heard.filter_map(|(_, peer)| Some(peer.status?.fetching));
         let is_recent =
             |state: &Sequence| ctx.disk.archive.bytes_since(*state).is_some_and(|bytes| bytes <= most);
@@ -239,7 +239,7 @@ impl Peers {
         let size = ctx.disk.snapshot_size;
         let needed = |(id, peer): (&NodeId, &PeerState)| {
             let needed = peer.status.map(|status| status.committed.max(status.fetching))?;
-            let is_catching_up = peer.catches_up && self.heard_within(*id, CATCHING_UP, ctx);
+            let is_catching_up = peer.catches_up && self.heard_within(*id, CATCH_UP_PERIOD, ctx);
             let most = if is_catching_up {
                 size.most_missed_after_snapshot().max(KEPT_BYTES)
             } else {
@@ -279,7 +279,7 @@ impl Peers {
         // it has committed nothing since its last STATUS, or is further behind than the slots that are in flight or
         // were executed in the meantime.
         let is_stuck = before.is_none_or(|before| before.committed == status.committed)
-            || status.committed.0 + ctx.options.max_in_flight.max(BEHIND) < executed.0;
+            || status.committed.0 + ctx.options.max_in_flight.max(LAG_THRESHOLD) < executed.0;
         let slots = if is_stuck { peer.slot_limit.next(status.committed, executed).min(most) } else { 0 };
         peer.sent = is_stuck.then_some(Sequence(status.committed.0 + slots as u64));
         Some(Help { slots, everything })

@@ -50,11 +50,11 @@ pub enum LinkEffect {
 }
 
 /// The share that means all messages, in thousandths.
-const ALL: u16 = 1000;
+const ALL_PER_MILLE: u16 = 1000;
 
 impl LinkEffect {
     /// No message arrives.
-    pub const CUT: Self = Self::Lose(ALL);
+    pub const CUT: Self = Self::Lose(ALL_PER_MILLE);
 }
 
 impl LinkFault {

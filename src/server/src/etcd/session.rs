@@ -87,7 +87,7 @@ impl SessionService for SessionHandler {
         } else {
             summarize.await
         };
-        let is_small = limit <= ReadSummary::SMALL as u64;
+        let is_small = limit <= ReadSummary::MAX_WHOLE_BYTES as u64;
         let signature = if is_small { signer.sign(nonce, &range, &summary) } else { None };
         Ok(Response::new(SummarizeResponse { summary, signature: signature.unwrap_or_default() }))
     }

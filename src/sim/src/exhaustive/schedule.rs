@@ -11,7 +11,7 @@ use super::cases::{Case, Choice, TWIN};
 use super::cluster::{NodeAction, Place};
 
 /// The largest number of places in a case.
-const PLACES: usize = TWIN + 1;
+const MAX_PLACES: usize = TWIN + 1;
 
 /// The cause of a node's step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,7 +31,7 @@ pub(super) type EnabledStep = (Place, Stimulus);
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct ClusterState {
     /// The fingerprint of each node.
-    pub(super) nodes: [u64; PLACES],
+    pub(super) nodes: [u64; MAX_PLACES],
     /// What was committed when the last read began.
     pub(super) read_floor: Index,
     /// The messages and syncs that are under way, in the order of the plain schedule.
@@ -149,7 +149,7 @@ impl ClusterState {
     fn enqueue(&mut self, step: EnabledStep) {
         let link = |(to, stimulus): EnabledStep| match stimulus {
             Stimulus::Message { from, .. } => (to, from),
-            Stimulus::Action(_) => (to, PLACES),
+            Stimulus::Action(_) => (to, MAX_PLACES),
         };
         self.queue.insert(self.queue.partition_point(|other| link(*other) <= link(step)), step);
     }

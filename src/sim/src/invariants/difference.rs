@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 /// The longest text of a value, in characters.
-const SHOWN: usize = 80;
+const MAX_SHOWN_CHARS: usize = 80;
 
 /// Describes the first field that differs, such as `Ok.Range.kvs[2].version is 3, but should be 4`. Works on the
 /// values' `Debug` output, which has one field on each line.
@@ -65,7 +65,9 @@ fn value<'a>(line: &'a str, rest: impl Iterator<Item = &'a str>) -> String {
     let lines: Vec<_> = [field(line).map_or(line, |(_, value)| value)].into_iter().chain(inner).collect();
     let text = lines.join(" ").replace("( ", "(").replace(", )", ")").replace(", }", " }");
     let text = text.trim_end_matches(',');
-    text.char_indices().nth(SHOWN).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
+    text.char_indices()
+        .nth(MAX_SHOWN_CHARS)
+        .map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }
 
 #[cfg(test)]

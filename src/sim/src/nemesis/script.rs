@@ -32,7 +32,7 @@ const REFUSED_US: u64 = 3_000_000;
 /// How long nodes may take to serve a write in a step `expect`, in microseconds.
 const SERVED_US: u64 = 20_000_000;
 /// A duration longer than any run, in microseconds.
-const FOREVER: u64 = u64::MAX / 4;
+const FOREVER_US: u64 = u64::MAX / 4;
 /// The rate of a workload that names none, in calls per second.
 const DEFAULT_RATE: u64 = 200;
 /// How often to draw a protocol's options until they fit a scenario.
@@ -355,7 +355,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn stop(&mut self, n: usize, kind: Fault) {
         self.nodes[n].pause.faults = 0;
         if self.nodes[n].replica.is_some() {
-            let crash = crash_by(kind, FOREVER, &mut self.injected.rng);
+            let crash = crash_by(kind, FOREVER_US, &mut self.injected.rng);
             self.crash(n, &crash);
         }
         // It may be waiting for space on its disk.
@@ -374,11 +374,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.storage.full = fault == DiskFault::Full;
         node.disk.set_capacity(node.storage.full.then(|| node.disk.used()));
         match fault {
-            DiskFault::Slow(ms) => node.storage.slow_sync = ms.saturating_mul(1000).min(FOREVER),
+            DiskFault::Slow(ms) => node.storage.slow_sync = ms.saturating_mul(1000).min(FOREVER_US),
             DiskFault::Stall => node.storage.stalled = 1,
             DiskFault::Fail if node.replica.is_some() => {
                 node.disk.fail_next_sync();
-                node.storage.armed = Some(crash_by(Fault::Kill, FOREVER, &mut self.injected.rng));
+                node.storage.armed = Some(crash_by(Fault::Kill, FOREVER_US, &mut self.injected.rng));
             }
             _ => {}
         }

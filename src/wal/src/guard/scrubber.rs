@@ -19,7 +19,7 @@ use crate::log::segment::SegmentHeader;
 use crate::snapshot::SnapshotReader;
 
 /// How long to leave a file alone that has not changed. Only a fault below the file system can damage such a file.
-const REREAD_AFTER: Duration = Duration::from_mins(10);
+const REREAD_INTERVAL: Duration = Duration::from_mins(10);
 
 /// The remaining checks of a file. Each check reads one part of the file, and yields the part's size in bytes.
 type Parts = Box<dyn Iterator<Item = Result<u64, WalError>> + Send>;
@@ -80,7 +80,7 @@ impl Scrubber {
     fn begin_round(&mut self, now: Time) {
         self.visits.retain(|path, _| self.disk.has(path));
         let oldest = self.visits.iter().min_by_key(|(_, visit)| visit.at);
-        if let Some((path, _)) = oldest.filter(|(_, visit)| now.since(visit.at) >= REREAD_AFTER) {
+        if let Some((path, _)) = oldest.filter(|(_, visit)| now.since(visit.at) >= REREAD_INTERVAL) {
             #[cfg(target_os = "linux")]
             evict_from_cache(path);
             self.round.push(path.clone());

@@ -16,7 +16,7 @@ use crate::kv::pages::each_page;
 use crate::{CliError, CliResult, Context};
 
 /// How long a single request to etcd may take.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Everything that is copied.
 #[derive(Debug, Default, PartialEq)]
@@ -36,8 +36,12 @@ struct Side {
 impl Side {
     async fn connect(connector: Connector) -> CliResult<Self> {
         // A slow answer is no reason to ask another member for the same page. etcd has no sessions.
-        let options =
-            Options { timeout: TIMEOUT, attempt_timeout: TIMEOUT / 2, sessions: false, ..Options::default() };
+        let options = Options {
+            timeout: ETCD_REQUEST_TIMEOUT,
+            attempt_timeout: ETCD_REQUEST_TIMEOUT / 2,
+            sessions: false,
+            ..Options::default()
+        };
         let client = explained(connector.connect(options).await.map_err(KvFailure::from), &connector).await?;
         Ok(Self { connector, client })
     }

@@ -20,10 +20,10 @@ use crate::shell::files::NewFile;
 use crate::{CliError, CliResult, Context, Exit, Page, Span, Tone};
 
 /// How many times `doctor` looks at a problem that may be over in a moment, such as an election.
-const LOOKS: usize = 5;
+const MAX_LOOKS: usize = 5;
 
 /// The pause between two looks at the cluster.
-const PAUSE: Duration = Duration::from_millis(400);
+const PAUSE_BETWEEN_LOOKS: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -136,7 +136,7 @@ fn own_certificate(access: &Access) -> Option<Finding> {
 /// status.
 async fn settled_status(cluster: &mut Cluster) -> CliResult<ClusterStatus> {
     use FindingKind::{NoQuorum, NodeUnobserved, NodeUnwell, Unknown};
-    for _ in 1..LOOKS {
+    for _ in 1..MAX_LOOKS {
         let status = cluster.status(true).await?;
         let mut faults = status.findings.iter().filter(|it| it.severity <= Severity::Fault);
         if status.healthy
@@ -144,7 +144,7 @@ async fn settled_status(cluster: &mut Cluster) -> CliResult<ClusterStatus> {
         {
             return Ok(status);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PAUSE_BETWEEN_LOOKS).await;
     }
     Ok(cluster.status(true).await?)
 }

@@ -129,12 +129,12 @@ struct Widths {
 }
 
 /// The assumed width without a terminal, or if its size is unknown.
-const COLUMNS: usize = 80;
+const DEFAULT_COLUMNS: usize = 80;
 
 impl Widths {
     fn of(out: &Output, wide: bool) -> Self {
         let columns = out.screen().map(|(columns, _)| columns);
-        Self { table: (!wide).then(|| columns.unwrap_or(COLUMNS)), text: columns }
+        Self { table: (!wide).then(|| columns.unwrap_or(DEFAULT_COLUMNS)), text: columns }
     }
 }
 

@@ -23,7 +23,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 const EVENTS: EventLimits = EventLimits { first: 100, later: 200 };
 
 /// How often the keyboard is polled.
-const KEYS: Duration = Duration::from_millis(100);
+const KEYBOARD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const HELP: &str = "\
 Keys:
@@ -96,7 +96,7 @@ fn read_keys() -> mpsc::UnboundedReceiver<Input> {
     let (keys, receiver) = mpsc::unbounded_channel();
     thread::spawn(move || {
         while !keys.is_closed() {
-            let Ok(is_ready) = event::poll(KEYS) else { return };
+            let Ok(is_ready) = event::poll(KEYBOARD_POLL_INTERVAL) else { return };
             if is_ready {
                 let Ok(input) = event::read() else { return };
                 let _ = keys.send(input);

@@ -14,13 +14,13 @@ use ratatui::widgets::{Block, Paragraph, Row, Sparkline, Table};
 use tokio::time::Instant;
 
 /// How many events are kept for each filter: more than a screen has lines.
-const EVENTS: usize = 300;
+const MAX_EVENTS: usize = 300;
 
 /// How many points a chart has.
-const POINTS: usize = 200;
+const CHART_POINTS: usize = 200;
 
 /// How many warnings are shown. More would leave no room for events.
-const WARNINGS: usize = 3;
+const MAX_WARNINGS: usize = 3;
 
 const KEYS: &str = "↑↓ node  k kill  r restart  p pause  c cut off  l lie  h heal  f events  q quit";
 
@@ -91,7 +91,7 @@ impl Screen {
         let sync = counters().map(|counters| counters.fsync_last_us).max().unwrap_or_default();
         for (points, new) in [(&mut self.rates, grown), (&mut self.syncs, sync)] {
             points.push_back(new);
-            if points.len() > POINTS {
+            if points.len() > CHART_POINTS {
                 points.pop_front();
             }
         }
@@ -105,7 +105,7 @@ impl Screen {
             let wanted =
                 self.events.iter_mut().zip(FILTERS).filter(|(_, (_, kinds))| kinds.contains(&event.kind()));
             for (kept, _) in wanted {
-                if kept.len() == EVENTS {
+                if kept.len() == MAX_EVENTS {
                     kept.pop_front();
                 }
                 kept.push_back(event.clone());
@@ -156,8 +156,9 @@ impl Screen {
     /// The faults of links, and other warnings.
     fn warnings(&self) -> Vec<Line<'static>> {
         let all = &self.status.warnings;
-        let more = (all.len() > WARNINGS).then(|| format!("and {} more: see `status`", all.len() - WARNINGS));
-        all.iter().take(WARNINGS).map(|warning| one_line(warning)).chain(more).map(Line::raw).collect()
+        let more = (all.len() > MAX_WARNINGS)
+            .then(|| format!("and {} more: see `status`", all.len() - MAX_WARNINGS));
+        all.iter().take(MAX_WARNINGS).map(|warning| one_line(warning)).chain(more).map(Line::raw).collect()
     }
 
     fn draw_nodes(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -340,9 +341,9 @@ mod tests {
     #[test]
     fn messages_do_not_displace_decisions() {
         let mut screen = screen();
-        screen.add(vec![sent(3_600_000_200, "AppendEntries"); 10 * EVENTS]);
+        screen.add(vec![sent(3_600_000_200, "AppendEntries"); 10 * MAX_EVENTS]);
         assert!(drawn(&screen, 80, 24).contains("became leader"));
-        assert!(screen.events.iter().all(|kept| kept.len() <= EVENTS));
+        assert!(screen.events.iter().all(|kept| kept.len() <= MAX_EVENTS));
     }
 
     #[test]

@@ -17,9 +17,9 @@ use consensusctl_server::registry::Entry;
 use crate::{CliError, CliResult};
 
 /// The default number of connections that callers share.
-const CONNECTIONS: usize = 8;
+const DEFAULT_CONNECTIONS: usize = 8;
 /// The default number of rounds when protocols are compared: enough for a median.
-const ROUNDS: u32 = 3;
+const DEFAULT_ROUNDS: u32 = 3;
 /// The lowest rate that can be requested, in calls per second.
 const MIN_RATE: f64 = 0.1;
 
@@ -287,7 +287,7 @@ impl LoadArgs {
             }
         }
         let most = self.concurrency.iter().copied().max().unwrap_or(1);
-        let connections = self.connections.unwrap_or_else(|| CONNECTIONS.min(most));
+        let connections = self.connections.unwrap_or_else(|| DEFAULT_CONNECTIONS.min(most));
         if connections > most {
             let callers = counted(most as u64, "caller", "callers");
             return Err(CliError::usage(format!(
@@ -316,7 +316,7 @@ impl LoadArgs {
             batch: 1,
             system_calls: self.syscalls,
         };
-        let rounds = self.rounds.unwrap_or(if self.is_comparison() { ROUNDS } else { 1 });
+        let rounds = self.rounds.unwrap_or(if self.is_comparison() { DEFAULT_ROUNDS } else { 1 });
         let concurrency = distinct(self.concurrency.clone());
         let plot = self.plot.clone();
         let keys = vec![load.keys];

@@ -13,10 +13,10 @@ use crate::shell::files;
 use crate::{CliResult, Output};
 
 /// How many events a picture shows: the last ones of the run.
-const EVENTS: usize = 20_000;
+const MAX_EVENTS: usize = 20_000;
 
 /// How much of a run to trace for its picture.
-pub(super) const TRACING: Tracing = Tracing::Last(EVENTS);
+pub(super) const TRACING: Tracing = Tracing::Last(MAX_EVENTS);
 
 /// Writes the picture of a run that these options repeat.
 pub(super) fn write(
@@ -33,8 +33,8 @@ pub(super) fn write(
         notes.extend(report.schedule.iter().map(|fault| format!("fault {fault}")));
     }
     notes.push(options.command(protocol));
-    if report.trace.len() >= EVENTS {
-        notes.push(format!("These are the last {EVENTS} events of the run."));
+    if report.trace.len() >= MAX_EVENTS {
+        notes.push(format!("These are the last {MAX_EVENTS} events of the run."));
     }
     let caption = Caption {
         title: format!("{protocol}, seed {}", report.seed),
@@ -60,7 +60,7 @@ pub(super) fn write(
 /// The last events, with the roles that the nodes have at the first of these events.
 fn last(report: &RunReport) -> Vec<Event> {
     let RunReport { trace, earlier_roles, .. } = report;
-    let (earlier, shown) = trace.split_at(trace.len().saturating_sub(EVENTS));
+    let (earlier, shown) = trace.split_at(trace.len().saturating_sub(MAX_EVENTS));
     let roles = earlier_roles
         .iter()
         .chain(earlier)

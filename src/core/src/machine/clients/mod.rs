@@ -32,9 +32,9 @@ use crate::{
 };
 
 /// The first byte of an encoded part that holds an origin.
-const ORIGIN: u8 = 0;
+const ORIGIN_TAG: u8 = 0;
 /// The first byte of an encoded part that holds an incarnation.
-const INCARNATION: u8 = 1;
+const INCARNATION_TAG: u8 = 1;
 
 /// The applied requests of every origin. A clone shares its data with the original.
 #[derive(Clone, Debug)]
@@ -153,7 +153,7 @@ impl ClientTable {
 
     /// Encodes a part, beginning with its kind, which is 0 or 1. The [digests](Self::digests) must be up to date.
     pub fn encode_part(&self, TablePartId(number, incarnation): TablePartId, buf: &mut BytesMut) {
-        buf.put_u8(if incarnation.is_some() { INCARNATION } else { ORIGIN });
+        buf.put_u8(if incarnation.is_some() { INCARNATION_TAG } else { ORIGIN_TAG });
         match (&self.0, incarnation) {
             (Table::Ids(ids), _) => ids.encode_section(number, buf),
             (Table::Replies(table), None) => table.encode_section(number, buf),
@@ -164,15 +164,15 @@ impl ClientTable {
     /// Decodes what follows the `kind` of a part, and returns the part with its digest.
     pub fn decode_part(&self, kind: u8, reader: &mut Reader) -> Result<(TablePart, Digest), DecodeError> {
         let (part, digest) = match (kind, &self.0) {
-            (ORIGIN, Table::Ids(_)) => {
+            (ORIGIN_TAG, Table::Ids(_)) => {
                 Ids::decode_section(reader).map(|(ids, digest)| (Part::Ids(ids), digest))?
             }
-            (ORIGIN, Table::Replies(_)) => {
+            (ORIGIN_TAG, Table::Replies(_)) => {
                 let header = OriginHeader::decode(reader)?;
                 let digest = header.digest();
                 (Part::Origin(header), digest)
             }
-            (INCARNATION, _) => Incarnation::decode_with_digest(reader)
+            (INCARNATION_TAG, _) => Incarnation::decode_with_digest(reader)
                 .map(|(state, digest)| (Part::Incarnation(state), digest))?,
             _ => return Err(DecodeError::Invalid { what: "the kind of a part", value: kind.into() }),
         };

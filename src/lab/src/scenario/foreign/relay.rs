@@ -32,7 +32,7 @@ const MAX_CHUNKS: usize = 1024;
 /// The maximum delay of a link. Longer delays are shortened, so that no time overflows.
 const MAX_DELAY: Duration = Duration::from_hours(24);
 /// How long the nodes may take to connect to each other.
-const FIRST_CONNECTION: Duration = Duration::from_secs(10);
+const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many new connections may wait until their origins are known.
 const MAX_QUESTIONS: usize = 1024;
 
@@ -90,7 +90,7 @@ impl Relay {
                         links.clone(),
                     ))),
                     // There may be no file descriptor.
-                    Err(_) => sleep(crate::scenario::POLL).await,
+                    Err(_) => sleep(crate::scenario::POLL_INTERVAL).await,
                 }
                 is_used.send_replace(true);
                 while connections.try_join_next().is_some() {}
@@ -111,7 +111,8 @@ impl Relay {
     pub(super) async fn set(&self, links: LinkConditions) -> Result<(), Error> {
         let mut is_used = self.is_used.subscribe();
         let has_links = self.groups.borrow().len() > 1;
-        if has_links && timeout(FIRST_CONNECTION, is_used.wait_for(|is_used| *is_used)).await.is_err() {
+        if has_links && timeout(FIRST_CONNECTION_TIMEOUT, is_used.wait_for(|is_used| *is_used)).await.is_err()
+        {
             return Err(Error::failed(
                 "no node has connected to a relay: the nodes must reach each other at {relay}",
             ));

@@ -25,7 +25,7 @@ use toml::Spanned;
 
 use super::{Control, Foreign, LinkConditions, NodeFault, System, shell};
 use crate::scenario::run::{Ended, Keep, RecordedRun, ScenarioRun};
-use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT};
+use crate::scenario::{Diagnostics, POLL_INTERVAL, RunError, STEP_TIMEOUT};
 
 /// The endpoints of a cluster, and how to cause faults in it.
 #[derive(Clone, Debug)]
@@ -255,7 +255,7 @@ async fn delete(
     loop {
         let has_time = began.elapsed() < STEP_TIMEOUT / 2;
         match client.delete(request.clone()).await {
-            Err(_) if has_time => sleep(POLL).await,
+            Err(_) if has_time => sleep(POLL_INTERVAL).await,
             Ok(done) if std::mem::take(&mut is_first) || done.deleted > 0 && has_time => {
                 sleep(Duration::from_secs(1)).await;
             }

@@ -22,7 +22,7 @@ use toml::Spanned;
 use super::relay::Relay;
 use super::{Control, Foreign, LinkConditions, NodeFault, shell};
 use crate::scenario::run::{Ended, Keep, RecordedRun, ScenarioRun};
-use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT, StepResult};
+use crate::scenario::{Diagnostics, POLL_INTERVAL, RunError, STEP_TIMEOUT, StepResult};
 
 /// A shell script that runs the command in `$1`, beside a process that kills their whole group once its standard input
 /// is closed. So no node outlives this program, however the program ends. If the group is paused then, the kernel sends
@@ -237,7 +237,7 @@ async fn drive(
                     Err(why) if began.elapsed() > STEP_TIMEOUT => {
                         return Err(Error::failed(format!("node {id} is not ready: {why}")));
                     }
-                    Err(_) => sleep(POLL).await,
+                    Err(_) => sleep(POLL_INTERVAL).await,
                 }
             }
         }

@@ -16,13 +16,13 @@ use super::{Failure, OwnCluster, STEP_TIMEOUT, StepResult};
 use crate::scenario::load::{Journal, ScenarioClients, one};
 
 /// How many pairs of requests a client that equivocates sends.
-const PAIRS: u64 = 15;
+const EQUIVOCATED_PAIRS: u64 = 15;
 /// A client id that is in no scenario's configuration.
 const UNKNOWN_CLIENT: NodeId = NodeId(4711);
 /// The key and value that impostors write.
 const FORGED: &str = "forged";
 /// How many writes each impostor tries.
-const TRIES: u64 = 10;
+const WRITES_PER_IMPOSTOR: u64 = 10;
 /// The options of impostors: short timeouts, since no answer should come.
 const IMPOSTOR_OPTIONS: Options = Options {
     timeout: Duration::from_millis(300),
@@ -41,12 +41,12 @@ impl OwnCluster {
         let options = Options { timeout: STEP_TIMEOUT, ..Options::default() };
         let client = connector.connect(options).await.map_err(|error| failed(error.to_string()))?;
         let ids = [clients.new_id(), clients.new_id()];
-        for time in 0..PAIRS {
+        for time in 0..EQUIVOCATED_PAIRS {
             write_pair(&clients.journal, &client, ids, (key, time))
                 .await
                 .map_err(|error| failed(error.to_string()))?;
         }
-        expect_version(&clients.caller().await?, key, PAIRS).await
+        expect_version(&clients.caller().await?, key, EQUIVOCATED_PAIRS).await
     }
 
     /// Connects with a client id other than that of the load.
@@ -128,7 +128,7 @@ async fn write_pair(
 async fn try_forged_writes(connector: &Connector) -> Result<(), Failure> {
     let wrong = |found: &str| Failure::new("requests without a valid signature are not answered", found);
     let client = connector.connect(IMPOSTOR_OPTIONS).await.map_err(|error| wrong(&error.to_string()))?;
-    for _ in 0..TRIES {
+    for _ in 0..WRITES_PER_IMPOSTOR {
         let put = PutRequest { key: FORGED.into(), value: FORGED.into(), ..PutRequest::default() };
         if let Ok(answer) = client.put(put).await {
             return Err(wrong(&format!("a write was acknowledged as revision {}", answer.revision)));

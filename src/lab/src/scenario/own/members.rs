@@ -10,7 +10,7 @@ use consensusctl_core::NodeId;
 use consensusctl_telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
-use super::{OwnCluster, POLL, STEP_TIMEOUT, StepResult, step_failed};
+use super::{OwnCluster, POLL_INTERVAL, STEP_TIMEOUT, StepResult, step_failed};
 
 impl OwnCluster {
     /// Replaces a node by a new one, and kills `victim` as soon as the change has begun. Restarts `victim` afterwards.
@@ -92,7 +92,7 @@ async fn change(
     let mut cluster = Cluster::Supervised(SupervisedCluster::open(dir.clone()).await?);
     let mut now = cluster.members().await?;
     while !now.is_settled() {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         now = cluster.members().await?;
     }
     let mut desired = DesiredMembers::from(&now);

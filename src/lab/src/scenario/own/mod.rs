@@ -24,7 +24,9 @@ use routines::{Routine, RoutineState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::run::{Ended, Keep, RecordedRun, ScenarioRun};
-use super::{Diagnostics, Harness, POLL, RunError, STEP_TIMEOUT, ScenarioClients, StepResult, step_failed};
+use super::{
+    Diagnostics, Harness, POLL_INTERVAL, RunError, STEP_TIMEOUT, ScenarioClients, StepResult, step_failed,
+};
 use crate::ui::picture::{Caption, html};
 
 /// How many events of each node the picture of a failed scenario shows.
@@ -219,7 +221,7 @@ impl Harness for OwnCluster {
         let caller = clients.caller().await?;
         let ended = timeout(STEP_TIMEOUT, async {
             while !matches!(caller.leases().await, Ok(0)) {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         });
         ended
@@ -245,7 +247,7 @@ impl OwnCluster {
         let needs_answer = !matches!(fault, Fault::Kill { .. } | Fault::Restart { .. } | Fault::Pause { .. });
         loop {
             match self.cluster.inject(fault.clone()).await {
-                Err(_) if needs_answer && started.elapsed() < STEP_TIMEOUT => sleep(POLL).await,
+                Err(_) if needs_answer && started.elapsed() < STEP_TIMEOUT => sleep(POLL_INTERVAL).await,
                 answer => return answer.map(drop).map_err(step_failed),
             }
         }
@@ -290,7 +292,7 @@ impl OwnCluster {
                     format!("not within {STEP_TIMEOUT:?}: {}", status.why.join("; ")),
                 ));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

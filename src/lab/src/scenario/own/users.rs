@@ -7,7 +7,7 @@ use consensusctl_kv::{AlarmOp, AuthOp, AuthResult, ROOT, RangeRequest};
 use super::{Failure, OwnCluster, STEP_TIMEOUT, ScenarioClients, StepResult};
 
 /// How many slots the adversary gets for its attempts.
-const SLOTS: u64 = 10;
+const ATTACKED_SLOTS: u64 = 10;
 
 impl OwnCluster {
     /// Stops the clients and enables auth. Expects that it stays enabled while an adversary has commands ordered, and
@@ -29,7 +29,7 @@ impl OwnCluster {
         }
         let root = clients.connector.clone().as_user(Some(user)).connect(options).await.map_err(failed)?;
         let status = self.wait_until("a node leads", |status| status.reference().is_some()).await?;
-        let until = status.reference().and_then(ObservedNode::last).unwrap_or_default() + SLOTS;
+        let until = status.reference().and_then(ObservedNode::last).unwrap_or_default() + ATTACKED_SLOTS;
         self.wait_until("the adversary's commands are ordered", |status| {
             status.nodes.iter().all(|node| node.applied() >= Some(until))
         })

@@ -33,7 +33,7 @@ use crate::transport::streams::peer::Peer;
 const BACKOFF: Backoff = Backoff { first: Duration::from_millis(20), limit: Duration::from_millis(250) };
 
 /// How long a connection must last to reset the backoff between attempts to connect.
-const GOOD_CONNECTION: Duration = Duration::from_secs(1);
+const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
 /// A member's address is not valid.
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +120,7 @@ impl<P: Wire> Dialer<P> {
             }
             let began = Instant::now();
             let (Ok(why) | Err(why)) = self.connect().await;
-            if began.elapsed() >= GOOD_CONNECTION {
+            if began.elapsed() >= STABLE_CONNECTION_AGE {
                 self.failures = 0;
             }
             self.peer.reports_removal.fetch_or(is_removal(&why), Ordering::Relaxed);

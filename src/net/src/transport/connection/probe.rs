@@ -26,10 +26,10 @@ use crate::transport::handshake::pb::{BeatResponse, Greeting, Heartbeat};
 use crate::transport::handshake::{SharedHandshake, UNVERSIONED, introduce, pack, unpack};
 
 /// The pause before each probe.
-const INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time after which a probe counts as lost.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit for probes in bytes, which leaves room for fields of later versions.
 const MAX_BYTES: usize = 1024;
@@ -87,14 +87,14 @@ impl<'a> Prober<'a> {
     /// Probes the link until one end no longer accepts the other, and returns the reason. Ignores failed probes.
     pub(crate) async fn probe(mut self, link: &LinkContext) -> Status {
         loop {
-            sleep(INTERVAL).await;
+            sleep(PROBE_INTERVAL).await;
             link.run_state.wait_until_running().await;
             let probe = async {
                 apply_faults(link, Direction::Out).await?;
                 let answer = self.client.probe(self.request(false)).await?;
                 apply_faults(link, Direction::In).await.map(|()| answer)
             };
-            let answer = match timeout(TIMEOUT, probe).await {
+            let answer = match timeout(PROBE_TIMEOUT, probe).await {
                 Ok(Ok(answer)) => answer,
                 Ok(Err(refusal)) if refusal.code() == Code::FailedPrecondition => return refusal,
                 _ => continue,

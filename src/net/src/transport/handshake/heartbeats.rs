@@ -22,7 +22,7 @@ use crate::transport::faults::probes::apply_faults;
 use crate::transport::{Direction, is_valid_address};
 
 /// The time between two heartbeats: a loss of 10 % shows within a few seconds.
-const INTERVAL: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// What each member adds to the time between two heartbeats in a large cluster.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 /// The longest time between two heartbeats. It leaves enough heartbeats to recognise a silent peer.
@@ -118,7 +118,8 @@ impl Heartbeats {
             let socket = socket.clone();
             async move {
                 if number > 0 {
-                    sleep((INTERVAL_PER_MEMBER * sender.members).clamp(INTERVAL, MAX_INTERVAL)).await;
+                    sleep((INTERVAL_PER_MEMBER * sender.members).clamp(HEARTBEAT_INTERVAL, MAX_INTERVAL))
+                        .await;
                 }
                 run_state
                     .wait_until_running()
@@ -175,7 +176,7 @@ impl Heartbeats {
                 self.note(heartbeat);
             }
             if count % MAX_BURST == 0 {
-                sleep(INTERVAL / 4).await;
+                sleep(HEARTBEAT_INTERVAL / 4).await;
             }
         }
         Ok(())

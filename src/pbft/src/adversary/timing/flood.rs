@@ -10,7 +10,7 @@ use crate::message::{Commit, FetchBatch, FetchState, Message, Prepare, Request, 
 const BURSTS_PER_INTERVAL: u32 = 10;
 /// The number of messages in a burst, to all peers together. By default, this makes 4,800 messages per second: many
 /// times what a cluster needs, but few enough for a machine with two cores that runs all replicas.
-const MESSAGES: usize = 48;
+const FLOOD_MESSAGES: usize = 48;
 /// Domain separators for [`FaultyReplica::choose`].
 const SEQUENCE: u64 = 1;
 /// The incarnation in which the adversary signs requests, different from that of its replica's own client.
@@ -33,7 +33,7 @@ impl AttackStrategy for Flood {
 
     fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
         self.next = me.now + me.options.status_interval() / BURSTS_PER_INTERVAL;
-        for _ in 0..(MESSAGES / me.peers().count().max(1)).max(1) {
+        for _ in 0..(FLOOD_MESSAGES / me.peers().count().max(1)).max(1) {
             self.sent += 1;
             let message = self.message(me);
             out.extend(me.peers().map(|peer: NodeId| immediate(peer, message.clone())));

@@ -47,7 +47,7 @@ statements! {
 
 /// The size in bytes above which a statement is hashed before it is signed. Ed25519 hashes what it signs as well, but
 /// does so twice, with a function that takes several times as long.
-const LONG: usize = 1024;
+const LONG_CONTENT_BYTES: usize = 1024;
 
 /// The flag that is set in the kind of a long statement, to show that only the statement's hash follows.
 const HASHED_FLAG: u8 = 0x80;
@@ -61,7 +61,7 @@ fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
     let kind = bytes.len();
     bytes.put_u8(T::KIND);
     body.encode(&mut bytes);
-    if bytes.len() - kind > LONG {
+    if bytes.len() - kind > LONG_CONTENT_BYTES {
         let hash = Sha256::digest(&bytes[kind..]);
         bytes.truncate(kind);
         bytes.put_u8(T::KIND | HASHED_FLAG);

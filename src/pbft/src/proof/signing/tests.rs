@@ -52,7 +52,7 @@ proptest! {
         by in 1u8..=255,
     ) {
         let me = NodeId(1);
-        let long = Request { client: me, commands: vec![(1, Bytes::from(vec![0; 2 * LONG]))], ..request };
+        let long = Request { client: me, commands: vec![(1, Bytes::from(vec![0; 2 * LONG_CONTENT_BYTES]))], ..request };
         prop_assert!(!is_valid_after_a_change(long, at, by));
         let body = Request { client: me, ..request };
         prop_assert!(!is_valid_after_a_change(body, at, by));

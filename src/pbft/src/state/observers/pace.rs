@@ -19,7 +19,7 @@
 //!   replica has left f + 1 primaries other than itself.
 //! - A minimum, `slow_primary_ms`. A short pause or a slow sync is no reason to leave.
 //!
-//! The median of the last [`WINDOW`] slots counts, so that neither a single long wait nor a few fast slots decide. As
+//! The median of the last [`WINDOW_SLOTS`] slots counts, so that neither a single long wait nor a few fast slots decide. As
 //! in every view change, the others join only if f + 1 replicas find the primary slow.
 //!
 //! # What a backup sees
@@ -49,7 +49,7 @@ use crate::state::context::{Context, Position};
 
 /// The number of slots over which a primary is judged. With one request at a time and waits just below the request
 /// timer, this takes about four seconds.
-const WINDOW: usize = 8;
+const WINDOW_SLOTS: usize = 8;
 /// How long a request may wait, as a multiple of the time that the agreement on a slot takes. The agreement has twice
 /// as many steps as a request's way through the primary.
 const AGREEMENT_FACTOR: u32 = 4;
@@ -132,7 +132,7 @@ impl Pace {
         self.under_way.insert(sequence, ctx.now);
         self.last = self.last.max(sequence);
         if let Some(waited) = waited {
-            keep(&mut self.waits, waited, WINDOW);
+            keep(&mut self.waits, waited, WINDOW_SLOTS);
         }
         let floor = ctx.options.slow_primary();
         let allowed = self.allowed(floor, ctx.quorum.weak());
@@ -164,13 +164,13 @@ impl Pace {
     pub(crate) fn on_decided(&mut self, sequence: Sequence, now: Time) {
         self.decided = Some(now);
         if let Some(proposed) = self.under_way.remove(&sequence) {
-            keep(&mut self.agreements, now.since(proposed), WINDOW);
+            keep(&mut self.agreements, now.since(proposed), WINDOW_SLOTS);
         }
     }
 
     /// How long requests wait for the primary, once enough slots have been measured.
     fn measured(&self) -> Option<Duration> {
-        (self.waits.len() == WINDOW).then(|| median(&self.waits)).flatten()
+        (self.waits.len() == WINDOW_SLOTS).then(|| median(&self.waits)).flatten()
     }
 
     /// How long requests may wait for the primary.
@@ -200,9 +200,9 @@ fn keep(kept: &mut VecDeque<Duration>, duration: Duration, most: usize) {
     }
 }
 
-/// The median of at most [`WINDOW`] durations.
+/// The median of at most [`WINDOW_SLOTS`] durations.
 fn median(durations: &VecDeque<Duration>) -> Option<Duration> {
-    let sorted = &mut [Duration::ZERO; WINDOW][..durations.len()];
+    let sorted = &mut [Duration::ZERO; WINDOW_SLOTS][..durations.len()];
     sorted.iter_mut().zip(durations).for_each(|(to, from)| *to = *from);
     sorted.sort_unstable();
     sorted.get(sorted.len() / 2).copied()

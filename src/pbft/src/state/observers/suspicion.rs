@@ -14,7 +14,7 @@
 //! # Limits
 //!
 //! An honest replica looks faulty if it is down, cut off or slow, or if its links lose messages. So the report includes
-//! what was observed, such as `not heard from for 3 s`. For [`CATCHING_UP`] after an absence, a replica may send a lot
+//! what was observed, such as `not heard from for 3 s`. For [`CATCH_UP_PERIOD`] after an absence, a replica may send a lot
 //! and vote late. If a replica lies only to some others, only these notice it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use std::time::Duration;
 use consensusctl_core::{NodeId, Suspicion, Time};
 
 use crate::state::context::Context;
-use crate::state::peers::{CATCHING_UP, Peers};
+use crate::state::peers::{CATCH_UP_PERIOD, Peers};
 
 /// The time after which an observation is forgotten, unless it occurs again.
 const OBSERVATION_LIFETIME: Duration = Duration::from_secs(30);
@@ -179,7 +179,7 @@ impl Suspicions {
     pub(crate) fn judge_traffic(&mut self, now: Time, excused: &BTreeSet<NodeId>, is_behind: bool) {
         let traffic = std::mem::take(&mut self.traffic);
         if is_behind {
-            self.repeats_until = now + CATCHING_UP;
+            self.repeats_until = now + CATCH_UP_PERIOD;
         }
         for (id, of) in traffic.iter().filter(|(id, _)| !excused.contains(id)) {
             let others = || traffic.iter().filter(|(other, _)| *other != id).map(|(_, of)| *of);

@@ -50,7 +50,7 @@ impl<P: Simulated> World<P, Kv> {
         };
         let mut order: Vec<_> = (0..members.len()).collect();
         order.rotate_left(client.rng.below(members.len() as u64) as usize);
-        let small = *client.rng.pick(&[0, 100, ReadSummary::SMALL]);
+        let small = *client.rng.pick(&[0, 100, ReadSummary::MAX_WHOLE_BYTES]);
         let (agreement, step) =
             ReadAgreement::start(read.range.clone(), barrier.revision(), &order, votes, small);
         read.agreement = Some((agreement, members));

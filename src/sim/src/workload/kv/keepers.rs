@@ -21,7 +21,7 @@ use crate::world::node::{ClientRequest, ReplyTo};
 const FIRST_MEMBER_ID: u64 = 2000;
 
 /// By how many seconds a member's vote on the time may differ from its clock.
-const HOUR: u64 = 3600;
+const TIME_TOLERANCE_SECONDS: u64 = 3600;
 
 /// The tasks of a node since its start, and what the simulator has seen of them.
 #[derive(Debug)]
@@ -95,11 +95,11 @@ impl Keepers {
         let due = limits.min().filter(|_| history.time.is_none() || !self.had_other_time).unwrap_or(0);
         if !store.has_member(id) {
             None
-        } else if vote.time > seconds + HOUR {
+        } else if vote.time > seconds + TIME_TOLERANCE_SECONDS {
             Some("withdraw a vote that no longer holds")
         } else if self.limits.quota < u64::MAX && store.quota_of(id) != Some(self.limits.quota) {
             Some("vote on the quota")
-        } else if store.auth_status().enabled && seconds > vote.time + HOUR {
+        } else if store.auth_status().enabled && seconds > vote.time + TIME_TOLERANCE_SECONDS {
             Some("vote on the time")
         } else {
             (due > vote.compact.max(store.compacted()).max(1) && store.refusal() != Some(KvError::Corrupt))

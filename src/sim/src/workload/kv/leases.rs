@@ -18,7 +18,7 @@ use crate::world::World;
 use crate::world::node::ReplyTo;
 
 /// The first client id under which the history records the programs that hold leases.
-const HOLDERS: u64 = 1000;
+const FIRST_HOLDER_CLIENT: u64 = 1000;
 
 /// After how long a vote to expire a lease must be repeated.
 const REVOTE_INTERVAL: Duration = Duration::from_secs(1);
@@ -95,7 +95,7 @@ impl<P: Simulated> World<P, Kv> {
         let leases = self.store(n).leases().clone();
         let Some(op) = self.workload.programs[n].holder.next(self.now, &leases) else { return };
         if !matches!(op, Op::Lease(_)) {
-            let client = HOLDERS + n as u64;
+            let client = FIRST_HOLDER_CLIENT + n as u64;
             let op = op.clone();
             let consistency = Consistency::Linearizable;
             let _ = self

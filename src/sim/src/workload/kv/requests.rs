@@ -16,7 +16,7 @@ use consensusctl_kv::{
 use super::settings::WorkloadSettings;
 
 /// How many keys a transaction writes to fill the store. The protocols' small limit for requests allows this.
-pub(super) const BULK: usize = 50;
+pub(super) const BULK_KEYS: usize = 50;
 
 /// Draws the requests of one client.
 #[derive(Debug)]
@@ -45,13 +45,14 @@ impl Requests {
         };
         let of_admin =
             |is_used: bool, admin, others| u32::from(is_used) * if client == 0 { admin } else { others };
-        let is_large = settings.keys.len() > BULK;
+        let is_large = settings.keys.len() > BULK_KEYS;
         let users = of_admin(settings.has_users, 80, 8);
         let alarms = of_admin(settings.has_alarms, 6, 0);
         let weights =
             [44, 20, 10, 16, 90, 3 * u32::from(is_large), 1, 6, users, alarms, of_admin(true, 8, 0), 1];
         let mut requests = Self { client, generator, weights, planned: Vec::new(), written: 0, seen: None };
-        let share = (client * BULK..settings.keys.len()).step_by(clients * BULK).filter(|_| is_large);
+        let share =
+            (client * BULK_KEYS..settings.keys.len()).step_by(clients * BULK_KEYS).filter(|_| is_large);
         requests.planned = share.map(|first| requests.bulk_put(first)).collect();
         if settings.has_users && client == 0 {
             requests.planned.splice(..0, enable_auth(rng));
@@ -120,7 +121,7 @@ impl Requests {
 
     fn bulk_put(&self, first: usize) -> Op {
         let put = |key: &Bytes| TxnOp::Put(PutRequest { key: key.clone(), ..PutRequest::default() });
-        let success = self.generator.keys[first..].iter().take(BULK).map(put).collect();
+        let success = self.generator.keys[first..].iter().take(BULK_KEYS).map(put).collect();
         Op::Txn(TxnRequest { compare: Vec::new(), success, failure: Vec::new() })
     }
 

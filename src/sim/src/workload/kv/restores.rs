@@ -20,7 +20,7 @@ use super::leases::expiry_vote;
 use crate::world::{CLUSTER_ID, World};
 
 /// The incarnation of the former cluster's nodes. No wall clock of a run gets that far.
-const INCARNATION: u64 = 1 << 60;
+const FORMER_INCARNATION: u64 = 1 << 60;
 
 /// What the former cluster has done. Its nodes had the ids of the bootstrap members.
 #[derive(Debug, Default)]
@@ -116,7 +116,7 @@ impl<P: Simulated> World<P, Kv> {
 
     fn execute_former(&mut self, state: &mut State<Store>, origin: NodeId, payload: &Payload) -> Reply {
         let index = state.applied.next();
-        let id = RequestId { origin, incarnation: INCARNATION, counter: index.0 };
+        let id = RequestId { origin, incarnation: FORMER_INCARNATION, counter: index.0 };
         let proposal = Proposal { id, time: WallTime(0), command: payload.to_bytes() };
         let slot = Committed::new(index, Epoch::ZERO, vec![proposal]);
         let result = apply_slot(state, &slot, P::FAULT_MODEL, &mut ()).pop();

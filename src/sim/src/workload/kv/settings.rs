@@ -9,7 +9,7 @@ use consensusctl_core::simulation::Rng;
 use consensusctl_kv::{Generator, HistoryLimits, StoreConfig, WatchLimits};
 use consensusctl_scenario::{ClientKind, Scenario};
 
-use super::requests::BULK;
+use super::requests::BULK_KEYS;
 
 /// What a member's own configuration file says about the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl WorkloadSettings {
         let store = StoreConfig::default();
         let watches = WatchLimits::default();
         // A write that cannot be undone must fit, also one of many keys.
-        let small_result = if keys.len() > BULK { 4 << 10 } else { 1 << 10 };
+        let small_result = if keys.len() > BULK_KEYS { 4 << 10 } else { 1 << 10 };
         let history = HistoryLimits {
             revisions: rng.chance(250).then(|| *rng.pick(&[100, 400])),
             time: rng.chance(150).then(|| Duration::from_secs(*rng.pick(&[3, 15]))),
@@ -82,7 +82,7 @@ impl WorkloadSettings {
                 fragment_bytes: *rng.pick(&[600, watches.fragment_bytes]),
                 max_queued: *rng.pick(&[2, 20, watches.max_queued]),
                 max_compared: *rng.pick(&[4, watches.max_compared]),
-                max_watches: *rng.pick(&[super::watchers::WATCHES, watches.max_watches]),
+                max_watches: *rng.pick(&[super::watchers::WATCHES_PER_CLIENT, watches.max_watches]),
             },
             buffer_bytes: *rng.pick(&[1 << 10, 16 << 10, 8 << 20]),
             max_expiry_votes: *rng.pick(&[1, 1000]),

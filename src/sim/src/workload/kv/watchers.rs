@@ -17,7 +17,7 @@ use super::watch_requests::CarelessClient;
 use crate::invariants::difference::first_difference;
 
 /// How many watches a client has.
-pub(super) const WATCHES: usize = 4;
+pub(super) const WATCHES_PER_CLIENT: usize = 4;
 
 /// The maximum number of revisions that a watch goes back when it is created again.
 const GOES_BACK: u64 = 200;
@@ -125,7 +125,7 @@ impl Watcher {
             };
             Watched { request, fragments: Vec::new(), is_created: false, parts: vec![WatchSpan::default()] }
         };
-        let watches = (1..=WATCHES as i64).map(watch).collect();
+        let watches = (1..=WATCHES_PER_CLIENT as i64).map(watch).collect();
         Self { rng, watches, compactions: Vec::new(), fragment_bytes: settings.watches.fragment_bytes }
     }
 
@@ -334,7 +334,7 @@ mod tests {
         let mut watcher = Watcher::new(Rng::new(1, 1), &WorkloadSettings::draw(&mut Rng::new(1, 1), 1));
         watcher.watches[0].request =
             WatchRequest { id: 1, keys: KeyRange::ALL, prev_kv: true, ..Default::default() };
-        assert_eq!(watcher.reconnect().len(), WATCHES);
+        assert_eq!(watcher.reconnect().len(), WATCHES_PER_CLIENT);
         assert_eq!(watcher.on_response(response(3, WatchResponseKind::Created)), Ok(None));
         watcher
     }

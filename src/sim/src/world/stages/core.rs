@@ -107,7 +107,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let id = self.nodes[n].id;
         let replica = self.replica(n);
         let heard = &replica.core.contact.heard;
-        let is_heard = |peer| heard.get(&peer).is_some_and(|heard| now <= *heard + HEARD_RECENTLY);
+        let is_heard = |peer| heard.get(&peer).is_some_and(|heard| now <= *heard + REACHABILITY_WINDOW);
         let configuration = replica.sequencer.protocol().configuration();
         let recent = configuration.ids().filter(|peer| is_heard(*peer)).count();
         if configuration.has_quorum(|peer| peer == id || is_heard(peer))
@@ -123,7 +123,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let detail = format!(
             "node {} still leads, but has heard only from {recent} others in the last {} s",
             self.nodes[n].id,
-            HEARD_RECENTLY.as_secs_f64()
+            REACHABILITY_WINDOW.as_secs_f64()
         );
         Err(Violation::new("leaders-have-a-quorum", detail))
     }
@@ -485,7 +485,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 }
 
 /// How long a message proves that a leader can reach its sender: twice the longest election timeout.
-const HEARD_RECENTLY: Duration = Duration::from_millis(1200);
+const REACHABILITY_WINDOW: Duration = Duration::from_millis(1200);
 
 /// How many times the timer of a leader without a quorum may expire. A new leader may wait for answers for an election
 /// timeout, and not all of these times are heartbeats.

@@ -5,7 +5,7 @@ use consensusctl_core::{Input, Pressure, RecordRequest};
 use consensusctl_telemetry::DiskFact;
 use consensusctl_wal::Preparation;
 
-use super::FULL_DISK_RETRY;
+use super::FULL_DISK_RETRY_US;
 use crate::world::event::StageStep;
 use crate::world::{Workload, World};
 
@@ -110,7 +110,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let prepared = preparation.run();
         if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
-            self.later(n, FULL_DISK_RETRY, StageStep::Retry);
+            self.later(n, FULL_DISK_RETRY_US, StageStep::Retry);
         }
         self.hand_over(n, StageStep::Prepared(Box::new(prepared)));
     }

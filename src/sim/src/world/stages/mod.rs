@@ -19,7 +19,7 @@ use super::node::Replica;
 use crate::world::Workload;
 
 /// How long the snapshot store waits before it tries a full disk again, in microseconds; the same as in production.
-const FULL_DISK_RETRY: u64 = 500_000;
+const FULL_DISK_RETRY_US: u64 = 500_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Carries out a step of a running node.

@@ -5,12 +5,12 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulate
 use consensusctl_engine::{ExecutorWork, SnapshotResult, SnapshotWork};
 use consensusctl_telemetry::SnapshotFact;
 
-use super::FULL_DISK_RETRY;
+use super::FULL_DISK_RETRY_US;
 use crate::world::event::StageStep;
 use crate::world::{Workload, World};
 
 /// The longest time for work of the snapshot store that reads or writes no piece, in microseconds.
-const QUICK: u64 = 50;
+const QUICK_WORK_US: u64 = 50;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_snapshot_store(&mut self, n: usize, work: SnapshotWork) {
@@ -21,7 +21,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn wake_snapshot_store(&mut self, n: usize) {
         let replica = self.replica(n);
         if !std::mem::replace(&mut replica.apply.snapshotting, true) {
-            let longest = if replica.snapshot_store.is_next_quick() { QUICK } else { self.plan.piece_delay };
+            let longest =
+                if replica.snapshot_store.is_next_quick() { QUICK_WORK_US } else { self.plan.piece_delay };
             let delay = self.handover.between(20, longest);
             self.later(n, delay, StageStep::SnapshotStore);
         }
@@ -87,7 +88,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.give_executor(n, ExecutorWork::Replace { meta, state, repair });
             }
             SnapshotResult::Shrunk => {}
-            SnapshotResult::Full => self.later(n, FULL_DISK_RETRY, StageStep::Retry),
+            SnapshotResult::Full => self.later(n, FULL_DISK_RETRY_US, StageStep::Retry),
         }
         Ok(())
     }
