@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use consensusctl_cluster::{AttackSpec, Fault, ObservedNode, Target, attack_for};
-use consensusctl_core::Proof;
+use consensusctl_core::{NodeId, Proof};
 use consensusctl_scenario::args::AttackArgs;
 use consensusctl_server::registry;
 use consensusctl_server::registry::{Entry, protocols};
@@ -95,7 +95,7 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
 fn byzantine_protocol(name: &str) -> CliResult<&'static Entry> {
     let entry = registry::named(name).map_err(CliError::usage)?;
     // Called only for its error, which is the same as when an attack is set.
-    attack_for(&AttackSpec::always(None), entry, 0, 0)?;
+    attack_for(&AttackSpec::always(None), entry, 0, NodeId::ZERO)?;
     Ok(entry)
 }
 

@@ -22,7 +22,7 @@ use crate::{CliError, CliResult, Context, interrupted};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many events to fetch at once: all that a node has buffered, but not more than fits into a response.
-const EVENTS: EventLimits = EventLimits { first: 1, later: 4096 };
+const EVENT_LIMITS: EventLimits = EventLimits { first: 1, later: 4096 };
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TraceCommand {
@@ -132,7 +132,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             interval.tick().await;
-            let (new, skipped) = collector.collect(&cluster.roster().await?, EVENTS).await;
+            let (new, skipped) = collector.collect(&cluster.roster().await?, EVENT_LIMITS).await;
             events.extend(new);
             left_out += skipped;
             let rate = events.len() as f64 / spinner.elapsed().as_secs_f64();

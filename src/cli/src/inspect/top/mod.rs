@@ -20,7 +20,7 @@ use crate::{CliError, CliResult, Context, interrupted};
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many events to fetch from a node at once: only the last ones fit on a screen.
-const EVENTS: EventLimits = EventLimits { first: 100, later: 200 };
+const EVENT_LIMITS: EventLimits = EventLimits { first: 100, later: 200 };
 
 /// How often the keyboard is polled.
 const KEYBOARD_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -83,7 +83,7 @@ async fn watch(
                     Err(error) => screen.say(&error.to_string()),
                 }
                 if let Ok(roster) = cluster.roster().await {
-                    let (events, _) = collector.collect(&roster, EVENTS).await;
+                    let (events, _) = collector.collect(&roster, EVENT_LIMITS).await;
                     screen.add(events);
                 }
             }

@@ -30,7 +30,7 @@ use super::{
 use crate::ui::picture::{Caption, html};
 
 /// How many events of each node the picture of a failed scenario shows.
-const EVENTS: EventLimits = EventLimits { first: 4096, later: 4096 };
+const EVENT_LIMITS: EventLimits = EventLimits { first: 4096, later: 4096 };
 
 /// Finds the first thing in a scenario that this protocol cannot do.
 pub(super) fn check(protocol: &Entry, scenario: &Scenario, engine: &Engine) -> Result<(), Mistake> {
@@ -39,7 +39,9 @@ pub(super) fn check(protocol: &Entry, scenario: &Scenario, engine: &Engine) -> R
     };
     scenario.check(engine, &|action| match action {
         Action::Fault(Fault::SetAttack { attack: Some(attack), .. }) => {
-            attack_for(attack, protocol, 0, 0).map(drop).map_err(|error| Invalid::new(error.message))
+            attack_for(attack, protocol, 0, NodeId::ZERO)
+                .map(drop)
+                .map_err(|error| Invalid::new(error.message))
         }
         Action::Scale(_) | Action::Replace(_) => needs(protocol.reconfigurable, "membership changes"),
         Action::Run(words) => match Routine::parse(words)? {
@@ -315,7 +317,7 @@ impl OwnCluster {
     async fn draw(&self, scenario: &Scenario, failure: &Failure) {
         let Ok(info) = self.cluster.info().await else { return };
         let (events, _) =
-            EventCollector::new(self.cluster.access().clone()).collect(&info.into(), EVENTS).await;
+            EventCollector::new(self.cluster.access().clone()).collect(&info.into(), EVENT_LIMITS).await;
         let title = format!("{} on {}", scenario.name, self.protocol.name);
         let caption = Caption { title, notes: vec![failure.to_string()], ..Caption::default() };
         let file = self.cluster.dir().path().with_file_name("events.html");
