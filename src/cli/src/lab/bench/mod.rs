@@ -15,7 +15,7 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, NodeState, this_program};
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
-    BenchTarget, Load, MAX_HISTORY_BYTES, Measurement, Operation, Outage, Plan, Recorded, SystemCalls,
+    BenchTarget, Load, MAX_HISTORY_BYTES, Measurement, Operation, Outage, Plan, RecordedLoad, SystemCalls,
     Update, compare, measure, plot, record,
 };
 use print::BenchResults;
@@ -265,11 +265,11 @@ async fn measure_running(
 fn save(
     context: &mut Context<'_>,
     file: &Path,
-    recorded: Recorded,
+    recorded: RecordedLoad,
     protocol: &str,
     load: &Load,
 ) -> CliResult {
-    let Recorded { mut history, is_full } = recorded;
+    let RecordedLoad { mut history, is_full } = recorded;
     if is_full {
         let calls = history.operations.len();
         let mib = MAX_HISTORY_BYTES >> 20;
