@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use consensusctl_core::simulation::Rng;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{Decode, Encode, SimpleStateMachine};
+use consensusctl_core::{Decode, Encode, NodeId, SimpleStateMachine};
 use consensusctl_node::{Node, NodeConfig};
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
@@ -93,8 +93,8 @@ async fn demonstrate<P: Wire>(size: usize) -> Result<()> {
     let value = nodes[0].handle().execute(&Command::Add(40)).await?.reply?;
     println!("{}: {size} nodes count to {value}", P::NAME);
 
-    let leader = nodes[0].handle().status(false).await?.replica.leader.unwrap_or(1);
-    nodes.remove(leader as usize - 1).kill().await;
+    let leader = nodes[0].handle().status(false).await?.replica.leader.unwrap_or(NodeId(1));
+    nodes.remove(leader.position()).kill().await;
     let value = nodes[0].handle().execute(&Command::Add(2)).await?.reply?;
     println!("{}: node {leader} led and was killed; the others count to {value}", P::NAME);
 
