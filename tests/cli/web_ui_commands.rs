@@ -7,15 +7,16 @@ use consensusctl_cli::Cli;
 use consensusctl_cluster::{
     AttackSpec, DiskFault, Fault, KillSignal, LinkEffect, LinkFault, Partition, StateDir,
 };
+use consensusctl_core::NodeId;
 
 #[test]
 fn every_command_is_understood_by_the_command_line() {
     consensusctl_protocols::register();
     let dir = StateDir::new(Some("/x".into())).unwrap().cluster("lab").unwrap();
-    let ids = BTreeSet::from([1, 3]);
+    let ids = BTreeSet::from([NodeId(1), NodeId(3)]);
     let link = |effect| {
-        let from = BTreeSet::from([1]);
-        let to = BTreeSet::from([2]);
+        let from = BTreeSet::from([NodeId(1)]);
+        let to = BTreeSet::from([NodeId(2)]);
         Fault::Link(LinkFault { from, to, kinds: BTreeSet::from(["AppendEntries".to_owned()]), effect })
     };
     let disk = |fault| Fault::Disk { ids: ids.clone(), fault };
@@ -26,7 +27,7 @@ fn every_command_is_understood_by_the_command_line() {
         Fault::Resume { ids: ids.clone() },
         Fault::Restart { ids: ids.clone(), rolling: true },
         Fault::Partition(Partition::default()),
-        Fault::Partition(Partition { groups: vec![ids.clone(), BTreeSet::from([2])] }),
+        Fault::Partition(Partition { groups: vec![ids.clone(), BTreeSet::from([NodeId(2)])] }),
         link(LinkEffect::CUT),
         link(LinkEffect::Lose(100)),
         link(LinkEffect::Delay { by_ms: 1500, jitter_ms: 20 }),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_client::{Client, Consistency, Options};
 use consensusctl_cluster::{Connector, StateDir};
+use consensusctl_core::NodeId;
 use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_kv::{PutRequest, RangeRequest};
 
@@ -184,7 +185,7 @@ fn a_client_follows_a_reconfiguration_in_a_new_incarnation_and_remembers_it() {
     read(&client);
     lab.run(&["keys", "add", "1050"]).ok();
     read(&client);
-    assert!(dir.key(1001).with_added_extension("checkpoint").exists());
+    assert!(dir.key(NodeId(1001)).with_added_extension("checkpoint").exists());
 }
 
 #[test]
@@ -192,7 +193,7 @@ fn a_client_with_an_old_file_does_not_follow_a_cluster_that_tolerates_fewer_faul
     let lab = four(&[]);
     let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
     let old = dir.path().join("old.toml");
-    let key = dir.key(1002);
+    let key = dir.key(NodeId(1002));
     std::fs::copy(dir.config(), &old).unwrap();
     lab.run(&["member", "remove", "4"]).ok();
     lab.put("a", "1");

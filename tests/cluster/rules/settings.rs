@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use consensusctl_cluster::EtcdFlags;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_core::{MAX_PAYLOAD_BYTES, OptionRules as _};
+use consensusctl_core::{MAX_PAYLOAD_BYTES, NodeId, OptionRules as _};
 use consensusctl_net::transport::MAX_MESSAGE_BYTES;
 use consensusctl_pbft::Pbft;
 
@@ -99,7 +99,7 @@ fn shared_options() -> Vec<(&'static str, u64)> {
 fn every_setting_and_every_flag_has_a_row() {
     const { assert!(MAX_PAYLOAD_BYTES < MAX_MESSAGE_BYTES) };
     for protocol in [consensusctl_protocols::raft(), consensusctl_protocols::pbft()] {
-        for name in ClusterConfig::generated(protocol).settings_of(1).into_keys() {
+        for name in ClusterConfig::generated(protocol).settings_of(NodeId(1)).into_keys() {
             let is_identity = name == "protocol" || name.starts_with("member.");
             let is_shared = shared_options().iter().any(|(shared, _)| name == format!("pbft.{shared}"));
             assert!(is_identity || is_shared || rows().any(|row| row[0] == name), "{name}");
