@@ -27,6 +27,20 @@
 //! The supervisor treats a node the same whether it is a child process or a task in its own runtime
 //! (`supervisor/node_handle`): it can start, pause, resume and stop the node, and learns why a node exited.
 //!
+//! # Layers
+//!
+//! Each module imports only the modules that come before it in this table.
+//!
+//! | modules | contents |
+//! |---|---|
+//! | `error`, `os`, `config`, `pki` | this machine, and the files that describe a cluster |
+//! | `roster`, `faults` | the nodes of a cluster, and their injected faults |
+//! | `observe`, `connector`, `backup` | clients of the nodes |
+//! | `node_server`, `gateway`, `etcd_flags` | running one node or gateway |
+//! | `supervisor` | running all nodes of a cluster on this machine |
+//! | `handle` | [`Cluster`], which hides from commands whether a cluster has a supervisor |
+//! | `membership` | changes of the members and keys of any [`Cluster`] |
+//!
 //! # Files in a cluster's directory
 //!
 //! | name | content |
@@ -58,6 +72,7 @@
 
 mod backup;
 pub mod config;
+mod connector;
 mod error;
 mod etcd_flags;
 mod faults;
@@ -68,12 +83,14 @@ mod node_server;
 mod observe;
 mod os;
 mod pki;
+mod roster;
 mod supervisor;
 
 pub use backup::attestation::{check_attestation, collect_attestation};
 pub use backup::bump::RevisionBump;
 pub use backup::first_starts::FirstStarts;
 pub use backup::{RestoreTarget, read_backup, refuse_etcd_snapshot, restore, salvage};
+pub use connector::Connector;
 pub use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 pub use consensusctl_scenario::{
     AttackSpec, DiskFault, Fault, KillSignal, LinkEffect, LinkFault, Partition, Target,
@@ -85,39 +102,38 @@ pub use faults::attack::attack_for;
 pub use faults::node_list;
 pub use gateway::{gateway_connector, serve_gateway};
 pub use handle::Cluster;
-pub use handle::access::Access;
-pub use handle::connector::Connector;
-pub use handle::roster::Roster;
+pub use handle::evidence::{HeldEvidence, collect_evidence};
+pub use handle::hosts::{host_files, host_folder, link_host_folders};
 pub use handle::supervised::SupervisedCluster;
 pub use handle::temporary::{TemporaryCluster, wait_for_interrupt};
 pub use handle::unsupervised::{UnsupervisedCluster, needs_supervisor};
+pub use handle::up::{Tether, UpOutcome, up};
 pub use membership::ChangeProgress;
 pub use membership::desired::PendingChange;
-pub use membership::hosts::{host_files, host_folder, link_host_folders};
 pub use node_server::{NodeServer, NodeStart, ServerConfig, SupervisedNode, node_config};
 pub use observe::events::{EventCollector, EventLimits};
-pub use observe::evidence::{HeldEvidence, collect_evidence};
 pub use observe::evidence_file::{MAX_EVIDENCE_BYTES, VerifiedEvidence};
+pub use observe::live_members::follow_live_members;
 pub use observe::status;
 pub use observe::status::{ClusterStatus, Condition, ObservedNode, StatusCollector, SuspectedNode};
 pub use os::files::open_log;
 pub use os::lock::{Attempt, Lock};
 pub use os::memory::usable_memory;
-pub use os::paths::{ClusterDir, StateDir};
-use os::ports::check_free;
+pub use os::paths::{ClusterDir, KEYS, StateDir};
 pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sockets};
 pub use os::process::{ProcessId, this_program};
+pub use pki::access::Access;
 pub use pki::certificates::{
-    CA_KEY, CertificateTerms, CredentialSource, KEYS, Rotation, certificate_file, certify, certify_client,
+    CA_KEY, CertificateTerms, CredentialSource, Rotation, certificate_file, certify, certify_client,
     is_rotating, operator_file, refuse_foreign_ca, revoke_client, rotate,
 };
 pub use pki::gateway::{GatewayTls, GatewayTlsSource};
 pub use pki::keys;
-pub use pki::renewal::{follow_live_members, hand_out_certificates};
+pub use pki::renewal::hand_out_certificates;
+pub use roster::{NodeInfo, NodeState, Roster};
 pub use supervisor::boot::{Boot, run};
 pub use supervisor::plan::ownership::foreign_file;
 pub use supervisor::plan::{LaunchOptions, reap, remove, wipe};
-pub use supervisor::rpc::{Info, NodeInfo, NodeState, Phase, Reply, Request};
-pub use supervisor::up::{Tether, UpOutcome, up};
+pub use supervisor::rpc::{Info, Phase, Reply, Request};
 pub use supervisor::{ServeWebUi, rpc};
 use supervisor::{Supervisor, SupervisorSetup};

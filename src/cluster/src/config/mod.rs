@@ -46,6 +46,7 @@ pub use keys::parse_key_owner;
 pub use local::{Endpoints, LogConfig, LogFormat};
 pub use pki::{Pki, for_node, read_pair, read_public};
 
+pub use crate::os::paths::is_valid_name;
 use crate::usable_memory;
 
 /// The most nodes in a cluster. More replicas slow every write down without a useful gain in fault tolerance.
@@ -311,14 +312,6 @@ fn local_members(host: &str, base_port: u16, count: usize) -> Vec<MemberConfig> 
     let member =
         |i| MemberConfig::new(NodeId::from_position(i), format!("{host}:{}", usize::from(base_port) + i));
     (0..count).map(member).collect()
-}
-
-/// Whether `name` is valid as the name of a cluster and of its directory.
-pub fn is_valid_name(name: &str) -> bool {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    (1..=64).contains(&name.len())
-        && name.chars().all(allowed)
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
 }
 
 #[cfg(test)]

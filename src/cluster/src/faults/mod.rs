@@ -3,6 +3,7 @@
 
 pub(crate) mod assignment;
 pub(crate) mod attack;
+pub(crate) mod delivery;
 pub(crate) mod links;
 
 use consensusctl_core::NodeId;

@@ -1,14 +1,13 @@
 //! [`Cluster`]: the handle that commands use for a cluster, with or without a supervisor on this machine.
 
-pub(crate) mod access;
-mod checkpoint_file;
-pub(crate) mod connector;
+pub(crate) mod evidence;
 mod hints;
-pub(crate) mod roster;
+pub(crate) mod hosts;
 pub(crate) mod supervised;
 pub(crate) mod target;
 pub(crate) mod temporary;
 pub(crate) mod unsupervised;
+pub(crate) mod up;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

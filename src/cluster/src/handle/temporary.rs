@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 
 use crate::config::ClusterConfig;
-use crate::supervisor::up::up;
+use crate::handle::up::up;
 use crate::{
     Boot, ClusterDir, Error, FreePorts, LaunchOptions, Lock, Result, StateDir, SupervisedCluster, UpOutcome,
     free_ports,

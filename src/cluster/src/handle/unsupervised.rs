@@ -12,7 +12,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use consensusctl_core::{Attack, NodeId};
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus};
@@ -20,14 +19,13 @@ use futures_util::future::join_all;
 
 use crate::config::ClusterConfig;
 use crate::faults::attack::only_crashes;
+use crate::faults::delivery::hand_faults;
 use crate::faults::links::{self, rules_of};
 use crate::{
     Access, ClusterStatus, DiskFault, Error, ErrorKind, Fault, LinkFault, NodeInfo, ObservedNode, Partition,
     Result, Roster, StatusCollector, node_list,
 };
 
-/// How long a node may take to apply a fault.
-const INJECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a status asks the members of which it has just learned.
 const MAX_HOPS: usize = 4;
 
@@ -154,7 +152,7 @@ impl UnsupervisedCluster {
 
     fn adversaries(&self) -> usize {
         let nodes = self.listed.nodes.len().max(self.members.voters().count());
-        crate::rpc::entry_of(&self.listed.protocol).adversaries(nodes)
+        crate::roster::entry_of(&self.listed.protocol).adversaries(nodes)
     }
 
     fn follow_members(&mut self, reports: &[&NodeStatus]) {
@@ -314,25 +312,6 @@ impl UnsupervisedCluster {
             }
         })
     }
-}
-
-/// Gives a node its faults, and any new partition. The disk comes last, because a failing disk stops the node.
-pub(crate) async fn hand_faults(
-    access: &Access,
-    partition: Option<&Partition>,
-    links: &[LinkFault],
-    node: &NodeInfo,
-) -> Result<()> {
-    let hand = async {
-        let client = access.control_client(&node.address)?.with_timeout(INJECT_TIMEOUT);
-        if let Some(partition) = partition {
-            client.set_partition(&partition.blocked(node.id).into_iter().collect::<Vec<_>>()).await?;
-        }
-        client.set_link_faults(&rules_of(links, node.id)).await?;
-        client.set_misbehaviour(node.attack.as_ref()).await?;
-        client.set_disk_fault(node.disk.into()).await
-    };
-    hand.await.map_err(|error| Error::failed(format!("cannot apply the faults to node {}: {error}", node.id)))
 }
 
 #[cfg(test)]

@@ -5,8 +5,7 @@
 
 mod catch_up;
 pub(crate) mod desired;
-pub(crate) mod hosts;
-pub(crate) mod proven;
+mod key_change;
 mod signed_change;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,12 +17,12 @@ use consensusctl_client::proto::Reason;
 use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_core::{Index, MemberRole, MembershipRequest, NodeId};
 use consensusctl_telemetry::{ConfigurationReport, Standing};
-use hosts::{how_to_join, link_host_folders};
 use tokio::time::Instant;
 
 use crate::etcd_flags::is_from_etcd_flags;
 use crate::faults::node_list;
-use crate::supervisor::rpc::entry_of;
+use crate::handle::hosts::{how_to_join, link_host_folders};
+use crate::roster::entry_of;
 use crate::{
     Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Request, Result, SupervisedCluster,
 };

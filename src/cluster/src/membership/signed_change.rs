@@ -11,10 +11,10 @@ use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 
 use super::catch_up::CatchUpEstimator;
-use super::proven::proven_members;
 use super::{ChangeProgress, OnProgress, POLL};
 use crate::config::write_checkpoint;
 use crate::faults::node_list;
+use crate::observe::proven::proven_members;
 use crate::pki::keys;
 use crate::{Cluster, ClusterStatus, Connector, Error, Result};
 
@@ -25,7 +25,7 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 6;
 
 impl Cluster {
-    /// Waits for [proven members](super::proven) whose index is at least `from`.
+    /// Waits for [proven members](crate::observe::proven) whose index is at least `from`.
     pub(crate) async fn await_proven(&mut self, from: Index) -> Result<CurrentMembers> {
         let limit = Instant::now() + EFFECT_TIMEOUT;
         loop {

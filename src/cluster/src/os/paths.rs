@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::files::{create_private, runtime_dir};
-use crate::pki::certificates::KEYS;
-use crate::{Error, Result, config};
+use crate::{Error, Result};
 
+/// The directory for keys and certificates, next to the configuration.
+pub const KEYS: &str = "keys";
 /// The longest path for a Unix socket that works on every platform (`sun_path` has 104 bytes on macOS, 108 on Linux).
 const MAX_SOCKET_PATH: usize = 103;
 
@@ -38,7 +39,7 @@ impl StateDir {
 
     /// The directory of the cluster `name`. It need not exist.
     pub fn cluster(&self, name: &str) -> Result<ClusterDir> {
-        if !config::is_valid_name(name) {
+        if !is_valid_name(name) {
             return Err(Error::usage(format!("invalid cluster name `{name}`")).hint(
                 "a name has 1 to 64 letters, digits, `-`, `_` or `.`, and starts with a letter or digit",
             ));
@@ -76,7 +77,7 @@ impl StateDir {
         };
         let mut names: Vec<String> = entries
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-            .filter(|name| config::is_valid_name(name))
+            .filter(|name| is_valid_name(name))
             .collect();
         names.sort();
         Ok(names.into_iter().map(|name| ClusterDir { path: self.0.join(&name), name }).collect())
@@ -202,6 +203,14 @@ impl ClusterDir {
     pub fn create(&self) -> Result<()> {
         create_private(&self.path)
     }
+}
+
+/// Whether `name` is valid as the name of a cluster and of its directory.
+pub fn is_valid_name(name: &str) -> bool {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    (1..=64).contains(&name.len())
+        && name.chars().all(allowed)
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
 }
 
 #[cfg(test)]

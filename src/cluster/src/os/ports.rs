@@ -5,11 +5,11 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
+use consensusctl_core::NodeId;
 use procfs_core::net::{TcpNetEntries, TcpNetEntry, TcpState};
 use procfs_core::{ExplicitSystemInfo, FromReadSI};
 
 use super::files;
-use crate::config::MemberConfig;
 use crate::{Error, Result};
 
 /// The range in which [`free_ports`] searches. It is above the well-known ports, and below the ranges that Linux (from
@@ -19,28 +19,21 @@ const FREE_RANGE: std::ops::Range<u16> = 20_000..32_000;
 /// How many ports [`free_ports`] reserves beyond those that it returns. New members get them from [`next_free`].
 const SPARE_PORTS: u16 = 8;
 
-/// Checks that every member can listen on its address. If not, the error names the process that uses the address.
-pub(crate) fn check_free(members: &[MemberConfig]) -> Result<()> {
-    members.iter().try_for_each(check_member)
-}
-
-/// The address with the lowest free port above the ports of the members, on the host of the first member.
-pub(crate) fn next_free<'a>(members: impl Iterator<Item = &'a MemberConfig>) -> Result<String> {
-    let members: Vec<&MemberConfig> = members.collect();
-    let port = |member: &&MemberConfig| member.address.rsplit_once(':')?.1.parse::<u16>().ok();
-    let highest = members.iter().filter_map(port).max().unwrap_or_default();
-    let host = members.first().map_or("127.0.0.1", |member| member.host());
+/// The address on `host` with the lowest free port above the ports of the `taken` addresses.
+pub(crate) fn next_free<'a>(host: &str, taken: impl Iterator<Item = &'a str>) -> Result<String> {
+    let port = |address: &str| address.rsplit_once(':')?.1.parse::<u16>().ok();
+    let highest = taken.filter_map(port).max().unwrap_or_default();
     let free = |port: &u16| TcpListener::bind(format!("{host}:{port}")).is_ok();
     let port = (highest.saturating_add(1)..u16::MAX).find(free);
     let port = port.ok_or_else(|| Error::failed(format!("there is no free port above {highest}")))?;
     Ok(format!("{host}:{port}"))
 }
 
-fn check_member(member: &MemberConfig) -> Result<()> {
+/// Checks that a node can listen on its address. If not, the error names the process that uses the address.
+pub(crate) fn check_free(id: NodeId, address: &str) -> Result<()> {
     let elsewhere =
-        format!("run this on the host with that address: consensusctl node --id {} --config FILE", member.id);
-    bind(&format!("node {}", member.id), &member.address, "other ports with --port BASE", &elsewhere)
-        .map(drop)
+        format!("run this on the host with that address: consensusctl node --id {id} --config FILE");
+    bind(&format!("node {id}"), address, "other ports with --port BASE", &elsewhere).map(drop)
 }
 
 /// Listens on `address` for `who`. If that fails, the error names the process that uses the address, and the hint
@@ -199,7 +192,7 @@ mod tests {
         let reserved = free_ports(1).unwrap();
         let listener = TcpListener::bind(("127.0.0.1", reserved.first())).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let error = check_free(&[MemberConfig::new(NodeId(2), address.clone())]).unwrap_err();
+        let error = check_free(NodeId(2), &address).unwrap_err();
         assert!(error.message.starts_with(&format!("node 2: {address} is in use by ")), "{error}");
         if cfg!(target_os = "linux") {
             assert!(error.message.contains(&format!("(pid {})", std::process::id())), "{error}");
@@ -208,13 +201,13 @@ mod tests {
         assert!(error.message.starts_with(&format!("the gateway: {address} is in use by ")), "{error}");
         assert!(error.hint.unwrap().contains("--listen ADDRESS"));
         drop(listener);
-        check_free(&[MemberConfig::new(NodeId(2), address)]).unwrap();
+        check_free(NodeId(2), &address).unwrap();
     }
 
     #[test]
     fn an_address_of_another_machine_is_refused_with_a_command_to_run_there() {
         // 192.0.2.0/24 is reserved for documentation (RFC 5737).
-        let error = check_free(&[MemberConfig::new(NodeId(3), "192.0.2.1:5001")]).unwrap_err();
+        let error = check_free(NodeId(3), "192.0.2.1:5001").unwrap_err();
         assert!(error.message.contains("is not an address of this machine"), "{error}");
         assert!(error.hint.unwrap().contains("node --id 3"));
     }
@@ -232,7 +225,7 @@ mod tests {
         // The side that closes first enters TIME_WAIT.
         drop((accepted, server));
         drop(client);
-        let error = check_free(&[MemberConfig::new(NodeId(2), address.to_string())]).unwrap_err();
+        let error = check_free(NodeId(2), &address.to_string()).unwrap_err();
         assert_eq!(
             error.message,
             format!("node 2: {address} is still occupied by a closed connection, for at most a minute")

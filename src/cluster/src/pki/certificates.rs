@@ -32,10 +32,8 @@ use consensusctl_wal::final_name;
 use crate::config::key_file::read_private;
 use crate::config::{ClusterConfig, MemberConfig, Pki, host_of};
 use crate::os::files::{create_private, remove_if_there, replace};
-use crate::{Error, Result};
+use crate::{Error, KEYS, Result};
 
-/// The directory for keys and certificates, next to the configuration.
-pub const KEYS: &str = "keys";
 /// The name of the file with the private key of the cluster's CA, in the directory `keys`.
 pub const CA_KEY: &str = "authority.key";
 const CA_CERTIFICATE: &str = "authority.crt";

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use crate::config::{read_pair, read_public};
-use crate::handle::access::unusable;
+use crate::pki::access::unusable;
 use crate::{Access, Result};
 
 /// Where the certificates for a gateway's port are.

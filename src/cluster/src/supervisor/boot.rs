@@ -22,7 +22,7 @@ use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
     Adversaries, Attempt, ClusterDir, Error, FirstStarts, Info, LaunchOptions, Lock, Result, RevisionBump,
-    ServeWebUi, Supervisor, SupervisorSetup, check_free, outside_fault_model, reap, wipe,
+    ServeWebUi, Supervisor, SupervisorSetup, outside_fault_model, reap, wipe,
 };
 
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
@@ -131,7 +131,7 @@ impl Boot {
     /// nothing is left behind.
     pub fn create_dir(&self) -> Result<()> {
         if !self.dir.path().exists() {
-            check_free(&self.plan()?.0.members)?;
+            plan::check_addresses(&self.plan()?.0.members)?;
             self.options.metrics_port.map(metrics::bind).transpose()?;
         }
         self.dir.create()
@@ -173,7 +173,7 @@ async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) 
         progress(format!("killed {processes} left by a killed supervisor"));
     }
     let (mut config, adversaries) = boot.plan()?;
-    check_free(&config.members)?;
+    plan::check_addresses(&config.members)?;
     if let Some(warning) = exposure(&config) {
         progress(format!("warning: {warning}"));
     }

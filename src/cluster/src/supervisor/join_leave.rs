@@ -15,11 +15,12 @@ use consensusctl_wal::{
 use tokio::time::Instant;
 
 use super::operations::{POLL, Progress};
+use super::plan::check_addresses;
 use crate::config::{ClusterConfig, Draft, MAX_NODES, MemberConfig};
 use crate::faults::node_list;
-use crate::membership::proven::proven_members;
+use crate::observe::proven::proven_members;
 use crate::os::files::{remove_if_there, replace};
-use crate::os::ports::{check_free, next_free};
+use crate::os::ports::next_free;
 use crate::pki::certificates::{CertificateTerms, certificate_file, certify_node};
 use crate::pki::keys;
 use crate::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor, foreign_file};
@@ -41,10 +42,11 @@ impl Supervisor {
         let mut new: Vec<MemberConfig> = Vec::new();
         let ids: BTreeSet<NodeId> = nodes.keys().copied().collect();
         for (id, address) in nodes.into_iter().filter(|(id, _)| config.member(*id).is_none()) {
-            let taken = || config.members.iter().chain(&new);
+            let host = config.members.first().map_or("127.0.0.1", MemberConfig::host);
+            let taken = config.members.iter().chain(&new).map(|member| member.address.as_str());
             let address = match address {
                 Some(address) => address,
-                None => next_free(taken())?,
+                None => next_free(host, taken)?,
             };
             new.push(MemberConfig::new(id, address));
         }
@@ -52,7 +54,7 @@ impl Supervisor {
             return Err(Error::usage(format!("a cluster can have at most {MAX_NODES} nodes")));
         }
         let started: BTreeSet<NodeId> = new.iter().map(|member| member.id).collect();
-        check_free(&new).map_err(|error| error.hint("choose another address for the new node"))?;
+        check_addresses(&new).map_err(|error| error.hint("choose another address for the new node"))?;
         if !new.is_empty() {
             let terms = CertificateTerms::like(&config.members, self.setup.dir.path());
             new.iter()

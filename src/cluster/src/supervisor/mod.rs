@@ -13,7 +13,6 @@ mod programs;
 pub mod rpc;
 mod socket;
 mod start;
-pub(crate) mod up;
 mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};

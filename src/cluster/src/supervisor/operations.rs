@@ -10,8 +10,8 @@ use futures_util::future::join_all;
 
 use super::node_handle::{self, Order, RunState};
 use crate::faults::attack::only_crashes;
+use crate::faults::delivery::hand_faults;
 use crate::faults::{links, node_list};
-use crate::handle::unsupervised::hand_faults;
 use crate::{
     AttackSpec, DiskFault, Error, Fault, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request,
     Result, Supervisor,

@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use consensusctl_core::{Attack, NodeId};
-use consensusctl_server::registry::{self, Entry};
+use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskFault, Error, Fault, LinkFault, Partition};
+use crate::roster::entry_of;
+use crate::{Error, Fault, LinkFault, NodeInfo, Partition, Roster};
 
 /// The version of this protocol. A supervisor may outlive an update of the program, so it refuses clients of other
 /// versions.
@@ -119,69 +120,9 @@ impl Info {
     }
 }
 
-/// The registry entry of a protocol, or of the default protocol if it is unknown because the supervisor has another
-/// version.
-pub(crate) fn entry_of(protocol: &str) -> &'static Entry {
-    registry::find(protocol).unwrap_or_else(registry::default_protocol)
-}
-
-/// The state of a node as seen from outside.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum NodeState {
-    /// The node is running.
-    Running,
-    /// The node is paused.
-    Paused,
-    /// The node was stopped on purpose.
-    Stopped,
-    /// The node exited by itself, or could not start.
-    Failed,
-    /// The node has no supervisor. Whether it is running is known only if it answers.
-    #[default]
-    Unknown,
-}
-
-impl NodeState {
-    /// The word that tables show.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Paused => "paused",
-            Self::Stopped => "stopped",
-            Self::Failed => "failed",
-            Self::Unknown => "unknown",
-        }
+impl From<Info> for Roster {
+    fn from(info: Info) -> Self {
+        let Info { name, protocol, partition, links, nodes, .. } = info;
+        Self { name, protocol, cluster_id: None, partition, links, nodes }
     }
-
-    /// Whether the node may answer requests.
-    pub(crate) const fn may_answer(self) -> bool {
-        matches!(self, Self::Running | Self::Unknown)
-    }
-}
-
-/// What the supervisor knows about a node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeInfo {
-    /// The member id, starting at 1.
-    pub id: NodeId,
-    /// Where the node listens.
-    pub address: String,
-    /// The pid of the node's process, if it has one.
-    pub pid: Option<u32>,
-    /// The node's state as seen by the supervisor.
-    pub state: NodeState,
-    /// When the node entered its current state, in microseconds since the Unix epoch, if it is known.
-    pub(crate) since_us: Option<u64>,
-    /// Why the node is not running.
-    pub why: Option<String>,
-    /// The node's log file, if known.
-    pub log: Option<PathBuf>,
-    /// The injected disk fault.
-    pub disk: DiskFault,
-    /// The name of the node's attack, if it is an injected adversary.
-    pub malicious: Option<String>,
-    /// All settings of the node's attack.
-    #[serde(rename = "misbehaviour")]
-    pub attack: Option<Attack>,
 }

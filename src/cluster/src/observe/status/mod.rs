@@ -51,7 +51,7 @@ use types::Silence;
 pub use types::{ClusterStatus, ObservedNode, SuspectedNode};
 
 use crate::faults::assignment::outside_fault_model;
-use crate::supervisor::rpc::entry_of;
+use crate::roster::entry_of;
 use crate::{Access, DiskFault, NodeInfo, NodeState, Partition, Roster};
 
 /// How long a healthy node may take to catch up with the leader: about two heartbeats.

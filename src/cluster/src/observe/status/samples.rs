@@ -5,7 +5,7 @@ use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::NodeStatus;
 
 use super::{ClusterStatus, StatusReply, assess, committed};
-use crate::supervisor::rpc::{NodeInfo, NodeState};
+use crate::roster::{NodeInfo, NodeState};
 use crate::{Partition, Roster};
 
 /// What is known about a node: its info, and its answer if it was asked.

@@ -13,7 +13,7 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::{Finding, FindingKind, Health};
-use crate::supervisor::rpc;
+use crate::roster::entry_of;
 use crate::{NodeState, Partition};
 
 /// The status of a cluster.
@@ -164,7 +164,7 @@ pub struct SuspectedNode {
 impl ClusterStatus {
     /// The registry entry of the cluster's protocol.
     pub fn entry(&self) -> &'static Entry {
-        rpc::entry_of(&self.protocol)
+        entry_of(&self.protocol)
     }
 
     /// The node with this id.

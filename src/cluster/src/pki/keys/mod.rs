@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_core::{Keys, NodeId, PublicKey, SecretKey};
 
-use super::certificates::{KEYS, is_certificate};
+use super::certificates::is_certificate;
 use crate::config::key_file::{self, KeyFileError};
 use crate::config::{ClientConfig, ClusterConfig, MAKE_KEYS};
 use crate::os::files::create_private;
-use crate::{ClusterDir, Error, Result};
+use crate::{ClusterDir, Error, KEYS, Result};
 
 impl From<KeyFileError> for Error {
     fn from(error: KeyFileError) -> Self {

@@ -13,8 +13,9 @@ use consensusctl_server::registry::{self, Entry};
 use consensusctl_wal::{RealDisk, WalError, clean, final_name, holds_data, in_use, list_data_dir};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, MAX_NODES};
+use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, MAX_NODES, MemberConfig};
 use crate::os::files::remove_if_there;
+use crate::os::ports::check_free;
 use crate::pki::keys;
 use crate::{Adversaries, AdversaryChoice, Attempt, ClusterDir, Error, Lock, ProcessId, Result};
 
@@ -217,6 +218,11 @@ fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
 pub(crate) fn existing(dir: &ClusterDir) -> Result<Option<ClusterConfig>> {
     let path = dir.config();
     Ok(path.exists().then(|| ClusterConfig::load(&path)).transpose()?)
+}
+
+/// Checks that every member can listen on its address.
+pub(crate) fn check_addresses(members: &[MemberConfig]) -> Result<()> {
+    members.iter().try_for_each(|member| check_free(member.id, &member.address))
 }
 
 /// Kills processes left behind by a killed supervisor, and returns them. The caller holds the cluster's lock, so the

@@ -1,5 +1,7 @@
 //! [`Connector`]: connects clients to a cluster, whatever its protocol.
 
+mod checkpoint_file;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use consensusctl_core::{Keys, NodeId, SecretKey, TrustedCluster};
 use consensusctl_server::ApiSettings;
 use consensusctl_server::registry::{Connect, Entry};
 
-use super::checkpoint_file::CheckpointFiles;
+use self::checkpoint_file::CheckpointFiles;
 use crate::config::ClusterConfig;
 use crate::observe::evidence_file::trusted_cluster;
 use crate::pki::keys;

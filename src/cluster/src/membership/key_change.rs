@@ -10,9 +10,9 @@ use consensusctl_core::text::joined;
 use consensusctl_core::{Index, NodeId};
 use consensusctl_telemetry::ConfigurationReport;
 
-use super::keys;
 use crate::config::ClusterConfig;
 use crate::os::files::remove_if_there;
+use crate::pki::keys;
 use crate::{Cluster, Error, Result};
 
 impl Cluster {

@@ -1,13 +1,16 @@
 //! The nodes of a cluster, and what is known about them without asking them.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
+use consensusctl_core::Attack;
 use consensusctl_core::NodeId;
+use consensusctl_server::registry::{self, Entry};
 use consensusctl_telemetry::NodeStatus;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterConfig;
-use crate::{DiskFault, Fault, Info, LinkFault, NodeInfo, NodeState, Partition};
+use crate::{DiskFault, Fault, LinkFault, Partition};
 
 /// The nodes of a cluster, and what is known about them before they are asked. A supervisor knows a lot about its
 /// nodes; of nodes that were started without a supervisor, only the addresses are known.
@@ -27,13 +30,6 @@ pub struct Roster {
     pub links: Vec<LinkFault>,
     /// All nodes, sorted by id.
     pub nodes: Vec<NodeInfo>,
-}
-
-impl From<Info> for Roster {
-    fn from(info: Info) -> Self {
-        let Info { name, protocol, partition, links, nodes, .. } = info;
-        Self { name, protocol, cluster_id: None, partition, links, nodes }
-    }
 }
 
 impl From<&ClusterConfig> for Roster {
@@ -105,4 +101,71 @@ impl Roster {
             _ => Ok(report),
         }
     }
+}
+
+/// The registry entry of a protocol, or of the default protocol if it is unknown because the supervisor has another
+/// version.
+pub(crate) fn entry_of(protocol: &str) -> &'static Entry {
+    registry::find(protocol).unwrap_or_else(registry::default_protocol)
+}
+
+/// The state of a node as seen from outside.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeState {
+    /// The node is running.
+    Running,
+    /// The node is paused.
+    Paused,
+    /// The node was stopped on purpose.
+    Stopped,
+    /// The node exited by itself, or could not start.
+    Failed,
+    /// The node has no supervisor. Whether it is running is known only if it answers.
+    #[default]
+    Unknown,
+}
+
+impl NodeState {
+    /// The word that tables show.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Paused => "paused",
+            Self::Stopped => "stopped",
+            Self::Failed => "failed",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    /// Whether the node may answer requests.
+    pub(crate) const fn may_answer(self) -> bool {
+        matches!(self, Self::Running | Self::Unknown)
+    }
+}
+
+/// What the supervisor knows about a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeInfo {
+    /// The member id, starting at 1.
+    pub id: NodeId,
+    /// Where the node listens.
+    pub address: String,
+    /// The pid of the node's process, if it has one.
+    pub pid: Option<u32>,
+    /// The node's state as seen by the supervisor.
+    pub state: NodeState,
+    /// When the node entered its current state, in microseconds since the Unix epoch, if it is known.
+    pub(crate) since_us: Option<u64>,
+    /// Why the node is not running.
+    pub why: Option<String>,
+    /// The node's log file, if known.
+    pub log: Option<PathBuf>,
+    /// The injected disk fault.
+    pub disk: DiskFault,
+    /// The name of the node's attack, if it is an injected adversary.
+    pub malicious: Option<String>,
+    /// All settings of the node's attack.
+    #[serde(rename = "misbehaviour")]
+    pub attack: Option<Attack>,
 }

@@ -13,9 +13,9 @@ use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipReque
 
 use crate::config::{ClusterConfig, Endpoints, MemberConfig};
 use crate::os::files::{create_private, remove_if_there};
-use crate::pki::certificates::{CertificateTerms, KEYS, adopt_revocations, certificate_file, certify_node};
+use crate::pki::certificates::{CertificateTerms, adopt_revocations, certificate_file, certify_node};
 use crate::pki::keys;
-use crate::{Cluster, Error, Result};
+use crate::{Cluster, Error, KEYS, Result};
 
 /// The folder for the host of a node. `config` is the configuration file.
 pub fn host_folder(config: &Path, id: impl std::fmt::Display) -> PathBuf {

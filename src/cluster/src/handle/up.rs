@@ -8,10 +8,10 @@ use nix::sys::signal::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-use super::node_handle::last_error;
-use crate::handle::supervised::connect;
+use super::supervised::connect;
 use crate::os::files::open_log;
 use crate::os::process::keep_inherited_files;
+use crate::supervisor::node_handle::last_error;
 use crate::{Boot, Error, Lock, Phase, ProcessId, Reply, Result, SupervisedCluster, remove};
 
 /// How long `up` waits for a cluster that is already starting or stopping.

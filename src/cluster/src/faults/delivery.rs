@@ -1,0 +1,30 @@
+//! Sends injected faults to a running node.
+
+use std::time::Duration;
+
+use consensusctl_core::NodeId;
+
+use super::links::rules_of;
+use crate::{Access, Error, LinkFault, NodeInfo, Partition, Result};
+
+/// How long a node may take to apply a fault.
+const INJECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Gives a node its faults, and any new partition. The disk comes last, because a failing disk stops the node.
+pub(crate) async fn hand_faults(
+    access: &Access,
+    partition: Option<&Partition>,
+    links: &[LinkFault],
+    node: &NodeInfo,
+) -> Result<()> {
+    let hand = async {
+        let client = access.control_client(&node.address)?.with_timeout(INJECT_TIMEOUT);
+        if let Some(partition) = partition {
+            client.set_partition(&partition.blocked(node.id).into_iter().collect::<Vec<_>>()).await?;
+        }
+        client.set_link_faults(&rules_of(links, node.id)).await?;
+        client.set_misbehaviour(node.attack.as_ref()).await?;
+        client.set_disk_fault(node.disk.into()).await
+    };
+    hand.await.map_err(|error| Error::failed(format!("cannot apply the faults to node {}: {error}", node.id)))
+}
