@@ -96,6 +96,14 @@ impl From<Invalid> for Error {
     }
 }
 
+/// The error for a command that starts, stops or signals processes, in a cluster without a supervisor.
+pub fn needs_supervisor() -> Error {
+    Error::usage("this needs a supervisor, and the chosen cluster has none on this machine").hint(
+        "start, stop and signal its nodes on their hosts, for example with `systemctl`, and add or remove them with \
+         `member`; choose a cluster of `cluster up` with --cluster NAME",
+    )
+}
+
 /// The deepest existing part of a path and the name of its owner, if that is another user.
 fn foreign(path: &Path) -> Option<(&Path, String)> {
     let (place, meta) =

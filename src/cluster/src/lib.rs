@@ -95,7 +95,7 @@ pub use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 pub use consensusctl_scenario::{
     AttackSpec, DiskFault, Fault, KillSignal, LinkEffect, LinkFault, Partition, Target,
 };
-pub use error::{Error, ErrorKind, Result};
+pub use error::{Error, ErrorKind, Result, needs_supervisor};
 pub use etcd_flags::{EtcdFlags, EtcdNode};
 pub use faults::assignment::{Adversaries, AdversaryChoice, outside_fault_model};
 pub use faults::attack::attack_for;
@@ -106,7 +106,7 @@ pub use handle::evidence::{HeldEvidence, collect_evidence};
 pub use handle::hosts::{host_files, host_folder, link_host_folders};
 pub use handle::supervised::SupervisedCluster;
 pub use handle::temporary::{TemporaryCluster, wait_for_interrupt};
-pub use handle::unsupervised::{UnsupervisedCluster, needs_supervisor};
+pub use handle::unsupervised::UnsupervisedCluster;
 pub use handle::up::{Tether, UpOutcome, up};
 pub use membership::ChangeProgress;
 pub use membership::desired::PendingChange;

@@ -1,10 +1,12 @@
 //! Injected faults as nodes get them: link faults in `links`, and attacks in `attack` and `assignment`.
-//! [`consensusctl_scenario`] has them as users write them.
+//! [`consensusctl_scenario`] has them as users write them. `plan` decides what a new fault changes, and `delivery` sends
+//! the result to a node.
 
 pub(crate) mod assignment;
 pub(crate) mod attack;
 pub(crate) mod delivery;
 pub(crate) mod links;
+pub(crate) mod plan;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;

@@ -18,9 +18,9 @@ use consensusctl_telemetry::{ConfigurationReport, NodeStatus};
 use futures_util::future::join_all;
 
 use crate::config::ClusterConfig;
-use crate::faults::attack::only_crashes;
 use crate::faults::delivery::hand_faults;
-use crate::faults::links::{self, rules_of};
+use crate::faults::links;
+use crate::faults::plan::{FaultPlan, FaultPlanner, LinkForm, Recipients};
 use crate::{
     Access, ClusterStatus, DiskFault, Error, ErrorKind, Fault, LinkFault, NodeInfo, ObservedNode, Partition,
     Result, Roster, StatusCollector, node_list,
@@ -59,14 +59,6 @@ struct NodeFaults {
     attack: Option<Attack>,
 }
 
-/// The error for a command that starts, stops or signals processes, in a cluster without a supervisor.
-pub fn needs_supervisor() -> Error {
-    Error::usage("this needs a supervisor, and the chosen cluster has none on this machine").hint(
-        "start, stop and signal its nodes on their hosts, for example with `systemctl`, and add or remove them with \
-         `member`; choose a cluster of `cluster up` with --cluster NAME",
-    )
-}
-
 impl UnsupervisedCluster {
     pub(super) fn new(listed: Roster, access: Access, file: Option<PathBuf>) -> Self {
         Self {
@@ -81,6 +73,11 @@ impl UnsupervisedCluster {
             faults: BTreeMap::default(),
             silent: BTreeSet::default(),
         }
+    }
+
+    /// The cluster's id, from its configuration file or from the nodes at its endpoints.
+    pub(super) fn id(&self) -> u64 {
+        self.listed.cluster_id.unwrap_or_default()
     }
 
     /// The nodes whose faults are unknown, because they did not answer last time.
@@ -225,9 +222,17 @@ impl UnsupervisedCluster {
 
     pub(super) async fn inject(&mut self, fault: Fault) -> Result<Roster> {
         let status = self.reach().await?;
-        let mut wanted = self.roster();
         let is_partition = matches!(fault, Fault::Partition(_));
-        let ids = self.plan(fault, &status, &mut wanted)?;
+        let planner =
+            FaultPlanner { entry: status.entry(), cluster_id: self.id(), link_form: LinkForm::PerRule };
+        let FaultPlan { roster: wanted, recipients } = planner.plan(self.roster(), fault)?;
+        let ids = match recipients {
+            Recipients::Each(ids) => ids,
+            Recipients::IfFaulty(ids) => ids.into_iter().filter(|id| self.faults.contains_key(id)).collect(),
+            Recipients::AllRunning => {
+                status.nodes.iter().filter(|node| node.reachable).map(|node| node.id).collect()
+            }
+        };
         // All or nothing, as far as that can be known in advance.
         let refusing = |node: &ObservedNode| node.report.as_ref().is_some_and(|report| !report.laboratory);
         let refusing: Vec<_> = ids.iter().filter(|id| status.node(**id).is_some_and(refusing)).collect();
@@ -262,55 +267,6 @@ impl UnsupervisedCluster {
         }
         let kind = if failed.len() < ids.len() { ErrorKind::Partial } else { ErrorKind::Failed };
         Err(Error { kind, ..Error::failed(failed.join("; ")) })
-    }
-
-    /// Applies a fault to `roster`, and returns the nodes that must carry it out.
-    fn plan(&self, fault: Fault, status: &ClusterStatus, roster: &mut Roster) -> Result<BTreeSet<NodeId>> {
-        let entry = status.entry();
-        let all = roster.ids();
-        // Nodes that are down or refuse faults have none to remove.
-        let accepting: BTreeSet<NodeId> = self.faults.keys().copied().collect();
-        Ok(match fault {
-            Fault::Partition(partition) => {
-                // One end suffices to cut a link.
-                let running = status.nodes.iter().filter(|node| node.reachable).map(|node| node.id);
-                roster.partition = partition;
-                if roster.partition.is_healed() { accepting } else { running.collect() }
-            }
-            Fault::Link(fault) => {
-                links::check(&fault, entry, &all)?;
-                for &id in &fault.from {
-                    for rule in rules_of(std::slice::from_ref(&fault), id) {
-                        links::of_rule(id, rule, &all).add_to(&mut roster.links);
-                    }
-                }
-                fault.from
-            }
-            Fault::HealLinks => {
-                roster.links.clear();
-                accepting
-            }
-            Fault::Disk { ids, fault } => {
-                for node in roster.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
-                    node.disk = fault;
-                }
-                if fault == DiskFault::Ok { &ids & &accepting } else { ids }
-            }
-            Fault::SetAttack { .. } if entry.attacks.is_empty() => return Err(only_crashes(entry)),
-            Fault::SetAttack { ids, attack } => {
-                let cluster_id = roster.cluster_id.unwrap_or_default();
-                for node in roster.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
-                    node.attack = attack
-                        .as_ref()
-                        .map(|it| crate::attack_for(it, entry, cluster_id, node.id))
-                        .transpose()?;
-                }
-                if attack.is_none() { &ids & &accepting } else { ids }
-            }
-            Fault::Kill { .. } | Fault::Pause { .. } | Fault::Resume { .. } | Fault::Restart { .. } => {
-                return Err(needs_supervisor());
-            }
-        })
     }
 }
 

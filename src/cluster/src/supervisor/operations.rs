@@ -9,13 +9,10 @@ use consensusctl_core::text::joined;
 use futures_util::future::join_all;
 
 use super::node_handle::{self, Order, RunState};
-use crate::faults::attack::only_crashes;
 use crate::faults::delivery::hand_faults;
-use crate::faults::{links, node_list};
-use crate::{
-    AttackSpec, DiskFault, Error, Fault, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request,
-    Result, Supervisor,
-};
+use crate::faults::node_list;
+use crate::faults::plan::{FaultPlan, FaultPlanner, LinkForm, Recipients};
+use crate::{Error, Fault, KillSignal, NodeInfo, NodeState, Request, Result, Supervisor};
 
 /// How long a node may take to exit, including the time for a clean shutdown.
 const END: Duration = Duration::from_secs(20);
@@ -63,11 +60,10 @@ impl Supervisor {
             Fault::Resume { ids } => self.resume(&ids).await,
             Fault::Restart { ids, rolling: false } => self.restart(&ids, progress).await,
             Fault::Restart { ids, rolling: true } => self.restart_rolling(&ids, progress).await,
-            Fault::Partition(partition) => self.partition(partition).await,
-            Fault::Link(fault) => self.link(fault).await,
-            Fault::HealLinks => self.links_healed().await,
-            Fault::Disk { ids, fault } => self.disk(&ids, fault).await,
-            Fault::SetAttack { ids, attack } => self.set_attack(&ids, attack).await,
+            Fault::Partition(_) | Fault::Link(_) | Fault::HealLinks | Fault::Disk { .. } => {
+                self.set_faults(self.plan(fault)?).await
+            }
+            Fault::SetAttack { .. } => self.set_attacks(self.plan(fault)?).await,
         }
     }
 
@@ -219,47 +215,48 @@ impl Supervisor {
         self.end(&self.ids(), KillSignal::Term, "stopped by `down`").await
     }
 
-    async fn partition(&self, partition: Partition) -> Result<()> {
-        self.state().partition = partition;
-        self.hand_out_faults(&self.ids()).await
+    fn plan(&self, fault: Fault) -> Result<FaultPlan> {
+        let config = &self.setup.config;
+        let planner = FaultPlanner {
+            entry: config.entry(),
+            cluster_id: config.cluster_id,
+            link_form: LinkForm::AsInjected,
+        };
+        planner.plan(self.info().into(), fault)
     }
 
-    async fn link(&self, fault: LinkFault) -> Result<()> {
-        let ids = self.ids();
-        links::check(&fault, self.setup.config.entry(), &ids)?;
-        fault.add_to(&mut self.state().links);
-        self.hand_out_faults(&ids).await
-    }
-
-    async fn links_healed(&self) -> Result<()> {
-        self.state().links.clear();
-        self.hand_out_faults(&self.ids()).await
-    }
-
-    async fn disk(&self, ids: &BTreeSet<NodeId>, fault: DiskFault) -> Result<()> {
-        for id in ids {
-            self.state().slots.entry(*id).and_modify(|slot| slot.disk = fault);
+    fn ids_of(&self, recipients: Recipients) -> BTreeSet<NodeId> {
+        match recipients {
+            Recipients::Each(ids) | Recipients::IfFaulty(ids) => ids,
+            Recipients::AllRunning => self.ids(),
         }
-        self.hand_out_faults(ids).await
     }
 
-    /// Sets the attack of running nodes, or makes any nodes honest. If a node refuses, the change is undone for all of
-    /// them.
-    async fn set_attack(&self, ids: &BTreeSet<NodeId>, attack: Option<AttackSpec>) -> Result<()> {
-        let entry = self.setup.config.entry();
-        let cluster_id = self.setup.config.cluster_id;
-        if entry.attacks.is_empty() {
-            return Err(only_crashes(entry));
+    /// Records the partition, link faults and disk faults of a plan, and sends them to the plan's recipients.
+    async fn set_faults(&self, FaultPlan { roster, recipients }: FaultPlan) -> Result<()> {
+        {
+            let mut state = self.state();
+            state.partition = roster.partition;
+            state.links = roster.links;
+            for node in roster.nodes {
+                state.slots.entry(node.id).and_modify(|slot| slot.disk = node.disk);
+            }
         }
+        self.hand_out_faults(&self.ids_of(recipients)).await
+    }
+
+    /// Saves the attacks of a plan, and sends them to the plan's recipients. Only a running node can begin an attack. If
+    /// a node refuses, the change is undone for all nodes.
+    async fn set_attacks(&self, FaultPlan { roster, recipients }: FaultPlan) -> Result<()> {
+        if let Recipients::Each(attackers) = &recipients {
+            self.require_running(attackers, "made to lie")?;
+            self.require_not_paused(attackers, "made to lie")?;
+        }
+        let ids = &self.ids_of(recipients);
         let before = self.state().adversaries.clone();
         let mut after = before.clone();
-        for id in ids {
-            let attack = attack.as_ref().map(|attack| crate::attack_for(attack, entry, cluster_id, *id));
-            after.set(*id, attack.transpose()?);
-        }
-        if attack.is_some() {
-            self.require_running(ids, "made to lie")?;
-            self.require_not_paused(ids, "made to lie")?;
+        for node in roster.nodes {
+            after.set(node.id, node.attack);
         }
         self.set_adversaries(after)?;
         let Err(error) = self.hand_out_faults(ids).await else { return Ok(()) };
