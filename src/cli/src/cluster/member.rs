@@ -188,7 +188,7 @@ fn plan(
 
 /// `cluster scale`: adds or removes nodes until the cluster has `nodes` voters.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
-    let cluster = Cluster::Supervised(context.supervised().await?);
+    let cluster = Cluster::from(context.supervised().await?);
     let plan = |now: &ConfigurationReport, _: &BTreeSet<NodeId>| {
         let mut desired = DesiredMembers::from(now);
         desired.scale(nodes, now)?;
@@ -211,16 +211,7 @@ async fn change(
         Some(desired) => desired,
         None => plan(now, &cluster.leftovers(now).await?)?,
     };
-    if desired.voters().is_empty() {
-        let error = CliError::usage("a cluster needs at least one member that votes");
-        return Err(match &cluster {
-            Cluster::Supervised(cluster) => error.hint(format!(
-                "to stop the cluster and delete its data, run: {}",
-                cluster.dir().command("cluster down --wipe")
-            )),
-            Cluster::Unsupervised(_) => error,
-        });
-    }
+    cluster.check_has_voter(desired)?;
     if context.out.asks {
         cluster.status(false).await?.check_change(desired, now, force)?;
         let losses = losses(&cluster, now, desired);
@@ -253,13 +244,8 @@ async fn change(
 
 /// The members that a change removes for good.
 fn losses(cluster: &Cluster, now: &ConfigurationReport, desired: &DesiredMembers) -> Vec<String> {
-    let loss = |MemberReport { id, address, .. }: &MemberReport| match cluster {
-        Cluster::Supervised(cluster) => {
-            format!("node {id}, and its data in {}", cluster.dir().node_dir(*id).display())
-        }
-        Cluster::Unsupervised(_) => format!("node {id} at {address}, whose data is then of no use"),
-    };
-    now.members.iter().filter(|member| !desired.members.contains_key(&member.id)).map(loss).collect()
+    let removed = now.members.iter().filter(|member| !desired.members.contains_key(&member.id));
+    removed.map(|member| cluster.describe_removal(member)).collect()
 }
 
 /// Shows what a change is waiting for, and the steps that are complete.

@@ -52,19 +52,18 @@ pub(crate) async fn heal(context: &mut Context<'_>) -> CliResult {
 }
 
 fn warn_of_silent(context: &mut Context<'_>, cluster: &Cluster) {
-    if let Cluster::Unsupervised(cluster) = cluster
-        && !cluster.silent().is_empty()
-    {
+    let silent = cluster.nodes_with_unknown_faults();
+    if !silent.is_empty() {
         context.out.warn(&format!(
             "no answer from {}: any faults there are unknown and unchanged",
-            node_list(cluster.silent())
+            node_list(&silent)
         ));
     }
 }
 
 /// The chosen cluster and nodes, for a command that needs a supervisor.
 async fn processes(context: &mut Context<'_>, args: &TargetArgs) -> CliResult<(Cluster, BTreeSet<NodeId>)> {
-    let mut cluster = Cluster::Supervised(context.supervised().await?);
+    let mut cluster = Cluster::from(context.supervised().await?);
     let ids = cluster.resolve(&args.targets()).await?;
     Ok((cluster, ids))
 }

@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use clap::Args;
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::{Cluster, ClusterDir, Request, SupervisedCluster};
+use consensusctl_cluster::{Cluster, ClusterDir, SupervisedCluster};
 
 use crate::shell::select::Selection;
 use crate::{CliResult, Context, interrupted};
@@ -28,14 +28,16 @@ pub(crate) struct UiArgs {
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
-    let mut cluster = choose(context).await?;
-    if let Cluster::Supervised(cluster) = &cluster {
-        return show(context, cluster, args.port, !args.no_open).await;
+    let cluster = choose(context).await?;
+    let serve_here = async |cluster: Cluster| -> CliResult<String> {
+        Ok(consensusctl_lab::ui::serve_unsupervised(cluster, context.state()?.clone(), args.port).await?)
+    };
+    let web_ui = cluster.serve_web_ui(args.port, serve_here).await?;
+    if !web_ui.ends_with_process {
+        return announce(context, &web_ui.address, !args.no_open);
     }
-    let name = cluster.current_roster().await?.name;
     let interrupted = interrupted()?;
-    let page = consensusctl_lab::ui::serve_unsupervised(cluster, context.state()?.clone(), args.port).await?;
-    announce(context, &format!("{page}#{name}"), !args.no_open)?;
+    announce(context, &web_ui.address, !args.no_open)?;
     context.out.note("press Ctrl-C to stop the web UI");
     interrupted.await;
     Ok(())
@@ -48,8 +50,7 @@ pub(crate) async fn show(
     port: u16,
     in_browser: bool,
 ) -> CliResult {
-    let info = cluster.call(Request::Page { port }, |_| {}).await?;
-    announce(context, &format!("{}#{}", info.page.unwrap_or_default(), info.name), in_browser)
+    announce(context, &cluster.serve_web_ui(port).await?, in_browser)
 }
 
 fn announce(context: &mut Context<'_>, address: &str, in_browser: bool) -> CliResult {
@@ -67,7 +68,7 @@ async fn choose(context: &mut Context<'_>) -> CliResult<Cluster> {
             if dir.is_running()
                 && let Ok(cluster) = SupervisedCluster::open(dir).await
             {
-                return Ok(Cluster::Supervised(cluster));
+                return Ok(Cluster::from(cluster));
             }
         }
     }

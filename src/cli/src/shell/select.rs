@@ -227,11 +227,11 @@ impl Context<'_> {
     /// The chosen cluster, which must be running.
     pub(crate) async fn cluster(&mut self) -> CliResult<Cluster> {
         match self.selection()? {
-            Selection::Local(_) => Ok(Cluster::Supervised(self.supervised().await?)),
+            Selection::Local(_) => Ok(Cluster::from(self.supervised().await?)),
             Selection::File(file) => {
                 // A supervisor must not be bypassed: it would undo faults, and miss new nodes.
                 if let Some(dir) = self.local_twin(&file).filter(ClusterDir::is_running) {
-                    return Ok(Cluster::Supervised(SupervisedCluster::open(dir).await?));
+                    return Ok(Cluster::from(SupervisedCluster::open(dir).await?));
                 }
                 let config = ClusterConfig::load(&file)?;
                 let cluster = Cluster::of(&config, &file, self.select.access_to(&config, &file)?);

@@ -11,11 +11,13 @@ use std::path::{Path, PathBuf};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipRequest, NodeId};
 
+use super::progress::{ChangeProgress, OnProgress};
+use super::unsupervised::UnsupervisedCluster;
 use crate::config::{ClusterConfig, Endpoints, MemberConfig};
 use crate::os::files::{create_private, remove_if_there};
 use crate::pki::certificates::{CertificateTerms, adopt_revocations, certificate_file, certify_node};
 use crate::pki::keys;
-use crate::{Cluster, Error, KEYS, Result};
+use crate::{DesiredMembers, Error, KEYS, Result, node_list};
 
 /// The folder for the host of a node. `config` is the configuration file.
 pub fn host_folder(config: &Path, id: impl std::fmt::Display) -> PathBuf {
@@ -73,11 +75,67 @@ pub(crate) fn how_to_join(config: &Path, id: NodeId) -> String {
     )
 }
 
-impl Cluster {
+impl UnsupervisedCluster {
+    /// Prepares the files for the hosts of the nodes that are about to join, and tells the operator to start the nodes.
+    pub(super) async fn prepare_new_hosts(
+        &mut self,
+        now: &ConfigurationReport,
+        desired: &DesiredMembers,
+        progress: OnProgress<'_>,
+    ) -> Result<()> {
+        let change = desired.change(now, None);
+        if let Some(file) = self.file.clone()
+            && !change.set.is_empty()
+        {
+            self.prepare_hosts(&file, &change).await?;
+        }
+        for id in change.set.iter().map(|member| member.id).filter(|id| now.get(*id).is_none()) {
+            progress(ChangeProgress::Instruction(match &self.file {
+                Some(file) => how_to_join(file, id),
+                None => format!(
+                    "start node {id} on its host, with a configuration that names it: consensusctl node --id {id} --config FILE --join"
+                ),
+            }));
+        }
+        Ok(())
+    }
+
+    /// Removes the files for the hosts of the nodes that have left, and tells the operator to stop the nodes.
+    pub(super) fn remove_old_hosts(
+        &mut self,
+        before: &ConfigurationReport,
+        desired: &DesiredMembers,
+        progress: OnProgress<'_>,
+    ) -> Result<()> {
+        let mut left = self.listed.ids();
+        left.retain(|id| !desired.members.contains_key(id));
+        // The file may also name nodes that will be added later.
+        left.retain(|id| desired.removed.contains(id) || before.get(*id).is_some());
+        if left.is_empty() {
+            return Ok(());
+        }
+        if let Some(file) = self.file.clone() {
+            self.forget_hosts(&file, &left)?;
+        }
+        let nodes = node_list(&left);
+        progress(ChangeProgress::Instruction(format!(
+            "you can now stop {nodes}, and delete the data and keys there"
+        )));
+        Ok(())
+    }
+
+    /// Writes changed members and keys into the configuration `file`, and follows the new list of nodes.
+    pub(super) fn update(&mut self, file: &Path, config: &ClusterConfig) -> Result<()> {
+        config.update_file(file)?;
+        self.listed = config.into();
+        Ok(())
+    }
+
     /// Adds the new members of a change to the configuration file, and creates their certificates and keys.
-    pub(crate) async fn prepare_hosts(&mut self, change: &MembershipRequest) -> Result<()> {
-        let (mut config, dir) = self.config()?;
-        adopt_revocations(&dir, self.status(false).await?.reports())?;
+    async fn prepare_hosts(&mut self, file: &Path, change: &MembershipRequest) -> Result<()> {
+        let mut config = ClusterConfig::load(file)?;
+        let dir = file.parent().unwrap_or(Path::new(""));
+        adopt_revocations(dir, self.status(false).await.reports())?;
         let before = config.members.clone();
         config.keep_bootstrap_members();
         for DesiredMember { id, address, .. } in &change.set {
@@ -102,10 +160,10 @@ impl Cluster {
                 };
             }
             if known.as_ref() != Some(&member) && config.pki.is_none() {
-                certify_node(&dir, &member, &CertificateTerms::like(models, &dir))?;
+                certify_node(dir, &member, &CertificateTerms::like(models, dir))?;
             }
             if config.entry().signs && member.public_key.is_none() {
-                let file = keys::file_of(&config, &dir, *id);
+                let file = keys::file_of(&config, dir, *id);
                 member.public_key = Some(keys::create_key(&file, *id)?);
                 member.key_file = Some(file);
             }
@@ -114,19 +172,19 @@ impl Cluster {
         }
         config.members.sort_by_key(|member| member.id);
         if config.members != before {
-            self.update(&config)?;
+            self.update(file, &config)?;
         }
-        link_host_folders(&config, &self.required_file()?)
+        link_host_folders(&config, file)
     }
 
     /// Removes nodes that have left from the configuration file, and deletes their keys.
-    pub(crate) fn forget_hosts(&mut self, left: &BTreeSet<NodeId>) -> Result<()> {
-        let (mut config, dir) = self.config()?;
-        let file = self.required_file()?;
+    fn forget_hosts(&mut self, file: &Path, left: &BTreeSet<NodeId>) -> Result<()> {
+        let mut config = ClusterConfig::load(file)?;
+        let dir = file.parent().unwrap_or(Path::new(""));
         for id in left {
-            let folder = host_folder(&file, id);
-            let names = host_files(&config, &file, *id);
-            let issued = config.pki.is_none().then(|| certificate_file(&dir, *id));
+            let folder = host_folder(file, id);
+            let names = host_files(&config, file, *id);
+            let issued = config.pki.is_none().then(|| certificate_file(dir, *id));
             let signing = config.entry().signs.then(|| dir.join(KEYS).join(keys::file_name(*id)));
             let links = names.iter().map(|name| folder.join(name)).filter(|link| link.is_symlink());
             links.chain(issued).chain(signing).try_for_each(|path| remove_if_there(&path))?;
@@ -135,6 +193,6 @@ impl Cluster {
         }
         config.keep_bootstrap_members();
         config.members.retain(|member| !left.contains(&member.id));
-        self.update(&config)
+        self.update(file, &config)
     }
 }

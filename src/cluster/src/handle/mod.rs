@@ -1,12 +1,17 @@
 //! [`Cluster`]: the handle that commands use for a cluster, with or without a supervisor on this machine.
+//!
+//! Only this file distinguishes the two cases. Each method of [`Cluster`] names a job, and passes the job to `supervised`
+//! or to `unsupervised` and `hosts`. A command that makes sense only under a supervisor opens a [`SupervisedCluster`]
+//! instead.
 
 pub(crate) mod evidence;
 mod hints;
 pub(crate) mod hosts;
+pub(crate) mod progress;
 pub(crate) mod supervised;
 pub(crate) mod target;
 pub(crate) mod temporary;
-pub(crate) mod unsupervised;
+mod unsupervised;
 pub(crate) mod up;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +22,16 @@ use std::time::Duration;
 use consensusctl_client::{ControlClient, Error as ClientError};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
-use consensusctl_telemetry::NodeStatus;
+use consensusctl_telemetry::{ConfigurationReport, MemberReport, NodeStatus};
 
+use self::Deployment::{Supervised, Unsupervised};
+use self::progress::OnProgress;
+use self::unsupervised::UnsupervisedCluster;
 use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::{
-    Access, ClusterStatus, Condition, Error, Fault, Result, Roster, SupervisedCluster, Target,
-    UnsupervisedCluster,
+    Access, ClusterStatus, Condition, DesiredMembers, Error, Fault, Request, Result, Roster,
+    SupervisedCluster, Target,
 };
 
 /// How long a node may take to list the members of its cluster.
@@ -33,17 +41,27 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running cluster, wherever its nodes are.
 #[derive(Clone, Debug)]
+pub struct Cluster(Deployment);
+
+/// Who runs the nodes of a cluster.
+#[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "a command has only one")]
-pub enum Cluster {
+enum Deployment {
     /// A cluster with a supervisor on this machine.
     Supervised(SupervisedCluster),
     /// A cluster without a supervisor. Only its nodes can be asked.
     Unsupervised(UnsupervisedCluster),
 }
 
+impl From<SupervisedCluster> for Cluster {
+    fn from(cluster: SupervisedCluster) -> Self {
+        Self(Supervised(cluster))
+    }
+}
+
 impl Cluster {
     fn unsupervised(roster: Roster, access: Access, file: Option<PathBuf>) -> Self {
-        Self::Unsupervised(UnsupervisedCluster::new(roster, access, file))
+        Self(Unsupervised(UnsupervisedCluster::new(roster, access, file)))
     }
 
     /// The cluster of a configuration, which is in `file`.
@@ -54,7 +72,7 @@ impl Cluster {
     /// Names the command-line options that have selected a cluster without a supervisor.
     #[must_use]
     pub fn selected_by(mut self, options: Vec<String>) -> Self {
-        if let Self::Unsupervised(cluster) = &mut self {
+        if let Unsupervised(cluster) = &mut self.0 {
             cluster.options = options;
         }
         self
@@ -62,18 +80,18 @@ impl Cluster {
 
     /// The command-line options that select the cluster, whatever the environment says.
     pub fn options(&self) -> Vec<String> {
-        match self {
-            Self::Supervised(cluster) => {
+        match &self.0 {
+            Supervised(cluster) => {
                 let state = cluster.dir().state_dir().path().display().to_string();
                 ["--cluster", cluster.dir().name(), "--state-dir", &state].map(str::to_owned).into()
             }
-            Self::Unsupervised(cluster) => cluster.options.clone(),
+            Unsupervised(cluster) => cluster.options.clone(),
         }
     }
 
     /// A command line of this program with these arguments, for this cluster.
     pub fn command(&self, args: impl Display) -> String {
-        if let Self::Supervised(cluster) = self {
+        if let Supervised(cluster) = &self.0 {
             return cluster.dir().command(args);
         }
         self.options()
@@ -81,19 +99,27 @@ impl Cluster {
             .fold(format!("consensusctl {args}"), |line, word| line + " " + &shell_word(word))
     }
 
+    /// The cluster's id, which the data directories of its nodes also contain.
+    pub fn id(&self) -> Result<u64> {
+        match &self.0 {
+            Supervised(_) => Ok(self.config()?.0.cluster_id),
+            Unsupervised(cluster) => Ok(cluster.id()),
+        }
+    }
+
     /// The cluster's name, for display.
     pub fn name(&self) -> &str {
-        match self {
-            Self::Supervised(cluster) => cluster.dir().name(),
-            Self::Unsupervised(cluster) => &cluster.listed.name,
+        match &self.0 {
+            Supervised(cluster) => cluster.dir().name(),
+            Unsupervised(cluster) => &cluster.listed.name,
         }
     }
 
     /// The cluster's configuration file, unless the cluster was found by the addresses of its nodes.
     pub fn file(&self) -> Option<PathBuf> {
-        match self {
-            Self::Supervised(cluster) => Some(cluster.dir().config()),
-            Self::Unsupervised(cluster) => cluster.file.clone(),
+        match &self.0 {
+            Supervised(cluster) => Some(cluster.dir().config()),
+            Unsupervised(cluster) => cluster.file.clone(),
         }
     }
 
@@ -105,11 +131,11 @@ impl Cluster {
 
     /// Writes changed members and keys into the cluster's configuration file.
     pub(crate) fn update(&mut self, config: &ClusterConfig) -> Result<()> {
-        config.update_file(&self.required_file()?)?;
-        if let Self::Unsupervised(cluster) = self {
-            cluster.listed = config.into();
+        let file = self.required_file()?;
+        match &mut self.0 {
+            Supervised(_) => Ok(config.update_file(&file)?),
+            Unsupervised(cluster) => cluster.update(&file, config),
         }
-        Ok(())
     }
 
     /// The cluster's configuration [`file`](Self::file), or an error if the cluster has none.
@@ -122,9 +148,9 @@ impl Cluster {
 
     /// How to connect to the cluster's nodes.
     pub fn access(&self) -> &Access {
-        match self {
-            Self::Supervised(cluster) => cluster.access(),
-            Self::Unsupervised(cluster) => cluster.collector.access(),
+        match &self.0 {
+            Supervised(cluster) => cluster.access(),
+            Unsupervised(cluster) => cluster.collector.access(),
         }
     }
 
@@ -174,15 +200,15 @@ impl Cluster {
     /// The nodes of the cluster and their faults. Without a supervisor, these are as of the last
     /// [status](Self::status).
     pub async fn roster(&self) -> Result<Roster> {
-        match self {
-            Self::Supervised(cluster) => Ok(cluster.info().await?.into()),
-            Self::Unsupervised(cluster) => Ok(cluster.roster()),
+        match &self.0 {
+            Supervised(cluster) => Ok(cluster.info().await?.into()),
+            Unsupervised(cluster) => Ok(cluster.roster()),
         }
     }
 
     /// The [roster](Self::roster) as of now.
     pub async fn current_roster(&mut self) -> Result<Roster> {
-        if let Self::Unsupervised(cluster) = self {
+        if let Unsupervised(cluster) = &mut self.0 {
             cluster.reach().await?;
         }
         self.roster().await
@@ -190,17 +216,17 @@ impl Cluster {
 
     /// The nodes in the cluster's configuration file, whether or not they are members.
     pub(crate) async fn listed_nodes(&self) -> Result<Roster> {
-        match self {
-            Self::Supervised(_) => self.roster().await,
-            Self::Unsupervised(cluster) => Ok(cluster.listed.clone()),
+        match &self.0 {
+            Supervised(_) => self.roster().await,
+            Unsupervised(cluster) => Ok(cluster.listed.clone()),
         }
     }
 
     /// The status of the cluster.
     pub async fn status(&mut self, with_digest: bool) -> Result<ClusterStatus> {
-        match self {
-            Self::Supervised(cluster) => cluster.status(with_digest).await,
-            Self::Unsupervised(cluster) => Ok(cluster.status(with_digest).await),
+        match &mut self.0 {
+            Supervised(cluster) => cluster.status(with_digest).await,
+            Unsupervised(cluster) => Ok(cluster.status(with_digest).await),
         }
     }
 
@@ -229,9 +255,9 @@ impl Cluster {
     /// Without a supervisor, if the fault [needs one](crate::needs_supervisor), or if a node that must apply the fault
     /// does not answer or refuses faults.
     pub async fn inject(&mut self, fault: Fault) -> Result<Roster> {
-        match self {
-            Self::Supervised(cluster) => Ok(cluster.inject(fault).await?.into()),
-            Self::Unsupervised(cluster) => Box::pin(cluster.inject(fault)).await,
+        match &mut self.0 {
+            Supervised(cluster) => Ok(cluster.inject(fault).await?.into()),
+            Unsupervised(cluster) => Box::pin(cluster.inject(fault)).await,
         }
     }
 
@@ -242,20 +268,158 @@ impl Cluster {
             done.push(fault.to_string());
             self.inject(fault).await?;
         }
-        if matches!(self, Self::Supervised(_)) {
-            // Only a restart ends the quarantine that a failing disk has caused.
-            let status = self.status(false).await?;
-            let failed =
-                status.nodes.iter().filter(|node| node.quarantine().is_some() && !node.has_lost_files());
-            let ids: BTreeSet<NodeId> = failed.map(|node| node.id).collect();
-            if !ids.is_empty() {
-                let restart = Fault::Restart { ids, rolling: false };
-                done.push(restart.to_string());
-                self.inject(restart).await?;
-            }
+        if let Supervised(cluster) = &mut self.0
+            && let Some(restart) = cluster.restart_of_quarantined().await?
+        {
+            done.push(restart.to_string());
+            cluster.inject(restart).await?;
         }
         Ok(done)
     }
+
+    /// The nodes whose faults are unknown, because no supervisor records the faults and the nodes did not answer.
+    pub fn nodes_with_unknown_faults(&self) -> BTreeSet<NodeId> {
+        match &self.0 {
+            Supervised(_) => BTreeSet::new(),
+            Unsupervised(cluster) => cluster.silent().clone(),
+        }
+    }
+
+    /// Serves the web UI on `port`, or on any port for 0. If the cluster has no supervisor to do that, `serve_here` must
+    /// start a server in this process, and return the server's address.
+    pub async fn serve_web_ui<E: From<Error>>(
+        mut self,
+        port: u16,
+        serve_here: impl AsyncFnOnce(Self) -> std::result::Result<String, E>,
+    ) -> std::result::Result<WebUi, E> {
+        if let Supervised(cluster) = &self.0 {
+            return Ok(WebUi { address: cluster.serve_web_ui(port).await?, ends_with_process: false });
+        }
+        let name = self.current_roster().await?.name;
+        let page = serve_here(self).await?;
+        Ok(WebUi { address: format!("{page}#{name}"), ends_with_process: true })
+    }
+
+    /// The path for a backup of the cluster with this label. The file is next to the cluster's directory, where
+    /// `cluster down --wipe` leaves it alone. Without a supervisor, the file is in the working directory.
+    pub fn backup_file(&self, label: &str) -> String {
+        match &self.0 {
+            Supervised(cluster) => format!("{}-{label}.backup", cluster.dir().path().display()),
+            Unsupervised(_) => format!("{label}.backup"),
+        }
+    }
+}
+
+/// The steps of membership changes and repairs that depend on who starts and stops the nodes.
+impl Cluster {
+    /// Fails if a membership change needs the operator to take steps on the hosts of the nodes.
+    pub fn check_unattended_change(&self) -> Result<()> {
+        match &self.0 {
+            Supervised(_) => Ok(()),
+            Unsupervised(_) => {
+                Err(Error::usage("a membership change on several hosts has steps for you to take there"))
+            }
+        }
+    }
+
+    /// Fails if no voter is among the desired members.
+    pub fn check_has_voter(&self, desired: &DesiredMembers) -> Result<()> {
+        if !desired.voters().is_empty() {
+            return Ok(());
+        }
+        let error = Error::usage("a cluster needs at least one member that votes");
+        Err(match &self.0 {
+            Supervised(_) => {
+                let wipe = self.command("cluster down --wipe");
+                error.hint(format!("to stop the cluster and delete its data, run: {wipe}"))
+            }
+            Unsupervised(_) => error,
+        })
+    }
+
+    /// Describes what is lost for good if `member` is removed.
+    pub fn describe_removal(&self, member: &MemberReport) -> String {
+        let MemberReport { id, address, .. } = member;
+        match &self.0 {
+            Supervised(cluster) => {
+                format!("node {id}, and its data in {}", cluster.dir().node_dir(*id).display())
+            }
+            Unsupervised(_) => format!("node {id} at {address}, whose data is then of no use"),
+        }
+    }
+
+    /// Tells the operator how to start a node whose log was repaired, and how to give the node a new key if it needs one.
+    pub fn how_to_start_repaired(&self, id: NodeId, needs_key: bool) -> String {
+        match &self.0 {
+            Supervised(_) if needs_key => self.command(format!("member recover {id}")),
+            Supervised(_) => self.command(format!("cluster restart {id}")),
+            Unsupervised(_) if needs_key => {
+                format!("start it as usual, and run `member recover {id}` where the operator's key is")
+            }
+            Unsupervised(_) => "start it as usual".to_owned(),
+        }
+    }
+
+    /// Starts the nodes that are about to join, or prepares the files for their hosts.
+    pub(crate) async fn prepare_new_nodes(
+        &mut self,
+        now: &ConfigurationReport,
+        desired: &DesiredMembers,
+        progress: OnProgress<'_>,
+    ) -> Result<()> {
+        match &mut self.0 {
+            Supervised(cluster) => cluster.start_new_nodes(now, desired, progress).await,
+            Unsupervised(cluster) => cluster.prepare_new_hosts(now, desired, progress).await,
+        }
+    }
+
+    /// Stops the nodes that have left in the change from `before` to `desired`, or removes the files for their hosts.
+    pub(crate) async fn remove_old_nodes(
+        &mut self,
+        before: &ConfigurationReport,
+        desired: &DesiredMembers,
+        progress: OnProgress<'_>,
+    ) -> Result<()> {
+        match &mut self.0 {
+            Supervised(cluster) => cluster.remove_old_nodes(desired, progress).await,
+            Unsupervised(cluster) => cluster.remove_old_hosts(before, desired, progress),
+        }
+    }
+
+    /// Restarts a node that has lost its data with an empty data directory, if that can be done from this machine.
+    pub(crate) async fn restart_empty(&self, id: NodeId, progress: OnProgress<'_>) -> Result<Restart> {
+        match &self.0 {
+            Supervised(cluster) => {
+                cluster.change_nodes(Request::Recover { id }, progress).await?;
+                Ok(Restart::Done)
+            }
+            Unsupervised(_) => Ok(Restart::LeftToOperator),
+        }
+    }
+}
+
+impl SupervisedCluster {
+    /// The ids of the nodes that `targets` name. See [`Cluster::resolve`].
+    pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<NodeId>> {
+        Cluster::from(self.clone()).resolve(targets).await
+    }
+}
+
+/// The outcome of an attempt to restart a node.
+pub(crate) enum Restart {
+    /// The node runs again.
+    Done,
+    /// Nothing was changed, because only the operator can restart the node, on the node's host.
+    LeftToOperator,
+}
+
+/// A web UI that is being served.
+#[derive(Debug)]
+pub struct WebUi {
+    /// The address that shows the cluster. The address contains the access token.
+    pub address: String,
+    /// Whether the web UI stops when this process exits.
+    pub ends_with_process: bool,
 }
 
 type MemberAddresses = Vec<(NodeId, String)>;

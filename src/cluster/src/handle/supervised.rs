@@ -6,17 +6,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
+use consensusctl_telemetry::ConfigurationReport;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
 
+use super::progress::{ChangeProgress, OnProgress};
 use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::supervisor::rpc::{Call, VERSION};
 use crate::{
-    Access, AttackSpec, Cluster, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Fault, Info,
-    KillSignal, LinkFault, Lock, Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector,
-    Target, reap,
+    Access, AttackSpec, ClusterDir, ClusterStatus, Condition, DesiredMembers, DiskFault, Error, Fault, Info,
+    KillSignal, LinkFault, Lock, NodeState, Partition, ProcessId, Reply, Request, Result, Roster, StateDir,
+    StatusCollector, node_list, reap,
 };
 
 /// How long a supervisor may take to answer a request for information.
@@ -127,11 +129,6 @@ impl SupervisedCluster {
         until(conditions, limit, &doctor, async |with_digest| self.status(with_digest).await).await
     }
 
-    /// The ids of the nodes that `targets` name. See [`Cluster::resolve`].
-    pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<NodeId>> {
-        Cluster::Supervised(self.clone()).resolve(targets).await
-    }
-
     /// Injects a fault, or ends one.
     pub async fn inject(&self, fault: Fault) -> Result<Info> {
         self.call(Request::Fault(fault), |_| {}).await
@@ -182,15 +179,73 @@ impl SupervisedCluster {
         self.inject(Fault::Disk { ids, fault }).await
     }
 
-    /// Restarts a node that has lost its data, with an empty data directory.
-    pub async fn recover(&self, id: NodeId, progress: impl FnMut(&str)) -> Result<Info> {
-        self.call(Request::Recover { id }, progress).await
-    }
-
     /// Sets the attack of running nodes, or makes nodes honest if `attack` is `None`. This also applies after
     /// restarts.
     pub async fn set_attack(&self, ids: BTreeSet<NodeId>, attack: Option<AttackSpec>) -> Result<Info> {
         self.inject(Fault::SetAttack { ids, attack }).await
+    }
+
+    /// Starts the nodes that are about to join.
+    pub(super) async fn start_new_nodes(
+        &self,
+        now: &ConfigurationReport,
+        desired: &DesiredMembers,
+        progress: OnProgress<'_>,
+    ) -> Result<()> {
+        if desired.changes_address(now) {
+            return Err(Error::usage("a node on this machine keeps its address")
+                .hint("start one at another address instead: member replace ID HOST:PORT"));
+        }
+        let known = self.info().await?.nodes;
+        let mut nodes = Vec::new();
+        for member in desired.change(now, None).set {
+            let id = member.id;
+            let is_running = known.iter().any(|node| node.id == id && node.state == NodeState::Running);
+            if now.get(id).is_none() && !is_running {
+                nodes.push((id, member.address));
+            }
+        }
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        self.change_nodes(Request::AddNodes { nodes }, progress).await
+    }
+
+    /// Stops the nodes that are not among the desired members, and deletes their data.
+    pub(super) async fn remove_old_nodes(
+        &self,
+        desired: &DesiredMembers,
+        progress: OnProgress<'_>,
+    ) -> Result<()> {
+        let mut ids = Roster::from(self.info().await?).ids();
+        ids.retain(|id| !desired.members.contains_key(id));
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let nodes = node_list(&ids);
+        self.change_nodes(Request::RemoveNodes { ids }, progress).await?;
+        progress(ChangeProgress::Done(format!("removed {nodes} with all data")));
+        Ok(())
+    }
+
+    /// Sends a request to the supervisor, and reports the supervisor's steps as steps of a membership change.
+    pub(super) async fn change_nodes(&self, request: Request, progress: OnProgress<'_>) -> Result<()> {
+        self.call(request, |text| progress(ChangeProgress::Done(text.to_owned()))).await.map(drop)
+    }
+
+    /// The restart of the nodes that a failing disk has put into quarantine, if there are any. Only a restart ends such
+    /// a quarantine.
+    pub(super) async fn restart_of_quarantined(&mut self) -> Result<Option<Fault>> {
+        let status = self.status(false).await?;
+        let failed = status.nodes.iter().filter(|node| node.quarantine().is_some() && !node.has_lost_files());
+        let ids: BTreeSet<_> = failed.map(|node| node.id).collect();
+        Ok((!ids.is_empty()).then_some(Fault::Restart { ids, rolling: false }))
+    }
+
+    /// Has the supervisor serve the web UI on `port`, or on any port for 0. Returns the address that shows this cluster.
+    pub async fn serve_web_ui(&self, port: u16) -> Result<String> {
+        let info = self.call(Request::Page { port }, |_| {}).await?;
+        Ok(format!("{}#{}", info.page.unwrap_or_default(), info.name))
     }
 
     /// Takes the cluster down, but keeps its data. Returns when its processes, socket and lock are gone.

@@ -31,7 +31,7 @@ const MAX_HOPS: usize = 4;
 
 /// A cluster whose nodes were started without a supervisor, for example on several hosts.
 #[derive(Clone, Debug)]
-pub struct UnsupervisedCluster {
+pub(super) struct UnsupervisedCluster {
     /// The nodes in the cluster's file, or those that were found through its endpoints.
     pub(super) listed: Roster,
     /// The cluster's configuration file, if the cluster was selected by a file.
@@ -81,7 +81,7 @@ impl UnsupervisedCluster {
     }
 
     /// The nodes whose faults are unknown, because they did not answer last time.
-    pub fn silent(&self) -> &BTreeSet<NodeId> {
+    pub(super) fn silent(&self) -> &BTreeSet<NodeId> {
         &self.silent
     }
 

@@ -8,7 +8,7 @@ pub(crate) mod desired;
 mod key_change;
 mod signed_change;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use catch_up::CatchUpEstimator;
@@ -20,12 +20,11 @@ use consensusctl_telemetry::{ConfigurationReport, Standing};
 use tokio::time::Instant;
 
 use crate::etcd_flags::is_from_etcd_flags;
-use crate::faults::node_list;
+use crate::handle::Restart;
 use crate::handle::hosts::{how_to_join, link_host_folders};
+use crate::handle::progress::{ChangeProgress, OnProgress};
 use crate::roster::entry_of;
-use crate::{
-    Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Request, Result, SupervisedCluster,
-};
+use crate::{Cluster, ClusterStatus, Condition, Error, ObservedNode, Result};
 
 /// How long to wait for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,20 +32,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The progress polling interval.
 const POLL: Duration = Duration::from_millis(50);
-
-/// The progress of a membership change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ChangeProgress {
-    /// A step is complete.
-    Done(String),
-    /// What the change is waiting for now.
-    Waits(String),
-    /// What the operator has to do on another host.
-    Instruction(String),
-}
-
-/// Receives the progress of a change.
-type OnProgress<'a> = &'a mut (dyn FnMut(ChangeProgress) + Send);
 
 impl Cluster {
     /// Waits a few seconds for a leader. Under BFT, replicas replace a leader only if it ignores a request, so this
@@ -101,8 +86,7 @@ impl Cluster {
             )));
         }
         let entry = self.status(false).await?.entry();
-        self.prepare_new(now, desired, progress).await?;
-        let ids: BTreeSet<NodeId> = desired.members.keys().copied().collect();
+        self.prepare_new_nodes(now, desired, progress).await?;
         if entry.signs {
             self.change_signed(desired, if_index, progress).await?;
         } else {
@@ -110,65 +94,7 @@ impl Cluster {
             self.begin(&mut change, now.clone()).await?;
             self.await_members(&mut change, progress).await?;
         }
-        let nodes = self.listed_nodes().await?.nodes;
-        let mut left: BTreeSet<NodeId> =
-            nodes.iter().map(|node| node.id).filter(|id| !ids.contains(id)).collect();
-        if matches!(self, Self::Unsupervised(_)) {
-            // The file may also name nodes that will be added later.
-            left.retain(|id| desired.removed.contains(id) || now.get(*id).is_some());
-        }
-        if left.is_empty() { Ok(()) } else { self.remove_old(left, progress).await }
-    }
-
-    /// Starts the nodes that are about to join, or prepares the files for their hosts.
-    async fn prepare_new(
-        &mut self,
-        now: &ConfigurationReport,
-        desired: &DesiredMembers,
-        progress: OnProgress<'_>,
-    ) -> Result<()> {
-        let change = &desired.change(now, None);
-        if let Self::Supervised(cluster) = self {
-            if desired.changes_address(now) {
-                return Err(Error::usage("a node on this machine keeps its address")
-                    .hint("start one at another address instead: member replace ID HOST:PORT"));
-            }
-            return start_new(cluster, now, change, progress).await;
-        }
-        let file = self.file();
-        if file.is_some() && !change.set.is_empty() {
-            self.prepare_hosts(change).await?;
-        }
-        for id in change.set.iter().map(|member| member.id).filter(|id| now.get(*id).is_none()) {
-            progress(ChangeProgress::Instruction(match &file {
-                Some(file) => how_to_join(file, id),
-                None => format!(
-                    "start node {id} on its host, with a configuration that names it: consensusctl node --id {id} --config FILE --join"
-                ),
-            }));
-        }
-        Ok(())
-    }
-
-    /// Stops the nodes that have left, or removes the files for their hosts.
-    async fn remove_old(&mut self, left: BTreeSet<NodeId>, progress: OnProgress<'_>) -> Result<()> {
-        let nodes = node_list(&left);
-        if let Self::Supervised(cluster) = self {
-            cluster
-                .call(Request::RemoveNodes { ids: left }, |text| {
-                    progress(ChangeProgress::Done(text.to_owned()));
-                })
-                .await?;
-            progress(ChangeProgress::Done(format!("removed {nodes} with all data")));
-            return Ok(());
-        }
-        if self.file().is_some() {
-            self.forget_hosts(&left)?;
-        }
-        progress(ChangeProgress::Instruction(format!(
-            "you can now stop {nodes}, and delete the data and keys there"
-        )));
-        Ok(())
+        self.remove_old_nodes(now, desired, progress).await
     }
 
     /// Begins a change. If it remains unclear whether it has begun, for example because the leader has died, reads the
@@ -227,35 +153,21 @@ impl Cluster {
             tokio::time::sleep(POLL).await;
         }
     }
-}
 
-/// Starts the nodes of this machine that are about to join.
-async fn start_new(
-    cluster: &SupervisedCluster,
-    now: &ConfigurationReport,
-    change: &MembershipRequest,
-    progress: OnProgress<'_>,
-) -> Result<()> {
-    let nodes = cluster.info().await?.nodes;
-    let runs = |id: NodeId| nodes.iter().any(|node| node.id == id && node.state == NodeState::Running);
-    let new = change.set.iter().filter(|member| now.get(member.id).is_none() && !runs(member.id));
-    let new: BTreeMap<_, _> = new.map(|member| (member.id, member.address.clone())).collect();
-    if !new.is_empty() {
-        let request = Request::AddNodes { nodes: new.into_iter().collect() };
-        cluster.call(request, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
-    }
-    Ok(())
-}
-
-impl Cluster {
     /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it
     /// can be started if it is on another host.
     pub async fn recover_member(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
         // Without a leader, the checks below explain why the node cannot be recovered.
         let _ = self.await_leader().await;
-        let Self::Supervised(cluster) = self else { return self.recover_host(id, progress).await };
-        let info = cluster.recover(id, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
-        if info.entry().signs {
+        match self.restart_empty(id, progress).await? {
+            Restart::Done => self.await_recovered(id, progress).await,
+            Restart::LeftToOperator => self.recover_host(id, progress).await,
+        }
+    }
+
+    /// Waits until a node that was restarted without its data counts again.
+    async fn await_recovered(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
+        if self.config()?.0.entry().signs {
             // The node has forgotten what it signed, so the supervisor has given it a new key.
             let key = self.config()?.0.member(id).and_then(|member| member.public_key);
             self.order_key(id, key).await?;
@@ -275,6 +187,7 @@ impl Cluster {
         }
     }
 
+    /// Prepares the recovery of a node on another host, and tells the operator what to do there.
     async fn recover_host(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
         DesiredMembers::from(&self.members().await?).remove(id)?;
         let status = self.status(false).await?;

@@ -10,10 +10,11 @@ use consensusctl_core::{Index, MembershipChange, NodeId, PublicKey, SecretKey};
 use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 
+use super::POLL;
 use super::catch_up::CatchUpEstimator;
-use super::{ChangeProgress, OnProgress, POLL};
 use crate::config::write_checkpoint;
 use crate::faults::node_list;
+use crate::handle::progress::{ChangeProgress, OnProgress};
 use crate::observe::proven::proven_members;
 use crate::pki::keys;
 use crate::{Cluster, ClusterStatus, Connector, Error, Result};

@@ -15,7 +15,7 @@ impl Clusters {
     pub(super) async fn open(&self, name: &str) -> Result<Cluster> {
         match &self.other {
             Some(other) if other.name() == name => Ok(other.clone()),
-            _ => Ok(Cluster::Supervised(SupervisedCluster::open(self.state.cluster(name)?).await?)),
+            _ => Ok(Cluster::from(SupervisedCluster::open(self.state.cluster(name)?).await?)),
         }
     }
 }

@@ -33,11 +33,9 @@ impl UiCommand {
         let mut command = Command::new(&program);
         command.args(&words).args(cluster.options());
         let is_backup = matches!(self, Self::SaveBackup);
-        if !is_backup && matches!(cluster, Cluster::Unsupervised(_)) {
-            return Err(Error::usage("a membership change on several hosts has steps for you to take there")
-                .hint(format!("run: {}", cluster.command(words.join(" ")))));
-        }
         if !is_backup {
+            let command_line = cluster.command(words.join(" "));
+            cluster.check_unattended_change().map_err(|error| error.hint(format!("run: {command_line}")))?;
             command.args(["--timeout", CHANGE_TIMEOUT]);
         }
         command.env_remove("RUST_LOG").stdin(Stdio::null());
@@ -71,13 +69,9 @@ impl UiCommand {
     }
 }
 
-/// A new file next to the cluster's directory, where `cluster down --wipe` leaves it alone; without a supervisor, in
-/// the working directory.
+/// A new file for a backup, named after the current time.
 #[expect(clippy::disallowed_methods, reason = "the name tells people when the backup was saved")]
 fn backup_file(cluster: &Cluster) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string().replace(':', "");
-    match cluster {
-        Cluster::Supervised(cluster) => format!("{}-{time}.backup", cluster.dir().path().display()),
-        Cluster::Unsupervised(_) => format!("{time}.backup"),
-    }
+    cluster.backup_file(&time)
 }

@@ -52,7 +52,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
         );
     };
     let mut cluster = context.cluster().await?;
-    check_owner(&cluster, &dir, id, &found.identity).await?;
+    check_owner(&cluster, &dir, id, &found.identity)?;
     require_quorum_without(&mut cluster, id).await?;
     let key = signing_key(&mut cluster, id).await?;
     if args.dry_run {
@@ -70,14 +70,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
     context
         .out
         .note(&format!("cut off the log of node {id}; a copy of what was changed is in {}", kept.display()));
-    let next = match (&cluster, key) {
-        (Cluster::Supervised(cluster), None) => cluster.dir().command(format!("cluster restart {id}")),
-        (Cluster::Supervised(cluster), Some(_)) => cluster.dir().command(format!("member recover {id}")),
-        (Cluster::Unsupervised(_), None) => "start it as usual".to_owned(),
-        (Cluster::Unsupervised(_), Some(_)) => {
-            format!("start it as usual, and run `member recover {id}` where the operator's key is")
-        }
-    };
+    let next = cluster.how_to_start_repaired(id, key.is_some());
     let until = if key.is_some() { "has a new key" } else { "has caught up with the others" };
     context.out.note(&format!("the node does not vote until it {until}: {next}"));
     Ok(())
@@ -130,12 +123,8 @@ fn start_empty(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<String
 
 /// Checks that the data belongs to node `id` of the chosen cluster. The quorum of another cluster would say nothing
 /// about this data.
-async fn check_owner(cluster: &Cluster, dir: &Path, id: NodeId, owner: &Identity) -> CliResult {
-    let cluster_id = match cluster {
-        Cluster::Supervised(cluster) => Some(ClusterConfig::load(&cluster.dir().config())?.cluster_id),
-        Cluster::Unsupervised(_) => cluster.roster().await?.cluster_id,
-    };
-    if owner.node == id && cluster_id.is_none_or(|cluster| cluster == owner.cluster_id) {
+fn check_owner(cluster: &Cluster, dir: &Path, id: NodeId, owner: &Identity) -> CliResult {
+    if owner.node == id && owner.cluster_id == cluster.id()? {
         return Ok(());
     }
     Err(CliError::usage(format!(

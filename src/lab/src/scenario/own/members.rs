@@ -40,7 +40,7 @@ impl OwnCluster {
         self.cluster.kill([id].into(), KillSignal::Kill).await.map_err(step_failed)?;
         fs::remove_dir_all(self.cluster.dir().node_dir(id)).map_err(step_failed)?;
         let cluster = SupervisedCluster::open(self.cluster.dir().clone()).await.map_err(step_failed)?;
-        Cluster::Supervised(cluster).recover_member(id, &mut |_| {}).await.map(drop).map_err(step_failed)
+        Cluster::from(cluster).recover_member(id, &mut |_| {}).await.map(drop).map_err(step_failed)
     }
 }
 
@@ -89,7 +89,7 @@ async fn change(
     dir: &ClusterDir,
     edit: impl FnOnce(&mut DesiredMembers, &ConfigurationReport) -> std::result::Result<(), InvalidEdit> + Send,
 ) -> Result<()> {
-    let mut cluster = Cluster::Supervised(SupervisedCluster::open(dir.clone()).await?);
+    let mut cluster = Cluster::from(SupervisedCluster::open(dir.clone()).await?);
     let mut now = cluster.members().await?;
     while !now.is_settled() {
         sleep(POLL_INTERVAL).await;
