@@ -91,7 +91,7 @@ pub use backup::bump::RevisionBump;
 pub use backup::first_starts::FirstStarts;
 pub use backup::{RestoreTarget, read_backup, refuse_etcd_snapshot, restore, salvage};
 pub use connector::Connector;
-pub use consensusctl_coordination::{DesiredMembers, InvalidEdit};
+pub use consensusctl_coordination::DesiredMembers;
 pub use consensusctl_scenario::{
     AttackSpec, DiskFault, Fault, KillSignal, LinkEffect, LinkFault, Partition, Target,
 };
@@ -109,6 +109,7 @@ pub use handle::temporary::{TemporaryCluster, wait_for_interrupt};
 pub use handle::up::{Tether, UpOutcome, up};
 pub use handle::{Cluster, WebUi};
 pub use membership::desired::PendingChange;
+pub use membership::edit::{MemberEdit, NewMember};
 pub use node_server::{NodeServer, NodeStart, ServerConfig, SupervisedNode, node_config};
 pub use observe::events::{EventCollector, EventLimits};
 pub use observe::evidence_file::{MAX_EVIDENCE_BYTES, VerifiedEvidence};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use consensusctl_cluster::{ChangeProgress, Cluster, DesiredMembers, PendingChange};
+use consensusctl_cluster::{ChangeProgress, Cluster, DesiredMembers, MemberEdit, NewMember, PendingChange};
 use consensusctl_core::text::counted;
 use consensusctl_core::{Index, NodeId};
 use consensusctl_server::registry::Entry;
@@ -109,13 +109,6 @@ enum MemberCommand {
     },
 }
 
-/// A member to add.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct NewMember {
-    id: Option<NodeId>,
-    address: Option<String>,
-}
-
 fn new_member(text: &str) -> Result<NewMember, String> {
     if text.chars().all(|c| c.is_ascii_digit()) {
         return Ok(NewMember { id: Some(parse::member(text)?), address: None });
@@ -130,86 +123,46 @@ fn new_member(text: &str) -> Result<NewMember, String> {
 
 pub(crate) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
-    match args.command {
-        MemberCommand::Recover { id } => recover(context, cluster, id, args.options.timeout).await,
-        MemberCommand::List => list(context, &mut cluster).await,
-        command => {
-            change(context, cluster, &format!("{command:?}"), args.options, |now, leftovers| {
-                plan(command, now, leftovers)
-            })
-            .await
-        }
-    }
-}
-
-/// The desired members after a command. `leftovers` are in the configuration file, but are not members.
-fn plan(
-    command: MemberCommand,
-    now: &ConfigurationReport,
-    leftovers: &BTreeSet<NodeId>,
-) -> CliResult<DesiredMembers> {
-    let mut desired = DesiredMembers::from(now);
-    match command {
-        MemberCommand::List | MemberCommand::Recover { .. } => {}
-        MemberCommand::Add { members, learner } => {
-            let members = if members.is_empty() { vec![NewMember::default()] } else { members };
-            for NewMember { id, address } in members {
-                desired.add(id, address, !learner, now)?;
+    let edit = match args.command {
+        MemberCommand::Recover { id } => return recover(context, cluster, id, args.options.timeout).await,
+        MemberCommand::List => return list(context, &mut cluster).await,
+        MemberCommand::Add { mut members, learner } => {
+            if members.is_empty() {
+                members.push(NewMember::default());
             }
+            MemberEdit::Add { members, learner }
         }
-        MemberCommand::Remove { ids } => {
-            desired.removed.extend(&ids);
-            ids.into_iter()
-                .filter(|id| !leftovers.contains(id))
-                .try_for_each(|id| desired.remove(id).map(drop))?;
-        }
-        MemberCommand::Move { id, address } => {
-            let votes = desired.remove(id)?;
-            desired.members.insert(id, (Some(address), votes));
-        }
-        MemberCommand::Replace { old, new } => {
-            let votes = desired.remove(old)?;
-            let NewMember { id, address } = new.unwrap_or_default();
-            desired.add(id, address, votes, now)?;
-        }
-        MemberCommand::Promote { ids } => {
-            for id in ids {
-                desired.remove(id)?;
-                desired.members.insert(id, (None, true));
-            }
-        }
-        MemberCommand::Set { ids } => {
-            desired.members.retain(|id, (_, votes)| !*votes || ids.contains(id));
-            desired.members.extend(ids.into_iter().map(|id| (id, (None, true))));
-        }
-    }
-    Ok(desired)
+        MemberCommand::Remove { ids } => MemberEdit::Remove { ids },
+        MemberCommand::Replace { old, new } => MemberEdit::Replace { old, new: new.unwrap_or_default() },
+        MemberCommand::Move { id, address } => MemberEdit::Move { id, address },
+        MemberCommand::Promote { ids } => MemberEdit::Promote { ids },
+        MemberCommand::Set { ids } => MemberEdit::SetVoters { ids },
+    };
+    change(context, cluster, &edit, args.options).await
 }
 
 /// `cluster scale`: adds or removes nodes until the cluster has `nodes` voters.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
     let cluster = Cluster::from(context.supervised().await?);
-    let plan = |now: &ConfigurationReport, _: &BTreeSet<NodeId>| {
-        let mut desired = DesiredMembers::from(now);
-        desired.scale(nodes, now)?;
-        Ok(desired)
-    };
-    change(context, cluster, &format!("scale {nodes}"), options, plan).await
+    change(context, cluster, &MemberEdit::Scale { voters: nodes }, options).await
 }
 
-/// Makes the planned membership change, or continues if the same `command` was interrupted.
+/// Makes a membership change, or continues the change if a command with the same `edit` was interrupted.
 async fn change(
     context: &mut Context<'_>,
     mut cluster: Cluster,
-    command: &str,
+    edit: &MemberEdit,
     ChangeOptions { force, if_config, timeout }: ChangeOptions,
-    plan: impl FnOnce(&ConfigurationReport, &BTreeSet<NodeId>) -> CliResult<DesiredMembers>,
 ) -> CliResult {
     let now = &cluster.members().await?;
     let file = cluster.file();
-    let desired = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
+    let resumed = match &file {
+        Some(file) => PendingChange::resume(file, edit, now)?,
+        None => None,
+    };
+    let desired = &match resumed {
         Some(desired) => desired,
-        None => plan(now, &cluster.leftovers(now).await?)?,
+        None => edit.desired_members(now, &cluster.leftovers(now).await?)?,
     };
     cluster.check_has_voter(desired)?;
     if context.out.asks {
@@ -231,7 +184,7 @@ async fn change(
     } else {
         context.out.note(&quorums(entry, now, &desired.voters()));
     }
-    file.iter().try_for_each(|file| PendingChange::begin(file, command, now, desired))?;
+    file.iter().try_for_each(|file| PendingChange::begin(file, edit, now, desired))?;
     let spinner = context.out.spinner("changing the membership");
     let mut progress = |progress| show(&spinner, context.out, progress);
     let changed = Box::pin(cluster.change_members(now, desired, if_config.map(Index), &mut progress));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use consensusctl_cluster::config::ConfigError;
-use consensusctl_cluster::{Error, ErrorKind, InvalidEdit, StateDir};
+use consensusctl_cluster::{Error, ErrorKind, StateDir};
 use consensusctl_wal::WalError;
 
 use super::logging;
@@ -89,12 +89,6 @@ impl From<Error> for CliError {
 
 impl From<ConfigError> for CliError {
     fn from(error: ConfigError) -> Self {
-        Error::from(error).into()
-    }
-}
-
-impl From<InvalidEdit> for CliError {
-    fn from(error: InvalidEdit) -> Self {
         Error::from(error).into()
     }
 }

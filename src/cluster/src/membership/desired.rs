@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 use consensusctl_core::text::joined;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::faults::node_list;
 use crate::os::files::{remove_if_there, replace};
-use crate::{ClusterStatus, Error, Result};
+use crate::{ClusterStatus, Error, MemberEdit, Result};
 
 impl From<InvalidEdit> for Error {
     fn from(error: InvalidEdit) -> Self {
@@ -77,7 +78,8 @@ impl ClusterStatus {
 /// complete. Otherwise, repeating an interrupted `member add` would add yet another node.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PendingChange {
-    command: String,
+    /// What the user has asked for. A command with an equal edit continues the change.
+    edit: MemberEdit,
     /// How the desired members differ from the members at the start of the change.
     difference: DesiredMembers,
 }
@@ -90,26 +92,49 @@ impl PendingChange {
     /// Records that a command begins a membership change from `now` to `desired`.
     pub fn begin(
         config: &Path,
-        command: &str,
+        edit: &MemberEdit,
         now: &ConfigurationReport,
         desired: &DesiredMembers,
     ) -> Result<()> {
         let MembershipRequest { set, remove, .. } = desired.change(now, None);
         let members = set.into_iter().map(|member| (member.id, (member.address, member.votes))).collect();
         let removed = remove.iter().copied().chain(desired.removed.iter().copied()).collect();
-        let pending = Self { command: command.to_owned(), difference: DesiredMembers { members, removed } };
+        let pending = Self { edit: edit.clone(), difference: DesiredMembers { members, removed } };
         replace(&Self::file(config), &serde_json::to_string(&pending).unwrap_or_default())
     }
 
-    /// The desired members of this command, if the command was the last to run and was interrupted.
-    pub fn resume(config: &Path, command: &str, now: &ConfigurationReport) -> Option<DesiredMembers> {
-        let pending: Self = serde_json::from_slice(&std::fs::read(Self::file(config)).ok()?).ok()?;
+    fn load(config: &Path) -> Result<Option<Self>> {
+        let file = Self::file(config);
+        let bytes = match fs::read(&file) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(Error::at("cannot read", &file, &error)),
+        };
+        serde_json::from_slice(&bytes).map(Some).map_err(|_| {
+            Error::failed(format!(
+                "the members were not changed: {} records an unfinished change, but is damaged or from another release",
+                file.display()
+            ))
+            .hint("delete that file; `member list` shows how far the change has come, and `member set` completes it")
+        })
+    }
+
+    /// The desired members of an interrupted change, if the change was the last to begin and had the same `edit`.
+    ///
+    /// # Errors
+    /// If the record of the change cannot be read. Ignoring the record could add a node twice.
+    pub fn resume(
+        config: &Path,
+        edit: &MemberEdit,
+        now: &ConfigurationReport,
+    ) -> Result<Option<DesiredMembers>> {
+        let Some(pending) = Self::load(config)? else { return Ok(None) };
         let DesiredMembers { members, removed } = pending.difference;
         let mut all = DesiredMembers::from(now).members;
         all.retain(|id, _| !removed.contains(id));
         all.extend(members);
         let desired = DesiredMembers { members: all, removed };
-        (pending.command == command && desired.reused_id(now).is_none()).then_some(desired)
+        Ok((pending.edit == *edit && desired.reused_id(now).is_none()).then_some(desired))
     }
 
     /// Records that the change is complete.
@@ -125,8 +150,8 @@ mod tests {
     use consensusctl_telemetry::MemberReport;
 
     use super::*;
-    use crate::Partition;
     use crate::observe::status::samples as status;
+    use crate::{NewMember, Partition};
 
     fn members(roles: &[(u64, MemberRole)]) -> ConfigurationReport {
         let member = |(id, member_role): &(u64, MemberRole)| MemberReport {
@@ -165,11 +190,26 @@ mod tests {
         let mut desired = DesiredMembers::from(&before);
         desired.remove(NodeId(2)).unwrap();
         desired.add(None, None, true, &before).unwrap();
-        PendingChange::begin(&config, "replace 2", &before, &desired).unwrap();
-        let now = members(&[(1, MemberRole::Voter), (2, MemberRole::Learner), (3, MemberRole::Voter)]);
-        assert_eq!(PendingChange::resume(&config, "replace 2", &now).unwrap().members, desired.members);
-        assert_eq!(PendingChange::resume(&config, "replace 1", &now), None);
+        let replace = |old| MemberEdit::Replace { old: NodeId(old), new: NewMember::default() };
+        PendingChange::begin(&config, &replace(2), &before, &desired).unwrap();
+        let now = members(&[(1, "voter"), (2, "learner"), (3, "voter")]);
+        let resume = |old| PendingChange::resume(&config, &replace(old), &now).unwrap();
+        assert_eq!(resume(2).unwrap().members, desired.members);
+        assert_eq!(resume(1), None);
         PendingChange::end(&config).unwrap();
-        assert_eq!(PendingChange::resume(&config, "replace 2", &now), None);
+        assert_eq!(resume(2), None);
+    }
+
+    #[test]
+    fn a_record_in_the_current_format_is_resumed_and_any_other_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let config = temp.path().join("cluster.toml");
+        let resume = |request: &str| {
+            let record = format!(r#"{{{request},"difference":{{"members":{{}},"removed":[]}}}}"#);
+            fs::write(PendingChange::file(&config), record).unwrap();
+            PendingChange::resume(&config, &MemberEdit::Scale { voters: 3 }, &members(&[]))
+        };
+        assert!(resume(r#""edit":{"scale":{"voters":3}}"#).unwrap().is_some());
+        assert!(resume(r#""command":"scale 3""#).unwrap_err().message.contains("cluster.change"));
     }
 }

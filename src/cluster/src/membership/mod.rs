@@ -5,6 +5,7 @@
 
 mod catch_up;
 pub(crate) mod desired;
+pub(crate) mod edit;
 mod key_change;
 mod signed_change;
 

@@ -1,13 +1,13 @@
 //! The membership changes that scripts make.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use consensusctl_cluster::{
-    Cluster, ClusterDir, DesiredMembers, InvalidEdit, KillSignal, Result, SupervisedCluster,
+    Cluster, ClusterDir, KillSignal, MemberEdit, NewMember, Result, SupervisedCluster,
 };
 use consensusctl_core::NodeId;
-use consensusctl_telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
 use super::{OwnCluster, POLL_INTERVAL, STEP_TIMEOUT, StepResult, step_failed};
@@ -72,30 +72,22 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Adds or removes nodes until the cluster has `nodes` voters.
 pub(super) async fn scale(dir: &ClusterDir, nodes: u64) -> Result<()> {
-    change(dir, |desired, now| desired.scale(nodes as usize, now)).await
+    change(dir, MemberEdit::Scale { voters: nodes as usize }).await
 }
 
 /// Replaces a node by a new one.
 pub(super) async fn replace(dir: &ClusterDir, old: NodeId) -> Result<()> {
-    change(dir, |desired, now| {
-        desired.remove(old)?;
-        desired.add(None, None, true, now).map(drop)
-    })
-    .await
+    change(dir, MemberEdit::Replace { old, new: NewMember::default() }).await
 }
 
 /// Makes a membership change, and waits until it is complete.
-async fn change(
-    dir: &ClusterDir,
-    edit: impl FnOnce(&mut DesiredMembers, &ConfigurationReport) -> std::result::Result<(), InvalidEdit> + Send,
-) -> Result<()> {
+async fn change(dir: &ClusterDir, edit: MemberEdit) -> Result<()> {
     let mut cluster = Cluster::from(SupervisedCluster::open(dir.clone()).await?);
     let mut now = cluster.members().await?;
     while !now.is_settled() {
         sleep(POLL_INTERVAL).await;
         now = cluster.members().await?;
     }
-    let mut desired = DesiredMembers::from(&now);
-    edit(&mut desired, &now)?;
+    let desired = edit.desired_members(&now, &BTreeSet::new())?;
     cluster.change_members(&now, &desired, None, &mut |_| {}).await
 }
