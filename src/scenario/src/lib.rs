@@ -43,6 +43,7 @@ use consensusctl_core::text::joined;
 pub use faults::attack::AttackSpec;
 pub use faults::disk::DiskFault;
 pub use faults::links::{LinkEffect, LinkFault};
+pub use faults::names::{FaultGroup, FaultKind, FaultName};
 pub use faults::partition::Partition;
 pub use faults::target::Target;
 pub use faults::{Fault, KillSignal, args};

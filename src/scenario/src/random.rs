@@ -2,25 +2,27 @@
 
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
+use consensusctl_core::text::joined;
 
-use crate::View;
 use crate::args::positive_duration;
 use crate::faults::list;
+use crate::{FaultGroup, FaultKind, FaultName, View};
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RandomArgs {
     #[arg(value_name = "TIME", value_parser = positive_duration)]
     pub(crate) lasts: Duration,
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "kill,pause,partition,delay")]
+    #[arg(long, value_parser = RandomFault::parse, value_delimiter = ',', default_value = "kill,pause,partitions,delay")]
     pub(crate) faults: Vec<RandomFault>,
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = positive_duration)]
     pub(crate) every: Duration,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+/// A way in which the step `random` causes a fault with the commands of a scenario.
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum RandomFault {
     Kill,
     KillAll,
@@ -32,7 +34,27 @@ pub(crate) enum RandomFault {
     Disk,
 }
 
+/// The faults that the step `random` can cause, each with the way to cause it.
+const SUPPORTED: [(FaultName, RandomFault); 8] = [
+    (FaultName::Kind(FaultKind::Kill), RandomFault::Kill),
+    (FaultName::Kind(FaultKind::Blackout), RandomFault::KillAll),
+    (FaultName::Kind(FaultKind::Pause), RandomFault::Pause),
+    (FaultName::Group(FaultGroup::Partitions), RandomFault::Partition),
+    (FaultName::Kind(FaultKind::OneWay), RandomFault::Cut),
+    (FaultName::Kind(FaultKind::Delay), RandomFault::Delay),
+    (FaultName::Kind(FaultKind::Loss), RandomFault::Lose),
+    (FaultName::Group(FaultGroup::Disks), RandomFault::Disk),
+];
+
 impl RandomFault {
+    fn parse(text: &str) -> Result<Self, String> {
+        let wanted = FaultName::parse(text);
+        match SUPPORTED.into_iter().find(|(name, _)| Some(*name) == wanted) {
+            Some((_, fault)) => Ok(fault),
+            None => Err(format!("choose from {}", joined(SUPPORTED.map(|(name, _)| name.as_str())))),
+        }
+    }
+
     /// Steps that begin such a fault, end it, and let the cluster recover. They take `every` on average. The fault
     /// affects up to `tolerated` nodes, and the leader is among them in at least half of the cases.
     pub(crate) fn steps(self, view: &View, tolerated: usize, every: Duration, rng: &mut Rng) -> [String; 4] {

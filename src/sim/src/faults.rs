@@ -1,146 +1,64 @@
-//! The faults, and how often each is injected.
+//! [`FaultMix`]: how often the simulator injects each kind of fault.
 
 use consensusctl_core::text::joined;
+use consensusctl_scenario::{FaultGroup, FaultKind, FaultName};
 
-/// A kind of fault that the simulator can inject.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
-    /// Links lose messages.
-    Loss,
-    /// Links delay messages by up to seconds.
-    Delay,
-    /// Links deliver messages twice.
-    Duplicate,
-    /// Links deliver messages out of order.
-    Reorder,
-    /// The nodes are divided into two groups that cannot reach each other.
-    Halves,
-    /// One node is cut off from all others.
-    Isolate,
-    /// Two groups are connected only through one node, which belongs to both.
-    Bridge,
-    /// Each node is connected only to its two neighbours.
-    Ring,
-    /// Links between one node and some others work in only one direction.
-    OneWay,
-    /// One node is connected to all others, which are not connected to each other.
-    SeesAll,
-    /// One link holds back all messages for seconds, then delivers them.
-    Clog,
-    /// A process is killed. The operating system keeps what was written.
-    Kill,
-    /// A machine loses power, and all data that was not synced.
-    PowerLoss,
-    /// A machine loses power. Data that was not synced survives partly, torn and in any order.
-    TornWrites,
-    /// The power fails during one of the disk's next operations.
-    MidWrite,
-    /// All machines lose power at the same time.
-    Blackout,
-    /// A node stops for a while, then continues where it left off.
-    Pause,
-    /// A node's clock runs too fast or too slowly.
-    ClockRate,
-    /// A node's clock jumps forward.
-    ClockJump,
-    /// A node's wall clock is set wrongly, by seconds or by years, or correctly again.
-    WallClock,
-    /// Syncs are slow.
-    SlowSync,
-    /// Syncs do not return for seconds.
-    StallSync,
-    /// A sync fails, and its data is lost. The node stops.
-    FailSync,
-    /// A write fails halfway. The node stops.
-    FailWrite,
-    /// The disk is full.
-    FullDisk,
-    /// A durable byte changes. The node notices this when it restarts, and is lost permanently.
-    Rot,
-    /// The operator requests a leadership transfer.
-    Transfer,
-    /// The operator requests a membership change. Only for reconfigurable protocols.
-    Members,
-    /// A node loses its data, and comes back with an empty disk. Only for reconfigurable protocols.
-    Wipe,
-    /// A node's disk is replaced by an older copy. Only for reconfigurable protocols.
-    OldCopy,
-    /// The digest of a node's state at one checkpoint is wrong, as if the state were damaged in memory. Only under BFT:
-    /// the other nodes can tell, and the node must notice and repair itself.
-    WrongState,
-    /// The clients' key is stolen and abused, until the operator replaces it. Only under BFT.
-    StolenKey,
-    /// The operator saves a backup. Some runs also begin with a restore.
-    Backup,
-    /// The operator recovers the data from copies of the disks, as after a blackout that some disks did not survive.
-    Recover,
-}
-
-/// All faults in the order of their numbers, each with its name, its group on the command line and its default weight.
-const FAULTS: [(Fault, &str, &str, u32); 34] = [
-    (Fault::Loss, "loss", "links", 6),
-    (Fault::Delay, "delay", "links", 6),
-    (Fault::Duplicate, "duplicate", "links", 8),
-    (Fault::Reorder, "reorder", "links", 6),
-    (Fault::Halves, "halves", "partitions", 6),
-    (Fault::Isolate, "isolate", "partitions", 8),
-    (Fault::Bridge, "bridge", "partitions", 4),
-    (Fault::Ring, "ring", "partitions", 4),
-    (Fault::OneWay, "one-way", "partitions", 4),
-    (Fault::SeesAll, "sees-all", "partitions", 4),
-    (Fault::Clog, "clog", "links", 4),
-    (Fault::Kill, "kill", "crashes", 8),
-    (Fault::PowerLoss, "power-loss", "crashes", 8),
-    (Fault::TornWrites, "torn-writes", "crashes", 8),
-    (Fault::MidWrite, "mid-write", "crashes", 6),
-    (Fault::Blackout, "blackout", "crashes", 2),
-    (Fault::Pause, "pause", "nodes", 4),
-    (Fault::ClockRate, "clock-rate", "nodes", 4),
-    (Fault::ClockJump, "clock-jump", "nodes", 4),
-    (Fault::WallClock, "wall-clock", "nodes", 4),
-    (Fault::SlowSync, "slow-sync", "disks", 4),
-    (Fault::StallSync, "stall-sync", "disks", 4),
-    (Fault::FailSync, "fail-sync", "disks", 4),
-    (Fault::FailWrite, "fail-write", "disks", 2),
-    (Fault::FullDisk, "full-disk", "disks", 2),
-    (Fault::Rot, "rot", "disks", 1),
-    (Fault::Transfer, "transfer", "nodes", 6),
-    (Fault::Members, "members", "nodes", 10),
-    (Fault::Wipe, "wipe", "disks", 4),
-    (Fault::OldCopy, "old-copy", "disks", 4),
-    (Fault::WrongState, "wrong-state", "nodes", 4),
-    (Fault::StolenKey, "stolen-key", "nodes", 2),
-    (Fault::Backup, "backup", "nodes", 2),
-    (Fault::Recover, "recover", "nodes", 4),
-];
-
-impl Fault {
-    /// The fault's name on the command line and in reports.
-    pub const fn name(self) -> &'static str {
-        FAULTS[self as usize].1
-    }
-
-    pub(crate) fn named(name: &str) -> Option<Self> {
-        FAULTS.into_iter().find(|(_, known, ..)| *known == name).map(|(fault, ..)| fault)
+/// How often a fault is injected by default, relative to the other faults.
+const fn default_weight(fault: FaultKind) -> u32 {
+    match fault {
+        FaultKind::Rot => 1,
+        FaultKind::Blackout
+        | FaultKind::FailWrite
+        | FaultKind::FullDisk
+        | FaultKind::StolenKey
+        | FaultKind::Backup => 2,
+        FaultKind::Bridge
+        | FaultKind::Ring
+        | FaultKind::OneWay
+        | FaultKind::SeesAll
+        | FaultKind::Clog
+        | FaultKind::Pause
+        | FaultKind::ClockRate
+        | FaultKind::ClockJump
+        | FaultKind::WallClock
+        | FaultKind::SlowSync
+        | FaultKind::StallSync
+        | FaultKind::FailSync
+        | FaultKind::Wipe
+        | FaultKind::OldCopy
+        | FaultKind::WrongState
+        | FaultKind::Recover => 4,
+        FaultKind::Loss
+        | FaultKind::Delay
+        | FaultKind::Reorder
+        | FaultKind::Halves
+        | FaultKind::MidWrite
+        | FaultKind::Transfer => 6,
+        FaultKind::Duplicate
+        | FaultKind::Isolate
+        | FaultKind::Kill
+        | FaultKind::PowerLoss
+        | FaultKind::TornWrites => 8,
+        FaultKind::Members => 10,
     }
 }
 
 /// How often each fault is injected, relative to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultMix {
-    weights: [u32; FAULTS.len()],
+    weights: [u32; FaultKind::COUNT],
 }
 
 impl Default for FaultMix {
     fn default() -> Self {
-        Self { weights: FAULTS.map(|(.., weight)| weight) }
+        Self { weights: FaultKind::all().map(default_weight) }
     }
 }
 
 impl FaultMix {
     /// No faults at all.
     pub fn none() -> Self {
-        Self { weights: [0; FAULTS.len()] }
+        Self { weights: [0; FaultKind::COUNT] }
     }
 
     /// Parses a list such as `crashes,loss=3,-torn-writes`. It contains names of faults or groups (`all`, `none`,
@@ -170,29 +88,31 @@ impl FaultMix {
             *self = Self::none();
             return Ok(());
         }
-        let mut known = false;
-        for ((_, fault, group, default), slot) in FAULTS.into_iter().zip(&mut self.weights) {
-            if name == "all" || name == fault || name == group {
-                *slot = weight.unwrap_or(default);
-                known = true;
+        let selected = match name {
+            "all" => None,
+            _ => Some(FaultName::parse(name).ok_or_else(|| unknown(name))?),
+        };
+        for fault in FaultKind::all() {
+            if selected.is_none_or(|name| name.includes(fault)) {
+                self.weights[fault as usize] = weight.unwrap_or(default_weight(fault));
             }
         }
-        if known { Ok(()) } else { Err(unknown(name)) }
+        Ok(())
     }
 
     /// Whether the fault may be injected.
-    pub(crate) fn has(&self, fault: Fault) -> bool {
+    pub(crate) fn has(&self, fault: FaultKind) -> bool {
         self.weights[fault as usize] > 0
     }
 
     /// The faults that make sense for a protocol, and their weights. `byzantine` is whether it is a BFT protocol, and
     /// `changes` whether it is reconfigurable.
-    pub(crate) fn applicable(&self, byzantine: bool, changes: bool) -> Vec<(Fault, u32)> {
-        let weighted = FAULTS.into_iter().map(|(fault, ..)| fault).zip(self.weights);
-        let makes_sense = |fault: &Fault| match fault {
-            Fault::WrongState => byzantine,
-            Fault::StolenKey => byzantine && changes,
-            Fault::Members | Fault::Wipe | Fault::OldCopy => changes,
+    pub(crate) fn applicable(&self, byzantine: bool, changes: bool) -> Vec<(FaultKind, u32)> {
+        let weighted = FaultKind::all().into_iter().zip(self.weights);
+        let makes_sense = |fault: &FaultKind| match fault {
+            FaultKind::WrongState => byzantine,
+            FaultKind::StolenKey => byzantine && changes,
+            FaultKind::Members | FaultKind::Wipe | FaultKind::OldCopy => changes,
             _ => true,
         };
         weighted.filter(|(fault, _)| makes_sense(fault)).collect()
@@ -206,8 +126,9 @@ impl FaultMix {
 
 fn unknown(name: &str) -> String {
     format!(
-        "there is no fault `{name}`: use all, none, a group (links, partitions, crashes, nodes, disks) or one of {}",
-        joined(FAULTS.map(|(_, name, ..)| name))
+        "there is no fault `{name}`: use all, none, a group ({}) or one of {}",
+        joined(FaultGroup::ALL.map(FaultGroup::name)),
+        joined(FaultKind::all().map(FaultKind::name))
     )
 }
 
@@ -217,14 +138,14 @@ impl std::fmt::Display for FaultMix {
         if *self == Self::default() {
             return f.write_str("all");
         }
-        let named = FAULTS.into_iter().zip(self.weights).filter(|(_, weight)| *weight > 0);
-        let list: Vec<_> = named
-            .map(
-                |((_, name, _, default), weight)| {
-                    if weight == default { name.to_owned() } else { format!("{name}={weight}") }
-                },
-            )
-            .collect();
+        let mut list = Vec::new();
+        for (fault, weight) in FaultKind::all().into_iter().zip(self.weights) {
+            if weight == default_weight(fault) {
+                list.push(fault.name().to_owned());
+            } else if weight > 0 {
+                list.push(format!("{}={weight}", fault.name()));
+            }
+        }
         f.write_str(if list.is_empty() { "none".to_owned() } else { list.join(",") }.as_str())
     }
 }
@@ -234,18 +155,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_are_listed_in_the_order_of_their_numbers() {
-        for (number, (fault, ..)) in FAULTS.into_iter().enumerate() {
-            assert_eq!(fault as usize, number, "{}", fault.name());
-        }
-    }
-
-    #[test]
     fn lists_include_and_exclude() {
         let only = FaultMix::parse("partitions,loss=3").unwrap();
-        assert!(only.has(Fault::Ring) && only.has(Fault::Loss) && !only.has(Fault::Kill));
+        assert!(only.has(FaultKind::Ring) && only.has(FaultKind::Loss) && !only.has(FaultKind::Kill));
         let without = FaultMix::parse("-crashes,-rot").unwrap();
-        assert!(without.has(Fault::Pause) && !without.has(Fault::Kill) && !without.has(Fault::Rot));
+        assert!(
+            without.has(FaultKind::Pause) && !without.has(FaultKind::Kill) && !without.has(FaultKind::Rot)
+        );
         assert!(FaultMix::parse("rings").unwrap_err().contains("there is no fault `rings`"));
         assert_eq!(FaultMix::parse("none").unwrap(), FaultMix::none());
     }

@@ -87,10 +87,11 @@ mod trace;
 mod workload;
 mod world;
 
+pub use consensusctl_scenario::FaultKind;
 pub use coverage::Coverage;
 pub use exhaustive::cluster::{NodeAction, Place, Reaction, SteppedCluster};
 pub use exhaustive::{Bounds, Counterexample, Explored};
-pub use faults::{Fault, FaultMix};
+pub use faults::FaultMix;
 pub use nemesis::schedule::{Injection, Target};
 pub use run::{Failure, RunOptions, RunReport};
 pub use search::causality::{Chance, Chances, MOST_RUNS, analyze_causality};

@@ -328,6 +328,18 @@ fn per_mille(text: &str) -> Result<u16, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::FaultName;
+
+    #[test]
+    fn the_options_that_choose_a_fault_are_in_the_list_of_fault_names() {
+        let command = EffectArgs::augment_args(clap::Command::new("faults"));
+        let command = ShapeArgs::augment_args(command);
+        let command = DiskFaultArgs::augment_args(command);
+        let options = command.get_arguments().filter_map(clap::Arg::get_long);
+        let unlisted: Vec<_> = options.filter(|option| FaultName::parse(option).is_none()).collect();
+        // Neither the simulator nor `random` throttles links, and healing is no fault.
+        assert_eq!(unlisted, ["throttle", "heal"]);
+    }
 
     #[test]
     fn a_probability_is_above_0_and_at_most_1() {

@@ -4,6 +4,7 @@ pub mod args;
 pub(crate) mod attack;
 pub(crate) mod disk;
 pub(crate) mod links;
+pub(crate) mod names;
 pub(crate) mod partition;
 pub(crate) mod target;
 

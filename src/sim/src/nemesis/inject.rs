@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated};
 use consensusctl_core::{FaultModel, Input, NodeId};
+use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::{FaultFact, HealFact, Place};
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, InspectOptions};
 
 use super::schedule::{Injection, Target};
-use crate::faults::Fault;
 use crate::world::event::{SimEvent, StageStep};
 use crate::world::network::is_partition;
 use crate::world::node::{
@@ -78,58 +78,64 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let up = self.nodes[n].replica.is_some();
         let away = injection.lasts;
         match injection.fault {
-            Fault::Loss | Fault::Delay | Fault::Duplicate | Fault::Reorder | Fault::Clog => {
+            FaultKind::Loss
+            | FaultKind::Delay
+            | FaultKind::Duplicate
+            | FaultKind::Reorder
+            | FaultKind::Clog => {
                 self.network.begin(injection, n);
             }
             fault if is_partition(fault) => {
                 self.network.begin(injection, n);
-                if fault == Fault::Isolate && self.leader() == Some(n) && rng.chance(500) {
+                if fault == FaultKind::Isolate && self.leader() == Some(n) && rng.chance(500) {
                     self.burden_leader(n, rng)?;
                 }
             }
-            Fault::Kill | Fault::PowerLoss | Fault::TornWrites if up => {
+            FaultKind::Kill | FaultKind::PowerLoss | FaultKind::TornWrites if up => {
                 let crash = crash_by(injection.fault, away, rng);
                 let effects = rng.below(*rng.clone().pick(&[1, 8, 40]));
                 self.nodes[n].pending_crash = Some(PendingCrash { effects, crash });
             }
             // A disk can have only one pending failure.
-            Fault::MidWrite | Fault::FailSync | Fault::FailWrite if self.nodes[n].storage.armed.is_some() => {
+            FaultKind::MidWrite | FaultKind::FailSync | FaultKind::FailWrite
+                if self.nodes[n].storage.armed.is_some() =>
+            {
                 return Ok(false);
             }
-            Fault::MidWrite if up => {
+            FaultKind::MidWrite if up => {
                 self.nodes[n].disk.power_off_after(rng.below(12));
-                self.nodes[n].storage.armed = Some(crash_by(Fault::TornWrites, away, rng));
+                self.nodes[n].storage.armed = Some(crash_by(FaultKind::TornWrites, away, rng));
             }
-            Fault::FailSync | Fault::FailWrite if up => {
-                if injection.fault == Fault::FailSync {
+            FaultKind::FailSync | FaultKind::FailWrite if up => {
+                if injection.fault == FaultKind::FailSync {
                     self.nodes[n].disk.fail_next_sync();
                 } else {
                     self.nodes[n].disk.fail_next_write();
                 }
-                let kind = *rng.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
+                let kind = *rng.pick(&[FaultKind::Kill, FaultKind::PowerLoss, FaultKind::TornWrites]);
                 self.nodes[n].storage.armed = Some(crash_by(kind, away, rng));
             }
-            Fault::Blackout => {
+            FaultKind::Blackout => {
                 for n in 0..self.nodes.len() {
                     if self.nodes[n].replica.is_some() {
                         let away = away / 4 + rng.below(away);
-                        let crash = crash_by(Fault::TornWrites, away, rng);
+                        let crash = crash_by(FaultKind::TornWrites, away, rng);
                         self.crash(n, &crash);
                     }
                 }
             }
-            Fault::Pause => self.nodes[n].pause.faults += 1,
-            Fault::ClockRate | Fault::ClockJump => self.turn_clock(n, injection.fault, rng),
-            Fault::WallClock => {
+            FaultKind::Pause => self.nodes[n].pause.faults += 1,
+            FaultKind::ClockRate | FaultKind::ClockJump => self.turn_clock(n, injection.fault, rng),
+            FaultKind::WallClock => {
                 let seconds: i64 = *rng.pick(&[0, 1, 120, 3600, 2 * 86_400, 2 * 86_400, 3650 * 86_400]);
                 self.nodes[n].wall_clock_error = Some(seconds * rng.pick(&[-1000, 1000, 1000]));
             }
-            Fault::SlowSync => {
+            FaultKind::SlowSync => {
                 self.nodes[n].storage.slow_sync =
                     rng.between(5_000, *rng.clone().pick(&[20_000, 100_000, 800_000]));
             }
-            Fault::StallSync => self.nodes[n].storage.stalled += 1,
-            Fault::FullDisk => {
+            FaultKind::StallSync => self.nodes[n].storage.stalled += 1,
+            FaultKind::FullDisk => {
                 let disk = &self.nodes[n].disk;
                 // A new file needs disk space and a file descriptor.
                 if rng.below(4) == 0 {
@@ -139,15 +145,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
                 self.nodes[n].storage.full = true;
             }
-            Fault::Rot => return Ok(self.begin_rot(n, away, rng)),
-            Fault::WrongState => return Ok(self.begin_wrong_state(n)),
-            Fault::Transfer => return self.transfer(rng),
-            Fault::Members => return self.request_members(n, rng),
-            Fault::StolenKey => return Ok(self.steal_key(n, rng)),
-            Fault::Backup => return self.back_up(n, rng),
-            Fault::Recover => return self.recover_cluster(rng),
-            Fault::Wipe => return Ok(self.wipe(n, away, rng)),
-            Fault::OldCopy => return Ok(self.restore_old_copy(n, injection, rng)),
+            FaultKind::Rot => return Ok(self.begin_rot(n, away, rng)),
+            FaultKind::WrongState => return Ok(self.begin_wrong_state(n)),
+            FaultKind::Transfer => return self.transfer(rng),
+            FaultKind::Members => return self.request_members(n, rng),
+            FaultKind::StolenKey => return Ok(self.steal_key(n, rng)),
+            FaultKind::Backup => return self.back_up(n, rng),
+            FaultKind::Recover => return self.recover_cluster(rng),
+            FaultKind::Wipe => return Ok(self.wipe(n, away, rng)),
+            FaultKind::OldCopy => return Ok(self.restore_old_copy(n, injection, rng)),
             // Crashes of nodes that are down.
             _ => return Ok(false),
         }
@@ -157,7 +163,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// A leader that has just been cut off gets many commands, and then a membership change. So its log has a long tail
     /// that is never committed, which may even reach beyond the next snapshot of the others.
     fn burden_leader(&mut self, n: usize, rng: &mut Rng) -> CheckResult {
-        if P::FAULT_MODEL == FaultModel::Crash && self.plan.options.faults.has(Fault::Members) {
+        if P::FAULT_MODEL == FaultModel::Crash && self.plan.options.faults.has(FaultKind::Members) {
             for _ in 0..rng.below(MOST_BACKLOG) {
                 self.request(n, ReplyTo::Nobody, ClientRequest::Command(Bytes::new()));
             }
@@ -166,9 +172,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    fn turn_clock(&mut self, n: usize, fault: Fault, rng: &mut Rng) {
+    fn turn_clock(&mut self, n: usize, fault: FaultKind, rng: &mut Rng) {
         let rate = self.nodes[n].clock.rate;
-        if fault == Fault::ClockRate {
+        if fault == FaultKind::ClockRate {
             let rate = *rng.pick(&[300, 700, 950, 1050, 1500, 3000]);
             self.nodes[n].clock.set(self.now, rate, 0);
         } else {
@@ -216,7 +222,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let Some(copy) = self.nodes[n].storage.copy.replace(now).filter(|_| self.may_lose_data()) else {
             return false;
         };
-        let crash = crash_by(Fault::PowerLoss, away, rng);
+        let crash = crash_by(FaultKind::PowerLoss, away, rng);
         self.crash_with_copy(n, &crash, copy);
         true
     }
@@ -241,7 +247,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return false;
         }
         self.nodes[n].storage.rot = Some(rng.any());
-        let crash = crash_by(Fault::TornWrites, away, rng);
+        let crash = crash_by(FaultKind::TornWrites, away, rng);
         self.crash(n, &crash);
         true
     }
@@ -262,10 +268,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !self.may_lose_data() || self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
             return false;
         }
-        let crash = crash_by(Fault::PowerLoss, away, rng);
+        let crash = crash_by(FaultKind::PowerLoss, away, rng);
         self.crash(n, &crash);
         let whole_host = rng.chance(500);
-        if whole_host && self.plan.options.faults.has(Fault::WallClock) && rng.chance(500) {
+        if whole_host && self.plan.options.faults.has(FaultKind::WallClock) && rng.chance(500) {
             self.nodes[n].wall_clock_error = Some(-120_000); // The new host's clock is not set yet.
         }
         self.empty_disk(n, whole_host);
@@ -311,21 +317,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return;
         }
         match injection.fault {
-            Fault::Kill | Fault::PowerLoss | Fault::TornWrites => {
+            FaultKind::Kill | FaultKind::PowerLoss | FaultKind::TornWrites => {
                 // The node was idle all the time, so it crashes now.
                 if let Some(pending_crash) = self.nodes[n].pending_crash.take() {
                     self.crash(n, &pending_crash.crash);
                 }
             }
-            Fault::MidWrite => self.crash_armed(n),
-            Fault::Pause => self.resume(n),
-            Fault::ClockRate => {
+            FaultKind::MidWrite => self.crash_armed(n),
+            FaultKind::Pause => self.resume(n),
+            FaultKind::ClockRate => {
                 self.nodes[n].clock.set(self.now, 1000, 0);
                 self.reset_timer(n);
             }
-            Fault::SlowSync => self.nodes[n].storage.slow_sync = 0,
-            Fault::StallSync => self.release_sync(n),
-            Fault::FullDisk => {
+            FaultKind::SlowSync => self.nodes[n].storage.slow_sync = 0,
+            FaultKind::StallSync => self.release_sync(n),
+            FaultKind::FullDisk => {
                 self.nodes[n].disk.set_capacity(None);
                 self.nodes[n].disk.refuse_opens(false);
                 self.nodes[n].storage.full = false;
@@ -386,7 +392,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.crash(n, &pending_crash.crash);
             }
             if self.nodes[n].storage.armed.is_some() {
-                let crash = crash_by(Fault::PowerLoss, 0, &mut rng);
+                let crash = crash_by(FaultKind::PowerLoss, 0, &mut rng);
                 self.crash(n, &crash);
             }
             let away = rng.below(500_000);
@@ -413,7 +419,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.network.isolate(n);
                 self.trace_at(n, || FaultFact::StaysCutOff);
             } else {
-                let crash = crash_by(Fault::PowerLoss, 0, rng);
+                let crash = crash_by(FaultKind::PowerLoss, 0, rng);
                 self.crash(n, &crash);
                 self.nodes[n].availability = Availability::Retired;
             }
@@ -422,7 +428,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 }
 
 /// The partitions that may stay, because they leave some nodes connected to each other.
-const PARTIAL: [Fault; 4] = [Fault::Bridge, Fault::Ring, Fault::OneWay, Fault::SeesAll];
+const PARTIAL: [FaultKind; 4] = [FaultKind::Bridge, FaultKind::Ring, FaultKind::OneWay, FaultKind::SeesAll];
 
 /// The number that identifies a fault which stays until the end of the run. All other faults have lower numbers.
 const LASTING_FAULT: usize = usize::MAX;
@@ -436,7 +442,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let faults = self.plan.options.faults.clone();
         let n = rng.below(self.plan.participants.nodes as u64) as usize;
-        let partitions: Vec<Fault> = PARTIAL.into_iter().filter(|fault| faults.has(*fault)).collect();
+        let partitions: Vec<FaultKind> = PARTIAL.into_iter().filter(|fault| faults.has(*fault)).collect();
         if !partitions.is_empty() {
             let fault = *rng.pick(&partitions);
             let target = Target::Node(n);
@@ -457,12 +463,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.network.end(LASTING_FAULT);
             }
         }
-        if faults.has(Fault::SlowSync) && rng.chance(500) {
+        if faults.has(FaultKind::SlowSync) && rng.chance(500) {
             self.nodes[n].storage.slow_sync =
                 rng.between(5_000, 40_000).min(P::slowest_sync(&self.plan.settings));
             self.trace_at(n, || FaultFact::DiskStaysSlow);
         }
-        if faults.has(Fault::ClockRate) && rng.chance(500) {
+        if faults.has(FaultKind::ClockRate) && rng.chance(500) {
             for n in 0..self.nodes.len() {
                 self.nodes[n].clock.set(self.now, rng.between(800, 1250), 0);
                 self.reset_timer(n);
@@ -494,10 +500,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
 }
 
 /// What a crash does to the disk.
-pub(super) fn crash_by(fault: Fault, away: u64, rng: &mut Rng) -> NodeCrash {
+pub(super) fn crash_by(fault: FaultKind, away: u64, rng: &mut Rng) -> NodeCrash {
     let (disk, why) = match fault {
-        Fault::Kill => (None, "the process is killed"),
-        Fault::PowerLoss => (Some(Crash::Lose), "the power fails, and unsynced data is lost"),
+        FaultKind::Kill => (None, "the process is killed"),
+        FaultKind::PowerLoss => (Some(Crash::Lose), "the power fails, and unsynced data is lost"),
         _ => (Some(Crash::Random(rng.any())), "the power fails, and unsynced data is torn"),
     };
     NodeCrash { disk, away, why }

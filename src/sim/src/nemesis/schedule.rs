@@ -3,8 +3,7 @@
 use std::fmt;
 
 use consensusctl_core::simulation::Rng;
-
-use crate::faults::Fault;
+use consensusctl_scenario::FaultKind;
 
 /// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +18,7 @@ pub struct Injection {
     /// How long the fault lasts, in microseconds. For a crash, this is the time until the restart.
     pub lasts: u64,
     /// The kind of fault.
-    pub fault: Fault,
+    pub fault: FaultKind,
     /// The affected node.
     pub target: Target,
     /// The seed of the fault's other random choices, so that omitting one fault does not change the other faults.
@@ -58,25 +57,25 @@ impl fmt::Display for Target {
 }
 
 /// The faults that may wait for a trigger: those that take effect at once.
-const SUDDEN: [Fault; 11] = [
-    Fault::Isolate,
-    Fault::Halves,
-    Fault::OneWay,
-    Fault::Clog,
-    Fault::Kill,
-    Fault::PowerLoss,
-    Fault::Pause,
-    Fault::StallSync,
-    Fault::Transfer,
-    Fault::Members,
-    Fault::OldCopy,
+const SUDDEN: [FaultKind; 11] = [
+    FaultKind::Isolate,
+    FaultKind::Halves,
+    FaultKind::OneWay,
+    FaultKind::Clog,
+    FaultKind::Kill,
+    FaultKind::PowerLoss,
+    FaultKind::Pause,
+    FaultKind::StallSync,
+    FaultKind::Transfer,
+    FaultKind::Members,
+    FaultKind::OldCopy,
 ];
 
 /// Draws the faults for a cluster of `nodes` nodes until `end`, in microseconds. Some runs have few faults and others
 /// many, because both find bugs. In three runs of four, further faults wait for a few of the `triggers`.
 pub(crate) fn draw(
     rng: &mut Rng,
-    faults: &[(Fault, u32)],
+    faults: &[(FaultKind, u32)],
     triggers: &[&'static str],
     nodes: usize,
     end: u64,
@@ -121,29 +120,29 @@ fn theme(rng: &mut Rng, usual: impl Iterator<Item = u32>) -> Vec<u32> {
 }
 
 /// Draws how long a fault lasts, in microseconds. Some durations are close to an election timeout, and some far above.
-fn duration(rng: &mut Rng, fault: Fault) -> u64 {
+fn duration(rng: &mut Rng, fault: FaultKind) -> u64 {
     let long = rng.chance(250);
     let (low, high) = match fault {
-        Fault::Kill
-        | Fault::PowerLoss
-        | Fault::TornWrites
-        | Fault::MidWrite
-        | Fault::Blackout
-        | Fault::Wipe
-        | Fault::OldCopy => {
+        FaultKind::Kill
+        | FaultKind::PowerLoss
+        | FaultKind::TornWrites
+        | FaultKind::MidWrite
+        | FaultKind::Blackout
+        | FaultKind::Wipe
+        | FaultKind::OldCopy => {
             if long {
                 (1000, 6000)
             } else {
                 (10, 1000)
             }
         }
-        Fault::Transfer
-        | Fault::Members
-        | Fault::ClockJump
-        | Fault::FailSync
-        | Fault::FailWrite
-        | Fault::Rot
-        | Fault::WrongState => (100, 2000),
+        FaultKind::Transfer
+        | FaultKind::Members
+        | FaultKind::ClockJump
+        | FaultKind::FailSync
+        | FaultKind::FailWrite
+        | FaultKind::Rot
+        | FaultKind::WrongState => (100, 2000),
         _ if long => (1500, 6000),
         _ => (100, 1500),
     };

@@ -10,14 +10,14 @@ use consensusctl_core::text::joined;
 use consensusctl_core::{Attack, Message as _, NodeId};
 use consensusctl_scenario as scenario;
 use consensusctl_scenario::{
-    Action, DiskFault, Engine, Failure, Invalid, KillSignal, LinkEffect, LinkFault, Mistake, Next, NodeView,
-    Partition, Process, STEP_TIMEOUT, Scenario, Script, View, Writes,
+    Action, DiskFault, Engine, Failure, FaultKind, Invalid, KillSignal, LinkEffect, LinkFault, Mistake, Next,
+    NodeView, Partition, Process, STEP_TIMEOUT, Scenario, Script, View, Writes,
 };
 use consensusctl_telemetry::{FaultFact, Place};
 
 use super::inject::crash_by;
 use crate::RunOptions;
-use crate::faults::{Fault, FaultMix};
+use crate::faults::FaultMix;
 use crate::world::event::SimEvent;
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::{Workload, World};
@@ -299,15 +299,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.injected.stopped.extend(ids);
                 for n in positions(ids) {
                     // A crash may take the machine with it.
-                    let kind = *self.injected.rng.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
+                    let kind = *self.injected.rng.pick(&[
+                        FaultKind::Kill,
+                        FaultKind::PowerLoss,
+                        FaultKind::TornWrites,
+                    ]);
                     let is_crash = *signal == KillSignal::Kill && !W::IS_INTERACTIVE;
-                    self.stop(n, if is_crash { kind } else { Fault::Kill });
+                    self.stop(n, if is_crash { kind } else { FaultKind::Kill });
                 }
             }
             Restart { ids, .. } => {
                 self.injected.stopped.retain(|id| !ids.contains(id));
                 for n in positions(ids) {
-                    self.stop(n, Fault::Kill);
+                    self.stop(n, FaultKind::Kill);
                     self.start(n)?;
                 }
             }
@@ -352,7 +356,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Stops a node, which stays down until it is restarted.
-    fn stop(&mut self, n: usize, kind: Fault) {
+    fn stop(&mut self, n: usize, kind: FaultKind) {
         self.nodes[n].pause.faults = 0;
         if self.nodes[n].replica.is_some() {
             let crash = crash_by(kind, FOREVER_US, &mut self.injected.rng);
@@ -365,7 +369,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn set_disk(&mut self, n: usize, fault: DiskFault) {
         if self.nodes[n].storage.armed.is_some() {
             // The failure cannot be called off.
-            let crash = crash_by(Fault::Kill, 0, &mut self.injected.rng);
+            let crash = crash_by(FaultKind::Kill, 0, &mut self.injected.rng);
             self.crash(n, &crash);
         }
         self.release_sync(n);
@@ -378,7 +382,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             DiskFault::Stall => node.storage.stalled = 1,
             DiskFault::Fail if node.replica.is_some() => {
                 node.disk.fail_next_sync();
-                node.storage.armed = Some(crash_by(Fault::Kill, FOREVER_US, &mut self.injected.rng));
+                node.storage.armed = Some(crash_by(FaultKind::Kill, FOREVER_US, &mut self.injected.rng));
             }
             _ => {}
         }

@@ -16,10 +16,10 @@ use consensusctl_core::{
 use consensusctl_engine::{
     self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor, apply_slot,
 };
+use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::LifecycleFact;
 use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode};
 
-use crate::faults::Fault;
 use crate::world::event::SimEvent;
 use crate::world::{CLUSTER_ID, DATA_DIR, RngStream, Workload, World};
 
@@ -54,7 +54,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// In some runs, the operator writes a backup of a former cluster to the disks of the bootstrap members.
     pub(crate) fn restore_backup(&mut self) -> CheckResult {
         let mut rng = Rng::new(self.plan.options.seed, RngStream::Restore as u64);
-        let is_wanted = self.plan.options.faults.has(Fault::Backup) && rng.chance(RESTORED_PER_MILLE);
+        let is_wanted = self.plan.options.faults.has(FaultKind::Backup) && rng.chance(RESTORED_PER_MILLE);
         let Some(mut state) = is_wanted.then(|| W::run_former_cluster(self, &mut rng)).flatten() else {
             return Ok(());
         };
@@ -147,7 +147,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// May schedule a recovery drill. Called in the situations that make a recovery hardest: a membership change that
     /// no snapshot covers yet, or an older copy whose node has not started yet.
     pub(crate) fn plan_recovery(&mut self) {
-        if self.plan.options.faults.has(Fault::Recover) && self.operator.rng.chance(250) {
+        if self.plan.options.faults.has(FaultKind::Recover) && self.operator.rng.chance(250) {
             let delay = self.operator.rng.below(300_000);
             let seed = self.operator.rng.any();
             self.queue.at(self.now + delay, SimEvent::RecoveryDrill(seed));

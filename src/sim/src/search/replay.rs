@@ -8,7 +8,7 @@ use consensusctl_core::simulation::Probe;
 use consensusctl_core::text::joined;
 use consensusctl_scenario::{Invalid, Mistake, ReplaySection, ReplayedFault, Scenario};
 
-use crate::{Fault, FaultMix, Injection, RunOptions, Shrunk, Target};
+use crate::{FaultKind, FaultMix, Injection, RunOptions, Shrunk, Target};
 
 impl Shrunk {
     /// A scenario whose `[replay]` repeats the run exactly, and whose steps come as close to it as a real cluster can.
@@ -78,26 +78,26 @@ fn steps_of(injection: &Injection, nodes: usize) -> Vec<(u64, String)> {
     let disk = |fault: &str| (format!("disk {id} {fault}"), format!("disk {id} --heal"));
     let partition = |shape: &str| (format!("partition {shape}"), "partition heal".to_owned());
     let (begin, end) = match injection.fault {
-        Fault::Kill
-        | Fault::PowerLoss
-        | Fault::TornWrites
-        | Fault::MidWrite
-        | Fault::FailSync
-        | Fault::FailWrite => (format!("kill {id}"), format!("cluster restart {id}")),
-        Fault::Blackout => ("kill all".to_owned(), "cluster restart all".to_owned()),
-        Fault::Pause => (format!("pause {id}"), format!("resume {id}")),
-        Fault::SlowSync => disk("--slow 100ms"),
-        Fault::StallSync => disk("--stall"),
-        Fault::FullDisk => disk("--full"),
-        Fault::Loss if nodes > 1 => link("all all --lose 0.2"),
-        Fault::Delay if nodes > 1 => link("all all --reorder 0.1 --by 400ms"),
-        Fault::Duplicate if nodes > 1 => link("all all --duplicate 0.2"),
-        Fault::Reorder if nodes > 1 => link("all all --reorder 0.4"),
-        Fault::OneWay | Fault::Clog if nodes > 1 => link(&format!("{id} all --cut")),
-        Fault::Isolate | Fault::Halves if nodes > 1 => partition(&id.to_string()),
-        Fault::Bridge if nodes > 2 => partition(&format!("--bridge {id}")),
-        Fault::SeesAll if nodes > 2 => partition(&format!("--sees-all {id}")),
-        Fault::Ring if nodes > 3 => partition("--ring"),
+        FaultKind::Kill
+        | FaultKind::PowerLoss
+        | FaultKind::TornWrites
+        | FaultKind::MidWrite
+        | FaultKind::FailSync
+        | FaultKind::FailWrite => (format!("kill {id}"), format!("cluster restart {id}")),
+        FaultKind::Blackout => ("kill all".to_owned(), "cluster restart all".to_owned()),
+        FaultKind::Pause => (format!("pause {id}"), format!("resume {id}")),
+        FaultKind::SlowSync => disk("--slow 100ms"),
+        FaultKind::StallSync => disk("--stall"),
+        FaultKind::FullDisk => disk("--full"),
+        FaultKind::Loss if nodes > 1 => link("all all --lose 0.2"),
+        FaultKind::Delay if nodes > 1 => link("all all --reorder 0.1 --by 400ms"),
+        FaultKind::Duplicate if nodes > 1 => link("all all --duplicate 0.2"),
+        FaultKind::Reorder if nodes > 1 => link("all all --reorder 0.4"),
+        FaultKind::OneWay | FaultKind::Clog if nodes > 1 => link(&format!("{id} all --cut")),
+        FaultKind::Isolate | FaultKind::Halves if nodes > 1 => partition(&id.to_string()),
+        FaultKind::Bridge if nodes > 2 => partition(&format!("--bridge {id}")),
+        FaultKind::SeesAll if nodes > 2 => partition(&format!("--sees-all {id}")),
+        FaultKind::Ring if nodes > 3 => partition("--ring"),
         fault => {
             return vec![(
                 injection.at,
@@ -126,7 +126,7 @@ pub(crate) fn options_for(
             at: saved.at.as_micros() as u64,
             trigger: saved.when.as_ref().map(probe).transpose()?.map(|probe| probe.name),
             lasts: saved.lasts.as_micros() as u64,
-            fault: Fault::named(&saved.fault).ok_or_else(|| invalid("there is no such fault"))?,
+            fault: FaultKind::named(&saved.fault).ok_or_else(|| invalid("there is no such fault"))?,
             target: match saved.node {
                 None => Target::Leader,
                 Some(id) if (1..=nodes).contains(&id.0) => Target::Node(id.position()),

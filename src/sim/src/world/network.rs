@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
+use consensusctl_scenario::FaultKind;
 use consensusctl_scenario::{self as scenario, LinkEffect, Partition};
 
-use crate::faults::Fault;
 use crate::nemesis::schedule::Injection;
 
 /// What the network does with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
     /// The message is lost.
-    Lost(Fault),
+    Lost(FaultKind),
     /// The message is dropped, because there is no connection.
     Unconnected,
     /// The message arrives at this time, in microseconds of the run.
@@ -46,7 +46,7 @@ pub(crate) struct Network {
 #[derive(Debug)]
 struct LinkFault {
     number: usize,
-    fault: Fault,
+    fault: FaultKind,
     links: Vec<bool>,
     /// The types of messages that the fault affects; all if this is empty.
     kinds: BTreeSet<String>,
@@ -93,7 +93,7 @@ impl Network {
     pub(crate) fn route(&mut self, now: u64, from: usize, to: usize, kind: &str) -> Delivery {
         let link = from * self.nodes + to;
         if self.cut[link] > 0 {
-            return Delivery::Lost(Fault::Isolate);
+            return Delivery::Lost(FaultKind::Isolate);
         }
         let mut at = now + self.rng.between(self.delay.0, self.delay.1);
         let mut keeps_order = true;
@@ -102,7 +102,7 @@ impl Network {
             if !link_fault.links[link] || !link_fault.kinds.is_empty() && !link_fault.kinds.contains(kind) {
                 continue;
             }
-            if link_fault.fault == Fault::Clog {
+            if link_fault.fault == FaultKind::Clog {
                 at = at.max(link_fault.until);
                 self.delayed += 1;
                 continue;
@@ -111,8 +111,10 @@ impl Network {
                 continue;
             }
             match link_fault.fault {
-                Fault::Loss => return Delivery::Lost(Fault::Loss),
-                Fault::Duplicate => again = Some(self.rng.between(link_fault.delay.0, link_fault.delay.1)),
+                FaultKind::Loss => return Delivery::Lost(FaultKind::Loss),
+                FaultKind::Duplicate => {
+                    again = Some(self.rng.between(link_fault.delay.0, link_fault.delay.1))
+                }
                 _ => {
                     at += self.rng.between(link_fault.delay.0, link_fault.delay.1);
                     keeps_order = false;
@@ -134,13 +136,13 @@ impl Network {
         let mut rng = Rng::new(injection.seed, 0);
         let links = self.links_of(injection.fault, node, &mut rng);
         let (mut per_mille, most_ms) = match injection.fault {
-            Fault::Loss => (*rng.pick(&[20, 100, 300, 700]), 1),
-            Fault::Duplicate => (*rng.pick(&[50, 200, 500]), *rng.pick(&[5, 100, 2000])),
-            Fault::Reorder => (*rng.pick(&[200, 600]), *rng.pick(&[5, 20, 60])),
+            FaultKind::Loss => (*rng.pick(&[20, 100, 300, 700]), 1),
+            FaultKind::Duplicate => (*rng.pick(&[50, 200, 500]), *rng.pick(&[5, 100, 2000])),
+            FaultKind::Reorder => (*rng.pick(&[200, 600]), *rng.pick(&[5, 20, 60])),
             _ => (*rng.pick(&[20, 100, 400]), *rng.pick(&[50, 400, 1000, 3000])),
         };
         let mut delay = (1, most_ms * 1000);
-        if injection.fault == Fault::Duplicate && rng.chance(300) {
+        if injection.fault == FaultKind::Duplicate && rng.chance(300) {
             // Everything arrives again in the same order, such as all pieces of a snapshot.
             let later = rng.between(100_000, 4_000_000);
             per_mille = 1000;
@@ -174,13 +176,13 @@ impl Network {
         let us = |ms: u64| ms.min(u32::MAX.into()) * 1000;
         let link_fault = |it: &scenario::LinkFault| {
             let (fault, per_mille, delay) = match it.effect {
-                LinkEffect::Lose(per_mille) => (Fault::Loss, per_mille, (0, 0)),
-                LinkEffect::Duplicate(per_mille) => (Fault::Duplicate, per_mille, (1, 1000)),
+                LinkEffect::Lose(per_mille) => (FaultKind::Loss, per_mille, (0, 0)),
+                LinkEffect::Duplicate(per_mille) => (FaultKind::Duplicate, per_mille, (1, 1000)),
                 LinkEffect::Reorder { per_mille, by_ms } => {
-                    (Fault::Reorder, per_mille, (us(by_ms), us(by_ms)))
+                    (FaultKind::Reorder, per_mille, (us(by_ms), us(by_ms)))
                 }
                 LinkEffect::Delay { by_ms, jitter_ms } => {
-                    (Fault::Delay, 1000, (us(by_ms), us(by_ms) + us(jitter_ms)))
+                    (FaultKind::Delay, 1000, (us(by_ms), us(by_ms) + us(jitter_ms)))
                 }
                 LinkEffect::Throttle(_) => return None,
             };
@@ -225,7 +227,7 @@ impl Network {
     }
 
     /// The links that a fault affects.
-    fn links_of(&self, fault: Fault, node: usize, rng: &mut Rng) -> Vec<bool> {
+    fn links_of(&self, fault: FaultKind, node: usize, rng: &mut Rng) -> Vec<bool> {
         let mut order: Vec<usize> = (0..self.nodes).collect();
         rng.shuffle(&mut order);
         let mut place = vec![0; self.nodes];
@@ -233,17 +235,17 @@ impl Network {
         let half = rng.between(1, (self.nodes as u64 - 1).max(1)) as usize;
         let towards = rng.chance(500);
         let is_affected = |from: usize, to: usize| match fault {
-            Fault::Halves => (place[from] < half) != (place[to] < half),
-            Fault::Isolate => from == node || to == node,
-            Fault::Bridge => from != node && to != node && (place[from] < half) != (place[to] < half),
-            Fault::Ring => {
+            FaultKind::Halves => (place[from] < half) != (place[to] < half),
+            FaultKind::Isolate => from == node || to == node,
+            FaultKind::Bridge => from != node && to != node && (place[from] < half) != (place[to] < half),
+            FaultKind::Ring => {
                 let apart = place[from].abs_diff(place[to]);
                 apart != 1 && apart != self.nodes - 1
             }
-            Fault::OneWay if towards => to == node && place[from] < half,
-            Fault::OneWay => from == node && place[to] < half,
-            Fault::SeesAll => from != node && to != node,
-            Fault::Clog => from == node && place[to] == place[node].wrapping_add(1) % self.nodes,
+            FaultKind::OneWay if towards => to == node && place[from] < half,
+            FaultKind::OneWay => from == node && place[to] < half,
+            FaultKind::SeesAll => from != node && to != node,
+            FaultKind::Clog => from == node && place[to] == place[node].wrapping_add(1) % self.nodes,
             // All other faults affect either all links or those of one node.
             _ => half.is_multiple_of(2) || from == node || to == node,
         };
@@ -253,10 +255,15 @@ impl Network {
 }
 
 /// Whether the fault cuts links.
-pub(crate) fn is_partition(fault: Fault) -> bool {
+pub(crate) fn is_partition(fault: FaultKind) -> bool {
     matches!(
         fault,
-        Fault::Halves | Fault::Isolate | Fault::Bridge | Fault::Ring | Fault::OneWay | Fault::SeesAll
+        FaultKind::Halves
+            | FaultKind::Isolate
+            | FaultKind::Bridge
+            | FaultKind::Ring
+            | FaultKind::OneWay
+            | FaultKind::SeesAll
     )
 }
 
@@ -265,7 +272,7 @@ mod tests {
     use super::*;
     use crate::nemesis::schedule::Target;
 
-    fn network(fault: Fault, node: usize) -> Network {
+    fn network(fault: FaultKind, node: usize) -> Network {
         let mut network = Network::new(5, Rng::new(1, 1));
         let injection = Injection {
             number: 0,
@@ -286,20 +293,20 @@ mod tests {
 
     #[test]
     fn partitions_have_their_shapes() {
-        let isolated = network(Fault::Isolate, 2);
+        let isolated = network(FaultKind::Isolate, 2);
         assert_eq!((connected(&isolated, 2), connected(&isolated, 0)), (0, 3));
-        let ring = network(Fault::Ring, 0);
+        let ring = network(FaultKind::Ring, 0);
         assert!((0..5).all(|node| connected(&ring, node) == 2));
-        let hub = network(Fault::SeesAll, 3);
+        let hub = network(FaultKind::SeesAll, 3);
         assert_eq!((connected(&hub, 3), connected(&hub, 0)), (4, 1));
-        let bridge = network(Fault::Bridge, 1);
+        let bridge = network(FaultKind::Bridge, 1);
         assert_eq!(connected(&bridge, 1), 4);
         assert!((0..5).any(|node| connected(&bridge, node) < 4));
     }
 
     #[test]
     fn an_ended_partition_leaves_nothing_behind() {
-        for fault in [Fault::Halves, Fault::OneWay, Fault::Bridge] {
+        for fault in [FaultKind::Halves, FaultKind::OneWay, FaultKind::Bridge] {
             let mut network = network(fault, 1);
             assert!((0..5).any(|node| connected(&network, node) < 4), "{fault:?}");
             network.end(0);
@@ -316,7 +323,7 @@ mod tests {
         };
         assert!(times.windows(2).all(|pair| at(&pair[0]) <= at(&pair[1])));
         let mut clogged = Network::new(2, Rng::new(1, 1));
-        let fault = Fault::Clog;
+        let fault = FaultKind::Clog;
         let lasts = 500_000;
         clogged.begin(
             &Injection { number: 0, at: 0, trigger: None, lasts, fault, target: Target::Node(0), seed: 0 },

@@ -13,9 +13,9 @@ use std::fmt;
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Attack, AttackKind, FaultModel, Keys, NodeId, Scheme, SecretKey};
+use consensusctl_scenario::FaultKind;
 
 use super::voting_clients::CLIENT;
-use crate::faults::Fault;
 use crate::run::RunOptions;
 
 /// How many of ten seeds in a row have an adversary.
@@ -70,7 +70,7 @@ impl Participants {
             options.malicious.clone().unwrap_or_else(|| adversaries::<P>(options.seed, nodes, &rotation));
         malicious.sort();
         let outside_the_fault_model = malicious.len() > P::FAULT_MODEL.max_faulty(nodes);
-        let changes = P::RECONFIGURABLE && options.faults.has(Fault::Members);
+        let changes = P::RECONFIGURABLE && options.faults.has(FaultKind::Members);
         let most_without_faults = P::FAULT_MODEL.nodes_per_fault();
         let mut rng = Rng::new(options.seed, ParticipantStream::Late as u64);
         let grows = rng.chance(GROWING_PER_MILLE);

@@ -15,6 +15,7 @@ use consensusctl_core::{
     Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Input, Keys, Message as _, NodeId,
     Proposal, RejectReason, Rejection, RequestId, Ticket, Time, TrustedCheckpoint, WallTime,
 };
+use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::{ClientFact, Place};
 
 use super::event::{AttemptResult, SimEvent, StageStep};
@@ -22,7 +23,6 @@ use super::network::Delivery;
 use super::node::{ClientRequest, ReplyTo};
 use super::stages::REQUEST_TIMEOUT;
 use super::{CLUSTER_ID, ReplyOf, Workload, World};
-use crate::faults::Fault;
 
 /// The id of the key that the processes share.
 pub(crate) const CLIENT: NodeId = NodeId::FIRST_CLIENT;
@@ -238,7 +238,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             version: None,
             callers: BTreeMap::new(),
             timer_at: u64::MAX,
-            loss: if self.plan.options.faults.has(Fault::Loss) {
+            loss: if self.plan.options.faults.has(FaultKind::Loss) {
                 *self.clients.rng.pick(&[0, 0, 600])
             } else {
                 0

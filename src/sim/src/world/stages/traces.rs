@@ -3,13 +3,13 @@
 use consensusctl_core::simulation::Simulated;
 use consensusctl_core::{Input, InstallProgress, Message as _, NodeId, Pressure, TraceEvent};
 use consensusctl_engine::{Event, ExecutorWork};
+use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry as telemetry;
 use consensusctl_telemetry::{
     DiskFact, EventKind, Fact, FoundOnDisk, LifecycleFact, Loss, MessageId, Place, ProtocolFact, RequestFact,
     SnapshotFact, StoreFact, TracedMessage,
 };
 
-use crate::faults::Fault;
 use crate::world::event::Sent;
 use crate::world::network::Delivery;
 use crate::world::{Workload, World};
@@ -61,7 +61,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let mut traced = traced::<P>(message, Some(id), self.nodes[to].place);
         traced.peer_lies = self.nodes[to].is_lying();
         match delivery {
-            Delivery::Lost(Fault::Isolate) => traced.lost = Some(Loss::CutLink),
+            Delivery::Lost(FaultKind::Isolate) => traced.lost = Some(Loss::CutLink),
             Delivery::Lost(fault) => traced.lost = Some(Loss::Fault(fault.name().to_owned())),
             Delivery::Unconnected => traced.lost = Some(Loss::NoConnection),
             Delivery::At(_) => {}
