@@ -24,6 +24,11 @@ pub enum ErrorKind {
     Removed,
 }
 
+impl ErrorKind {
+    /// The exit code of a node that was [removed](Self::Removed). A supervisor does not start such a node again.
+    pub const REMOVED_EXIT_CODE: u8 = 7;
+}
+
 /// An error: what went wrong, where, and what to do next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use consensusctl_core::Attack;
-use consensusctl_core::NodeId;
+use consensusctl_core::{Attack, NodeId};
 use consensusctl_server::registry::{self, Entry};
 use consensusctl_telemetry::NodeStatus;
 use serde::{Deserialize, Serialize};

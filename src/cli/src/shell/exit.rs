@@ -2,6 +2,8 @@
 
 use std::process::ExitCode;
 
+use consensusctl_cluster::ErrorKind;
+
 /// How a command ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -35,7 +37,7 @@ impl Exit {
             Self::Unknown => 4,
             Self::Unreachable => 5,
             Self::Partial => 6,
-            Self::Removed => 7,
+            Self::Removed => ErrorKind::REMOVED_EXIT_CODE,
             Self::Program(code) => code,
         }
     }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipRequest, NodeId};
+use consensusctl_telemetry::ConfigurationReport;
 
 use super::progress::{ChangeProgress, OnProgress};
 use super::unsupervised::UnsupervisedCluster;

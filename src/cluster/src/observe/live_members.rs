@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use consensusctl_core::NodeId;
 use consensusctl_telemetry::ConfigurationReport;
 
 use crate::config::{ClusterConfig, MemberConfig};

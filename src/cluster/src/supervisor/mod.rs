@@ -21,8 +21,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use consensusctl_core::{DataId, NodeId};
-use consensusctl_node::{NodeFailure, new_data_id, unix_micros};
-use node_handle::{NodeHandle, RunState};
+use consensusctl_node::{new_data_id, unix_micros};
+use node_handle::{ExitReason, NodeHandle, RunState};
 use programs::Programs;
 use tokio::sync::{OnceCell, watch};
 
@@ -319,11 +319,14 @@ impl Supervisor {
 
     /// Waits until a member has exited, then clears its handle and records why.
     async fn notice_end(self: Arc<Self>, id: NodeId, watch: watch::Receiver<RunState>) {
-        let RunState::Ended(why) = node_handle::wait(watch, |_| false).await else { return };
+        let RunState::Ended(ExitReason { text: why, is_removal }) = node_handle::wait(watch, |_| false).await
+        else {
+            return;
+        };
         let mut state = self.state();
         if let Some(slot) = state.slots.get_mut(&id) {
             slot.member = None;
-            if why == NodeFailure::Removed.to_string() {
+            if is_removal {
                 slot.is_removed = true;
                 slot.ended_by = Some(removed(&self.setup.dir, id));
             }

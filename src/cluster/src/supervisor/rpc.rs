@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use consensusctl_core::{Attack, NodeId};
+use consensusctl_core::NodeId;
 use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
 

@@ -74,7 +74,7 @@ impl Supervisor {
         };
         let serving = node_handle::wait(watch, |state| *state != RunState::Starting);
         match tokio::time::timeout_at(limit, serving).await {
-            Ok(RunState::Ended(why)) => Err(why),
+            Ok(RunState::Ended(reason)) => Err(reason.text),
             Ok(_) => Ok(()),
             Err(_) => Err(format!("it did not start within {START_TIMEOUT:?}")),
         }

@@ -10,7 +10,7 @@ pub(crate) use process::{last_error, spawn as spawn_process};
 pub(crate) use task::spawn as spawn_task;
 use tokio::sync::{mpsc, watch};
 
-use crate::{KillSignal, ProcessId};
+use crate::{Error, ErrorKind, KillSignal, ProcessId};
 
 /// An order to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,29 @@ pub(crate) enum RunState {
     /// The node is paused.
     Paused,
     /// The node has exited, for this reason.
-    Ended(String),
+    Ended(ExitReason),
+}
+
+/// Why a node has exited.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ExitReason {
+    /// The reason, for people.
+    pub(crate) text: String,
+    /// Whether the node has exited because it is no longer a member.
+    pub(crate) is_removal: bool,
+}
+
+impl ExitReason {
+    /// Any reason other than the node's removal from the cluster.
+    fn other(text: impl Into<String>) -> Self {
+        Self { text: text.into(), is_removal: false }
+    }
+}
+
+impl From<Error> for ExitReason {
+    fn from(error: Error) -> Self {
+        Self { text: error.message, is_removal: error.kind == ErrorKind::Removed }
+    }
 }
 
 /// A node that was started. Dropping it kills the node.
@@ -64,5 +86,6 @@ pub(crate) async fn wait(
     wanted: impl Fn(&RunState) -> bool,
 ) -> RunState {
     let reached = state.wait_for(|state| wanted(state) || matches!(state, RunState::Ended(_))).await;
-    reached.map_or_else(|_| RunState::Ended("its watcher has ended".to_owned()), |state| state.clone())
+    reached
+        .map_or_else(|_| RunState::Ended(ExitReason::other("its watcher has ended")), |state| state.clone())
 }

@@ -13,10 +13,10 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::{mpsc, watch};
 
-use super::{NodeHandle, Order, RunState};
+use super::{ExitReason, NodeHandle, Order, RunState};
 use crate::os::files::open_log;
 use crate::os::process::wait_until;
-use crate::{Error, KillSignal, ProcessId, Result};
+use crate::{Error, ErrorKind, KillSignal, ProcessId, Result};
 
 /// How long a node may take to shut down cleanly before it is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -113,8 +113,11 @@ impl ProcessMonitor {
             }
         };
         let why = match status {
-            Ok(status) => self.why_ended(status),
-            Err(error) => format!("cannot wait for its process: {error}"),
+            Ok(status) => ExitReason {
+                text: self.why_ended(status),
+                is_removal: status.code() == Some(ErrorKind::REMOVED_EXIT_CODE.into()),
+            },
+            Err(error) => ExitReason::other(format!("cannot wait for its process: {error}")),
         };
         self.report.send_replace(RunState::Ended(why));
     }
@@ -183,7 +186,7 @@ mod tests {
         assert!(member.process.is_paused());
         member.order(Order::End(KillSignal::Kill));
         let ended = wait(member.watch(), |_| false).await;
-        assert_eq!(ended, RunState::Ended("killed by SIGKILL".to_owned()));
+        assert_eq!(ended, RunState::Ended(ExitReason::other("killed by SIGKILL")));
         assert!(!member.process.is_alive());
     }
 
@@ -196,7 +199,10 @@ mod tests {
         member.order(Order::Pause);
         wait(member.watch(), |state| *state == RunState::Paused).await;
         member.order(Order::End(KillSignal::Term));
-        assert_eq!(wait(member.watch(), |_| false).await, RunState::Ended("exited by itself".to_owned()));
+        assert_eq!(
+            wait(member.watch(), |_| false).await,
+            RunState::Ended(ExitReason::other("exited by itself"))
+        );
     }
 
     #[tokio::test]
@@ -205,11 +211,19 @@ mod tests {
         let log = temp.path().join("log");
         fs::write(&log, "error: of an earlier run\n").unwrap();
         let member = shell("echo 'error: disk full' >&2; echo 'hint: free some' >&2; exit 1", &log);
-        assert_eq!(wait(member.watch(), |_| false).await, RunState::Ended("disk full".to_owned()));
+        assert_eq!(wait(member.watch(), |_| false).await, RunState::Ended(ExitReason::other("disk full")));
         let member = shell("exit 3", &log);
         let RunState::Ended(why) = wait(member.watch(), |_| false).await else {
             panic!("expected it to exit")
         };
-        assert!(why.starts_with("exited with code 3"), "{why}");
+        assert!(why.text.starts_with("exited with code 3"), "{why:?}");
+    }
+
+    #[tokio::test]
+    async fn a_removed_member_is_recognized_by_its_exit_code() {
+        let temp = tempfile::tempdir().unwrap();
+        let member = shell("echo 'error: x' >&2; exit 7", &temp.path().join("log"));
+        let removal = ExitReason { text: "x".to_owned(), is_removal: true };
+        assert_eq!(wait(member.watch(), |_| false).await, RunState::Ended(removal));
     }
 }

@@ -3,7 +3,7 @@
 use consensusctl_server::registry::Entry;
 use tokio::sync::{mpsc, watch};
 
-use super::{NodeHandle, Order, RunState};
+use super::{ExitReason, NodeHandle, Order, RunState};
 use crate::{KillSignal, NodeServer, ProcessId, ServerConfig};
 
 /// Starts a node as a task.
@@ -13,7 +13,7 @@ pub(crate) fn spawn(entry: &'static Entry, config: ServerConfig) -> NodeHandle {
     tokio::spawn(async move {
         let why = match NodeServer::start(entry, config).await {
             Ok(server) => watch_over(server, inbox, &report).await,
-            Err(error) => error.message,
+            Err(error) => error.into(),
         };
         report.send_replace(RunState::Ended(why));
     });
@@ -25,13 +25,13 @@ async fn watch_over(
     mut server: NodeServer,
     mut inbox: mpsc::UnboundedReceiver<Order>,
     report: &watch::Sender<RunState>,
-) -> String {
+) -> ExitReason {
     report.send_replace(RunState::Running);
     loop {
         tokio::select! {
             failure = server.failed() => match server.recover(failure).await {
                 Ok(again) => server = again,
-                Err(error) => return error.message,
+                Err(error) => return error.into(),
             },
             order = inbox.recv() => match order {
                 Some(Order::Pause) => {
@@ -48,12 +48,12 @@ async fn watch_over(
                         server.handle().retire().await;
                     }
                     server.stop().await;
-                    return "stopped".to_owned();
+                    return ExitReason::other("stopped");
                 }
                 // `None`: the supervisor has dropped the member, which kills the node.
                 Some(Order::End(KillSignal::Kill)) | None => {
                     server.kill().await;
-                    return "killed".to_owned();
+                    return ExitReason::other("killed");
                 }
             },
         }
