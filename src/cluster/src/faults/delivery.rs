@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use consensusctl_core::NodeId;
-
 use super::links::rules_of;
 use crate::{Access, Error, LinkFault, NodeInfo, Partition, Result};
 

@@ -30,7 +30,7 @@ use self::unsupervised::UnsupervisedCluster;
 use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::{
-    Access, ClusterStatus, Condition, DesiredMembers, Error, Fault, Request, Result, Roster,
+    Access, ClusterDir, ClusterStatus, Condition, DesiredMembers, Error, Fault, Request, Result, Roster,
     SupervisedCluster, Target,
 };
 
@@ -120,6 +120,15 @@ impl Cluster {
         match &self.0 {
             Supervised(cluster) => Some(cluster.dir().config()),
             Unsupervised(cluster) => cluster.file.clone(),
+        }
+    }
+
+    /// The directory with the files of all nodes, if the nodes run on this machine. `doctor` examines these files, and
+    /// chooses its remedies accordingly. Other commands use the methods that name their job.
+    pub fn local_dir(&self) -> Option<&ClusterDir> {
+        match &self.0 {
+            Supervised(cluster) => Some(cluster.dir()),
+            Unsupervised(_) => None,
         }
     }
 

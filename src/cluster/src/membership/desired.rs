@@ -192,7 +192,7 @@ mod tests {
         desired.add(None, None, true, &before).unwrap();
         let replace = |old| MemberEdit::Replace { old: NodeId(old), new: NewMember::default() };
         PendingChange::begin(&config, &replace(2), &before, &desired).unwrap();
-        let now = members(&[(1, "voter"), (2, "learner"), (3, "voter")]);
+        let now = members(&[(1, MemberRole::Voter), (2, MemberRole::Learner), (3, MemberRole::Voter)]);
         let resume = |old| PendingChange::resume(&config, &replace(old), &now).unwrap();
         assert_eq!(resume(2).unwrap().members, desired.members);
         assert_eq!(resume(1), None);

@@ -183,7 +183,6 @@ fn reserve(dir: &std::path::Path, port: u16) -> Option<File> {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_core::NodeId;
 
     use super::*;
 

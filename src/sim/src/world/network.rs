@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
-use consensusctl_scenario::FaultKind;
-use consensusctl_scenario::{self as scenario, LinkEffect, Partition};
+use consensusctl_scenario::{self as scenario, FaultKind, LinkEffect, Partition};
 
 use crate::nemesis::schedule::Injection;
 

@@ -49,7 +49,7 @@ fn undo(finding: &Finding, roster: &Roster) -> Option<String> {
 #[expect(clippy::too_many_lines, reason = "one arm for each kind")]
 fn repair(finding: &Finding, status: &ClusterStatus, cluster: &Cluster) -> String {
     let run = |words: &str| cluster.command(words);
-    let is_local = matches!(cluster, Cluster::Supervised(_));
+    let is_local = cluster.local_dir().is_some();
     let id = finding.nodes.first().copied().unwrap_or_default();
     let node = status.node(id);
     let restart = if is_local {

@@ -71,8 +71,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
         let mut cluster = context.cluster().await?;
         let mut status = settled_status(&mut cluster).await?;
         status.findings.extend(own_certificate(cluster.access()));
-        if let Cluster::Supervised(supervised) = &cluster {
-            storage::examine_stopped_nodes(supervised.dir(), &mut status);
+        if let Some(dir) = cluster.local_dir() {
+            storage::examine_stopped_nodes(dir, &mut status);
         }
         status.findings.sort();
         let roster = cluster.roster().await?;

@@ -106,7 +106,7 @@ pub(super) fn rescue(status: &ClusterStatus, cluster: &Cluster) -> String {
     {
         return format!("repair the disks and restart the nodes, but first save the data in memory: {save}");
     }
-    let Cluster::Supervised(supervised) = cluster else {
+    let Some(dir) = cluster.local_dir() else {
         let save = save.unwrap_or_else(|| cluster.command("cluster recover --data-dir DIR"));
         return format!(
             "start a new cluster from a backup, as in docs/how-to/backup.md; before you stop any node, save one: {save}"
@@ -119,7 +119,7 @@ pub(super) fn rescue(status: &ClusterStatus, cluster: &Cluster) -> String {
         return format!("restore a backup, or use what is left: {down} && {recover}");
     };
     let restore = format!("backup restore {BACKUP} --name {}-recovered {shape}", cluster.name());
-    let restore = supervised.dir().state_dir().command(restore);
+    let restore = dir.state_dir().command(restore);
     format!("start a new cluster with the data in memory: {save} && {down} && {restore}")
 }
 
