@@ -159,6 +159,8 @@ pub enum StorageFaultKind {
     Damaged,
     /// The file names another cluster or node as its owner.
     Foreign,
+    /// Another version of the program has written the file, in a format that this version does not read.
+    OtherFormat,
     /// An operation on the file has failed. The data may be intact.
     Io,
 }

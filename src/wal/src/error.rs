@@ -6,16 +6,13 @@ use std::path::{Path, PathBuf};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{Index, Shortage};
 
+use crate::defect::Defect;
 use crate::identity::Identity;
 
 /// The error number for too many open files in the system. Like `EMFILE`, its counterpart for a process, the number has
 /// no [`io::ErrorKind`] and is the same on every Unix.
 const ENFILE: i32 = 23;
 pub(crate) const EMFILE: i32 = 24;
-
-/// The advice in error messages if a node's data is lost or unusable.
-const FROM_SCRATCH: &str = "start the whole cluster from scratch: with `cluster up --fresh`, or with `node --create` \
-                            and new data directories on all hosts, after `cluster new --replace-id`";
 
 /// Why an operation on disk failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +47,8 @@ pub enum WalError {
     Rot { dir: PathBuf, file: PathBuf, offset: u64, batch: u64, why: String },
     /// The log of an initialised data directory has no segments.
     #[error(
-        "{dir} contains no log segments, although the data directory was in use before; restore it, or {FROM_SCRATCH}"
+        "{dir} contains no log segments, although the data directory was in use before. Put the segments back, or \
+         let the node fetch the log from the others with `member recover`"
     )]
     LogMissing { dir: PathBuf },
     /// A file belongs to another cluster, node or protocol; `what` says which of these differs.
@@ -69,7 +67,7 @@ pub enum WalError {
     /// A file was written by an older version of the program.
     #[error(
         "{path} has format {found}, from an older consensusctl, but this version reads only format {known}; use the \
-         older version, or {FROM_SCRATCH}"
+         older version. To upgrade, run `backup save` with the older version, and `backup restore` with this version"
     )]
     OlderFormat { path: PathBuf, found: u32, known: u32 },
     /// Another node has the data directory open.
@@ -79,7 +77,9 @@ pub enum WalError {
     #[error(
         "{dir} holds no data. In a new cluster, use `node --create`. A node that was in the cluster before has forgotten its \
          promises: bring it back with `member recover` or `node --join`. If the protocol does not allow that, put the \
-         directory back exactly as the node left it, or {FROM_SCRATCH}"
+         directory back exactly as the node left it, or start the whole cluster from scratch: with \
+         `cluster up --fresh`, or with `node --create` and new data directories on all hosts, after \
+         `cluster new --replace-id`"
     )]
     Missing { dir: PathBuf },
     /// The directory contains something that no node puts there.
@@ -90,15 +90,19 @@ pub enum WalError {
     Link { path: PathBuf },
     /// A file that the node had is gone.
     #[error(
-        "{path} is missing; nothing was changed. Put the file back, use `member recover`, or {FROM_SCRATCH}"
+        "{path} is missing; nothing was changed. Put the file back, or use `member recover`. If the others have no \
+         quorum, use `cluster recover`"
     )]
     FileMissing { path: PathBuf },
-    /// A file other than the log is damaged.
+    /// A file in the data directory is damaged, in a way that cutting off the log does not repair.
+    #[error("{path} is damaged: {defect}; nothing was changed. {}", defect.remedy())]
+    Damaged { path: PathBuf, defect: Defect },
+    /// The file with a node's rollback marker is damaged. The data directory may well be intact.
     #[error(
-        "{path} is damaged: {why}; nothing was changed. Check the directory with `consensusctl wal verify`, then \
-         restore the file, use `member recover`, or {FROM_SCRATCH}"
+        "the rollback marker {path} is damaged: {defect}; nothing was changed. Remove the marker, and start the node \
+         again. If the data directory may be an older copy, remove the marker and use `member recover` instead"
     )]
-    Damaged { path: PathBuf, why: String },
+    DamagedMarker { path: PathBuf, defect: Defect },
     /// A snapshot is older than the one on disk.
     #[error("the snapshot at index {index} is older than the one on disk, at index {newest}")]
     StaleSnapshot { index: Index, newest: Index },

@@ -87,7 +87,7 @@ impl Quarantine {
 
 /// The file that an error is about, and what is wrong with it. `None` if the error is no fault of a file.
 pub fn storage_fault(error: &WalError) -> Option<StorageFault> {
-    use StorageFaultKind::{Damaged, Foreign, Io, Missing};
+    use StorageFaultKind::{Damaged, Foreign, Io, Missing, OtherFormat};
     let fault = |kind, path: &Path, what: &str| {
         Some(StorageFault { kind, file: path.display().to_string(), what: what.to_owned() })
     };
@@ -97,12 +97,14 @@ pub fn storage_fault(error: &WalError) -> Option<StorageFault> {
         }
         WalError::FileMissing { path } => fault(Missing, path, "the file is missing"),
         WalError::LogMissing { dir } | WalError::Missing { dir } => fault(Missing, dir, "it holds no data"),
-        WalError::Damaged { path, why } => fault(Damaged, path, why),
+        WalError::Damaged { path, defect } | WalError::DamagedMarker { path, defect } => {
+            fault(Damaged, path, &defect.to_string())
+        }
         WalError::Rot { file, offset, batch, why, .. } => {
             fault(Damaged, file, &format!("batch {batch} at offset {offset}: {why}"))
         }
         WalError::NewerFormat { path, found, known } | WalError::OlderFormat { path, found, known } => {
-            fault(Damaged, path, &format!("it has format {found}, but this version reads format {known}"))
+            fault(OtherFormat, path, &format!("it has format {found}, but this version reads format {known}"))
         }
         WalError::OtherOwner { path, what, found, expected } => {
             fault(Foreign, path, &format!("it belongs to {what} {found}, not {expected}"))

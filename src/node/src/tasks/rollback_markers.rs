@@ -186,7 +186,7 @@ impl MarkerFiles {
         let Some((path, marker)) = self.own_file.as_ref().zip(marker) else { return Ok(()) };
         match RollbackMarker::read(&RealDisk, path, self.disk.owner()) {
             Ok(found) if found == Some(marker) => Ok(()),
-            Ok(_) | Err(WalError::Damaged { .. }) => marker.write(&RealDisk, path, self.disk.owner()),
+            Ok(_) | Err(WalError::DamagedMarker { .. }) => marker.write(&RealDisk, path, self.disk.owner()),
             Err(error) => Err(error),
         }
     }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use consensusctl_core::{DataId, WallTime};
 use small_file::{ChecksummedFile, replace_checksummed};
 
+use crate::defect::Defect;
 use crate::disk::{Disk, DiskLock};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
@@ -201,7 +202,7 @@ pub fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, Wa
     let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(None) };
     let found: u32 = file.get("format")?;
     check_format(&path, found)?;
-    let no_owner = || WalError::Damaged { path: path.clone(), why: "it names no owner".to_owned() };
+    let no_owner = || WalError::Damaged { path: path.clone(), defect: Defect::NoOwner };
     file.owner().map(Some).ok_or_else(no_owner)
 }
 

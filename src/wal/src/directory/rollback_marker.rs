@@ -33,6 +33,13 @@ impl RollbackMarker {
 
     /// Reads the marker of `owner`; `None` if there is none yet.
     pub fn read(disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<Option<Self>, WalError> {
+        Self::read_file(disk, path, owner).map_err(|error| match error {
+            WalError::Damaged { path, defect } => WalError::DamagedMarker { path, defect },
+            other => other,
+        })
+    }
+
+    fn read_file(disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<Option<Self>, WalError> {
         let Some(file) = ChecksummedFile::read(disk, path)? else { return Ok(None) };
         if let Some(other) = file.owner().filter(|found| found != owner) {
             return Err(WalError::ForeignMarker { path: path.to_owned(), owner: other });

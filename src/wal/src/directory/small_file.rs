@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_core::NodeId;
 
+use crate::defect::Defect;
 use crate::disk::{Disk, read_file, write_file};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
@@ -76,10 +77,7 @@ impl<'a> ChecksummedFile<'a> {
         if !disk.exists(path).map_err(cannot("access", path))? {
             return Ok(None);
         }
-        let damaged = || WalError::Damaged {
-            path: path.to_owned(),
-            why: "its content does not match its checksum".to_owned(),
-        };
+        let damaged = || WalError::Damaged { path: path.to_owned(), defect: Defect::Checksum };
         let mut body = String::from_utf8(read_file(disk, path)?).map_err(|_| damaged())?;
         let end = body.rfind("crc32c = ").ok_or_else(damaged)?;
         let expected = format!("crc32c = {:08x}\n", crc32c(&[&body.as_bytes()[..end]]));
@@ -115,7 +113,7 @@ impl<'a> ChecksummedFile<'a> {
         let value = self.all(key).next().and_then(|value| value.parse().ok());
         value.ok_or_else(|| WalError::Damaged {
             path: self.path.to_owned(),
-            why: format!("it has no valid `{key}`"),
+            defect: Defect::InvalidValue { key: key.to_owned() },
         })
     }
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::defect::Defect;
 use crate::directory::inventory::FILE_KEY;
 use crate::directory::small_file::checksummed;
 use crate::directory::{LOCK, LOG, SMALL_FILES, SNAPSHOTS};
@@ -78,18 +79,18 @@ impl KnownFile {
 
     /// Fails unless `path` still leads to this file.
     fn check(self, path: &Path) -> Result<(), WalError> {
-        let why = match Self::at(path) {
+        let defect = match Self::at(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(WalError::FileMissing { path: path.to_owned() });
             }
             Err(error) => return Err(cannot("access", path)(error)),
-            Ok(found) if found.id != self.id => "another file has replaced it".to_owned(),
+            Ok(found) if found.id != self.id => Defect::Replaced,
             Ok(found) if found.bytes != self.bytes => {
-                format!("it has {} bytes and should have {}", found.bytes, self.bytes)
+                Defect::Resized { found: found.bytes, expected: self.bytes }
             }
             Ok(_) => return Ok(()),
         };
-        Err(WalError::Damaged { path: path.to_owned(), why })
+        Err(WalError::Damaged { path: path.to_owned(), defect })
     }
 }
 
@@ -162,10 +163,7 @@ impl GuardedDisk {
         self.paths().iter().rev().try_for_each(|path| self.check_name(path))?;
         lock_file.check()?;
         if read_file(&RealDisk, &lock_file.path)? != lock_file.inventory.as_bytes() {
-            return Err(WalError::Damaged {
-                path: lock_file.path.clone(),
-                why: "it was overwritten".to_owned(),
-            });
+            return Err(WalError::Damaged { path: lock_file.path.clone(), defect: Defect::Overwritten });
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use consensusctl_core::Time;
 
 use super::disk::{FileKind, GuardedDisk};
+use crate::defect::Defect;
 use crate::directory::small_file::ChecksummedFile;
 use crate::disk::{RealDisk, read_file};
 use crate::error::WalError;
@@ -113,11 +114,11 @@ impl Scrubber {
     }
 
     fn parts_of_segment(&self, path: &Path, id: u64) -> Result<Parts, WalError> {
-        let damaged = |why| Err(WalError::Damaged { path: path.to_owned(), why });
+        let damaged = |defect| Err(WalError::Damaged { path: path.to_owned(), defect });
         let header = SegmentHeader::read(&RealDisk, path)?;
         self.disk.owner().check(path, &header.identity)?;
         if header.id != id {
-            return damaged(format!("its header is that of segment {:016x}", header.id));
+            return damaged(Defect::SegmentMisnamed { id: header.id });
         }
         let spans = self.log.reread(id);
         if spans.len() > 0 {
@@ -127,9 +128,7 @@ impl Scrubber {
         let scan = SegmentScan::of(path, &read_file(&RealDisk, path)?)?;
         let is_being_written = self.log.reread(id).len() > 0;
         match scan.gaps.first() {
-            Some(gap) if !is_being_written => {
-                damaged(format!("the batch at offset {} can no longer be read", gap.offset))
-            }
+            Some(gap) if !is_being_written => damaged(Defect::BatchUnreadable { offset: gap.offset }),
             _ => Ok(Box::new(iter::once(Ok(header.bytes)))),
         }
     }

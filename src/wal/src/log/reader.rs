@@ -9,6 +9,7 @@ use bytes::Bytes;
 use consensusctl_core::Lsn;
 
 use super::segment::{Batch, Parsed, Salt, parse_batch, records_of, segment_path};
+use crate::defect::Defect;
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 
@@ -151,9 +152,8 @@ impl LogReader {
                 }
                 _ => {
                     let offset = span.bytes.start + offset;
-                    let why =
-                        format!("the batch with record {next}, at offset {offset}, can no longer be read");
-                    return Err(WalError::Damaged { path, why });
+                    let defect = Defect::RecordUnreadable { lsn: next, offset };
+                    return Err(WalError::Damaged { path, defect });
                 }
             }
         }

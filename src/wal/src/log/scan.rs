@@ -8,6 +8,7 @@ use consensusctl_core::Lsn;
 use super::segment::{
     Batch, HEADER_BYTES, Parsed, Salt, SegmentHeader, parse_batch, segment_id, segment_path,
 };
+use crate::defect::Defect;
 use crate::disk::Disk;
 use crate::error::{WalError, cannot};
 
@@ -39,8 +40,8 @@ impl SegmentScan {
         let header = SegmentHeader::decode(path, buf)?;
         if buf.len() as u64 != header.bytes {
             // The file had its full length before its first batch was durable, so a shorter file has lost data.
-            let why = format!("the segment has {} bytes and should have {}", buf.len(), header.bytes);
-            return Err(WalError::Damaged { path: path.to_owned(), why });
+            let defect = Defect::SegmentLength { found: buf.len() as u64, expected: header.bytes };
+            return Err(WalError::Damaged { path: path.to_owned(), defect });
         }
         let salt = Salt::of(&header);
         // Nothing after the last nonzero byte needs to be searched, which skips most of a new segment.
@@ -162,13 +163,13 @@ pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<LogEnd>
 fn check_segment(dir: &Path, scans: &[SegmentScan], position: usize) -> Result<(), WalError> {
     let scan = &scans[position];
     if scan.path != segment_path(dir, scan.header.id) {
-        let why = format!("its header is that of segment {:016x}", scan.header.id);
-        return Err(WalError::Damaged { path: scan.path.clone(), why });
+        let defect = Defect::SegmentMisnamed { id: scan.header.id };
+        return Err(WalError::Damaged { path: scan.path.clone(), defect });
     }
     if position > 0 && scans[position - 1].header.id + 1 != scan.header.id {
         let path = segment_path(dir, scans[position - 1].header.id + 1);
-        let why = format!("the file is missing, although {} exists", scan.path.display());
-        return Err(WalError::Damaged { path, why });
+        let defect = Defect::SegmentMissing { successor: scan.path.clone() };
+        return Err(WalError::Damaged { path, defect });
     }
     Ok(())
 }

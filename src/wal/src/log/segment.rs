@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::{Lsn, NodeId, Reader};
 
+use crate::defect::Defect;
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
@@ -99,16 +100,16 @@ impl SegmentHeader {
 
     /// Parses the header at the start of `buf`, which was read from `path`.
     pub(crate) fn decode(path: &Path, buf: &[u8]) -> Result<Self, WalError> {
-        let damaged = |why: &str| WalError::Damaged { path: path.to_owned(), why: why.to_owned() };
+        let damaged = |defect| WalError::Damaged { path: path.to_owned(), defect };
         let Some(header) = buf.get(..HEADER_BYTES as usize) else {
-            return Err(damaged("the file ends within the segment's header"));
+            return Err(damaged(Defect::SegmentHeaderTruncated));
         };
         if &header[..8] != SEGMENT_MAGIC {
-            return Err(damaged("it is not a log segment"));
+            return Err(damaged(Defect::NotASegment));
         }
         let found = u32_at(header, 8);
         if crc32c(&[&header[..12], &[0; 4], &header[16..]]) != u32_at(header, 12) {
-            return Err(damaged("the segment's header does not match its checksum"));
+            return Err(damaged(Defect::SegmentHeaderChecksum));
         }
         check_format(path, found)?;
         let name = &header[56..56 + PROTOCOL_BYTES];

@@ -10,6 +10,7 @@ use consensusctl_core::{Decode, DecodeError, NodeId, Reader, SnapshotMeta};
 
 use super::parallel::map_in_order;
 use super::{END_MAGIC, FIXED_BYTES, FOOTER_BYTES, MAGIC, PIECE_HEADER_BYTES, snapshot_index};
+use crate::defect::Defect;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
@@ -44,10 +45,11 @@ impl SnapshotReader {
         let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
         let frame = Frame { path, file: &*file, bytes: file.len().map_err(cannot("read", path))? };
         let (body, body_crc) = frame.body()?;
-        let (identity, meta) = decode_body(body).map_err(|error| frame.damaged(&error.to_string()))?;
+        let (identity, meta) =
+            decode_body(body).map_err(|error| frame.damaged(Defect::SnapshotHeaderMalformed(error)))?;
         let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
         if snapshot_index(&name) != Some(meta.index) {
-            return Err(frame.damaged(&format!("its index is {}, which does not match its name", meta.index)));
+            return Err(frame.damaged(Defect::SnapshotMisnamed { index: meta.index }));
         }
         let (table, end) = frame.table(body_crc, meta.pieces)?;
         Ok(Self { path: path.to_owned(), identity, meta, table, end, file })
@@ -100,8 +102,7 @@ impl SnapshotReader {
         let end = self.table.get(number as usize + 1).copied().unwrap_or(self.end);
         let frame = Frame { path: &self.path, file: &*self.file, bytes: self.end };
         let mut piece = Bytes::from(frame.read(offset, end.saturating_sub(offset))?);
-        let damaged =
-            || frame.damaged(&format!("piece {number} at offset {offset} does not match its checksum"));
+        let damaged = || frame.damaged(Defect::SnapshotPieceChecksum { number, offset });
         if piece.len() < PIECE_HEADER_BYTES as usize {
             return Err(damaged());
         }
@@ -124,24 +125,24 @@ struct Frame<'a> {
 }
 
 impl Frame<'_> {
-    fn damaged(&self, why: &str) -> WalError {
-        WalError::Damaged { path: self.path.to_owned(), why: why.to_owned() }
+    fn damaged(&self, defect: Defect) -> WalError {
+        WalError::Damaged { path: self.path.to_owned(), defect }
     }
 
     fn read(&self, offset: u64, count: u64) -> Result<Vec<u8>, WalError> {
         if offset.checked_add(count).is_none_or(|end| end > self.bytes) {
-            return Err(self.damaged("the file is too short"));
+            return Err(self.damaged(Defect::SnapshotTruncated));
         }
         let mut buf = vec![0; count as usize];
         let read = self.file.read_at(offset, &mut buf).map_err(cannot("read", self.path))?;
-        if read < buf.len() { Err(self.damaged("the file is too short")) } else { Ok(buf) }
+        if read < buf.len() { Err(self.damaged(Defect::SnapshotTruncated)) } else { Ok(buf) }
     }
 
     /// The header's body and its checksum.
     fn body(&self) -> Result<(Bytes, u32), WalError> {
         let mut fixed = Bytes::from(self.read(0, FIXED_BYTES)?);
         if &fixed.split_to(8)[..] != MAGIC {
-            return Err(self.damaged("it is not a snapshot"));
+            return Err(self.damaged(Defect::NotASnapshot));
         }
         let found = fixed.get_u32_le();
         let crc = fixed.get_u32_le();
@@ -149,7 +150,7 @@ impl Frame<'_> {
         check_format(self.path, found)?;
         let body = self.read(FIXED_BYTES, length.into())?;
         if crc32c(&[&body]) != crc {
-            return Err(self.damaged("its header does not match its checksum"));
+            return Err(self.damaged(Defect::SnapshotHeaderChecksum));
         }
         Ok((body.into(), crc))
     }
@@ -167,11 +168,11 @@ impl Frame<'_> {
             && count == pieces
             && end.checked_add(table_bytes + FOOTER_BYTES) == Some(bytes);
         if !whole {
-            return Err(self.damaged("its footer is missing or damaged"));
+            return Err(self.damaged(Defect::SnapshotFooter));
         }
         let mut table = Bytes::from(self.read(end, table_bytes)?);
         if crc32c(&[&table, &body_crc.to_le_bytes()]) != crc {
-            return Err(self.damaged("its table of pieces does not match its checksum"));
+            return Err(self.damaged(Defect::SnapshotTableChecksum));
         }
         Ok(((0..count).map(|_| table.get_u64_le()).collect(), end))
     }
