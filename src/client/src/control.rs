@@ -6,10 +6,10 @@ use consensusctl_core::{
     Attack, Decode as _, DesiredMember, Digest, Encode as _, MembershipRequest, NodeId, Proofs,
 };
 use consensusctl_engine::Attestation;
-use consensusctl_net::tls::ClientTls;
+use consensusctl_net::tls::{self, ClientTls};
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::scene::NodeInspection;
-use consensusctl_telemetry::{ConfigurationReport, Event, NodeStatus, Position, Recorded};
+use consensusctl_telemetry::{ConfigurationReport, Event, NodeStatus, Position, Recorded, TlsProblem};
 use consensusctl_wal::DiskFault;
 use pb::control_service_client::ControlServiceClient;
 use tonic::{Response, Status};
@@ -69,6 +69,21 @@ pub struct Ping {
     pub incarnation: u64,
 }
 
+/// Why a control call has failed, in enough detail for a diagnosis.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ControlFailure {
+    /// The error of the call.
+    pub error: Error,
+    /// Why the TLS handshake has failed, if the handshake is the cause of the error.
+    pub tls: Option<TlsProblem>,
+}
+
+impl From<Error> for ControlFailure {
+    fn from(error: Error) -> Self {
+        Self { error, tls: None }
+    }
+}
+
 impl ControlClient {
     /// Creates a client of the node at `host:port`. Most calls need the certificate of the cluster's operator. Sends
     /// nothing yet. Must be called within a tokio runtime.
@@ -98,9 +113,15 @@ impl ControlClient {
     /// Returns how the node sees itself and the cluster. A brief report omits the digest, which is expensive to
     /// compute.
     pub async fn status(&self, brief: bool) -> Result<NodeStatus, Error> {
+        self.diagnosed_status(brief).await.map_err(|failure| failure.error)
+    }
+
+    /// Returns the node's [status](Self::status), or else the cause of the failure.
+    pub async fn diagnosed_status(&self, brief: bool) -> Result<NodeStatus, ControlFailure> {
         let mut client = self.client().max_decoding_message_size(MAX_STATUS_BYTES);
-        let status = self.call(client.get_status(pb::GetStatusRequest { brief })).await?;
-        status_of(&status).map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
+        let status = self.diagnosed_call(client.get_status(pb::GetStatusRequest { brief })).await?;
+        status_of(&status)
+            .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) }.into())
     }
 
     /// Replaces the node's private key and certificates by those in this PEM file.
@@ -251,16 +272,24 @@ impl ControlClient {
     }
 
     async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-        let endpoint = self.address();
+        self.diagnosed_call(call).await.map_err(|failure| failure.error)
+    }
+
+    async fn diagnosed_call<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, ControlFailure> {
+        let unreachable = |why: String| Error::Unreachable { message: format!("{}: {why}", self.address()) };
         match tokio::time::timeout(self.timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if connection_failed(&status) => {
-                Err(Error::Unreachable { message: format!("{endpoint}: {}", text_of(&status)) })
+                Err(ControlFailure { error: unreachable(text_of(&status)), tls: tls::problem(&status) })
             }
-            Ok(Err(status)) => Err(self.endpoint.refusal(&status)),
-            Err(_) => Err(Error::Unreachable {
-                message: format!("{endpoint}: no answer within {}", humantime::format_duration(self.timeout)),
-            }),
+            Ok(Err(status)) => Err(self.endpoint.refusal(&status).into()),
+            Err(_) => {
+                let timeout = humantime::format_duration(self.timeout);
+                Err(unreachable(format!("no answer within {timeout}")).into())
+            }
         }
     }
 }

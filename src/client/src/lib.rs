@@ -75,7 +75,7 @@ mod tests;
 mod watch;
 mod watch_budget;
 
-pub use control::{ControlClient, Ping};
+pub use control::{ControlClient, ControlFailure, Ping};
 pub use download::{Download, Sources};
 pub use error::Error;
 pub use etcd::maintenance::{Maintenance, MemberRequest};

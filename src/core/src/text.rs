@@ -48,6 +48,14 @@ pub fn one_line(text: &str) -> String {
     text.chars().map(escape).collect()
 }
 
+/// The beginning of a text that a peer may have chosen, as [one line](one_line) of bounded length.
+pub fn excerpt(text: &(impl ToString + ?Sized)) -> String {
+    /// Enough for one sentence.
+    const MAX_CHARS: usize = 160;
+    let beginning: String = text.to_string().chars().take(MAX_CHARS).collect();
+    one_line(&beginning)
+}
+
 /// The id of a lease as users see it: hexadecimal, as in etcd's tools.
 pub fn lease_name(id: i64) -> String {
     let sign = if id < 0 { "-" } else { "" };

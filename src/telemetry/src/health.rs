@@ -10,7 +10,7 @@ use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, joined};
 use serde::{Deserialize, Serialize};
 
-use crate::NodeStatus;
+use crate::{DialError, NodeStatus};
 
 /// How long a peer may be silent before it counts as lost, and a disk before it counts as stalled. TCP retransmits
 /// three times within this time.
@@ -86,7 +86,9 @@ pub struct LinkReport {
     /// Whether the peer's last heartbeat says that it does not hear this node.
     pub is_deaf: bool,
     /// Why this node has no connection to the peer.
-    pub dial_error: Option<String>,
+    // Earlier versions expect a text under the name `dial_error`.
+    #[serde(rename = "connection_error")]
+    pub dial_error: Option<DialError>,
     /// How many of this node's connections to the peer have failed or ended.
     pub dial_failures: u64,
     /// The round-trip time to the peer; `None` unless this node and the peer hear each other.
@@ -221,9 +223,9 @@ impl NodeStatus {
         for link @ LinkReport { peer, .. } in links {
             if !link.is_heard() {
                 let why = if link.packets_arrive {
-                    Some("its packets arrive, so those to it are lost")
+                    Some("its packets arrive, so those to it are lost".to_owned())
                 } else {
-                    link.dial_error.as_deref()
+                    link.dial_error.as_ref().map(ToString::to_string)
                 };
                 let why = why.map(|why| format!(": {why}")).unwrap_or_default();
                 report(ProblemKind::PeerLost(*peer), Some(format!("does not hear node {peer}{why}")));

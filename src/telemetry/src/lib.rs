@@ -28,6 +28,7 @@
 //! 3. After [`Clocks`], no arrow runs backwards in time.
 
 mod clocks;
+mod dial_error;
 mod event;
 mod export;
 mod health;
@@ -39,6 +40,7 @@ mod status;
 mod version;
 
 pub use clocks::Clocks;
+pub use dial_error::{DialError, TlsProblem};
 pub use event::{
     ClientFact, DecisionCause, DiskFact, Event, EventKind, EventQuorum, Fact, FaultFact, FoundOnDisk,
     HealFact, LifecycleFact, Loss, MessageId, MessageKey, Place, ProtocolFact, RequestFact, RequestName,

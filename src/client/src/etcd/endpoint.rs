@@ -160,7 +160,7 @@ pub(crate) fn connection_failed(status: &Status) -> bool {
 /// lines to ours.
 pub(crate) fn text_of(status: &Status) -> String {
     if let Some(problem) = status.source().and_then(tls::problem) {
-        return problem;
+        return problem.to_string();
     }
     match causes(status).last() {
         Some(cause) => cause.to_string(),

@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 use super::authorities::MAX_RECHECK_INTERVAL;
 use super::peer::PeerVerifier;
-use super::problem::describe;
+use super::problem::classify;
 use super::trust::{Certified, Roles, Trust};
 use super::{Issued, ListProblem, REVOKED, RevocationReport, TrustPolicy, revoked_in};
 
@@ -103,7 +103,7 @@ pub enum InvalidCredentials {
     #[error("a certificate in it has expired")]
     Expired,
     /// The keys and certificates do not fit together.
-    #[error("{}", describe(.0))]
+    #[error("{}", classify(.0))]
     Tls(rustls::Error),
 }
 

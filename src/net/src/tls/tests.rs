@@ -25,14 +25,15 @@ async fn connect(
     let endpoint = client(Endpoint::from_shared(address).unwrap());
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
-        let mut stream =
-            accept(stream, &server.server(), Roles::All).await.map_err(|error| problem(&error).unwrap())?;
+        let mut stream = accept(stream, &server.server(), Roles::All)
+            .await
+            .map_err(|error| problem(&error).unwrap().to_string())?;
         // In TLS 1.3, the caller sends its certificate after it has accepted the other one.
         let _ = stream.write_all(b"").await;
         Ok(stream.connect_info())
     };
     let (accepted, connected) = tokio::join!(accepted, endpoint.connect());
-    (accepted, connected.map(drop).map_err(|error| problem(&error).unwrap()))
+    (accepted, connected.map(drop).map_err(|error| problem(&error).unwrap().to_string()))
 }
 
 #[tokio::test]

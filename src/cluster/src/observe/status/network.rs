@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
-use consensusctl_telemetry::{LinkReport, ProblemKind};
+use consensusctl_telemetry::{DialError, LinkReport, ProblemKind};
 
 use super::ClusterStatus;
 use super::findings::{Finding, FindingKind};
@@ -125,7 +125,8 @@ impl<'a> Network<'a> {
             .iter()
             .filter(|((from, _), _)| *from == id)
             .filter_map(|(_, link)| link.dial_error.as_ref());
-        match errors.find(|why| why.contains("certificate")) {
+        match errors.find(|error| matches!(error, DialError::Tls(problem) if problem.is_about_certificate()))
+        {
             Some(why) => {
                 Finding::new(FindingKind::NodeUntrusted, [id], format!("node {id} is not trusted: {why}"))
             }

@@ -45,10 +45,10 @@ impl Acceptor {
         let accepted = tls::accept(stream, &self.tls, self.roles).await;
         // Anyone can cause this, and the caller learns the reason, so it is not part of the replica's status. A caller
         // that is cut off in the middle has no problem with TLS.
-        if let Some(reason) = accepted.as_ref().err().and_then(|error| tls::problem(error)) {
+        if let Some(problem) = accepted.as_ref().err().and_then(|error| tls::problem(error)) {
             let mut warning = self.warning.lock().unwrap_or_else(PoisonError::into_inner);
             if warning.record(Instant::now()).is_some() {
-                tracing::warn!(target: crate::transport::LOG, %from, reason, "a TLS handshake failed");
+                tracing::warn!(target: crate::transport::LOG, %from, reason = problem.to_string(), "a TLS handshake failed");
             }
         }
         accepted

@@ -1,12 +1,16 @@
 //! The task that keeps this replica connected to one peer.
 
 use std::collections::VecDeque;
+use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use consensusctl_core::text::excerpt;
 use consensusctl_core::transport::{Identity, Lane, Wire};
 use consensusctl_core::{Backoff, NodeId};
+use consensusctl_telemetry::DialError;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
@@ -124,8 +128,9 @@ impl<P: Wire> Dialer<P> {
                 self.failures = 0;
             }
             self.peer.reports_removal.fetch_or(is_removal(&why), Ordering::Relaxed);
-            self.peer.heartbeats.set_dial_error(Some(why.message()));
-            self.report(&why);
+            let error = classify(&why);
+            self.report(&error, why.message());
+            self.peer.heartbeats.set_dial_error(Some(error));
             self.addresses.rotate_left(1);
             self.wait().await;
         }
@@ -148,7 +153,8 @@ impl<P: Wire> Dialer<P> {
         let host = endpoint.uri().host().unwrap_or(address);
         let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), handshake).await;
         // With TLS 1.3, a caller learns only now that its certificate was refused.
-        let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
+        let prober =
+            prober.map_err(|why| if tls::problem(&why).is_some() { failed_to_connect(why) } else { why })?;
         // Otherwise, false reports of different peers at different times would add up.
         self.peer.reports_removal.store(false, Ordering::Relaxed);
         self.peer.heartbeats.set_dial_error(None);
@@ -167,9 +173,7 @@ impl<P: Wire> Dialer<P> {
 
     async fn open(&self, endpoint: &Endpoint, connector: Connector) -> Result<Channel, Status> {
         let channel = connector.connect(endpoint, self.client_tls.clone()).await;
-        let channel = channel.map_err(|error| {
-            tls::problem(&error).map_or_else(|| Status::unavailable(explain(&error)), Status::unauthenticated)
-        })?;
+        let channel = channel.map_err(failed_to_connect)?;
         tracing::debug!(target: crate::transport::LOG, peer = %self.peer.context().peer, address = %endpoint.uri(), "connected");
         self.peer.context().counters.connected();
         Ok(channel)
@@ -193,16 +197,17 @@ impl<P: Wire> Dialer<P> {
 
     /// Logs why a connection ended: as a warning if one end refuses the other, which an operator must fix, and
     /// otherwise for debugging.
-    fn report(&mut self, why: &Status) {
+    fn report(&mut self, error: &DialError, reason: &str) {
         let peer = self.peer.context().peer;
         let address = &self.addresses[0].0;
-        let reason = why.message();
-        let problem = match why.code() {
-            Code::Unauthenticated => format!("the node at {address} is not trusted: {reason}"),
-            Code::FailedPrecondition | Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => {
+        let problem = match error {
+            DialError::Tls(_) | DialError::PeerRejected { .. } => {
+                format!("the node at {address} is not trusted: {reason}")
+            }
+            DialError::RejectedByPeer { .. } => {
                 format!("node {peer} at {address} refuses links from this node: {reason}")
             }
-            _ => {
+            DialError::PortClosed | DialError::Disconnected { .. } | DialError::Unknown => {
                 tracing::debug!(target: crate::transport::LOG, %peer, address, reason, "no connection");
                 return;
             }
@@ -259,8 +264,57 @@ async fn run_lane<P: Wire>(
     }
 }
 
+/// The status for a connection that could not be opened. The status keeps `error` as its source, for [`classify`].
+fn failed_to_connect(error: impl Error + Send + Sync + 'static) -> Status {
+    let mut status = match tls::problem(&error) {
+        Some(problem) => Status::unauthenticated(problem.to_string()),
+        None => Status::unavailable(explain(&error)),
+    };
+    status.set_source(Arc::new(error));
+    status
+}
+
+/// Classifies the end of a connection, by the code of its status and the types of the causes.
+fn classify(status: &Status) -> DialError {
+    let reason = causes(status).last().map_or_else(|| excerpt(status.message()), excerpt);
+    let is_port_closed = causes(status)
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+    match status.code() {
+        Code::Unauthenticated => {
+            tls::problem(status).map_or(DialError::PeerRejected { reason }, DialError::Tls)
+        }
+        Code::FailedPrecondition | Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => {
+            DialError::RejectedByPeer { reason }
+        }
+        _ if is_port_closed => DialError::PortClosed,
+        _ => DialError::Disconnected { reason },
+    }
+}
+
+/// The causes of an error, from the outermost to the innermost.
+fn causes(error: &dyn Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(error.source(), |cause| (*cause).source())
+}
+
 /// Formats an error with its causes, since tonic's own message is only "transport error".
-fn explain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| (*cause).source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+fn explain(error: &dyn Error) -> String {
+    causes(error).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_telemetry::TlsProblem;
+
+    use super::*;
+
+    #[test]
+    fn errors_are_classified_by_their_types_and_not_by_their_texts() {
+        let closed = io::Error::new(io::ErrorKind::ConnectionRefused, "x");
+        assert_eq!(classify(&failed_to_connect(closed)), DialError::PortClosed);
+        let expired = io::Error::other(rustls::Error::from(rustls::CertificateError::Expired));
+        assert_eq!(classify(&failed_to_connect(expired)), DialError::Tls(TlsProblem::Expired));
+        let reason = TlsProblem::Expired.to_string();
+        assert_eq!(classify(&Status::unavailable(&reason)), DialError::Disconnected { reason });
+    }
 }

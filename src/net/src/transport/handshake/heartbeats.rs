@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use consensusctl_coordination::{Heartbeat, LinkMonitor};
 use consensusctl_core::text::one_line;
 use consensusctl_core::{NodeId, Time, WallTime};
-use consensusctl_telemetry::{Advertised, Histogram, LinkReport};
+use consensusctl_telemetry::{Advertised, DialError, Histogram, LinkReport};
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -53,7 +53,7 @@ pub(crate) struct Heartbeats {
 #[derive(Debug, Default)]
 struct HeartbeatState {
     monitor: LinkMonitor,
-    dial_error: Option<String>,
+    dial_error: Option<DialError>,
     dial_failures: u64,
     applied: u64,
     advertised: Advertised,
@@ -73,23 +73,10 @@ impl Heartbeats {
         (self.state.lock().unwrap_or_else(PoisonError::into_inner), Time::from_origin(self.origin.elapsed()))
     }
 
-    pub(crate) fn set_dial_error(&self, error: Option<&str>) {
-        // The last part has the cause, unless it is advice on a certificate. A peer chooses some of these texts.
-        let cause = |error: &str| {
-            one_line(
-                &error
-                    .split(": ")
-                    .find(|part| part.contains("certificate"))
-                    .or_else(|| error.rsplit(": ").next())
-                    .unwrap_or(error)
-                    .chars()
-                    .take(120)
-                    .collect::<String>(),
-            )
-        };
+    pub(crate) fn set_dial_error(&self, error: Option<DialError>) {
         let (mut state, _) = self.lock();
-        state.dial_error = error.map(cause);
         state.dial_failures += u64::from(error.is_some());
+        state.dial_error = error;
     }
 
     pub(crate) fn report(&self, peer: NodeId) -> LinkReport {
