@@ -3,8 +3,9 @@
 use std::fmt;
 
 use consensusctl_core::RejectReason;
+use consensusctl_kv::KvError;
 
-use crate::proto::Reason;
+use crate::proto::{Reason, etcd_texts};
 
 /// The endpoint in errors that arise in this process.
 pub(crate) const THIS_CLIENT: &str = "this client";
@@ -64,6 +65,15 @@ impl Error {
             reason: Some(RejectReason::TooManyRequests.into()),
             message: "too many requests from this client are already waiting".to_owned(),
             endpoint: THIS_CLIENT.to_owned(),
+        }
+    }
+
+    /// The error with which the store has refused the request, at a node or at etcd itself.
+    pub fn store_error(&self) -> Option<KvError> {
+        match self {
+            Self::Refused { reason: Some(Reason::Store(error)), .. } => Some(*error),
+            Self::Refused { reason: None, message, .. } => etcd_texts::store_error(message),
+            _ => None,
         }
     }
 

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_kv::{Change, Changes, Compacted, KeyRange, WatchError};
+use consensusctl_kv::{Change, Changes, Compacted, KeyRange};
 use consensusctl_net::{MessageReader, Undecoded};
 use prost::Message as _;
 use tokio::sync::mpsc;
@@ -24,6 +24,7 @@ use tonic::{Code, Request, Status};
 
 use crate::Error;
 use crate::etcd::endpoint::Endpoint;
+use crate::proto::etcd_texts::is_out_of_watch_memory;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::watch_client::WatchClient;
 use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
@@ -292,7 +293,7 @@ fn changes_of(endpoint: &Endpoint, response: pb::WatchResponse) -> Result<Change
     if compact_revision > 0 {
         return Err(Ended::Everywhere(Compacted { revision: compact_revision }.into()));
     }
-    if cancel_reason == WatchError::NoMemory.to_string() {
+    if is_out_of_watch_memory(&cancel_reason) {
         return Err(Status::resource_exhausted(cancel_reason).into());
     }
     if canceled {

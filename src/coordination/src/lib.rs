@@ -63,7 +63,7 @@ pub use availability::{Availability, AvailabilityJudge, CallKind, CallNeeds, Gat
 pub use keepers::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer};
 pub use lease_time::LeaseTimePoll;
 pub use links::address_book::AddressBook;
-pub use links::handshake::{Greeting, Handshake, HandshakeSetup};
+pub use links::handshake::{Greeting, Handshake, HandshakeError, HandshakeSetup};
 pub use links::markers::{Commits, Markers};
 pub use links::monitor::{Heartbeat, LinkMonitor};
 pub use links::removals::Removals;

@@ -3,6 +3,21 @@
 use std::borrow::Cow;
 use std::path::Path;
 
+/// The label of the line on standard error with which the program reports its failure.
+pub const ERROR_LABEL: &str = "error";
+
+/// The error that the program has printed to standard error: everything after the first [`ERROR_LABEL`] that begins a
+/// line.
+pub fn error_message(stderr: &str) -> Option<&str> {
+    let mut rest = stderr;
+    loop {
+        if let Some((ERROR_LABEL, message)) = rest.split_once(": ") {
+            return Some(message.trim());
+        }
+        rest = rest.split_once('\n')?.1;
+    }
+}
+
 /// Formats a number with its noun, such as `1 index` or `3 indices`.
 pub fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })

@@ -20,3 +20,9 @@ pub enum NodeFailure {
     #[error("this node was removed from the cluster")]
     Removed,
 }
+
+impl NodeFailure {
+    /// The word that precedes the message of a panic, in a failure as in Rust's own report. The message may quote data,
+    /// so whoever shares a log or a status cuts the text at this word.
+    pub const PANIC_MARKER: &str = "panicked";
+}

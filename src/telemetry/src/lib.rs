@@ -54,7 +54,5 @@ pub use health::{
 pub use histogram::Histogram;
 pub use raw_event::{MessageRecord, RawEvent, Terms};
 pub use recorder::{Position, Recorded, Recorder};
-pub use status::{
-    ALARM, ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Standing, Totals, is_alarm,
-};
+pub use status::{ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Standing, Totals};
 pub use version::{Version, WireVersions};

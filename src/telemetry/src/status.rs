@@ -13,15 +13,6 @@ use serde::{Deserialize, Serialize};
 use super::health::{ActivityReport, Advertised, AlarmReport, Measurements, StorageFault};
 use super::version::Version;
 
-/// The prefix of a reason that only repeats an alarm of the cluster.
-pub const ALARM: &str = "an alarm refuses writes";
-
-/// Whether a reason is an alarm. All nodes report the same alarms, so alarms say nothing about a node's progress. A
-/// repair that waited for an alarm to end could wait forever.
-pub fn is_alarm(why: &str) -> bool {
-    why.starts_with(ALARM)
-}
-
 /// How a node sees itself and the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -104,6 +95,12 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Whether one of the node's [reasons](Status::why) only repeats an alarm that refuses writes. All nodes report the
+    /// same alarms, so that reason says nothing about the node's progress.
+    pub fn has_alarm_among_reasons(&self) -> bool {
+        !self.replica.why.is_empty() && self.alarms.iter().any(|alarm| alarm.member.is_none())
+    }
+
     /// The status that the node reports. This is the true status, unless the node was told to
     /// [falsify](AttackKind::FALSE_STATUS) it.
     #[must_use]

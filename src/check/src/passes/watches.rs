@@ -297,19 +297,24 @@ fn in_full(change: &Change) -> String {
     after + &before.unwrap_or_default()
 }
 
-/// Explains how a watch broke a rule. `writer` created the revision that the story is about.
-fn explain(record: &WatchRecord, rule: Rule, story: &str, writer: Option<&Operation>) -> Explanation {
-    let WatchRecord { line, node, request, .. } = record;
+/// What a watch has asked for, and at which node.
+pub(crate) fn describe_watch(record: &WatchRecord) -> String {
+    let WatchRecord { node, request, .. } = record;
     let node = node.map(|node| format!(" at node {node}")).unwrap_or_default();
     let from = if request.start_revision > 0 {
         format!("revision {}", request.start_revision)
     } else {
         "now".to_owned()
     };
-    let watch =
-        format!("line {line}: watch {} from {from}{node}", keys(&request.keys.key, &request.keys.range_end));
+    format!("watch {} from {from}{node}", keys(&request.keys.key, &request.keys.range_end))
+}
+
+/// Explains how a watch broke a rule. `writer` created the revision that the story is about.
+fn explain(record: &WatchRecord, rule: Rule, story: &str, writer: Option<&Operation>) -> Explanation {
+    let line = record.line;
+    let watch = format!("line {line}: {}", describe_watch(record));
     let mut explanation =
-        Explanation { rule, story: format!("{story}."), lines: vec![*line], operations: vec![watch] };
+        Explanation { rule, story: format!("{story}."), lines: vec![line], operations: vec![watch] };
     if let Some(writer) = writer {
         let _ = write!(explanation.story, " The change was made by {}.", name(writer));
         explanation.involve(writer);

@@ -12,6 +12,7 @@ use super::{Clock, Kind, MAX_CONFLICTING, WIDTH, escape, shortened};
 use crate::evidence::Footprint;
 use crate::explain::{self, describe, show};
 use crate::passes::register::{RegisterOp, compare_and_set};
+use crate::passes::watches::describe_watch;
 use crate::{CallOutcome, Explanation, History, Operation};
 
 /// The left margin of a timeline, in pixels.
@@ -83,8 +84,8 @@ pub(super) fn draw(out: &mut String, history: &History, finding: &Explanation, c
         (watch.map(|index| &history.watches[index]), finding.operations.first())
     {
         lane(out, bottom - LANE_HEIGHT, width, "watch");
-        let asked = description.split_once(": ").map_or("", |(_, asked)| asked);
-        let labels = [shortened(asked, 100), "the history has no times for watches".to_owned()];
+        let labels =
+            [shortened(&describe_watch(watch), 100), "the history has no times for watches".to_owned()];
         bar(
             out,
             "culprit untimed",

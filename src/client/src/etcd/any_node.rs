@@ -14,7 +14,7 @@ use futures_util::future::{BoxFuture, TryFutureExt};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::{Code, Request};
+use tonic::Request;
 
 use super::attempt::{MAX_TIMEOUT, Nodes, Timeouts};
 use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES, MAX_BRIEF_ANSWER_BYTES};
@@ -25,6 +25,7 @@ use crate::error::THIS_CLIENT;
 use crate::login::Login;
 use crate::options::{Consistency, Options};
 use crate::proto::ResultLimit;
+use crate::proto::etcd_texts::is_unknown_service;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
 use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -373,13 +374,7 @@ impl AnyNode {
     async fn open_session(&self, timeouts: Timeouts) -> Result<Option<u64>, Error> {
         let open = |connection| async move {
             match SessionServiceClient::new(connection).open(OpenRequest {}).await {
-                // The code alone could be a proxy's 404. The text is that of Go's gRPC.
-                Err(status)
-                    if status.code() == Code::Unimplemented
-                        && status.message().starts_with("unknown service") =>
-                {
-                    Ok(tonic::Response::new(None))
-                }
+                Err(status) if is_unknown_service(&status) => Ok(tonic::Response::new(None)),
                 opened => opened.map(|response| response.map(|opened| Some(opened.session))),
             }
         };

@@ -19,13 +19,12 @@ impl Maintenance {
             password: user.password.clone(),
         };
         let request = &user.map(request).unwrap_or_default();
-        let says = |message: &str, error: KvError| message == error.to_string();
         match self.call(|mut auth| async move { auth.authenticate(request.clone()).await }).await {
             Ok(response) => self.nodes.login.set_foreign(&response.token),
-            Err(Error::Refused { message, .. }) if says(&message, KvError::AuthNotEnabled) => {
+            Err(error) if error.store_error() == Some(KvError::AuthNotEnabled) => {
                 return Ok(false);
             }
-            Err(Error::Refused { message, .. }) if says(&message, KvError::AuthFailed) && user.is_none() => {}
+            Err(error) if error.store_error() == Some(KvError::AuthFailed) && user.is_none() => {}
             Err(error) => return Err(error),
         }
         Ok(true)

@@ -24,6 +24,7 @@
 
 mod codec;
 mod control;
+pub(crate) mod etcd_texts;
 mod faults;
 mod metadata;
 mod names;

@@ -13,6 +13,7 @@ use consensusctl_core::text::joined;
 
 /// Ids as a list with a noun, for example `node 1` or `nodes 1, 2, 3`.
 pub fn node_list<'a>(ids: impl IntoIterator<Item = &'a NodeId>) -> String {
-    let list = joined(ids);
-    if list.contains(", ") { format!("nodes {list}") } else { format!("node {list}") }
+    let ids: Vec<_> = ids.into_iter().collect();
+    let noun = if ids.len() > 1 { "nodes" } else { "node" };
+    format!("{noun} {}", joined(ids))
 }

@@ -22,6 +22,7 @@
 //!    that names other values loses only its own links.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Time, probe};
@@ -116,10 +117,31 @@ struct PeerProcess {
     heard: Time,
 }
 
-impl Handshake {
-    /// The reason for refusing links while a new cluster forms. This refusal is no fault, and ends by itself.
-    pub const WAITING: &str = "a new cluster waits until all its members have met";
+/// Why a handshake has not opened a link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HandshakeError {
+    /// A new cluster is still forming. Waiting is no fault, and ends by itself.
+    Waiting,
+    /// This node refuses the link. The text explains the refusal to an operator.
+    Refused(String),
+}
 
+impl From<String> for HandshakeError {
+    fn from(reason: String) -> Self {
+        Self::Refused(reason)
+    }
+}
+
+impl fmt::Display for HandshakeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Waiting => "a new cluster waits until all its members have met",
+            Self::Refused(reason) => reason,
+        })
+    }
+}
+
+impl Handshake {
     /// Starts with the peers' stored rollback markers, and with the lineage that ends with this incarnation.
     pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
         let is_unproven = of.is_empty() && setup.run.found.data_id == DataId::BOOTSTRAP;
@@ -195,20 +217,26 @@ impl Handshake {
         host: &str,
         message: &Greeting,
         now: Time,
-    ) -> Result<Greeting, String> {
+    ) -> Result<Greeting, HandshakeError> {
         // With what this node remembered before the call.
         let answer = self.greeting(peer, now, false);
         self.verify(peer, host, message, now).map(|()| answer)
     }
 
     /// Verifies the message of a peer on `host`, and remembers the peer's rollback marker.
-    pub fn verify(&mut self, peer: NodeId, host: &str, message: &Greeting, now: Time) -> Result<(), String> {
+    pub fn verify(
+        &mut self,
+        peer: NodeId,
+        host: &str,
+        message: &Greeting,
+        now: Time,
+    ) -> Result<(), HandshakeError> {
         let ours = WireVersions::OURS;
         let theirs = message.versions;
         if ours.agree(theirs).is_none() {
-            return Err(format!(
+            return Err(HandshakeError::Refused(format!(
                 "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
-            ));
+            )));
         }
         self.verify_options(peer, message)?;
         if !self.awaited.is_empty() {
@@ -219,18 +247,18 @@ impl Handshake {
         if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(message.first_state.as_ref())
             && ours != theirs
         {
-            return Err(format!(
+            return Err(HandshakeError::Refused(format!(
                 "node {peer} started {}, but this replica {}: empty the data directory that is wrong, and start that node as \
                  the others were started",
                 first_state(theirs),
                 first_state(ours)
-            ));
+            )));
         }
         if !self.setup.key_is_spent {
             self.verify_own_data(peer, message)?;
         }
         if !self.awaited.is_empty() && !message.is_first {
-            return Err(Self::WAITING.to_owned());
+            return Err(HandshakeError::Waiting);
         }
         let Some(reached) = message.reached else { return Ok(()) };
         let incarnation = reached.marker.incarnation;
@@ -239,17 +267,17 @@ impl Handshake {
             && other.instance != message.instance
             && other.incarnation >= incarnation
         {
-            return Err(format!(
+            return Err(HandshakeError::Refused(format!(
                 "two processes are running as node {peer}: {} is younger and stays; stop {name}",
                 other.name
-            ));
+            )));
         }
         if !message.is_first {
             self.markers.of.insert(peer, reached);
             self.processes
                 .insert(peer, PeerProcess { instance: message.instance, incarnation, name, heard: now });
             if self.setup.witnesses.contains(&peer) && !self.stored.contains(&peer) {
-                return Err(Self::WAITING.to_owned());
+                return Err(HandshakeError::Waiting);
             }
         }
         Ok(())

@@ -4,7 +4,9 @@ use consensusctl_core::{DataId, Lsn, NodeId, Scheme, SecretKey, Time};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker};
 
-use super::handshake::{Greeting, Handshake, HandshakeSetup, OLD_COPY, PROCESS_SILENCE_TIMEOUT};
+use super::handshake::{
+    Greeting, Handshake, HandshakeError, HandshakeSetup, OLD_COPY, PROCESS_SILENCE_TIMEOUT,
+};
 
 const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);
@@ -34,7 +36,7 @@ fn greet_in_vain(node: &Handshake, witness: &mut Handshake, now: Time) {
 }
 
 /// The node calls the witness.
-fn greet(node: &mut Handshake, witness: &mut Handshake, now: Time) -> Result<(), String> {
+fn greet(node: &mut Handshake, witness: &mut Handshake, now: Time) -> Result<(), HandshakeError> {
     [true, false].into_iter().try_for_each(|is_first| {
         let answer = witness.answer(NODE, "a", &node.greeting(WITNESS, now, is_first), now)?;
         node.verify(WITNESS, "b", &answer, now)
@@ -86,7 +88,7 @@ fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts()
         let mut witness = witness(None, now);
         greet_in_vain(&node, &mut witness, now);
         assert_eq!(
-            greet(&mut node, &mut witness, now).err().as_deref(),
+            greet(&mut node, &mut witness, now).err().map(|error| error.to_string()).as_deref(),
             is_old.then_some(OLD_COPY),
             "{runs:?}"
         );
@@ -105,7 +107,7 @@ fn bootstrap_members_need_the_same_first_state() {
     };
     assert_eq!(greet(Some("ab"), Some("ab")).and(greet(Some("ab"), None)), Ok(()));
     assert!(greet(Some("ab"), Some("cd")).is_err());
-    let refusal = greet(Some("ab"), Some("")).unwrap_err();
+    let refusal = greet(Some("ab"), Some("")).unwrap_err().to_string();
     assert!(
         refusal.starts_with("node 1 started without a backup, but this replica with the backup of state ab:")
     );
@@ -161,11 +163,17 @@ fn of_two_processes_the_younger_stays() {
     let mut older = run(None, DataId::BOOTSTRAP, (5, 30), 10);
     let mut witness = witness(None, now);
     assert!(
-        greet(&mut older, &mut witness, now).unwrap_err().starts_with("two processes are running as node 1")
+        greet(&mut older, &mut witness, now)
+            .unwrap_err()
+            .to_string()
+            .starts_with("two processes are running as node 1")
     );
     assert!(older.verify(WITNESS, "b", &witness.greeting(NODE, now, false), now).is_err());
     assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");
-    assert_eq!(greet(&mut older, &mut witness, now + PROCESS_SILENCE_TIMEOUT).unwrap_err(), OLD_COPY);
+    assert_eq!(
+        greet(&mut older, &mut witness, now + PROCESS_SILENCE_TIMEOUT).unwrap_err().to_string(),
+        OLD_COPY
+    );
 }
 
 #[test]
@@ -178,7 +186,12 @@ fn nodes_need_a_common_version() {
     };
     assert_eq!(verify(WireVersions::OURS.oldest), Ok(()));
     assert!(verify(2).is_err(), "it would execute commands differently");
-    assert!(verify(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
+    assert!(
+        verify(99)
+            .unwrap_err()
+            .to_string()
+            .starts_with("node 1 speaks wire version 99, but this replica speaks ")
+    );
 }
 
 /// The handshake of incarnation 31 of a node that began with an empty directory in incarnation 30, and whose peers are
@@ -199,7 +212,7 @@ fn an_empty_node_opens_no_link_before_all_peers_have_spoken_and_its_marker_is_du
     let mut peer = run(None, DataId::BOOTSTRAP, (0, 0), 10);
     let now = Time::ZERO;
     for is_known in [false, true] {
-        assert_eq!(greet(&mut node, &mut peer, now).unwrap_err(), Handshake::WAITING);
+        assert_eq!(greet(&mut node, &mut peer, now).unwrap_err(), HandshakeError::Waiting);
         assert_eq!(node.remembered().of.contains_key(&WITNESS), is_known);
         node.verify(NodeId(3), "c", &peer.greeting(NODE, now, true), now).unwrap();
     }
@@ -213,5 +226,5 @@ fn an_empty_node_is_exposed_by_a_marker_from_before_the_first_record() {
     let mut peer = run(None, DataId::BOOTSTRAP, (0, 0), 10);
     lost.on_durable(Lsn::ZERO);
     greet(&mut lost, &mut peer, Time::ZERO).unwrap();
-    assert_eq!(greet(&mut unproven(), &mut peer, Time::ZERO).unwrap_err(), OLD_COPY);
+    assert_eq!(greet(&mut unproven(), &mut peer, Time::ZERO).unwrap_err().to_string(), OLD_COPY);
 }

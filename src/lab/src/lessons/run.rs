@@ -12,6 +12,7 @@ use consensusctl_cluster::{
     free_ports,
 };
 use consensusctl_core::NodeId;
+use consensusctl_core::text::error_message;
 use futures_util::future::join_all;
 use serde::Serialize;
 use serde_json::Value;
@@ -208,7 +209,7 @@ impl LessonCluster {
             let why = String::from_utf8_lossy(&output.stderr);
             return Err(Error::usage(format!(
                 "`{line}` is invalid: {}",
-                why.trim().trim_start_matches("error: ")
+                error_message(&why).unwrap_or(why.trim())
             )));
         }
         Ok(Ran {

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use consensusctl_cluster::{Cluster, Error, Result, this_program};
 use consensusctl_core::NodeId;
+use consensusctl_core::text::error_message;
 use consensusctl_core::text::shell_word;
 use serde::Deserialize;
 use tokio::process::Command;
@@ -45,8 +46,8 @@ impl UiCommand {
             output.map_err(|error| Error::io(format!("cannot run {}", program.display()), &error))?;
         if !output.status.success() {
             let messages = String::from_utf8_lossy(&output.stderr);
-            return Err(Error::failed(match messages.split_once("error: ") {
-                Some((_, error)) => error.trim().to_owned(),
+            return Err(Error::failed(match error_message(&messages) {
+                Some(error) => error.to_owned(),
                 None => format!("the command failed: {}", output.status),
             }));
         }

@@ -127,7 +127,7 @@ pub(crate) fn spawn(
             Err(panic) => {
                 let message = panic.downcast_ref::<String>().map(String::as_str);
                 let message = message.or_else(|| panic.downcast_ref().copied()).unwrap_or("no message");
-                NodeFailure::Broken(format!("thread {name} panicked: {message}"))
+                NodeFailure::Broken(format!("thread {name} {}: {message}", NodeFailure::PANIC_MARKER))
             }
         };
         tracing::error!("the node is stopping: {why}");

@@ -33,7 +33,7 @@ use consensusctl_kv::{
     Store, WantedQuota,
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
-use consensusctl_telemetry::{ALARM, AlarmReport, NodeStatus, Version};
+use consensusctl_telemetry::{AlarmReport, NodeStatus, Version};
 use lease_time::LeaseClocks;
 use leases::RemainingTime;
 use maintenance::LogGrowth;
@@ -396,7 +396,7 @@ fn alarm_text(refusal: KvError) -> String {
         KvError::NoSpace => "the store has reached its quota, or the disks are nearly full",
         _ => "the nodes' states differ",
     };
-    format!("{ALARM}: {why} (see `kv alarm list`)")
+    format!("an alarm refuses writes: {why} (see `kv alarm list`)")
 }
 
 pub(crate) fn alarm_report(Alarm { kind, member }: Alarm) -> AlarmReport {

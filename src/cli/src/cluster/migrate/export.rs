@@ -114,7 +114,7 @@ async fn write(etcd: &Client, contents: &Contents, bar: ProgressBar) -> Result<(
         }
         match etcd.put(put_of(kv)).await {
             // It has expired since its first key was written.
-            Err(Error::Refused { message, .. }) if message == KvError::LeaseNotFound.to_string() => {}
+            Err(error) if error.store_error() == Some(KvError::LeaseNotFound) => {}
             written => drop(written?),
         }
     }

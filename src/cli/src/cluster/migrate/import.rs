@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use consensusctl_client::{Error, User, hash_password};
+use consensusctl_client::{User, hash_password};
 use consensusctl_cluster::{Access, Connector, RevisionBump, refuse_etcd_snapshot};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_engine::BackupOrigin;
-use consensusctl_kv::{AuthOp, KeyValue, MIN_LEASE_TTL, Op, Store};
+use consensusctl_kv::{AuthOp, KeyValue, KvError, MIN_LEASE_TTL, Op, Store};
 use consensusctl_server::registry;
 
 use super::{Contents, Side};
@@ -103,7 +103,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
 /// users, who is then known to have the role root. Returns the names of the other users.
 async fn copy_users(etcd: &Side, logged_in: Option<&User>, store: &mut Store) -> CliResult<Vec<String>> {
     let ops = match etcd.client.maintenance().users_and_roles().await {
-        Err(Error::Refused { message, .. }) if message.contains("permission denied") => return Ok(Vec::new()),
+        Err(error) if error.store_error() == Some(KvError::PermissionDenied) => return Ok(Vec::new()),
         ops => etcd.explained(ops).await?,
     };
     let mut others = Vec::new();

@@ -15,6 +15,7 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{CredentialSource, certificate_file, host_files};
 use consensusctl_core::NodeId;
 use consensusctl_core::machine::Hasher;
+use consensusctl_core::text::error_message;
 use consensusctl_net::tls::keeping_revocations;
 use consensusctl_wal::{RealDisk, directory_owner, small_file_owner};
 use nix::sys::stat::{Mode, umask};
@@ -285,5 +286,6 @@ fn execute(command: &mut Command) -> CliResult {
         return Ok(());
     }
     let messages = String::from_utf8_lossy(&output.stderr);
-    Err(CliError::failed(format!("{}: {}", program.display(), messages.trim().trim_start_matches("error: "))))
+    let reason = error_message(&messages).unwrap_or(messages.trim());
+    Err(CliError::failed(format!("{}: {reason}", program.display())))
 }

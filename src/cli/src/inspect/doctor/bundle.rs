@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use consensusctl_node::NodeFailure;
 use consensusctl_server::{AUDIT, REQUESTS, version};
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
@@ -37,7 +38,7 @@ pub(super) fn write(archive: NewFile, findings: &Value, details: &Value, logs: &
 
 /// Cuts the message of a panic from a line of JSON. The message says why a node has failed, and may quote data.
 fn without_panic(line: &str) -> String {
-    match line.split_once("panicked") {
+    match line.split_once(NodeFailure::PANIC_MARKER) {
         Some((before, _)) => format!("{before}panicked\"{}\n", if line.ends_with(',') { "," } else { "" }),
         None => format!("{line}\n"),
     }
@@ -54,5 +55,6 @@ fn is_shareable(line: &str) -> bool {
         "\"target\":\"consensusctl",
         " panicked at ",
     ]);
-    is_ours && !has(&[AUDIT, REQUESTS, "DEBUG", "TRACE", " panicked: "])
+    let quoted_panic = format!(" {}: ", NodeFailure::PANIC_MARKER);
+    is_ours && !has(&[AUDIT, REQUESTS, "DEBUG", "TRACE", &quoted_panic])
 }

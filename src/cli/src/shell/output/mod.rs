@@ -16,7 +16,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Duration;
 
-use consensusctl_core::text::escape_hidden;
+use consensusctl_core::text::{ERROR_LABEL, escape_hidden};
 use console::Term;
 use indicatif::{ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -246,7 +246,7 @@ impl Output {
             let _ = writeln!(self.messages, "{}", json_visible(&object.to_string()));
             return;
         }
-        let label = self.label("error", "31");
+        let label = self.label(ERROR_LABEL, "31");
         let _ = writeln!(self.messages, "{label} {}", visible(&error.message));
         if let Some(hint) = &error.hint {
             let label = self.label("hint", "36");

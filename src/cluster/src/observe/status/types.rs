@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use consensusctl_core::{Attack, MemberRole, NodeId, Role, Status};
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::{
-    ConfigurationReport, LinkReport, NodeStatus, Standing, StorageFault, StorageFaultKind, is_alarm,
+    ConfigurationReport, LinkReport, NodeStatus, Standing, StorageFault, StorageFaultKind,
 };
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
@@ -281,7 +281,8 @@ impl ClusterStatus {
     /// Whether a repair of this node is complete: it has no problem apart from a conviction and the cluster's alarms.
     pub(crate) fn is_ready(&self, node: &ObservedNode) -> bool {
         let convicted = self.convicted.iter().any(|one| one.id == node.id);
-        node.why.iter().filter(|why| !is_alarm(why)).count() == usize::from(convicted)
+        let has_alarm = node.report.as_ref().is_some_and(NodeStatus::has_alarm_among_reasons);
+        node.why.len() == usize::from(convicted) + usize::from(has_alarm)
     }
 
     /// The node with which the others are compared: the leader or, if it is an adversary, the most advanced honest

@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use consensusctl_core::text::error_message;
 use nix::sys::signal::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -163,7 +164,7 @@ pub(crate) fn last_error(log: &Path, from: u64) -> Option<String> {
     file.read_to_end(&mut bytes).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let error = lines.iter().rev().find_map(|line| line.strip_prefix("error: "));
+    let error = lines.iter().rev().find_map(|line| error_message(line));
     error.or_else(|| lines.last().copied()).map(str::to_owned)
 }
 

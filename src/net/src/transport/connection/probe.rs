@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_coordination::Handshake;
+use consensusctl_coordination::HandshakeError;
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Introduction, Wire};
 use futures_util::{Stream, StreamExt as _};
@@ -115,8 +115,9 @@ impl<'a> Prober<'a> {
     fn verify(&self, answer: Response<Greeting>) -> Result<(), Status> {
         let peer = self.introduction.callee;
         let answer = unpack(answer.into_inner());
-        self.handshake.with(|it, now| it.verify(peer, self.host, &answer, now)).map_err(|why| {
-            if why == Handshake::WAITING { Status::unavailable(why) } else { Status::unauthenticated(why) }
+        self.handshake.with(|it, now| it.verify(peer, self.host, &answer, now)).map_err(|error| match error {
+            HandshakeError::Waiting => Status::unavailable(error.to_string()),
+            HandshakeError::Refused(reason) => Status::unauthenticated(reason),
         })
     }
 }
@@ -129,7 +130,11 @@ impl<P: Wire> ProbeService<P> {
         LinkServiceServer::new(Self(shared)).max_decoding_message_size(MAX_BYTES)
     }
 
-    fn answer(&self, peer: NodeId, request: &Request<Greeting>) -> Result<Response<Greeting>, String> {
+    fn answer(
+        &self,
+        peer: NodeId,
+        request: &Request<Greeting>,
+    ) -> Result<Response<Greeting>, HandshakeError> {
         let host = host_of(request);
         let greeting = unpack(request.get_ref().clone());
         let answer = self.0.handshake.with(|it, now| it.answer(peer, &host, &greeting, now))?;
@@ -142,12 +147,12 @@ impl<P: Wire> ProbeService<P> {
 impl<P: Wire> LinkService for ProbeService<P> {
     async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
         let peer = self.0.peer(&request)?.context().peer;
-        self.answer(peer, &request).map_err(|why| {
-            if why == Handshake::WAITING {
-                return Status::unavailable(why);
+        self.answer(peer, &request).map_err(|error| match error {
+            HandshakeError::Waiting => Status::unavailable(error.to_string()),
+            HandshakeError::Refused(reason) => {
+                self.0.report_refusal(&request, peer, &reason);
+                refusal(reason)
             }
-            self.0.report_refusal(&request, peer, &why);
-            refusal(why)
         })
     }
 
@@ -167,6 +172,6 @@ impl<P: Wire> LinkService for ProbeService<P> {
         apply_faults(peer.context(), Direction::In).await?;
         apply_faults(peer.context(), Direction::Out).await?;
         // A refusal is not reported: a process's last probe can arrive after its successor's first.
-        self.answer(peer.context().peer, &request).map_err(refusal)
+        self.answer(peer.context().peer, &request).map_err(|error| refusal(error.to_string()))
     }
 }

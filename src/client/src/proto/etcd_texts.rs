@@ -1,0 +1,22 @@
+//! The texts that are part of etcd's wire protocol. No other module of the client recognises an error by its text.
+//!
+//! A node sends a [`Reason`](super::Reason) with its errors. etcd itself sends only a text, and so does the response
+//! that cancels a watch.
+
+use consensusctl_kv::{KvError, WatchError};
+use tonic::{Code, Status};
+
+/// The error of the store that etcd reports with this message.
+pub(crate) fn store_error(message: &str) -> Option<KvError> {
+    KvError::ALL.into_iter().find(|error| error.to_string() == message)
+}
+
+/// Whether Go's gRPC library says that the server lacks the service. The code alone could be a proxy's 404.
+pub(crate) fn is_unknown_service(status: &Status) -> bool {
+    status.code() == Code::Unimplemented && status.message().starts_with("unknown service")
+}
+
+/// Whether a node has cancelled a watch for lack of memory, so that another node may still serve the watch.
+pub(crate) fn is_out_of_watch_memory(cancel_reason: &str) -> bool {
+    cancel_reason == WatchError::NoMemory.to_string()
+}
