@@ -218,6 +218,21 @@ fn a_single_node_is_recovered_without_its_identity_file() {
     assert_eq!(lab.get("key"), "1");
 }
 
+#[test]
+fn a_node_with_an_empty_rollback_marker_keeps_its_data() {
+    let lab = Lab::up(1, Mode::InProcess);
+    lab.put("key", "1");
+    run(&lab, "kill 1").ok();
+    let marker = lab.node_dir(1).with_extension("anchor");
+    fs::write(&marker, []).unwrap();
+    assert!(run(&lab, "cluster restart 1").stderr.contains("Remove the marker"));
+    let finding = finding_about(&lab, &marker).unwrap();
+    assert!(finding["fix"].as_str().unwrap().contains(&format!(": rm {} && ", marker.display())));
+    fs::remove_file(&marker).unwrap();
+    follow_fix(&lab, &finding);
+    assert_eq!(lab.get("key"), "1");
+}
+
 fn contents(dir: &Path) -> Vec<(Vec<u8>, PathBuf)> {
     files(dir).into_iter().map(|file| (fs::read(&file).unwrap(), file)).collect()
 }

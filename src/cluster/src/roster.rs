@@ -85,12 +85,7 @@ impl Roster {
     }
 
     /// Checks that an answer came from node `id` of this cluster.
-    pub(crate) fn recognize(
-        &self,
-        id: NodeId,
-        answer: Result<NodeStatus, String>,
-    ) -> Result<NodeStatus, String> {
-        let report = answer?;
+    pub(crate) fn recognize(&self, id: NodeId, report: NodeStatus) -> Result<NodeStatus, String> {
         match self.cluster_id {
             Some(cluster) if report.cluster_id != cluster => Err(format!(
                 "its address is used by another cluster: {} (id {:016x})",

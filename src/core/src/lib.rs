@@ -152,6 +152,7 @@ pub mod machine;
 mod membership;
 mod protocol;
 pub mod simulation;
+mod suggested_command;
 pub mod testing;
 pub mod text;
 pub mod transport;
@@ -190,5 +191,6 @@ pub use protocol::status::{
 };
 pub use protocol::vocabulary::Vocabulary;
 pub use protocol::*;
+pub use suggested_command::{CommandOption, SuggestedCommand};
 pub use trust::{Distrust, TrustedCheckpoint};
 pub use types::*;

@@ -201,6 +201,7 @@ pub enum ProblemKind {
     CertificateDue,
     UnusableFiles,
     OutdatedFile,
+    OutdatedAddress,
 }
 
 impl NodeStatus {
@@ -294,11 +295,8 @@ impl NodeStatus {
             days.map(|days| format!("its certificate expires within {days}")),
         );
         report(ProblemKind::UnusableFiles, self.unusable_files.clone());
-        let overridden = self.overridden();
-        report(
-            ProblemKind::OutdatedFile,
-            (!overridden.is_empty()).then(|| format!("its file disagrees with the cluster: {overridden}")),
-        );
+        problems.extend(self.outdated_settings());
+        problems.extend(self.outdated_address());
         problems.extend(self.storage_problems());
         problems
     }
@@ -315,22 +313,28 @@ impl NodeStatus {
         quarantine.chain(marker)
     }
 
-    /// The settings in the node's configuration file that the cluster has other values for.
-    fn overridden(&self) -> String {
-        let moved =
-            self.configuration.get(self.id).zip(self.settings.get("member.address")).filter(
-                |(member, own)| !member.address.is_empty() && member.address != own.trim_matches('"'),
-            );
-        let moved = moved.map(|(member, own)| format!("its address is {:?}, not {own}", member.address));
-        joined(
-            self.cluster_settings
-                .iter()
-                .filter_map(|(name, value)| {
-                    let own = self.settings.get(name).filter(|own| **own != value.to_string())?;
-                    Some(format!("{name} is {value}, not {own}"))
-                })
-                .chain(moved),
-        )
+    /// The problem that the cluster has other values for some settings than the node's configuration file.
+    fn outdated_settings(&self) -> Option<Problem> {
+        let mut differences = Vec::new();
+        for (name, value) in &self.cluster_settings {
+            if let Some(own) = self.settings.get(name).filter(|own| **own != value.to_string()) {
+                differences.push(format!("{name} is {value}, not {own}"));
+            }
+        }
+        (!differences.is_empty()).then(|| Problem {
+            kind: ProblemKind::OutdatedFile,
+            text: format!("its file disagrees with the cluster: {}", joined(&differences)),
+        })
+    }
+
+    /// The problem that the cluster has another address for the node than the node's configuration file.
+    fn outdated_address(&self) -> Option<Problem> {
+        let address = &self.configuration.get(self.id)?.address;
+        let own = self.settings.get("member.address")?;
+        (!address.is_empty() && address != own.trim_matches('"')).then(|| Problem {
+            kind: ProblemKind::OutdatedAddress,
+            text: format!("its file disagrees with the cluster: its address is {address:?}, not {own}"),
+        })
     }
 }
 

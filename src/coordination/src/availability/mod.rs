@@ -142,7 +142,8 @@ impl Obstacle {
             | ProblemKind::CertificateDue
             | ProblemKind::UnusableFiles
             | ProblemKind::UnwritableMarker
-            | ProblemKind::OutdatedFile => None,
+            | ProblemKind::OutdatedFile
+            | ProblemKind::OutdatedAddress => None,
         }
     }
 }

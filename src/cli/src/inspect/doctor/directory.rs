@@ -5,14 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::status::{Finding, FindingKind};
-use consensusctl_core::text::shell_path;
+use consensusctl_cluster::status::Finding;
 use consensusctl_node::{Clock, free_bytes, storage_fault};
 use consensusctl_server::registry;
 use consensusctl_telemetry::{DiskReport, Latency, Measurements, NodeStatus, ProblemKind};
 use consensusctl_wal::{DirectoryReport, RealDisk, bytes_on_disk, holds_data, in_use, verify};
 
-use super::Diagnosis;
+use super::diagnosis::{Diagnosis, for_data_file};
+use super::remedy::{Particulars, Remedy};
+use super::site::Site;
 use crate::{CliError, CliResult};
 
 /// Checks the files and tests the disk, against the settings in `file`, or else the defaults.
@@ -26,30 +27,27 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
     }
     let report = verify(&RealDisk, dir)?;
     let identity = report.identity.as_ref();
-    let quoted = shell_path(dir);
     let entry =
         identity.and_then(|it| registry::find(&it.protocol)).unwrap_or_else(registry::default_protocol);
     let config = file.map_or_else(|| Ok(ClusterConfig::defaults(entry)), ClusterConfig::load)?;
-    let id = identity.map(|it| it.node);
-    let recover = format!(
-        "if the other nodes are too few for a quorum, use `cluster recover`; otherwise, while they run: \
-         consensusctl member recover {} --config {}",
-        id.map_or("ID".to_owned(), |id| id.to_string()),
-        file.map_or("FILE".to_owned(), shell_path)
-    );
-    let faults = report.problems.iter().filter_map(storage_fault);
-    let mut found: Vec<_> = faults
-        .map(|fault| Diagnosis { finding: Finding::of_file(id, fault), fix: recover.clone() })
-        .collect();
-    let mut find = |kind, what: String, fix: String| {
-        found.push(Diagnosis { finding: Finding::new(kind, id, what), fix });
-    };
-    if file.is_some() && identity.is_some_and(|it| it.cluster_id != config.cluster_id) {
-        find(
-            FindingKind::NodeUnwell,
-            "the data belongs to a cluster with another id".to_owned(),
-            "use the configuration of that cluster, or move the directory aside".to_owned(),
-        );
+    let node = identity.map(|it| it.node);
+    let config_file = file.map_or_else(|| "FILE".to_owned(), |file| file.display().to_string());
+    let site = Site::Hosts(vec![("--config", config_file)]);
+    let path = dir.display().to_string();
+    let particulars = Particulars { node, path: Some(&path), protocol: entry.name, ..Particulars::default() };
+    let mut found = Vec::new();
+    let mut add =
+        |finding: Finding, remedy| found.push(Diagnosis::new(&finding, remedy, &site, &particulars));
+    for fault in report.problems.iter().filter_map(storage_fault) {
+        let remedy = match for_data_file(&fault) {
+            // Nothing is known about the other nodes.
+            Remedy::Recover => Remedy::RecoverIfQuorum,
+            other => other,
+        };
+        add(Finding::UnusableFile { node, file: fault }, remedy);
+    }
+    if let Some(owner) = identity.filter(|it| file.is_some() && it.cluster_id != config.cluster_id) {
+        add(Finding::ForeignData { node: owner.node }, Remedy::UseOwnConfiguration);
     }
     let free_bytes = free_bytes(dir);
     let lacks_space = free_bytes.is_some_and(|free| free < config.segment_bytes);
@@ -57,25 +55,15 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
         DiskReport { fsync: time_syncs(dir).ok().and_then(Latency::of), busy_ms: 0, free_bytes, lacks_space };
     let timeout_ms = (config.entry().leader_timeout)(&config.options).as_millis() as u64;
     let measurements = Measurements { timeout_ms, disk, ..Measurements::default() };
-    let make_room = format!("free some space; see: df -h {quoted}");
     for problem in (NodeStatus { measurements, ..NodeStatus::default() }).problems() {
-        match problem.kind {
-            ProblemKind::FullDisk => find(FindingKind::FullDisk, problem.text, make_room.clone()),
-            _ => find(
-                FindingKind::SlowDisk,
-                problem.text,
-                "use a faster disk, or raise the timeouts".to_owned(),
-            ),
-        }
+        let remedy =
+            if problem.kind == ProblemKind::FullDisk { Remedy::FreeSpace } else { Remedy::UseFasterDisk };
+        add(Finding::Reported { node, problem, file: None }, remedy);
     }
-    if let Some(free) = free_bytes.filter(|free| !lacks_space && *free < bytes_on_disk(dir)) {
-        find(
-            FindingKind::LowSpace,
-            format!("its disk has {} MiB left, less than its data takes", free >> 20),
-            make_room,
-        );
+    if let Some(free_bytes) = free_bytes.filter(|free| !lacks_space && *free < bytes_on_disk(dir)) {
+        add(Finding::NoRoomForCopy { node, free_bytes }, Remedy::FreeSpace);
     }
-    found.sort_by_key(|it| it.finding.kind);
+    found.sort_by_key(|it| it.finding.kind());
     Ok((found, report))
 }
 

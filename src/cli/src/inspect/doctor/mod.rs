@@ -1,8 +1,14 @@
 //! `doctor`: the findings about a cluster or a data directory, each with its fix.
+//!
+//! `diagnosis` chooses a remedy for each finding. `remedy` spells the remedy out as a `fix`, and takes from `site` all
+//! steps that differ between a supervised cluster and a cluster on several hosts.
 
 mod bundle;
+mod diagnosis;
 mod directory;
-mod fixes;
+mod fix;
+mod remedy;
+mod site;
 mod storage;
 
 use std::path::PathBuf;
@@ -11,9 +17,9 @@ use std::time::Duration;
 use clap::Args;
 use consensusctl_cluster::status::{Finding, FindingKind, Severity};
 use consensusctl_cluster::{Access, Cluster, ClusterStatus};
-use consensusctl_core::text::counted;
-use serde::Serialize;
+use diagnosis::Diagnosis;
 use serde_json::json;
+use site::Site;
 
 use super::status::headline;
 use crate::shell::files::NewFile;
@@ -46,14 +52,6 @@ pub(crate) struct DoctorArgs {
     log_file: Vec<PathBuf>,
 }
 
-/// A finding, and what to do about it.
-#[derive(Serialize)]
-struct Diagnosis {
-    #[serde(flatten)]
-    finding: Finding,
-    fix: String,
-}
-
 pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResult {
     let archive = args.bundle.as_deref().map(|file| NewFile::begin(file, context.out)).transpose()?;
     let mut page = Page::default();
@@ -71,16 +69,14 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
         let mut cluster = context.cluster().await?;
         let mut status = settled_status(&mut cluster).await?;
         status.findings.extend(own_certificate(cluster.access()));
-        if let Some(dir) = cluster.local_dir() {
+        let site = Site::of(&cluster);
+        if let Some(dir) = site.dir() {
             storage::examine_stopped_nodes(dir, &mut status);
         }
-        status.findings.sort();
+        Finding::sort(&mut status.findings);
         let roster = cluster.roster().await?;
         headline(&mut page, &status, width);
-        let diagnose = |finding: &Finding| Diagnosis {
-            fix: fixes::of(finding, &status, &roster, &cluster),
-            finding: finding.clone(),
-        };
+        let diagnose = |finding: &Finding| Diagnosis::in_cluster(finding, &status, &roster, &site);
         let found = status.findings.iter().map(diagnose).collect();
         for node in &mut status.nodes {
             logs.extend(node.log.clone().filter(|log| log.exists() && !logs.contains(log)));
@@ -94,25 +90,25 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
     if let Some(archive) = archive {
         bundle::write(archive, &result, &details, &logs)?;
     }
-    let worst = found.first().map(|it: &Diagnosis| &it.finding).filter(|it| it.severity <= Severity::Fault);
+    let worst = found.first().map(|it: &Diagnosis| &it.finding).filter(|it| it.severity() <= Severity::Fault);
     if worst.is_none() {
         page.line(Span::new("no faults found", Tone::Good));
     }
     for Diagnosis { finding, fix } in &found {
-        let (label, tone) = match finding.severity {
+        let (label, tone) = match finding.severity() {
             Severity::Critical => ("critical", Tone::Bad),
             Severity::Fault => ("fault", Tone::Bad),
             Severity::Warning => ("warning", Tone::Warning),
             Severity::Advice => ("advice", Tone::Faint),
         };
         page.gap();
-        page.wrapped(&format!("{label}: {}", finding.what), tone, width);
+        page.wrapped(&format!("{label}: {finding}"), tone, width);
         // Not wrapped, so that commands can be pasted.
         page.line(Span::plain(&format!("  fix: {fix}")));
     }
     if context.out.is_json() { context.out.document(&result) } else { context.out.page(&page) }?;
     worst.map_or(Ok(()), |it| {
-        Err(CliError::new(if it.kind == FindingKind::Unknown { Exit::Unknown } else { Exit::Failed }, ""))
+        Err(CliError::new(if it.kind() == FindingKind::Unknown { Exit::Unknown } else { Exit::Failed }, ""))
     })
 }
 
@@ -124,12 +120,8 @@ fn damage_of_stopped_cluster(context: &mut Context<'_>) -> Option<Vec<Diagnosis>
 }
 
 fn own_certificate(access: &Access) -> Option<Finding> {
-    let days = counted(access.control.as_ref()?.due_in()?.as_secs() / (24 * 60 * 60) + 1, "day", "days");
-    Some(Finding::new(
-        FindingKind::Certificate,
-        [],
-        format!("your own certificate, or the CA's, has less than {days} left"),
-    ))
+    let days = access.control.as_ref()?.due_in()?.as_secs() / (24 * 60 * 60) + 1;
+    Some(Finding::OwnCertificateDue { days })
 }
 
 /// The first status that is either without faults, or has more than the symptoms of a busy machine; or else the last
@@ -138,9 +130,9 @@ async fn settled_status(cluster: &mut Cluster) -> CliResult<ClusterStatus> {
     use FindingKind::{NoQuorum, NodeUnobserved, NodeUnwell, Unknown};
     for _ in 1..MAX_LOOKS {
         let status = cluster.status(true).await?;
-        let mut faults = status.findings.iter().filter(|it| it.severity <= Severity::Fault);
+        let mut faults = status.findings.iter().filter(|it| it.severity() <= Severity::Fault);
         if status.healthy
-            || faults.any(|it| !matches!(it.kind, Unknown | NoQuorum | NodeUnobserved | NodeUnwell))
+            || faults.any(|it| !matches!(it.kind(), Unknown | NoQuorum | NodeUnobserved | NodeUnwell))
         {
             return Ok(status);
         }

@@ -1,6 +1,7 @@
 //! The complete output of `status` at a width of 80 columns.
 
 use consensusctl_cluster::Partition;
+use consensusctl_cluster::status::NoAnswer;
 use consensusctl_cluster::status::samples::{Known, assessed, in_state, node, report};
 use consensusctl_core::{Attack, Conviction, Role};
 use consensusctl_protocols::{pbft, raft};
@@ -83,7 +84,7 @@ fn golden_status() {
         let mut nodes = cluster(entry);
         nodes[1] = in_state(2, NodeState::Failed, Some("killed by SIGKILL"));
         nodes[2] = in_state(3, NodeState::Paused, None);
-        nodes[3].1 = Some(Err("no answer within 500ms".to_owned()));
+        nodes[3].1 = Some(Err(NoAnswer::denied("no answer within 500ms".to_owned())));
         report(&mut nodes[0]).replica.why.push("the disk is slow: new writes are refused".to_owned());
         case(&format!("{protocol}: several problems at once"), shown(entry, nodes));
     }

@@ -62,8 +62,8 @@ impl Condition {
             Self::Healthy => status
                 .findings
                 .iter()
-                .find(|it| it.kind.is_measured() && it.kind != FindingKind::ClientPort)
-                .map(|it| format!("not healthy: {}", it.what)),
+                .find(|it| it.kind().is_measured() && it.kind() != FindingKind::ClientPort)
+                .map(|it| format!("not healthy: {it}")),
             Self::Converged => missing_convergence(status),
             Self::Applied(index) => {
                 let short = |node: &&ObservedNode| node.counts() && node.applied() < Some(index);
@@ -124,7 +124,7 @@ pub(crate) async fn until(
                     || kind >= FindingKind::NodeUnwell
                     || kind == FindingKind::NoQuorum
             };
-            may_pass = status.partition.is_healed() && status.findings.iter().all(|it| is_passing(it.kind));
+            may_pass = status.partition.is_healed() && status.findings.iter().all(|it| is_passing(it.kind()));
             let lacking = conditions.iter().find_map(|condition| condition.missing(&status));
             match lacking {
                 None => return Ok(status),

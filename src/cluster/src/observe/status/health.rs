@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use consensusctl_core::{NodeId, Role};
 use serde::Serialize;
 
-use super::findings::{self, Finding, FindingKind, Severity};
+use super::finding::{Finding, FindingKind, Severity};
 use super::network::Network;
-use super::types::{ClusterStatus, ObservedNode, Silence};
+use super::no_answer::Silence;
+use super::node_findings;
+use super::types::{ClusterStatus, ObservedNode};
 
 /// The state of a cluster in one word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -49,11 +51,11 @@ pub(super) fn absent_leader(status: &ClusterStatus) -> Option<NodeId> {
 /// Fills in the findings and the verdict. `no_leader` says why there is no leader.
 pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     let network = Network::of(status);
-    let mut found = [findings::of(status), network.findings()].concat();
+    let mut found = [node_findings::of(status), network.findings()].concat();
     let voters = || status.nodes.iter().filter(|node| node.votes());
     let quorum = status.entry().quorum(voters().count() as u64) as usize;
     let has = |node: &ObservedNode, is: fn(FindingKind) -> bool| {
-        found.iter().any(|it| is(it.kind) && it.nodes.contains(&node.id))
+        found.iter().any(|it| is(it.kind()) && it.nodes().contains(&node.id))
     };
     let takes_part = |node: &&ObservedNode| node.replica().is_some_and(|replica| !replica.abstains);
     // A partition that was injected a moment ago is not measured yet.
@@ -75,45 +77,36 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
         .count();
     let has_reports = status.reports().next().is_some();
     let may_be_well = |node: &&ObservedNode| {
-        node.silence.is_some_and(|it| it != Silence::Closed) && !has_reports
+        node.silence().is_some_and(|it| it != Silence::Closed) && !has_reports
             || status.is_only_unobserved(node)
     };
     let unobserved: Vec<_> = voters().filter(may_be_well).collect();
-    if writing < quorum && writing + unobserved.len() >= quorum {
-        let why = unobserved[0].why.first().map_or("", |why| why.trim_start_matches("does not answer: "));
-        let what =
-            format!("{} of {} nodes do not tell their status: {why}", unobserved.len(), voters().count());
-        found.retain(|it| !unobserved.iter().any(|node| it.nodes == [node.id]));
-        found.push(Finding::new(FindingKind::Unknown, [], what));
+    if writing < quorum
+        && writing + unobserved.len() >= quorum
+        && let Some(cause) = unobserved[0].no_answer.clone()
+    {
+        found.retain(|it| !unobserved.iter().any(|node| it.nodes() == [node.id]));
+        found.push(Finding::TooFewReports { silent: unobserved.len(), voters: voters().count(), cause });
     } else if let Some(why) = no_leader {
-        found.push(Finding::new(FindingKind::NoQuorum, [], why));
+        found.push(Finding::NoLeader { reason: why.clone() });
     } else if writing < quorum {
-        let what =
-            format!("no quorum: {writing} of {} nodes can vote and write, {quorum} needed", voters().count());
-        found.push(Finding::new(FindingKind::NoQuorum, [], what));
+        found.push(Finding::TooFewWriters { writers: writing, voters: voters().count(), quorum });
     }
     // What the protocol says, unless it only follows from another finding.
     for node in status.nodes.iter().filter(|node| node.reachable && node.counts() && !status.is_ready(node)) {
-        let is_cause = |id: &NodeId| {
-            *id == node.id
-                || status.node(*id).is_some_and(|peer| node.why.iter().all(|why| why.contains(&peer.address)))
-        };
+        let is_cause = |id: &NodeId| *id == node.id || node.has_only_refused_link_to(*id);
         if !found.iter().any(|it| {
-            it.kind <= FindingKind::NoQuorum
-                || it.severity == Severity::Fault && it.nodes.iter().any(is_cause)
+            it.kind() <= FindingKind::NoQuorum
+                || it.severity() == Severity::Fault && it.nodes().iter().any(is_cause)
         }) {
-            found.push(Finding::new(
-                FindingKind::NodeUnwell,
-                [node.id],
-                format!("node {}: {}", node.id, node.why.join("; ")),
-            ));
+            found.push(Finding::Unwell { node: node.id, reasons: node.why.clone() });
         }
     }
-    found.sort();
+    Finding::sort(&mut found);
     status.health = match found.first() {
-        Some(Finding { kind: FindingKind::Unknown, .. }) => Health::Unknown,
-        Some(Finding { severity: Severity::Critical, .. }) => Health::Unavailable,
-        Some(Finding { severity: Severity::Fault, .. }) => Health::Degraded,
+        Some(Finding::TooFewReports { .. }) => Health::Unknown,
+        Some(worst) if worst.severity() == Severity::Critical => Health::Unavailable,
+        Some(worst) if worst.severity() == Severity::Fault => Health::Degraded,
         _ if status.why.is_empty() => Health::Healthy,
         _ => Health::Degraded,
     };

@@ -21,33 +21,36 @@
 
 mod accusations;
 mod condition;
-mod findings;
+mod finding;
 mod health;
 mod network;
+mod no_answer;
+mod node_findings;
 mod reasons;
 #[doc(hidden)]
 pub mod samples;
 mod types;
 mod warnings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use condition::Condition;
 pub(crate) use condition::until;
-use consensusctl_client::{ControlClient, Error as ClientError};
+use consensusctl_client::ControlClient;
 use consensusctl_coordination::vouched;
 use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Standing};
-pub use findings::{Finding, FindingKind, Severity};
+pub use finding::{Absence, FaultyLink, Finding, FindingKind, LinkSymptom, Severity};
 use futures_util::FutureExt as _;
 pub use health::Health;
+pub use no_answer::NoAnswer;
+use no_answer::Silence;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 pub(crate) use types::ConvictedNode;
-use types::Silence;
 pub use types::{ClusterStatus, ObservedNode, SuspectedNode};
 
 use crate::faults::assignment::outside_fault_model;
@@ -72,13 +75,13 @@ pub struct StatusCollector {
     timeout: Duration,
     /// The addresses that did not answer last time. They get only [`ANSWER_TIMEOUT`], so that they do not hold up
     /// every status.
-    silent: BTreeMap<String, Silence>,
+    silent: BTreeSet<String>,
 }
 
 impl StatusCollector {
     /// A collector for nodes on this machine, which connects with `access`.
     pub fn new(access: Access) -> Self {
-        Self { access, clients: BTreeMap::new(), timeout: ANSWER_TIMEOUT, silent: BTreeMap::new() }
+        Self { access, clients: BTreeMap::new(), timeout: ANSWER_TIMEOUT, silent: BTreeSet::new() }
     }
 
     /// A collector for nodes that may be on other hosts, which connects with `access`.
@@ -100,7 +103,7 @@ impl StatusCollector {
     pub(crate) async fn ask_all(&mut self, info: &Roster, with_digest: bool) -> StatusReplies {
         let running = |node: &&NodeInfo| node.state.may_answer();
         let answers = self.ask(info.nodes.iter().filter(running), with_digest).await;
-        answers.into_iter().map(|(id, answer)| (id, info.recognize(id, answer))).collect()
+        answers.into_iter().map(|(id, answer)| (id, recognized(info, id, answer))).collect()
     }
 
     /// Gives nodes that are behind a moment to catch up, and assesses the answers.
@@ -119,11 +122,11 @@ impl StatusCollector {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
             let again = self.ask(info.nodes.iter().filter(|node| late.contains(&node.id)), with_digest).await;
-            let again = again.into_iter().map(|(id, answer)| (id, info.recognize(id, answer)));
+            let again = again.into_iter().map(|(id, answer)| (id, recognized(info, id, answer)));
             answers.extend(again.filter(|(_, answer)| answer.is_ok()));
             late = lagging(info, &answers, goal);
         }
-        assess(entry_of(&info.protocol), info, &answers, &self.silent, goal)
+        assess(entry_of(&info.protocol), info, &answers, goal)
     }
 
     async fn ask(&mut self, nodes: impl Iterator<Item = &NodeInfo>, with_digest: bool) -> StatusReplies {
@@ -138,12 +141,12 @@ impl StatusCollector {
         }
         let mut answers = StatusReplies::new();
         for (node, answer) in asked {
-            let answer = answer.await.unwrap_or_else(|error| Err((error.to_string(), Silence::Denied)));
+            let answer = answer.await.unwrap_or_else(|error| Err(NoAnswer::denied(error.to_string())));
             match answer {
                 Ok(_) => self.silent.remove(&node.address),
-                Err((_, silence)) => self.silent.insert(node.address.clone(), silence),
+                Err(_) => self.silent.insert(node.address.clone()),
             };
-            answers.insert(node.id, answer.map_err(|(why, _)| why));
+            answers.insert(node.id, answer);
         }
         answers
     }
@@ -156,19 +159,15 @@ impl StatusCollector {
     }
 
     fn timeout_for(&self, address: &str) -> Duration {
-        if self.silent.contains_key(address) { ANSWER_TIMEOUT } else { self.timeout }
+        if self.silent.contains(address) { ANSWER_TIMEOUT } else { self.timeout }
     }
 }
 
 /// Asks a node for its status. If that fails or takes long, a plain TCP connection shows whether the cause is the process or
 /// the host.
-async fn ask_node(
-    client: ControlClient,
-    limit: Duration,
-    with_digest: bool,
-) -> Result<NodeStatus, (String, Silence)> {
+async fn ask_node(client: ControlClient, limit: Duration, with_digest: bool) -> StatusReply {
     let began = Instant::now();
-    let mut status = std::pin::pin!(client.status(!with_digest));
+    let mut status = std::pin::pin!(client.diagnosed_status(!with_digest));
     let mut connected = std::pin::pin!(futures_util::future::maybe_done(async {
         tokio::time::timeout(limit * 3 / 4, TcpStream::connect(client.address())).await
     }));
@@ -176,7 +175,7 @@ async fn ask_node(
         answer = &mut status => answer,
         () = tokio::time::sleep(limit / 4).then(|()| &mut connected) => status.await,
     };
-    let (why, timed_out) = match answer {
+    let failure = match answer {
         Ok(mut report) => {
             if let Some(address) = report.advertised.client_address.as_ref().filter(|_| with_digest) {
                 report.client_port_is_closed = !matches!(
@@ -186,8 +185,9 @@ async fn ask_node(
             }
             return Ok(report);
         }
-        Err(error) => (ClientError::of_one_node(error), began.elapsed() >= limit / 2),
+        Err(failure) => failure,
     };
+    let timed_out = began.elapsed() >= limit / 2;
     connected.as_mut().await;
     let silence = match connected.take_output() {
         Some(Ok(Ok(_))) if timed_out => Silence::Frozen,
@@ -195,11 +195,16 @@ async fn ask_node(
         Some(Ok(Err(error))) if error.kind() == std::io::ErrorKind::ConnectionRefused => Silence::Closed,
         _ => Silence::Unreachable,
     };
-    Err((why, silence))
+    Err(NoAnswer { silence, tls: failure.tls, message: failure.error.of_one_node() })
+}
+
+/// Discards a report unless the report is from node `id` of this cluster.
+fn recognized(info: &Roster, id: NodeId, answer: StatusReply) -> StatusReply {
+    info.recognize(id, answer?).map_err(NoAnswer::denied)
 }
 
 /// A node's report, or why there is none.
-type StatusReply = Result<NodeStatus, String>;
+type StatusReply = Result<NodeStatus, NoAnswer>;
 
 /// The answers of the nodes that were asked.
 type StatusReplies = BTreeMap<NodeId, StatusReply>;
@@ -249,13 +254,7 @@ fn lagging(info: &Roster, answers: &StatusReplies, goal: u64) -> Vec<NodeId> {
 }
 
 /// Combines what is known into a status. A node that has not applied everything up to `goal` is behind.
-fn assess(
-    entry: &Entry,
-    info: &Roster,
-    answers: &StatusReplies,
-    silent: &BTreeMap<String, Silence>,
-    goal: u64,
-) -> ClusterStatus {
+fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> ClusterStatus {
     let node = |node: &NodeInfo| of_node(node.clone(), answers.get(&node.id).cloned(), &info.partition);
     let mut nodes: Vec<ObservedNode> = info.nodes.iter().map(node).collect();
     let applied = nodes.iter().filter(|node| node.is_honest()).filter_map(ObservedNode::applied);
@@ -268,9 +267,6 @@ fn assess(
         }
     }
     for node in &mut nodes {
-        if let Some(Err(_)) = answers.get(&node.id) {
-            node.silence = Some(silent.get(&node.address).copied().unwrap_or(Silence::Denied));
-        }
         let mut heard =
             answers.values().flatten().flat_map(|it| &it.measurements.links).filter(|it| it.peer == node.id);
         node.name = node
@@ -322,8 +318,9 @@ fn assess(
     // Without a leader, the first cause says so.
     let leader = status.leader.or(health::absent_leader(&status).inspect(|_| drop(causes.remove(0))));
     health::judge(&mut status, causes.first().filter(|_| leader.is_none()));
-    let is_warning = |it: &&Finding| it.severity == Severity::Warning && it.kind != FindingKind::Suspected;
-    status.warnings.extend(status.findings.iter().filter(is_warning).map(|it| it.what.clone()));
+    let is_warning =
+        |it: &&Finding| it.severity() == Severity::Warning && it.kind() != FindingKind::Suspected;
+    status.warnings.extend(status.findings.iter().filter(is_warning).map(ToString::to_string));
     status.headline = reasons::headline(entry, &status, leader, causes);
     status
 }
@@ -347,7 +344,7 @@ fn of_node(node: NodeInfo, answer: Option<StatusReply>, partition: &Partition) -
         pid: node.pid,
         state: node.state,
         reachable: false,
-        silence: None,
+        no_answer: None,
         name: None,
         report: None,
         behind: None,
@@ -362,7 +359,10 @@ fn of_node(node: NodeInfo, answer: Option<StatusReply>, partition: &Partition) -
     }
     match answer {
         None => {}
-        Some(Err(error)) => why.push(format!("does not answer: {error}")),
+        Some(Err(error)) => {
+            why.push(format!("does not answer: {error}"));
+            status.no_answer = Some(error);
+        }
         Some(Ok(report)) => {
             status.reachable = true;
             status.state = NodeState::Running;

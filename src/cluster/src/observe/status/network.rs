@@ -3,12 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::NodeId;
-use consensusctl_core::text::joined;
 use consensusctl_telemetry::{DialError, LinkReport, ProblemKind};
 
 use super::ClusterStatus;
-use super::findings::{Finding, FindingKind};
-use crate::node_list;
+use super::finding::{FaultyLink, Finding, FindingKind, LinkSymptom};
 
 /// A sender and a receiver.
 type Link = (NodeId, NodeId);
@@ -69,100 +67,64 @@ impl<'a> Network<'a> {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let groups = self.groups();
         let mut findings = Vec::new();
-        if let Some((_, rest @ [_, ..])) = groups.split_last() {
-            let cut_off: Vec<NodeId> = rest.iter().flatten().copied().collect();
-            findings.push(if let [id] = cut_off[..] {
-                self.isolation_of(id)
-            } else {
-                let groups: Vec<String> = groups.iter().map(joined).collect();
-                Finding::new(
-                    FindingKind::Partition,
-                    cut_off,
-                    format!("the network is split: {}", groups.join(" | ")),
-                )
-            });
+        if let Some((_, smaller_groups)) = groups.split_last() {
+            let cut_off: Vec<NodeId> = smaller_groups.iter().flatten().copied().collect();
+            match cut_off[..] {
+                [] => {}
+                [id] => findings.push(self.isolation_of(id)),
+                _ => findings.push(Finding::Partition { groups: groups.clone() }),
+            }
         }
-        let mut faulty: BTreeMap<FindingKind, Vec<(Link, String)>> = BTreeMap::new();
+        let mut faulty: BTreeMap<FindingKind, Vec<FaultyLink>> = BTreeMap::new();
         for (&(from, to), link) in &self.links {
             let has = |at, problem| self.problems.contains(&(at, problem));
-            let (kind, what) = match (self.is_cut((from, to)), self.is_cut((to, from))) {
-                (true, true)
-                    if from < to && groups.iter().any(|it| it.contains(&from) && it.contains(&to)) =>
-                {
-                    (FindingKind::LinkCut, format!("nodes {from} and {to} do not hear each other"))
+            let is_within_group = groups.iter().any(|it| it.contains(&from) && it.contains(&to));
+            let is_slow = has(to, ProblemKind::SlowLink(from)) && has(from, ProblemKind::SlowLink(to));
+            let symptom = match (self.is_cut((from, to)), self.is_cut((to, from))) {
+                (true, true) if from < to && is_within_group => LinkSymptom::Cut,
+                (true, false) => LinkSymptom::OneWayCut,
+                (false, false) if has(to, ProblemKind::LossyLink(from)) => {
+                    LinkSymptom::Lossy(link.loss_per_mille)
                 }
-                (true, false) => (
-                    FindingKind::OneWayCut,
-                    format!("the link from node {from} to node {to} is cut in that direction only"),
-                ),
-                (false, false) if has(to, ProblemKind::LossyLink(from)) => (
-                    FindingKind::LossyLink,
-                    format!("the link from node {from} to node {to} loses {} %", link.loss_per_mille / 10),
-                ),
-                (false, false)
-                    if from < to
-                        && has(to, ProblemKind::SlowLink(from))
-                        && has(from, ProblemKind::SlowLink(to)) =>
-                {
-                    let time = link.round_trip.unwrap_or_default();
-                    (
-                        FindingKind::SlowLink,
-                        format!("the link between nodes {from} and {to} is slow: a round trip takes {time}"),
-                    )
+                (false, false) if from < to && is_slow => {
+                    LinkSymptom::Slow(link.round_trip.unwrap_or_default())
                 }
                 _ => continue,
             };
-            faulty.entry(kind).or_default().push(((from, to), what));
+            faulty.entry(symptom.kind()).or_default().push(FaultyLink { from, to, symptom });
         }
-        findings.extend(faulty.into_iter().map(|(kind, links)| self.locate(kind, &links)));
+        for mut links in faulty.into_values() {
+            let first = links.remove(0);
+            findings.push(Finding::FaultyLinks { first, others: links });
+        }
         findings.extend(self.ids.iter().filter_map(|id| self.clock_of(*id)));
         findings
     }
 
-    fn isolation_of(&self, id: NodeId) -> Finding {
-        let mut errors = self
-            .links
-            .iter()
-            .filter(|((from, _), _)| *from == id)
-            .filter_map(|(_, link)| link.dial_error.as_ref());
-        match errors.find(|error| matches!(error, DialError::Tls(problem) if problem.is_about_certificate()))
-        {
-            Some(why) => {
-                Finding::new(FindingKind::NodeUntrusted, [id], format!("node {id} is not trusted: {why}"))
+    /// The finding about a node that is cut off from all other nodes, given why these nodes cannot connect.
+    fn isolation_of(&self, node: NodeId) -> Finding {
+        let mut refusal = None;
+        for link in self.links.values().filter(|link| link.peer == node) {
+            match &link.dial_error {
+                Some(DialError::Tls(problem)) if problem.is_about_certificate() => {
+                    return Finding::Untrusted { node, problem: problem.clone() };
+                }
+                Some(error) if error.is_refusal() => refusal = Some(error.clone()),
+                _ => {}
             }
-            None => Finding::new(
-                FindingKind::NodeIsolated,
-                [id],
-                format!("node {id} is cut off from all other nodes"),
-            ),
         }
-    }
-
-    /// One finding for all links with the same kind of fault. The finding's place is what the links have in common, if
-    /// anything.
-    fn locate(&self, kind: FindingKind, links: &[(Link, String)]) -> Finding {
-        const SHOWN: usize = 4;
-        let count = |id: NodeId| links.iter().filter(|((from, to), _)| [*from, *to].contains(&id)).count();
-        let mut place = Vec::from(<[NodeId; 2]>::from(links[0].0));
-        place.retain(|id| count(*id) == links.len());
-        if place.is_empty() {
-            place.extend(self.ids.iter().filter(|id| count(**id) > 0));
-        }
-        let more = (links.len() > SHOWN).then(|| format!("and {} more", links.len() - SHOWN));
-        let all: Vec<_> = links.iter().take(SHOWN).map(|(_, what)| what.clone()).chain(more).collect();
-        Finding::new(kind, place, all.join("; "))
+        Finding::Isolated { node, refusal }
     }
 
     /// The finding that a node's clock is wrong, if the clock differs from the clocks of most peers.
     fn clock_of(&self, id: NodeId) -> Option<Finding> {
         let views = self.links.iter().filter(|((from, _), link)| *from == id && link.round_trip.is_some());
-        let (by, offsets): (Vec<NodeId>, Vec<i64>) = views
+        let (peers, offsets): (Vec<NodeId>, Vec<i64>) = views
             .clone()
             .filter(|(_, it)| it.is_skewed())
             .map(|((_, to), it)| (*to, it.clock_offset_ms))
             .unzip();
-        let seconds = offsets.into_iter().min_by_key(|offset| offset.unsigned_abs())? as f64 / 1e3;
-        let what = format!("the clock of node {id} differs by {seconds:+.1} s from {}", node_list(&by));
-        (2 * by.len() > views.count()).then(|| Finding::new(FindingKind::ClockSkew, [id], what))
+        let offset_ms = offsets.into_iter().min_by_key(|offset| offset.unsigned_abs())?;
+        (2 * peers.len() > views.count()).then_some(Finding::ClockSkew { node: id, offset_ms, peers })
     }
 }

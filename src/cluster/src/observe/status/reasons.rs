@@ -6,7 +6,7 @@ use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::NodeStatus;
 
 use super::types::{ClusterStatus, ObservedNode};
-use super::{FindingKind, Health, Severity};
+use super::{Finding, FindingKind, Health, Severity};
 use crate::NodeState;
 
 /// The number of honest voters that must agree: a quorum, or all of them if fewer are honest.
@@ -155,7 +155,7 @@ pub(super) fn headline(
 ) -> String {
     let word = entry.vocabulary.leader;
     let health = match (status.health, status.tolerates_more.unwrap_or(0)) {
-        (Health::Unknown, _) => return format!("unknown: {}", status.findings[0].what),
+        (Health::Unknown, _) => return format!("unknown: {}", status.findings[0]),
         (Health::Healthy, _) => "healthy".to_owned(),
         (Health::Degraded, 0) => "degraded (tolerates no more faults)".to_owned(),
         (Health::Degraded, more) => {
@@ -170,17 +170,18 @@ pub(super) fn headline(
     let silent = |node: &ObservedNode| {
         node.counts() && !node.reachable && !matches!(node.state, NodeState::Failed | NodeState::Paused)
     };
-    let has =
-        |node: &ObservedNode, kind| status.findings.iter().any(|it| it.kind == kind && it.nodes == [node.id]);
+    let has = |node: &ObservedNode, kind| {
+        status.findings.iter().any(|it| it.kind() == kind && it.nodes() == [node.id])
+    };
     let unwell = |node: &ObservedNode| has(node, FindingKind::NodeUnwell) && node.cut_off_from.is_empty();
     // Of a node that is cut off on purpose, or does not answer, the other parts say enough.
     let is_news =
         |id: &NodeId| status.node(*id).is_some_and(|node| node.reachable && node.cut_off_from.is_empty());
     let news = status.findings.iter().filter(|it| {
-        it.severity == Severity::Critical || it.kind.is_measured() && it.nodes.iter().all(is_news)
+        it.severity() == Severity::Critical || it.kind().is_measured() && it.nodes().iter().all(is_news)
     });
-    let mut parts: Vec<String> =
-        news.map(|it| it.what.clone()).filter(|what| !causes.contains(what)).collect();
+    let is_among_causes = |finding: &Finding| matches!(finding, Finding::NoLeader { .. });
+    let mut parts: Vec<String> = news.filter(|it| !is_among_causes(it)).map(ToString::to_string).collect();
     parts.splice(..0, causes);
     let mut group = |ids: Vec<NodeId>, one: &str, many: &str| {
         if !ids.is_empty() {

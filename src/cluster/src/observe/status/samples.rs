@@ -51,7 +51,7 @@ pub fn assessed(entry: &Entry, nodes: Vec<Known>, partition: Partition) -> Clust
     };
     let answers = nodes.into_iter().filter_map(|(info, answer)| Some((info.id, answer?))).collect();
     let goal = committed(&roster, &answers);
-    assess(entry, &roster, &answers, &[].into(), goal)
+    assess(entry, &roster, &answers, goal)
 }
 
 pub fn in_state(id: u64, state: NodeState, why: Option<&str>) -> Known {

@@ -89,11 +89,14 @@ fn answers_from_other_clusters_or_nodes_are_rejected() {
         7,
         [(NodeId(1), info.address.clone()), (NodeId(2), info.address)],
     );
-    let other = roster.recognize(NodeId(1), answer.clone().unwrap()).unwrap_err();
+    let other = roster.recognize(NodeId(1), answer.clone().unwrap().unwrap()).unwrap_err();
     assert!(other.starts_with("its address is used by another cluster"), "{other}");
     roster.cluster_id = Some(0);
-    assert!(roster.recognize(NodeId(1), answer.clone().unwrap()).is_ok());
-    assert_eq!(roster.recognize(NodeId(2), answer.unwrap()).unwrap_err(), "its address is used by node 1");
+    assert!(roster.recognize(NodeId(1), answer.clone().unwrap().unwrap()).is_ok());
+    assert_eq!(
+        roster.recognize(NodeId(2), answer.unwrap().unwrap()).unwrap_err(),
+        "its address is used by node 1"
+    );
 }
 
 #[test]
@@ -180,7 +183,7 @@ fn nodes_that_are_equal_but_have_not_caught_up_with_the_log_have_not_converged()
 #[test]
 fn a_node_that_does_not_answer_is_unreachable_with_the_reason() {
     let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
-    nodes[0].1 = Some(Err("no answer within 500ms".to_owned()));
+    nodes[0].1 = Some(Err(NoAnswer::denied("no answer within 500ms".to_owned())));
     let status = status_of(nodes);
     assert!(!status.nodes[0].reachable);
     assert_eq!(status.why, ["node 1: does not answer: no answer within 500ms"]);
@@ -405,7 +408,7 @@ fn a_cluster_serves_if_its_leader_is_only_out_of_reach_or_is_replaced_on_demand(
                 ..LinkReport::default()
             });
         }
-        nodes[0].1 = Some(Err("no answer".to_owned()));
+        nodes[0].1 = Some(Err(NoAnswer::denied("no answer".to_owned())));
         assert_eq!(assessed(entry, nodes, Partition::default()).health, health);
     }
 }

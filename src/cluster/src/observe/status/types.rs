@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use consensusctl_core::{Attack, MemberRole, NodeId, Role, Status};
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::{
-    ConfigurationReport, LinkReport, NodeStatus, Standing, StorageFault, StorageFaultKind,
+    ConfigurationReport, DialError, LinkReport, NodeStatus, Standing, StorageFault, StorageFaultKind,
 };
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::{Finding, FindingKind, Health};
+use super::no_answer::{NoAnswer, Silence};
+use super::{Finding, Health};
 use crate::roster::entry_of;
 use crate::{NodeState, Partition};
 
@@ -73,7 +74,7 @@ pub struct ObservedNode {
     pub reachable: bool,
     /// How the node has failed to answer, if it was asked.
     #[serde(skip)]
-    pub(crate) silence: Option<Silence>,
+    pub(crate) no_answer: Option<NoAnswer>,
     /// What the node says about itself, if it answers.
     #[serde(flatten, serialize_with = "serialize_report")]
     pub report: Option<NodeStatus>,
@@ -90,19 +91,6 @@ pub struct ObservedNode {
     pub why: Vec<String>,
     /// The node's log file, if known.
     pub log: Option<PathBuf>,
-}
-
-/// How a node has failed to answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Silence {
-    /// The node's host refuses connections to the port.
-    Closed,
-    /// The node's host does not respond.
-    Unreachable,
-    /// The node's host accepts connections, but nothing answers on them.
-    Frozen,
-    /// Something answers, but not with the status, for example because the asker has no certificate.
-    Denied,
 }
 
 /// The fields of a report for which the observed node or its cluster has a field of its own.
@@ -188,7 +176,7 @@ impl ClusterStatus {
     /// Whether a node has failed to answer, but runs and is connected to the members that have answered.
     pub(super) fn is_only_unobserved(&self, node: &ObservedNode) -> bool {
         // A process that has just ended was heard a moment ago, but its connections are closed.
-        node.silence.is_some()
+        node.no_answer.is_some()
             && self.links_show(node.id, |link| link.is_heard() && !link.is_deaf && link.dial_error.is_none())
     }
 
@@ -261,9 +249,7 @@ impl ClusterStatus {
     /// Whether a quorum of the voters has files without a known fault. If so, the others can recover from that quorum.
     pub fn has_quorum_of_files(&self) -> bool {
         let has_fault = |node: &ObservedNode| {
-            self.findings
-                .iter()
-                .any(|finding| finding.kind == FindingKind::Storage && finding.nodes == [node.id])
+            self.findings.iter().any(|finding| finding.is_fault_of_data() && finding.nodes() == [node.id])
         };
         let voters = || self.nodes.iter().filter(|node| node.votes());
         let sound = voters().filter(|node| !has_fault(node)).count();
@@ -361,6 +347,18 @@ impl ObservedNode {
         let (Some(own), Some(other)) = (&self.report, &other.report) else { return false };
         other.measurements.is_settled()
             && own.measurements.links.iter().any(|link| link.peer == other.id && !link.is_heard())
+    }
+
+    /// How the node has failed to answer; `None` if the node has answered, or was not asked.
+    pub(super) fn silence(&self) -> Option<Silence> {
+        Some(self.no_answer.as_ref()?.silence)
+    }
+
+    /// Whether the node's only problem is that its link to `peer` is refused. A node gives one reason for each such link.
+    pub(super) fn has_only_refused_link_to(&self, peer: NodeId) -> bool {
+        let mut links = self.report.iter().flat_map(|report| &report.measurements.links);
+        let error = links.find(|link| link.peer == peer).and_then(|link| link.dial_error.as_ref());
+        self.why.len() == 1 && error.is_some_and(DialError::is_refusal)
     }
 
     /// Whether the node says that it has forgotten what it signed.

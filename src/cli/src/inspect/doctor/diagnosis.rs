@@ -1,0 +1,266 @@
+//! [`Diagnosis`]: chooses the [`Remedy`] for each finding.
+
+use std::cmp::Reverse;
+
+use consensusctl_cluster::status::{Absence, Finding, FindingKind, LinkSymptom};
+use consensusctl_cluster::{ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
+use consensusctl_core::NodeId;
+use consensusctl_kv::DiskSpace;
+use consensusctl_telemetry::{
+    DialError, NodeStatus, ProblemKind, StorageFault, StorageFaultKind, TlsProblem,
+};
+use serde::Serialize;
+
+use super::remedy::{Particulars, Remedy};
+use super::site::{Shape, Site};
+
+/// A finding, and what to do about it.
+#[derive(Serialize)]
+pub(super) struct Diagnosis {
+    #[serde(flatten)]
+    pub(super) finding: Finding,
+    pub(super) fix: String,
+}
+
+impl Diagnosis {
+    pub(super) fn new(finding: &Finding, remedy: Remedy, site: &Site, particulars: &Particulars<'_>) -> Self {
+        Self { finding: finding.clone(), fix: remedy.fix(site, particulars).to_string() }
+    }
+
+    /// The diagnosis for a finding about a running cluster.
+    pub(super) fn in_cluster(
+        finding: &Finding,
+        status: &ClusterStatus,
+        roster: &Roster,
+        site: &Site,
+    ) -> Self {
+        let has_failing_disk = roster.nodes.iter().any(|node| node.disk == DiskFault::Fail);
+        let has_lost_data = !status.has_quorum_of_files() && !has_failing_disk;
+        let remedy = if finding.kind() == FindingKind::NoQuorum && has_lost_data {
+            rescue(status)
+        } else {
+            undo(finding, roster).unwrap_or_else(|| repair(finding, status))
+        };
+        let nodes = finding.nodes();
+        let first_address = status.nodes.first().map_or("", |node| &node.address);
+        let particulars = Particulars {
+            node: nodes.first().copied(),
+            address: nodes.last().and_then(|id| status.node(*id)).map_or("", |node| &node.address),
+            path: finding.file().map(|fault| fault.file.as_str()),
+            protocol: &status.protocol,
+            quota_bytes: median_quota(status),
+            shape: Shape { nodes: status.nodes.len(), first_address },
+            longest_log: status.reports().max_by_key(|report| report.replica.last).map(|report| report.id),
+            best_memory: best_memory(status),
+        };
+        Self::new(finding, remedy, site, &particulars)
+    }
+}
+
+/// The remedy that ends an injected fault which can explain the finding.
+fn undo(finding: &Finding, roster: &Roster) -> Option<Remedy> {
+    use FindingKind as Kind;
+    let kind = finding.kind();
+    let Some(node) = roster.nodes.iter().find(|node| finding.nodes().contains(&node.id)) else {
+        return (kind == Kind::NoQuorum && !roster.healing().is_empty()).then_some(Remedy::HealAll);
+    };
+    let has_disk_fault = node.disk != DiskFault::Ok;
+    let is_of_links = matches!(
+        kind,
+        Kind::NodeIsolated
+            | Kind::Partition
+            | Kind::LinkCut
+            | Kind::OneWayCut
+            | Kind::LossyLink
+            | Kind::SlowLink
+            | Kind::NodeUnwell
+    );
+    Some(match kind {
+        Kind::SlowDisk | Kind::StalledDisk | Kind::FullDisk | Kind::NodeUnwell if has_disk_fault => {
+            Remedy::HealDisk
+        }
+        Kind::NodeDown if has_disk_fault => Remedy::HealAll,
+        Kind::Storage if node.disk == DiskFault::Fail => Remedy::HealAll,
+        Kind::NodeFrozen if node.state == NodeState::Paused => Remedy::Resume,
+        Kind::Byzantine if node.attack.is_some() => Remedy::EndAttack,
+        _ if is_of_links && !roster.partition.is_healed() => Remedy::HealPartition,
+        _ if is_of_links && !roster.links.is_empty() => Remedy::HealLinks,
+        _ => return None,
+    })
+}
+
+/// The remedy for a finding that no injected fault explains.
+fn repair(finding: &Finding, status: &ClusterStatus) -> Remedy {
+    if finding.is_fault_of_data() && !status.has_quorum_of_files() {
+        return rescue(status);
+    }
+    match finding {
+        Finding::TooFewReports { cause, .. } => for_access(cause.tls.as_ref(), status),
+        Finding::NoLeader { .. } | Finding::TooFewWriters { .. } => {
+            let is_empty = |node: &ObservedNode| node.replica().is_some_and(|it| it.abstains && it.last == 0);
+            if status.nodes.iter().all(is_empty) { Remedy::Initialize } else { Remedy::RegainQuorum }
+        }
+        Finding::Absent { absence, .. } => for_absence(absence, status),
+        Finding::Reported { problem, file, .. } => for_problem(problem.kind, file.as_ref(), status),
+        Finding::UnusableFile { file, .. } => for_data_file(file),
+        Finding::UnusableMarker { file, .. } => for_marker(file),
+        Finding::ForeignData { .. } => Remedy::UseOwnConfiguration,
+        Finding::Byzantine { .. } => Remedy::Replace,
+        Finding::Suspected { .. } => Remedy::LookForEvidence,
+        Finding::Isolated { refusal: Some(DialError::Tls(problem)), .. }
+        | Finding::Untrusted { problem, .. } => for_tls(problem),
+        Finding::Isolated { refusal: Some(_), .. } => Remedy::ResolveRefusal,
+        Finding::Isolated { refusal: None, .. } | Finding::Partition { .. } => Remedy::CheckFirewalls,
+        Finding::FaultyLinks { first, .. } => match first.symptom {
+            LinkSymptom::Cut | LinkSymptom::OneWayCut => Remedy::CheckFirewalls,
+            LinkSymptom::Lossy(_) => Remedy::TracePath,
+            LinkSymptom::Slow(_) => Remedy::AllowForDistance,
+        },
+        Finding::ClientPortClosed { .. } => Remedy::OpenClientPort,
+        Finding::Unwell { node, .. } if status.node(*node).is_some_and(ObservedNode::needs_key) => {
+            Remedy::Recover
+        }
+        Finding::Unwell { .. } => Remedy::ReadLog,
+        Finding::MissedRevocation { .. } => renewal(status),
+        Finding::OwnCertificateDue { .. } => Remedy::RenewOwnCertificate,
+        Finding::QuotaNear { .. } => Remedy::RaiseQuota,
+        Finding::LowSpace { .. } | Finding::NoRoomForCopy { .. } => Remedy::FreeSpace,
+        Finding::ClockSkew { .. } => Remedy::SynchronizeClock,
+        Finding::SettingsDiffer { .. } => Remedy::CorrectSetting,
+        Finding::NoCompaction => Remedy::EnableCompaction,
+        Finding::AuthOff => Remedy::EnableAuth,
+    }
+}
+
+fn for_absence(absence: &Absence, status: &ClusterStatus) -> Remedy {
+    match absence {
+        Absence::Exited { .. } | Absence::PortClosed { .. } => Remedy::Start,
+        Absence::Paused | Absence::Frozen => Remedy::Restart,
+        Absence::OnlyHeartbeatsArrive { .. } | Absence::OnlyPacketsArrive | Absence::HostSilent { .. } => {
+            Remedy::CheckFirewalls
+        }
+        Absence::Untrusted { problem, .. } => for_tls(problem),
+        Absence::Denied(cause) => for_access(cause.tls.as_ref(), status),
+        Absence::OnlyPeersReach { .. } => for_access(None, status),
+    }
+}
+
+fn for_problem(problem: ProblemKind, file: Option<&StorageFault>, status: &ClusterStatus) -> Remedy {
+    match problem {
+        ProblemKind::PeerLost(_) => Remedy::CheckFirewalls,
+        ProblemKind::SlowLink(_) => Remedy::AllowForDistance,
+        ProblemKind::LossyLink(_) => Remedy::TracePath,
+        ProblemKind::ClockSkew(_) => Remedy::SynchronizeClock,
+        ProblemKind::SlowDisk => Remedy::UseFasterDisk,
+        ProblemKind::StalledDisk => Remedy::RepairDisk,
+        ProblemKind::FullDisk => Remedy::FreeSpace,
+        ProblemKind::Quarantined => file.map_or(Remedy::Recover, for_data_file),
+        ProblemKind::UnwritableMarker => Remedy::MakeMarkerWritable,
+        ProblemKind::QuotaReached if status.reports().any(is_short_of_space) => Remedy::FreeSpaceAndDisarm,
+        ProblemKind::QuotaReached if status.reports().any(NodeStatus::is_near_quota) => {
+            Remedy::RaiseQuotaAndDisarm
+        }
+        ProblemKind::QuotaReached => Remedy::Disarm,
+        ProblemKind::DataDiffers => Remedy::CompareData,
+        ProblemKind::Corrupt => Remedy::RecoverAndDisarm,
+        ProblemKind::CertificateDue | ProblemKind::UnusableFiles => renewal(status),
+        ProblemKind::OutdatedFile => Remedy::CorrectSetting,
+        ProblemKind::OutdatedAddress => Remedy::MoveMember,
+    }
+}
+
+/// The remedy if nodes that may be well do not tell the caller their status.
+fn for_access(tls: Option<&TlsProblem>, status: &ClusterStatus) -> Remedy {
+    match tls {
+        None | Some(TlsProblem::UnknownCa | TlsProblem::OwnRejected | TlsProblem::OwnRevoked)
+            if has_external_ca(status) =>
+        {
+            Remedy::CheckAccess
+        }
+        None | Some(TlsProblem::OwnRejected | TlsProblem::OwnRevoked) => Remedy::UseOperatorCertificate,
+        Some(TlsProblem::UnknownCa) => Remedy::UseClusterCa,
+        Some(problem) => for_tls(problem),
+    }
+}
+
+/// The remedy if TLS handshakes with a node fail.
+fn for_tls(problem: &TlsProblem) -> Remedy {
+    match problem {
+        TlsProblem::Expired
+        | TlsProblem::CaExpired
+        | TlsProblem::OwnExpired
+        | TlsProblem::InvalidCertificate { .. } => Remedy::RenewExpiredCertificates,
+        TlsProblem::UnknownCa
+        | TlsProblem::Revoked
+        | TlsProblem::UnauthorizedIssuer
+        | TlsProblem::OwnRejected
+        | TlsProblem::OwnRevoked => Remedy::ReissueCertificates,
+        TlsProblem::OtherSubject { .. }
+        | TlsProblem::WrongName
+        | TlsProblem::Plaintext
+        | TlsProblem::Protocol { .. }
+        | TlsProblem::Unknown => Remedy::CheckAddresses,
+    }
+}
+
+/// The remedy for a file in a data directory, if a quorum of the nodes has sound files.
+pub(super) fn for_data_file(fault: &StorageFault) -> Remedy {
+    match fault.kind {
+        StorageFaultKind::Missing | StorageFaultKind::Damaged => Remedy::Recover,
+        StorageFaultKind::Foreign => Remedy::ReturnFiles,
+        StorageFaultKind::OtherFormat => Remedy::UseMatchingVersion,
+        StorageFaultKind::Io => Remedy::RestoreFileAccess,
+    }
+}
+
+/// The remedy for a rollback marker that keeps its node from starting.
+pub(super) fn for_marker(fault: &StorageFault) -> Remedy {
+    match fault.kind {
+        StorageFaultKind::Missing => Remedy::Restart,
+        StorageFaultKind::Damaged | StorageFaultKind::OtherFormat => Remedy::RemoveMarker,
+        StorageFaultKind::Foreign => Remedy::ReturnMarker,
+        StorageFaultKind::Io => Remedy::RestoreFileAccess,
+    }
+}
+
+/// The remedy if too few nodes have sound files: keep the best data that is left.
+fn rescue(status: &ClusterStatus) -> Remedy {
+    let mut faults = status.findings.iter().filter_map(Finding::file);
+    match best_memory(status) {
+        None => Remedy::RescueDisks,
+        Some(_) if faults.all(|fault| fault.kind == StorageFaultKind::Io) => Remedy::SaveMemoryAndRepairDisks,
+        Some(_) => Remedy::RescueMemory,
+    }
+}
+
+/// The remedy that gives a running node new certificates and revocations.
+fn renewal(status: &ClusterStatus) -> Remedy {
+    if has_external_ca(status) { Remedy::ReplacePkiFiles } else { Remedy::RenewCertificates }
+}
+
+fn has_external_ca(status: &ClusterStatus) -> bool {
+    status.reports().any(|report| report.settings.contains_key("pki.members.ca"))
+}
+
+/// The node to save a backup from, if a quarantined node may have more in its memory than is left on any disk.
+fn best_memory(status: &ClusterStatus) -> Option<NodeId> {
+    status.reports().find(|report| report.quarantine.is_some())?;
+    let mut reports: Vec<_> = status.reports().collect();
+    reports.sort_by_key(|report| Reverse(report.replica.applied));
+    // Under BFT, f + 1 replicas have executed each acknowledged write, and f may exaggerate.
+    reports.get(status.adversaries()).or(reports.first()).map(|report| report.id)
+}
+
+/// The median of the nodes' quotas, because a few replicas may lie. A store that exceeds its quota counts with its
+/// size.
+fn median_quota(status: &ClusterStatus) -> u64 {
+    let mut quotas: Vec<u64> = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).collect();
+    quotas.sort_unstable();
+    quotas.get(quotas.len() / 2).copied().unwrap_or_default()
+}
+
+/// Whether a node's disk may be the reason for the alarm `NOSPACE`.
+fn is_short_of_space(report: &NodeStatus) -> bool {
+    let space = report.measurements.disk.free_bytes.map(|available| DiskSpace { available, total: u64::MAX });
+    space.is_some_and(|space| space.is_tight(report.store_bytes))
+}

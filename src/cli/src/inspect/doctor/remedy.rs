@@ -1,0 +1,351 @@
+//! [`Remedy`]: the ways out of findings, and the advice and the commands of each.
+
+use consensusctl_core::{NodeId, SuggestedCommand};
+
+use super::fix::Fix;
+use super::site::{Shape, Site};
+
+/// A way out of a finding. Every command that `doctor` suggests belongs to a remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::EnumIter))]
+pub(super) enum Remedy {
+    // Injected faults.
+    HealAll,
+    HealDisk,
+    HealPartition,
+    HealLinks,
+    Resume,
+    EndAttack,
+
+    // The caller's access.
+    CheckAccess,
+    UseOperatorCertificate,
+    UseClusterCa,
+    OpenClientPort,
+
+    // Certificates.
+    RenewCertificates,
+    RenewOwnCertificate,
+    RenewExpiredCertificates,
+    ReissueCertificates,
+    ReplacePkiFiles,
+
+    // A lost quorum.
+    Initialize,
+    RegainQuorum,
+    SaveMemoryAndRepairDisks,
+    RescueMemory,
+    RescueDisks,
+
+    // The store.
+    CompareData,
+    FreeSpaceAndDisarm,
+    Disarm,
+    RaiseQuota,
+    RaiseQuotaAndDisarm,
+    EnableCompaction,
+    EnableAuth,
+
+    // Nodes.
+    Start,
+    Restart,
+    Recover,
+    RecoverIfQuorum,
+    RecoverAndDisarm,
+    Replace,
+    LookForEvidence,
+    ReadLog,
+    SynchronizeClock,
+    MoveMember,
+    CorrectSetting,
+
+    // Files and disks.
+    ReturnFiles,
+    UseOwnConfiguration,
+    UseMatchingVersion,
+    RestoreFileAccess,
+    RemoveMarker,
+    ReturnMarker,
+    MakeMarkerWritable,
+    FreeSpace,
+    RepairDisk,
+    UseFasterDisk,
+
+    // Links.
+    CheckAddresses,
+    ResolveRefusal,
+    CheckFirewalls,
+    TracePath,
+    AllowForDistance,
+}
+
+/// The facts about a finding and its cluster that a fix may mention.
+#[derive(Debug, Default)]
+pub(super) struct Particulars<'a> {
+    /// The first node of the finding.
+    pub(super) node: Option<NodeId>,
+    /// The address of the last node of the finding, which is the receiving end of a link.
+    pub(super) address: &'a str,
+    /// The file or directory that the finding is about.
+    pub(super) path: Option<&'a str>,
+    /// The name of the cluster's protocol.
+    pub(super) protocol: &'a str,
+    /// The current quota of the store.
+    pub(super) quota_bytes: u64,
+    pub(super) shape: Shape<'a>,
+    /// The node with the longest log, among the nodes that answer.
+    pub(super) longest_log: Option<NodeId>,
+    /// The node whose memory should be saved.
+    pub(super) best_memory: Option<NodeId>,
+}
+
+impl Remedy {
+    /// Spells the remedy out for a cluster at `site`.
+    #[expect(clippy::too_many_lines, reason = "one arm for each remedy")]
+    pub(super) fn fix(self, site: &Site, particulars: &Particulars<'_>) -> Fix {
+        let Particulars { address, path, protocol, quota_bytes, shape, longest_log, .. } = particulars;
+        let id = &id_or_placeholder(particulars.node);
+        let best_memory = &id_or_placeholder(particulars.best_memory);
+        let raise_timeouts = format!("raise the timeouts in [{protocol}] to ten times as long");
+        let status_as_operator = site.command("status").option("--cert", "keys/operator.pem");
+        let disarm = site.command("kv alarm disarm").option("--node", 0);
+        match self {
+            Self::HealAll => site.command("heal").into(),
+            Self::HealDisk => site.command(&format!("disk {id} --heal")).into(),
+            Self::HealPartition => site.command("partition heal").into(),
+            Self::HealLinks => site.command("link heal").into(),
+            Self::Resume => site.command("resume").arg(id).into(),
+            Self::EndAttack => site.command("byzantine clear").arg(id).into(),
+
+            Self::CheckAccess => {
+                Fix::advise("check the network from here to the nodes, and use the operator's certificate")
+                    .then(site.command("status"))
+            }
+            Self::UseOperatorCertificate => {
+                Fix::advise("check the network from here to the nodes, and use the operator's certificate")
+                    .then(status_as_operator)
+            }
+            Self::UseClusterCa => {
+                Fix::advise("check the addresses, and use the CA certificate of this cluster")
+                    .then(status_as_operator.option("--cacert", "keys/authority.crt"))
+            }
+            Self::OpenClientPort => Fix::advise(
+                "unless this host is not meant to reach it, check the firewalls, and `client_listen` \
+                 in",
+            )
+            .then(site.command("config show")),
+
+            Self::RenewCertificates => site.command("keys renew").into(),
+            Self::RenewOwnCertificate => Fix::advise("get a new one from your CA; with the cluster's own")
+                .then(site.command("keys renew")),
+            Self::RenewExpiredCertificates => Fix::advise(
+                "check the clocks; or issue new certificates, and copy them to the hosts. With the \
+                 cluster's own CA",
+            )
+            .then(site.command("keys renew")),
+            Self::ReissueCertificates => {
+                Fix::advise("issue new certificates, and copy them to the hosts. With the cluster's own CA")
+                    .then(site.command("keys renew"))
+            }
+            Self::ReplacePkiFiles => Fix::advise(format!(
+                "replace the files in [pki] on the host of node {id}, which reads them by itself"
+            )),
+
+            Self::Initialize => Fix::advise(
+                "no node has data: stop them and empty their directories; then restore a backup, or \
+                 for a new cluster, run on each host",
+            )
+            .then(SuggestedCommand::new("node init")),
+            Self::RegainQuorum => {
+                let best = longest_log
+                    .map(|id| format!(" (of those that answer, node {id} has the most data)"))
+                    .unwrap_or_default();
+                Fix::advise(format!(
+                    "fix the other findings; if too many disks are lost for good, and not just out of \
+                 reach{best}"
+                ))
+                .then(site.salvage())
+            }
+            Self::SaveMemoryAndRepairDisks => {
+                Fix::advise("repair the disks and restart the nodes, but first save the data in memory")
+                    .then(site.save_memory(best_memory))
+            }
+            Self::RescueMemory => site.rescue_memory(best_memory, shape),
+            Self::RescueDisks => site.rescue_disks(shape),
+
+            Self::CompareData => Fix::advise(
+                "compare the nodes' data, run `member recover` for those that are wrong, and then",
+            )
+            .then(site.command("kv alarm disarm")),
+            Self::FreeSpaceAndDisarm => Fix::advise(
+                "the disks are nearly full, so free space on them, or delete keys and run `kv \
+                 compact`; then",
+            )
+            .then(disarm),
+            Self::Disarm => Fix::advise("unless writes are as large as the room that is left").then(disarm),
+            Self::RaiseQuota => Fix::advise("delete keys and compact, or if the nodes have the memory").then(
+                site.command("config set quota_bytes").arg(format!("{}MiB", (quota_bytes >> 20).max(1) * 2)),
+            ),
+            Self::RaiseQuotaAndDisarm => Self::RaiseQuota.fix(site, particulars).then(disarm),
+            Self::EnableCompaction => Fix::advise("unless a client compacts, as Kubernetes does")
+                .then(site.command("config set keep_minutes 5")),
+            Self::EnableAuth => Fix::from(site.command("user add root")).then(site.command("auth enable")),
+
+            Self::Start => site.start(id),
+            Self::Restart => site.restart(id),
+            Self::Recover => site.recover(id),
+            Self::RecoverIfQuorum => Fix::advise(
+                "if the other nodes are too few for a quorum, use `cluster recover`; otherwise, while \
+                 they run",
+            )
+            .then(site.recover(id)),
+            Self::RecoverAndDisarm => site.recover(id).then(disarm.option("--node", id)),
+            Self::Replace => {
+                Fix::advise("check the proof with `evidence list`, and then").then(site.replace(id))
+            }
+            Self::LookForEvidence => Fix::advise(
+                "a slow node can look the same; if it persists, replace the node. Look for proof with",
+            )
+            .then(site.command("evidence list")),
+            Self::ReadLog => {
+                Fix::advise("if it does not catch up by itself, read its log").then(site.log(id))
+            }
+            Self::SynchronizeClock => Fix::advise(format!("on the host of node {id}"))
+                .then(SuggestedCommand::external("timedatectl set-ntp true")),
+            Self::MoveMember => Fix::advise("correct the file, or if the node has moved")
+                .then(site.command("member move").arg(id).arg(address)),
+            Self::CorrectSetting => Fix::advise(format!(
+                "correct the setting in the file of node {id}, or remove it if the cluster has it; \
+                 then"
+            ))
+            .then(site.restart(id)),
+
+            Self::ReturnFiles => {
+                Fix::advise("give the other owner its files back, and then").then(site.recover(id))
+            }
+            Self::UseOwnConfiguration => {
+                Fix::advise("use the configuration of that cluster, or move the directory aside")
+            }
+            Self::UseMatchingVersion => Fix::advise(format!(
+                "run node {id} with the release that has written its files; compare the formats with"
+            ))
+            .then(SuggestedCommand::new("version")),
+            Self::RestoreFileAccess => {
+                Fix::advise("repair the disk or the file's permissions, and then").then(site.restart(id))
+            }
+            Self::RemoveMarker => {
+                Fix::advise("if the data directory may be an older copy, use `member recover`; otherwise")
+                    .then(SuggestedCommand::external("rm").args(path))
+                    .then(site.restart(id))
+            }
+            Self::ReturnMarker => {
+                Fix::advise("move the other node's rollback marker away, and then").then(site.restart(id))
+            }
+            Self::MakeMarkerWritable => Fix::advise(format!(
+                "let node {id} write a file of its own there, which it then does by itself; check \
+                 with"
+            ))
+            .then(site.command("doctor")),
+            Self::FreeSpace => Fix::advise(format!(
+                "free some space on the host of node {id}; a running node then continues by itself. \
+                 See"
+            ))
+            .then(SuggestedCommand::external("df -h").args(path))
+            .then(SuggestedCommand::external("df -i").args(path)),
+            Self::RepairDisk => {
+                Fix::advise(format!("repair or replace the disk on the host of node {id}; see"))
+                    .then(SuggestedCommand::external("dmesg --level=err,warn"))
+            }
+            Self::UseFasterDisk => Fix::advise(format!(
+                "give node {id} a faster disk of its own, or {raise_timeouts}; see what else uses it"
+            ))
+            .then(SuggestedCommand::external("iostat -x 1")),
+
+            Self::CheckAddresses => Fix::advise(
+                "check that each member has the right address, and a certificate for that address",
+            )
+            .then(site.command("member list")),
+            Self::ResolveRefusal => {
+                Fix::advise("the nodes refuse each other's links; correct what they object to in")
+                    .then(site.command("status"))
+            }
+            Self::CheckFirewalls => {
+                Fix::advise("check the firewalls, routes and any refused links in `status`; then")
+                    .then(trace_path(address))
+            }
+            Self::TracePath => trace_path(address),
+            Self::AllowForDistance => {
+                Fix::advise(format!("if the distance explains it, {raise_timeouts}; otherwise"))
+                    .then(trace_path(address))
+            }
+        }
+    }
+}
+
+fn id_or_placeholder(node: Option<NodeId>) -> String {
+    node.map_or_else(|| "ID".to_owned(), |id| id.to_string())
+}
+
+fn trace_path(address: &str) -> Fix {
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
+    let mtr =
+        SuggestedCommand::external("mtr --tcp").option("--port", port).arg(host.trim_matches(['[', ']']));
+    Fix::advise("trace the path from the other end").then(mtr)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+    use consensusctl_cluster::StateDir;
+    use strum::IntoEnumIterator as _;
+
+    use super::*;
+    use crate::Cli;
+
+    /// Each kind of site, with and without options for the connection.
+    fn sites() -> Vec<Site> {
+        let dir = StateDir::new(Some("/srv/my clusters".into())).unwrap().cluster("lab").unwrap();
+        let mut sites = vec![Site::Supervised(dir.clone()), Site::Down(dir), Site::Hosts(Vec::new())];
+        for (name, value) in [("--config", "it's here.toml"), ("--endpoints", "a:1,[::1]:2")] {
+            let mut options = vec![(name, value.to_owned())];
+            sites.push(Site::Hosts(options.clone()));
+            options.extend([("--cacert", "ca.crt".to_owned()), ("--cert", "-own.pem".to_owned())]);
+            sites.push(Site::Hosts(options));
+        }
+        sites
+    }
+
+    #[track_caller]
+    fn assert_accepted(command: &SuggestedCommand) {
+        let words: Vec<_> =
+            command.words().iter().map(|word| word.replace("HOST:PORT", "host:5001")).collect();
+        if words[0] != "consensusctl" {
+            return;
+        }
+        let cli = Cli::try_parse_from(&words).unwrap_or_else(|error| panic!("{command}: {error}"));
+        let (refused, reason) = cli.command.unused_options();
+        assert!(!words.iter().any(|word| refused.contains(&word.as_str())), "{command}: {reason}");
+    }
+
+    #[test]
+    fn the_command_line_accepts_the_commands_of_every_remedy() {
+        consensusctl_protocols::register();
+        let particulars = Particulars {
+            node: Some(NodeId(2)),
+            address: "[::1]:5002",
+            path: Some("/srv/my data"),
+            protocol: "raft",
+            quota_bytes: 1 << 30,
+            shape: Shape { nodes: 3, first_address: "[::1]:5001" },
+            longest_log: Some(NodeId(1)),
+            best_memory: Some(NodeId(3)),
+        };
+        for site in sites() {
+            for remedy in Remedy::iter() {
+                for command in remedy.fix(&site, &particulars).commands {
+                    assert_accepted(&command);
+                }
+            }
+        }
+    }
+}

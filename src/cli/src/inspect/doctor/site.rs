@@ -1,0 +1,153 @@
+//! [`Site`]: the steps of a fix that depend on who runs the nodes.
+
+use consensusctl_cluster::{Cluster, ClusterDir};
+use consensusctl_core::{CommandOption, SuggestedCommand};
+
+use super::fix::Fix;
+
+/// The file in which a fix saves the memory of a node.
+const BACKUP: &str = "rescued.backup";
+
+/// Who runs the nodes of a cluster. The methods take the id of a node as text, because the id may be a placeholder.
+#[derive(Debug)]
+pub(super) enum Site {
+    /// A supervisor on this machine runs the nodes.
+    Supervised(ClusterDir),
+    /// The cluster was started by `cluster up`, and is down now.
+    Down(ClusterDir),
+    /// Each node is a service on its own host. The options select the cluster.
+    Hosts(Vec<CommandOption>),
+}
+
+impl Site {
+    /// The site of a running cluster.
+    pub(super) fn of(cluster: &Cluster) -> Self {
+        match cluster {
+            Cluster::Supervised(supervised) => Self::Supervised(supervised.dir().clone()),
+            Cluster::Unsupervised(_) => Self::Hosts(cluster.options()),
+        }
+    }
+
+    /// The cluster's directory, if the files of all nodes are on this machine.
+    pub(super) fn dir(&self) -> Option<&ClusterDir> {
+        match self {
+            Self::Supervised(dir) | Self::Down(dir) => Some(dir),
+            Self::Hosts(_) => None,
+        }
+    }
+
+    /// A command of this program for the cluster.
+    pub(super) fn command(&self, subcommand: &str) -> SuggestedCommand {
+        match self {
+            Self::Supervised(dir) | Self::Down(dir) => dir.command(subcommand),
+            Self::Hosts(options) => SuggestedCommand::new(subcommand).inherit(options.clone()),
+        }
+    }
+
+    /// How to restart a node.
+    pub(super) fn restart(&self, id: &str) -> Fix {
+        match self {
+            Self::Supervised(dir) => dir.command("cluster restart").arg(id).into(),
+            Self::Down(dir) => dir.command("cluster up").into(),
+            Self::Hosts(_) => Fix::advise(format!("on the host of node {id}"))
+                .then(SuggestedCommand::external("systemctl restart").arg(service(id))),
+        }
+    }
+
+    /// How to start a node that is down. `doctor` has examined the node's files only if the files are on this machine.
+    pub(super) fn start(&self, id: &str) -> Fix {
+        match self.dir() {
+            Some(_) => self.restart(id),
+            None => {
+                Fix::advise("if it fails to start, `doctor --data-dir DIR` examines its files; to start it")
+                    .then(self.restart(id))
+            }
+        }
+    }
+
+    /// How to bring a node back without its data.
+    pub(super) fn recover(&self, id: &str) -> Fix {
+        let recover = self.command("member recover").arg(id);
+        match self {
+            // `cluster up` starts the other nodes, and fails because of this node.
+            Self::Down(dir) => Fix::ignoring_failures().then(dir.command("cluster up")).then(recover),
+            Self::Supervised(_) | Self::Hosts(_) => recover.into(),
+        }
+    }
+
+    /// The command that replaces a node by a new node.
+    pub(super) fn replace(&self, id: &str) -> SuggestedCommand {
+        let replace = self.command("member replace").arg(id);
+        if self.dir().is_some() { replace } else { replace.arg("HOST:PORT") }
+    }
+
+    /// The command that shows the log of a node.
+    pub(super) fn log(&self, id: &str) -> SuggestedCommand {
+        match self.dir() {
+            Some(dir) => dir.command("logs").arg(id),
+            None => SuggestedCommand::external("journalctl").option("-u", service(id)),
+        }
+    }
+
+    /// The command that collects the data that is left on the disks.
+    pub(super) fn salvage(&self) -> SuggestedCommand {
+        let recover = self.command("cluster recover");
+        if self.dir().is_some() { recover } else { recover.option("--data-dir", "DIR") }
+    }
+
+    /// The command that saves the memory of a node as a backup.
+    pub(super) fn save_memory(&self, id: &str) -> SuggestedCommand {
+        self.command("backup save").arg(BACKUP).option("--from", id)
+    }
+
+    /// How to start a new cluster with the data on the disks. On this machine, the new cluster has this `shape`.
+    pub(super) fn rescue_disks(&self, shape: &Shape<'_>) -> Fix {
+        let fix = Fix::advise("restore a backup, or use what is left");
+        match self {
+            Self::Supervised(dir) => {
+                fix.then(dir.command("cluster down --yes")).then(shape.add_to(self.salvage()))
+            }
+            Self::Down(_) => fix.then(shape.add_to(self.salvage())),
+            Self::Hosts(_) => restore_on_hosts(self.salvage()),
+        }
+    }
+
+    /// How to start a new cluster with the memory of a node. On this machine, the new cluster has this `shape`.
+    pub(super) fn rescue_memory(&self, id: &str, shape: &Shape<'_>) -> Fix {
+        let save = self.save_memory(id);
+        let Some(dir) = self.dir() else { return restore_on_hosts(save) };
+        let name = format!("{}-recovered", dir.name());
+        let restore = dir.state_dir().command("backup restore").arg(BACKUP).option("--name", name);
+        Fix::advise("start a new cluster with the data in memory")
+            .then(save)
+            .then(dir.command("cluster down --yes"))
+            .then(shape.add_to(restore))
+    }
+}
+
+/// The size and the place of a cluster on this machine, which a rescued cluster takes over.
+#[derive(Debug, Default)]
+pub(super) struct Shape<'a> {
+    pub(super) nodes: usize,
+    /// The address of the first node, as `host:port`.
+    pub(super) first_address: &'a str,
+}
+
+impl Shape<'_> {
+    fn add_to(&self, command: SuggestedCommand) -> SuggestedCommand {
+        let (_, port) = self.first_address.rsplit_once(':').unwrap_or_default();
+        command.option("--nodes", self.nodes).option("--port", port)
+    }
+}
+
+/// The name of the systemd unit that runs a node.
+fn service(id: &str) -> String {
+    format!("consensusctl@{id}")
+}
+
+fn restore_on_hosts(save: SuggestedCommand) -> Fix {
+    Fix::advise(
+        "start a new cluster from a backup, as in docs/how-to/backup.md; before you stop any node, save one",
+    )
+    .then(save)
+}

@@ -1,0 +1,33 @@
+//! [`NoAnswer`]: why a node has not told its status.
+
+use consensusctl_telemetry::TlsProblem;
+
+/// Why a node that was asked has not told its status.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct NoAnswer {
+    pub(super) silence: Silence,
+    /// Why the TLS handshake with the node has failed, if the handshake is the cause.
+    pub tls: Option<TlsProblem>,
+    pub(super) message: String,
+}
+
+impl NoAnswer {
+    /// Something has answered at the node's address, but not with the node's status.
+    pub fn denied(message: String) -> Self {
+        Self { silence: Silence::Denied, tls: None, message }
+    }
+}
+
+/// How a node has failed to answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Silence {
+    /// The node's host refuses connections to the port.
+    Closed,
+    /// The node's host does not respond.
+    Unreachable,
+    /// The node's host accepts connections, but nothing answers on them.
+    Frozen,
+    /// Something answers, but not with the status, for example because the asker has no certificate.
+    Denied,
+}

@@ -1,0 +1,172 @@
+//! Derives the [`Finding`]s about nodes, the store and the settings. `network` derives the findings about links.
+//!
+//! Findings follow from what the nodes [measure](NodeStatus::problems), so a real fault looks like an injected one. Under BFT,
+//! one node's word counts only against itself and its own links; all else takes f + 1.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::{NodeId, Suspicion};
+use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, TlsProblem};
+
+use super::finding::{Absence, Finding, FindingKind};
+use super::no_answer::Silence;
+use super::types::{ClusterStatus, ObservedNode};
+use crate::NodeState;
+
+/// The findings about nodes, the store and the settings.
+pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
+    let silent = status.nodes.iter().filter(|node| !node.reachable && node.is_member());
+    let mut findings: Vec<_> =
+        silent.map(|node| Finding::Absent { node: node.id, absence: absence_of(node, status) }).collect();
+    let mut shared: BTreeMap<FindingKind, Vec<Finding>> = BTreeMap::new();
+    for report in status.reports() {
+        // A node that is behind, or has not replayed its log yet, may have an alarm that is over.
+        let is_current = status.node(report.id).is_some_and(|node| node.behind == Some(0))
+            && (status.leader.is_some() || report.replica.applied >= report.replica.last);
+        for finding in of_report(report) {
+            if !finding.nodes().is_empty() {
+                findings.push(finding);
+            } else if is_current {
+                shared.entry(finding.kind()).or_default().push(finding);
+            }
+        }
+    }
+    findings.extend(shared.into_values().filter_map(|all| all.into_iter().nth(status.adversaries())));
+    findings.extend(
+        status.nodes.iter().filter(|node| node.is_member()).filter_map(|node| of_accused(node, status)),
+    );
+    findings.extend(missed_revocations(status));
+    findings.extend(differing_settings(status));
+    findings
+}
+
+/// Why a node has not told its status.
+fn absence_of(node: &ObservedNode, status: &ClusterStatus) -> Absence {
+    let address = node.address.clone();
+    let is_heard = status.is_heard(node.id);
+    let is_deaf = status.links_show(node.id, |link| link.is_heard() && link.is_deaf);
+    let mut links = status.reports().flat_map(|report| &report.measurements.links);
+    let packets_arrive = links.any(|link| link.peer == node.id && link.packets_arrive);
+    match node.state {
+        NodeState::Stopped | NodeState::Failed => {
+            return Absence::Exited { reason: node.why.first().cloned().unwrap_or_default() };
+        }
+        NodeState::Paused => return Absence::Paused,
+        _ => {}
+    }
+    if let Some(denial) = node.no_answer.as_ref().filter(|it| it.silence == Silence::Denied) {
+        // If the peers accept the node, the caller's own files are more likely to be wrong. But links that are open
+        // outlast the end of a certificate.
+        let is_fault_of_node = |problem: &TlsProblem| {
+            matches!(problem, TlsProblem::Expired | TlsProblem::CaExpired)
+                || problem.is_about_certificate() && !is_heard
+        };
+        return match denial.tls.clone().filter(is_fault_of_node) {
+            Some(problem) => Absence::Untrusted { address, problem },
+            None => Absence::Denied(denial.clone()),
+        };
+    }
+    match node.silence() {
+        Some(Silence::Closed | Silence::Unreachable) if is_deaf => Absence::OnlyHeartbeatsArrive { address },
+        Some(Silence::Closed) if !status.is_only_unobserved(node) => Absence::PortClosed { address },
+        _ if is_heard => Absence::OnlyPeersReach { address },
+        Some(Silence::Frozen) => Absence::Frozen,
+        _ if packets_arrive => Absence::OnlyPacketsArrive,
+        _ => Absence::HostSilent { address },
+    }
+}
+
+/// The finding for one of the problems in a node's report. `None` if the finding takes the views of both ends of a link.
+fn of_problem(problem: Problem, report: &NodeStatus) -> Option<Finding> {
+    let node = match problem.kind {
+        ProblemKind::PeerLost(_)
+        | ProblemKind::SlowLink(_)
+        | ProblemKind::LossyLink(_)
+        | ProblemKind::ClockSkew(_) => return None,
+        ProblemKind::QuotaReached | ProblemKind::DataDiffers => None,
+        _ => Some(report.id),
+    };
+    let file = match problem.kind {
+        ProblemKind::Quarantined => report.quarantine.clone(),
+        ProblemKind::UnwritableMarker => report.marker_fault.clone(),
+        _ => None,
+    };
+    Some(Finding::Reported { node, problem, file })
+}
+
+/// What a node says about itself, and about the whole cluster.
+fn of_report(report: &NodeStatus) -> Vec<Finding> {
+    let node = report.id;
+    let mut findings: Vec<_> =
+        report.problems().into_iter().filter_map(|problem| of_problem(problem, report)).collect();
+    if report.client_port_is_closed
+        && let Some(address) = report.advertised.client_address.clone()
+    {
+        findings.push(Finding::ClientPortClosed { node, address });
+    }
+    let used_bytes = report.store_bytes;
+    let disk = report.measurements.disk;
+    if report.is_near_quota() && report.alarms.is_empty() {
+        findings.push(Finding::QuotaNear { used_bytes, quota_bytes: report.quota_bytes });
+    }
+    if let Some(free_bytes) = disk.free_bytes.filter(|free| free / 2 < used_bytes && !disk.lacks_space) {
+        findings.push(Finding::LowSpace { node, free_bytes });
+    }
+    let is_limited = |name: &str| {
+        report.cluster_settings.get(name).map_or(report.settings.contains_key(name), |it| *it > 0)
+    };
+    if report.compacted < 0 && !is_limited("keep_revisions") && !is_limited("keep_minutes") {
+        findings.push(Finding::NoCompaction);
+    }
+    if !report.auth_enabled && report.replica.leader.is_some() {
+        findings.push(Finding::AuthOff);
+    }
+    findings
+}
+
+fn of_accused(node: &ObservedNode, status: &ClusterStatus) -> Option<Finding> {
+    let convicted = status.convicted.iter().find(|it| it.id == node.id);
+    // The links show silence better. A node with a fault of its own suspects everyone.
+    let suspicions = status.suspicions.iter().filter(|it| {
+        it.id == node.id
+            && it.by.len() > status.adversaries()
+            && (it.what != Suspicion::SILENT || status.is_heard(node.id) && node.quarantine().is_none())
+    });
+    let suspected = suspicions.max_by_key(|it| it.by.len()).map(ToString::to_string);
+    let accusation = convicted.map(ToString::to_string).or(suspected);
+    if !node.is_honest() || status.is_convicted(node.id) {
+        return Some(Finding::Byzantine { node: node.id, accusation });
+    }
+    Some(Finding::Suspected { node: node.id, accusation: accusation? })
+}
+
+fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {
+    let misses = |report: &&NodeStatus| {
+        let own: BTreeSet<_> = report.revoked.iter().collect();
+        let knows_more = |other: &&NodeStatus| {
+            other.revoked_in_lists > report.revoked_in_lists
+                || other.revoked.iter().any(|it| !own.contains(it))
+        };
+        status.reports().filter(knows_more).count() > status.adversaries()
+    };
+    let nodes: Vec<NodeId> = status.reports().filter(misses).map(|report| report.id).collect();
+    (!nodes.is_empty()).then_some(Finding::MissedRevocation { nodes })
+}
+
+/// The settings that should be the same in all files, and are not. Each finding names the nodes with the rarer values.
+fn differing_settings(status: &ClusterStatus) -> Vec<Finding> {
+    let is_local = |name: &str| {
+        ["log", "member.", "data_dir", "slow_", "record_"].iter().any(|it| name.starts_with(it))
+            || [".ca", ".cert", ".key", ".crl", ".crls", ".revoked"].iter().any(|it| name.ends_with(it))
+    };
+    let names = status.reports().flat_map(|report| {
+        report.settings.keys().filter(|name| !report.cluster_settings.contains_key(*name)).take(200)
+    });
+    let differs = |name: &String| {
+        let mut values: Vec<_> =
+            status.values_of(name).into_iter().map(|(value, ids)| (value.map(str::to_owned), ids)).collect();
+        values.sort_by_key(|(_, ids)| ids.len());
+        (values.len() > 1).then(|| Finding::SettingsDiffer { name: name.clone(), values })
+    };
+    names.filter(|name| !is_local(name)).collect::<BTreeSet<_>>().into_iter().filter_map(differs).collect()
+}
