@@ -10,7 +10,7 @@ const EXEMPT: [&str; 5] = ["raft", "pbft", "protocols", "tests", "tests.rs"];
 /// Texts that allow a line to name a protocol: examples in help texts and a method of etcd's API.
 const EXEMPT_LINES: [&str; 2] = ["  consensusctl ", "\"etcdserverpb."];
 
-fn sources(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn sources(dir: &Path) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     paths
         .filter(|path| !EXEMPT.iter().any(|name| path.ends_with(name)))

@@ -47,7 +47,7 @@ fn every_command_is_understood_by_the_command_line() {
         },
     ];
     for fault in faults {
-        let command = dir.command(fault);
+        let command = dir.command(&fault.to_string()).to_string();
         let parsed = Cli::try_parse_from(command.split_whitespace());
         assert!(parsed.is_ok(), "{command}: {}", parsed.unwrap_err());
     }

@@ -74,7 +74,7 @@ mod options;
 mod snapshot;
 mod tools;
 
-pub use defect::{Defect};
+pub use defect::Defect;
 pub use directory::peer_markers::{PeerMarkers, SignedMarker};
 pub use directory::rollback_marker::{IncarnationStart, Lineage, RollbackMarker};
 pub use directory::small_file::final_name;

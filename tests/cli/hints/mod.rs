@@ -1,6 +1,7 @@
 //! Commands in hints can be pasted into a shell: they are valid, and apply to the cluster that the message is about.
 
 mod scripts;
+mod sources;
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};

@@ -242,7 +242,7 @@ fn incomplete(status: &ClusterStatus, dir: &ClusterDir) -> Option<CliError> {
         1 => format!("its log is {}; once the problem is fixed", log.display()),
         _ => format!("their logs are in {}; once the problems are fixed", log.with_file_name("").display()),
     };
-    let restart = dir.command(format!("cluster restart {}", ids.join(",")));
+    let restart = dir.command("cluster restart").list(&ids);
     let message = format!("the cluster {} is up, but {}", status.name, why.join("; "));
     Some(CliError::new(Exit::Partial, message).hint(format!("{hint}, run: {restart}")))
 }

@@ -12,8 +12,8 @@ use consensusctl_cluster::config::{
 use consensusctl_cluster::{
     CA_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders, refuse_foreign_ca,
 };
-use consensusctl_core::NodeId;
-use consensusctl_core::text::{counted, shell_path};
+use consensusctl_core::text::counted;
+use consensusctl_core::{NodeId, SuggestedCommand};
 use consensusctl_node::wall_time;
 use consensusctl_server::registry;
 use serde_json::json;
@@ -114,7 +114,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &NewArgs) -> CliResult {
 fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     let path = &args.file;
     let shown = args.file.display();
-    let new = format!("consensusctl cluster new {}", shell_path(path));
+    let new = SuggestedCommand::new("cluster new").arg(path.display());
     if args.protocol.is_some()
         || !args.member.is_empty()
         || args.nodes.is_some()

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
 use consensusctl_cluster::{Access, Cluster, ClusterDir, SupervisedCluster, needs_supervisor, operator_file};
-use consensusctl_core::NodeId;
+use consensusctl_core::{CommandOption, NodeId};
 
 use super::candidates;
 use crate::{CliError, CliResult, Context};
@@ -153,10 +153,10 @@ impl SelectArgs {
     }
 
     /// The command-line arguments for `option` with `value`, and for the TLS options.
-    fn options(&self, option: &str, value: String) -> Vec<String> {
+    fn options(&self, option: &'static str, value: String) -> Vec<CommandOption> {
         let tls = ["--cacert", "--cert"].into_iter().zip([self.cacert.as_ref(), self.cert.as_ref()]);
-        let tls = tls.filter_map(|(name, file)| Some([name.to_owned(), file?.display().to_string()]));
-        [option.to_owned(), value].into_iter().chain(tls.flatten()).collect()
+        let tls = tls.filter_map(|(name, file)| Some((name, file?.display().to_string())));
+        [(option, value)].into_iter().chain(tls).collect()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use consensusctl_core::text::shell_path;
+use consensusctl_core::SuggestedCommand;
 use consensusctl_server::registry::Entry;
 
 use super::error::ParseError;
@@ -51,8 +51,8 @@ impl Draft {
             return Ok(self.config);
         }
         let hint = format!(
-            "add one with `consensusctl cluster new {}`, then copy the file to every host of the cluster",
-            shell_path(&self.file)
+            "add one with `{}`, then copy the file to every host of the cluster",
+            SuggestedCommand::new("cluster new").arg(self.file.display())
         );
         let message = "has no cluster_id, which distinguishes this cluster from others with the same members";
         Err(ConfigError { hint: Some(hint), ..ConfigError::new(&self.file, message.to_owned()) })

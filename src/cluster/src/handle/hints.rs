@@ -3,28 +3,29 @@
 //! Every hint that names a command of this program takes it from here. The command includes the cluster's name, because
 //! other clusters may be running by then, and the state directory if it is not the default.
 
-use std::fmt::Display;
-
-use consensusctl_core::text::shell_path;
+use consensusctl_core::{CommandOption, SuggestedCommand};
 
 use crate::{ClusterDir, StateDir};
 
 impl StateDir {
-    /// A command line of this program with these arguments, for clusters in this state directory.
-    pub fn command(&self, args: impl Display) -> String {
-        let mut line = format!("consensusctl {args}");
-        if Self::new(None).as_ref() != Ok(self) {
-            line.push_str(" --state-dir ");
-            line.push_str(&shell_path(self.path()));
-        }
-        line
+    /// A command of this program for the clusters in this state directory.
+    pub fn command(&self, subcommand: &str) -> SuggestedCommand {
+        SuggestedCommand::new(subcommand).inherit(self.option())
+    }
+
+    /// The option that selects this state directory; `None` for the default directory.
+    fn option(&self) -> Option<CommandOption> {
+        let is_default = Self::new(None).as_ref() == Ok(self);
+        (!is_default).then(|| ("--state-dir", self.path().display().to_string()))
     }
 }
 
 impl ClusterDir {
-    /// A command line of this program with these arguments, for this cluster.
-    pub fn command(&self, args: impl Display) -> String {
-        self.state_dir().command(format!("{args} --cluster {}", self.name()))
+    /// A command of this program for this cluster.
+    pub fn command(&self, subcommand: &str) -> SuggestedCommand {
+        SuggestedCommand::new(subcommand)
+            .inherit([("--cluster", self.name().to_owned())])
+            .inherit(self.state_dir().option())
     }
 }
 
@@ -37,13 +38,13 @@ mod tests {
         let state = StateDir::new(Some("/srv/my clusters".into())).unwrap();
         let dir = state.cluster("lab").unwrap();
         assert_eq!(
-            dir.command("cluster restart 3"),
+            dir.command("cluster restart 3").to_string(),
             "consensusctl cluster restart 3 --cluster lab --state-dir '/srv/my clusters'"
         );
         if let Ok(state) = StateDir::new(None) {
             let dir = state.cluster("lab").unwrap();
-            assert_eq!(dir.command("status"), "consensusctl status --cluster lab");
-            assert_eq!(state.command("cluster list"), "consensusctl cluster list");
+            assert_eq!(dir.command("status").to_string(), "consensusctl status --cluster lab");
+            assert_eq!(state.command("cluster list").to_string(), "consensusctl cluster list");
         }
     }
 }

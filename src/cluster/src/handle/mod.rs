@@ -15,13 +15,11 @@ mod unsupervised;
 pub(crate) mod up;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use consensusctl_client::{ControlClient, Error as ClientError};
-use consensusctl_core::NodeId;
-use consensusctl_core::text::shell_word;
+use consensusctl_core::{CommandOption, NodeId, SuggestedCommand};
 use consensusctl_telemetry::{ConfigurationReport, MemberReport, NodeStatus};
 
 use self::Deployment::{Supervised, Unsupervised};
@@ -71,7 +69,7 @@ impl Cluster {
 
     /// Names the command-line options that have selected a cluster without a supervisor.
     #[must_use]
-    pub fn selected_by(mut self, options: Vec<String>) -> Self {
+    pub fn selected_by(mut self, options: Vec<CommandOption>) -> Self {
         if let Unsupervised(cluster) = &mut self.0 {
             cluster.options = options;
         }
@@ -79,24 +77,22 @@ impl Cluster {
     }
 
     /// The command-line options that select the cluster, whatever the environment says.
-    pub fn options(&self) -> Vec<String> {
+    pub fn options(&self) -> Vec<CommandOption> {
         match &self.0 {
             Supervised(cluster) => {
                 let state = cluster.dir().state_dir().path().display().to_string();
-                ["--cluster", cluster.dir().name(), "--state-dir", &state].map(str::to_owned).into()
+                vec![("--cluster", cluster.dir().name().to_owned()), ("--state-dir", state)]
             }
             Unsupervised(cluster) => cluster.options.clone(),
         }
     }
 
-    /// A command line of this program with these arguments, for this cluster.
-    pub fn command(&self, args: impl Display) -> String {
-        if let Supervised(cluster) = &self.0 {
-            return cluster.dir().command(args);
+    /// A command of this program for this cluster.
+    pub fn command(&self, subcommand: &str) -> SuggestedCommand {
+        match &self.0 {
+            Supervised(cluster) => cluster.dir().command(subcommand),
+            Unsupervised(_) => SuggestedCommand::new(subcommand).inherit(self.options()),
         }
-        self.options()
-            .iter()
-            .fold(format!("consensusctl {args}"), |line, word| line + " " + &shell_word(word))
     }
 
     /// The cluster's id, which the data directories of its nodes also contain.
@@ -255,7 +251,7 @@ impl Cluster {
             // If there is still no leader, this has the reason.
             self.status(false).await?
         };
-        target::resolve(targets, &status, &|words| self.command(words))
+        target::resolve(targets, &status, &self.command("wait"))
     }
 
     /// Injects or removes a fault, and returns the resulting roster once that has taken effect.
@@ -360,8 +356,8 @@ impl Cluster {
     /// Tells the operator how to start a node whose log was repaired, and how to give the node a new key if it needs one.
     pub fn how_to_start_repaired(&self, id: NodeId, needs_key: bool) -> String {
         match &self.0 {
-            Supervised(_) if needs_key => self.command(format!("member recover {id}")),
-            Supervised(_) => self.command(format!("cluster restart {id}")),
+            Supervised(_) if needs_key => self.command("member recover").arg(id).to_string(),
+            Supervised(_) => self.command("cluster restart").arg(id).to_string(),
             Unsupervised(_) if needs_key => {
                 format!("start it as usual, and run `member recover {id}` where the operator's key is")
             }

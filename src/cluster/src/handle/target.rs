@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
+use consensusctl_core::{NodeId, SuggestedCommand};
 
 use crate::{ClusterStatus, Error, NodeState, Result, Target};
 
-/// The ids of the nodes that `targets` name, given the status of their cluster. `command` makes a command line for that
+/// The ids of the nodes that `targets` name, given the status of their cluster. `wait` is the command `wait` for that
 /// cluster.
 pub(crate) fn resolve(
     targets: &[Target],
     status: &ClusterStatus,
-    command: &dyn Fn(String) -> String,
+    wait: &SuggestedCommand,
 ) -> Result<BTreeSet<NodeId>> {
     let nodes: Vec<_> = status.nodes.iter().map(|node| (node.id, node.state == NodeState::Running)).collect();
     let words = status.entry().vocabulary;
@@ -25,15 +25,15 @@ pub(crate) fn resolve(
             Err(Error::usage(format!("there is no node {id}"))
                 .hint(format!("valid targets are {all}, `{leader}`, `{follower}` and `all`")))
         }
-        Err(_) if status.leader.is_none() => Err(no_leader(status, command)),
+        Err(_) if status.leader.is_none() => Err(no_leader(status, wait)),
         Err(_) => Err(Error::failed(format!("no {} is running", words.follower))),
     }
 }
 
-fn no_leader(status: &ClusterStatus, command: &dyn Fn(String) -> String) -> Error {
+fn no_leader(status: &ClusterStatus, wait: &SuggestedCommand) -> Error {
     let why = if status.why.is_empty() { String::new() } else { format!(": {}", status.why.join("; ")) };
     let word = status.entry().vocabulary.leader;
-    let wait = command(format!("wait --until {word}"));
+    let wait = wait.clone().option("--until", word);
     Error::failed(format!("the cluster {} has no {word}{why}", status.name))
         .hint(format!("name a node by its id, or wait for a {word} with: {wait}"))
 }
@@ -45,7 +45,7 @@ mod tests {
 
     fn ids(text: &str, status: &ClusterStatus) -> Result<Vec<NodeId>> {
         let targets = Target::parse_list(text).map_err(Error::usage)?;
-        resolve(&targets, status, &|words| words).map(|ids| ids.into_iter().collect())
+        resolve(&targets, status, &SuggestedCommand::new("wait")).map(|ids| ids.into_iter().collect())
     }
 
     fn status_of(nodes: Vec<Known>) -> ClusterStatus {

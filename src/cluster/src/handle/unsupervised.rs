@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use consensusctl_core::{Attack, NodeId};
+use consensusctl_core::{Attack, CommandOption, NodeId};
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus};
 use futures_util::future::join_all;
 
@@ -37,7 +37,7 @@ pub(super) struct UnsupervisedCluster {
     /// The cluster's configuration file, if the cluster was selected by a file.
     pub(super) file: Option<PathBuf>,
     /// The command-line options that select the cluster.
-    pub(super) options: Vec<String>,
+    pub(super) options: Vec<CommandOption>,
     pub(super) collector: StatusCollector,
     /// The newest members that the cluster's nodes have reported.
     members: ConfigurationReport,

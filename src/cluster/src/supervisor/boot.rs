@@ -159,7 +159,7 @@ impl Boot {
             options.check_fresh(dir)?;
         }
         let adversaries = options.adversaries(dir, &config, *fresh)?;
-        keys::check(&config, dir, *fresh, &options.fresh_command(dir))?;
+        keys::check(&config, dir, *fresh, &options.fresh_command(dir).to_string())?;
         Ok((config, adversaries))
     }
 }

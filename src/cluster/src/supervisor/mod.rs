@@ -390,7 +390,7 @@ impl Supervisor {
 
 /// Why a former member does not run.
 fn removed(dir: &ClusterDir, id: NodeId) -> String {
-    format!("removed from the cluster; delete its data with: {}", dir.command(format!("member remove {id}")))
+    format!("removed from the cluster; delete its data with: {}", dir.command("member remove").arg(id))
 }
 
 impl NodeSlot {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
-use consensusctl_core::text::joined;
 use futures_util::future::join_all;
 
 use super::node_handle::{self, Order, RunState};
@@ -131,7 +130,7 @@ impl Supervisor {
         if ids.is_empty() {
             return Ok(());
         }
-        let remedy = self.setup.dir.command(format!("{remedy} {}", joined(ids).replace(", ", ",")));
+        let remedy = self.setup.dir.command(remedy).list(ids);
         let they_are = if ids.len() == 1 { "it is" } else { "they are" };
         Err(Error::failed(format!("{} cannot be {done}: {they_are} {state}", node_list(ids)))
             .hint(format!("first run: {remedy}")))

@@ -7,7 +7,6 @@ use consensusctl_client::{Consistency, Options};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Cluster, Connector, Error, Fault, HeldEvidence, Result, collect_evidence};
 use consensusctl_core::NodeId;
-use consensusctl_core::text::shell_word;
 use consensusctl_kv::{DeleteRangeRequest, PutRequest, RangeRequest};
 use consensusctl_telemetry::scene::Charge;
 use serde::{Deserialize, Serialize};
@@ -58,7 +57,7 @@ pub(super) async fn act(cluster: &mut Cluster, body: &[u8]) -> Result<Done> {
     // Of all requests to a supervisor, the web UI may send only faults.
     let fault: Fault = serde_json::from_str(body.get())
         .map_err(|error| Error::usage(format!("the web UI cannot do this: {error}")))?;
-    let command = cluster.command(fault.to_string());
+    let command = cluster.command(&fault.to_string()).to_string();
     cluster.inject(fault).await?;
     Ok(Done { commands: vec![command], text: None })
 }
@@ -109,13 +108,7 @@ async fn act_alone(cluster: &mut Cluster, request: DirectAction) -> Result<Done>
 
 fn done(cluster: &Cluster, (command, words): (&str, Vec<String>), began: Instant, text: &str) -> Done {
     let took = began.elapsed().as_secs_f64() * 1e3;
-    let quoted = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
-    // What begins with a dash is not an option, if it follows two dashes.
-    let command = if words.iter().any(|word| word.starts_with('-')) {
-        format!("{} -- {quoted}", cluster.command(command))
-    } else {
-        cluster.command(format!("{command} {quoted}"))
-    };
+    let command = cluster.command(command).args(words).to_string();
     Done { commands: vec![command], text: Some(format!("{text} ({took:.1} ms)")) }
 }
 
@@ -156,7 +149,8 @@ pub(super) fn failed(error: consensusctl_client::Error) -> Error {
 }
 
 async fn heal(cluster: &mut Cluster) -> Result<Done> {
-    let commands: Vec<String> = cluster.heal().await?.iter().map(|words| cluster.command(words)).collect();
+    let commands: Vec<String> =
+        cluster.heal().await?.iter().map(|words| cluster.command(words).to_string()).collect();
     let text = commands.is_empty().then(|| "there was nothing to heal".to_owned());
     Ok(Done { commands, text })
 }

@@ -5,9 +5,8 @@ use std::process::Stdio;
 use std::time::SystemTime;
 
 use consensusctl_cluster::{Cluster, Error, Result, this_program};
-use consensusctl_core::NodeId;
 use consensusctl_core::text::error_message;
-use consensusctl_core::text::shell_word;
+use consensusctl_core::{NodeId, SuggestedCommand};
 use serde::Deserialize;
 use tokio::process::Command;
 
@@ -30,12 +29,13 @@ impl UiCommand {
     /// Runs the command. Returns its command line, and what it said.
     pub(super) async fn run(self, cluster: &Cluster) -> Result<(String, String)> {
         let program = this_program()?;
-        let words = self.words(cluster);
+        let command_line = self.command_line(cluster);
+        // The child must find the cluster whatever its environment says.
+        let words = command_line.clone().inherit(cluster.options()).words();
         let mut command = Command::new(&program);
-        command.args(&words).args(cluster.options());
+        command.args(&words[1..]);
         let is_backup = matches!(self, Self::SaveBackup);
         if !is_backup {
-            let command_line = cluster.command(words.join(" "));
             cluster.check_unattended_change().map_err(|error| error.hint(format!("run: {command_line}")))?;
             command.args(["--timeout", CHANGE_TIMEOUT]);
         }
@@ -53,20 +53,19 @@ impl UiCommand {
         }
         // The result of a change is the list of members, which the web UI shows anyway.
         let said = String::from_utf8_lossy(if is_backup { &output.stdout } else { &output.stderr });
-        let quoted: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
-        Ok((cluster.command(quoted.join(" ")), said.trim().to_owned()))
+        Ok((command_line.to_string(), said.trim().to_owned()))
     }
 
-    fn words(self, cluster: &Cluster) -> Vec<String> {
-        let (command, argument) = match self {
-            Self::AddMember { learner } => ("member add", learner.then(|| "--learner".to_owned())),
-            Self::PromoteMember { id } => ("member promote", Some(id.to_string())),
-            Self::RemoveMember { id } => ("member remove", Some(id.to_string())),
-            Self::ReplaceMember { id } => ("member replace", Some(id.to_string())),
-            Self::RecoverMember { id } => ("member recover", Some(id.to_string())),
-            Self::SaveBackup => ("backup save", Some(backup_file(cluster))),
-        };
-        command.split(' ').map(str::to_owned).chain(argument).collect()
+    fn command_line(self, cluster: &Cluster) -> SuggestedCommand {
+        match self {
+            Self::AddMember { learner: false } => cluster.command("member add"),
+            Self::AddMember { learner: true } => cluster.command("member add --learner"),
+            Self::PromoteMember { id } => cluster.command("member promote").arg(id),
+            Self::RemoveMember { id } => cluster.command("member remove").arg(id),
+            Self::ReplaceMember { id } => cluster.command("member replace").arg(id),
+            Self::RecoverMember { id } => cluster.command("member recover").arg(id),
+            Self::SaveBackup => cluster.command("backup save").arg(backup_file(cluster)),
+        }
     }
 }
 

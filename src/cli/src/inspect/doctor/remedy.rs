@@ -130,8 +130,7 @@ impl Remedy {
                     .then(status_as_operator.option("--cacert", "keys/authority.crt"))
             }
             Self::OpenClientPort => Fix::advise(
-                "unless this host is not meant to reach it, check the firewalls, and `client_listen` \
-                 in",
+                "unless this host is not meant to reach it, check the firewalls, and `client_listen` in",
             )
             .then(site.command("config show")),
 

@@ -22,9 +22,9 @@ pub(super) enum Site {
 impl Site {
     /// The site of a running cluster.
     pub(super) fn of(cluster: &Cluster) -> Self {
-        match cluster {
-            Cluster::Supervised(supervised) => Self::Supervised(supervised.dir().clone()),
-            Cluster::Unsupervised(_) => Self::Hosts(cluster.options()),
+        match cluster.local_dir() {
+            Some(dir) => Self::Supervised(dir.clone()),
+            None => Self::Hosts(cluster.options()),
         }
     }
 

@@ -157,6 +157,6 @@ async fn carry_out(cluster: &mut Cluster, fault: Option<Fault>) -> Result<String
         Some(fault) => cluster.inject(fault.clone()).await.map(|_| vec![fault.to_string()])?,
         None => cluster.heal().await?,
     };
-    let done: Vec<String> = done.iter().map(|words| cluster.command(words)).collect();
+    let done: Vec<String> = done.iter().map(|words| cluster.command(words).to_string()).collect();
     Ok(if done.is_empty() { "there was nothing to heal".to_owned() } else { done.join("; ") })
 }

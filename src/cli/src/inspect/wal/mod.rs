@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::Lock;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_core::text::{counted, shell_path};
-use consensusctl_core::{Lsn, NodeId};
+use consensusctl_core::text::counted;
+use consensusctl_core::{Lsn, NodeId, SuggestedCommand};
 use consensusctl_wal::{
     BatchState, DataDirContents, DirectoryReport, InspectOptions, InspectedEntry, RealDisk, clean,
     directory_owner, file_owners, holds_data, in_use, inspect, list_data_dir, verify,
@@ -240,13 +240,12 @@ fn verify_all(context: &mut Context<'_>, args: &DirArgs) -> CliResult {
         reports.iter().try_for_each(|report| context.out.line(&describe(report)))?;
     }
     let damaged = reports.iter().filter(|report| !report.problems.is_empty());
-    let (quoted, damaged): (Vec<String>, Vec<String>) =
-        damaged.map(|report| (shell_path(&report.dir), report.dir.display().to_string())).unzip();
+    let damaged: Vec<String> = damaged.map(|report| report.dir.display().to_string()).collect();
     if damaged.is_empty() {
         return Ok(());
     }
     Err(CliError::failed(format!("found damage in {}", damaged.join(", ")))
-        .hint(format!("inspect it with: consensusctl wal inspect {}", quoted.join(" "))))
+        .hint(format!("inspect it with: {}", SuggestedCommand::new("wal inspect").args(&damaged))))
 }
 
 pub(super) fn describe(report: &DirectoryReport) -> String {

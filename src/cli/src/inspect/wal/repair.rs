@@ -107,7 +107,7 @@ fn data_dir(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> 
 /// How to bring back a node whose log cannot be repaired.
 fn start_empty(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<String> {
     if let Some(dir) = context.local_dir()? {
-        return Ok(format!("start it empty: {}", dir.command(format!("member recover {}", args.id))));
+        return Ok(format!("start it empty: {}", dir.command("member recover").arg(args.id)));
     }
     let Ok(file) = &context.config_file() else {
         return Ok(format!("start it empty: consensusctl member recover {} --config FILE", args.id));

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use consensusctl_core::SuggestedCommand;
+
 use super::FindingKind;
 use super::types::{ClusterStatus, ObservedNode};
 use crate::{Error, Result};
@@ -108,7 +110,7 @@ fn missing_convergence(status: &ClusterStatus) -> Option<String> {
 pub(crate) async fn until(
     conditions: &[Condition],
     limit: Duration,
-    doctor: &str,
+    doctor: &SuggestedCommand,
     mut ask: impl AsyncFnMut(bool) -> Result<ClusterStatus>,
 ) -> Result<ClusterStatus> {
     let with_digest =

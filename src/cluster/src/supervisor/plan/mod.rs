@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use consensusctl_core::NodeId;
-use consensusctl_core::text::{counted, joined, shell_path, shell_word};
+use consensusctl_core::text::{counted, joined};
+use consensusctl_core::{NodeId, SuggestedCommand};
 use consensusctl_server::registry::{self, Entry};
 use consensusctl_wal::{RealDisk, WalError, clean, final_name, holds_data, in_use, list_data_dir};
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ impl LaunchOptions {
         if Draft::load(file, self.entry()?)?.named_id() != Some(old.cluster_id) {
             return Ok(());
         }
-        let replace = format!("consensusctl cluster new --replace-id {}", shell_path(file));
+        let replace = SuggestedCommand::new("cluster new --replace-id").arg(file.display());
         let id = old.cluster_id;
         let file = file.display();
         Err(Error::failed(format!(
@@ -166,19 +166,15 @@ impl LaunchOptions {
     }
 
     /// The command that deletes the data in `dir` and launches a new cluster with these options.
-    pub(crate) fn fresh_command(&self, dir: &ClusterDir) -> String {
+    pub(crate) fn fresh_command(&self, dir: &ClusterDir) -> SuggestedCommand {
         let Self { protocol, nodes, port, config, malicious, metrics_port } = self;
-        let options = [
-            ("protocol", protocol.clone()),
-            ("nodes", nodes.map(|nodes| nodes.to_string())),
-            ("port", port.map(|port| port.to_string())),
-            ("metrics-port", metrics_port.map(|port| port.to_string())),
-            ("config", config.as_ref().map(|path| path.to_string_lossy().into_owned())),
-        ];
-        let given = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let adversaries = malicious.iter().map(|malicious| ("malicious", malicious.to_string()));
-        let words = given.chain(adversaries).map(|(name, value)| format!(" --{name} {}", shell_word(&value)));
-        dir.command(format!("cluster up --fresh{}", words.collect::<String>()))
+        dir.command("cluster up --fresh")
+            .option_for_each("--protocol", protocol)
+            .option_for_each("--nodes", nodes)
+            .option_for_each("--port", port)
+            .option_for_each("--metrics-port", metrics_port)
+            .option_for_each("--config", config.as_ref().map(|path| path.display()))
+            .option_for_each("--malicious", malicious)
     }
 
     /// The adversaries: those in the options, or else those saved in `dir`.
