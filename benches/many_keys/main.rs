@@ -35,7 +35,7 @@ const FIRST: &str = "key/";
 const END: &str = "key0";
 const LEASE: i64 = 1;
 
-/// How long a writer may wait for each million keys: the shortest election timeout with the default settings.
+/// The longest acceptable write latency per million keys in the store. It equals the shortest default election timeout.
 const WAIT_LIMIT: Duration = Duration::from_millis(300);
 /// How many keys a transaction writes when the store is filled.
 const BATCH: usize = 100;
@@ -124,7 +124,8 @@ impl Bench {
         Duration::from_secs(1) + Duration::from_micros(5 * self.keys as u64)
     }
 
-    /// Prints how long `work` takes, and the longest wait of another writer during the work and its aftermath.
+    /// Prints how long `work` takes, and the longest latency of a concurrent writer during `work` and the background
+    /// activity that follows.
     async fn observe(
         &self,
         what: &str,

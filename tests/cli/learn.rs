@@ -34,8 +34,8 @@ fn has_lesson(lab: &Lab) -> bool {
     ["lesson", "lesson-2"].iter().any(|name| lab.state_dir().join(name).exists())
 }
 
-/// A lesson fails unless its commands behave as the lesson says. The commands refute all choices but the stated
-/// answers.
+/// Runs all lessons. A lesson fails unless its commands behave as it says, and their results rule out every wrong
+/// answer to its questions.
 #[test]
 fn all_lessons_can_be_carried_out() {
     consensusctl_protocols::register();
@@ -120,7 +120,7 @@ impl Api {
         Self { address: parts[2].to_owned(), path: format!("/{}/api", parts[3]) }
     }
 
-    /// Returns the first line of the response, and the open connection.
+    /// Starts a lesson. Returns the first JSON line of the response, and the open connection.
     fn begin(&self, lesson: &str) -> (Value, TcpStream) {
         let Self { address, path } = self;
         let json = Self::JSON;

@@ -207,7 +207,8 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
         .fails(1, "error: the backup has 0 valid signatures, but needs 2: it may be forged");
 }
 
-/// The files were saved by a version with snapshot format 7. The replicas have signed the digest of the second file.
+/// Restores backups that a version with snapshot format 7 has saved. The digest of the PBFT backup is signed by the
+/// replicas.
 #[test]
 fn backups_of_the_previous_format_are_restored() {
     for protocol in ["raft", "pbft"] {

@@ -114,7 +114,7 @@ impl Site {
 
 const HEALTHY: &str = "wait --until healthy --timeout 60s";
 
-/// Command lines, each with a part of its results after `=>`.
+/// The commands to test, one per line. The text after `=>` must appear in the command's output.
 const EVERYWHERE: &str = "\
 kv put colour green => OK
 kv get colour => green

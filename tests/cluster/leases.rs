@@ -52,7 +52,8 @@ fn a_lock_has_one_holder_at_a_time_and_returns_the_exit_code() {
     }
 }
 
-/// A `kv lock` whose program is a script that waits for a worker, which ignores SIGTERM.
+/// A running `kv lock` command. While it holds the lock, it runs a script that waits for a worker process. The worker
+/// ignores SIGTERM.
 struct Holder {
     command: Running,
     worker: ProcessId,

@@ -71,7 +71,8 @@ fn nodes_join_and_leave_and_mistakes_change_nothing() {
     }
 }
 
-/// The supervisor deletes a node only once a leader confirms its removal, so it has to wait for the election.
+/// Removes the leader twice in a row, and checks that its data is deleted. The supervisor has to wait for an election
+/// each time, because a leader must confirm the removal first.
 #[test]
 fn one_leader_after_the_other_is_removed() {
     let lab = Lab::up(4, Mode::InProcess);

@@ -507,8 +507,11 @@ fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
     hosts.wait_until_healthy();
 }
 
-/// The entries of the copy have the same indices and terms as other entries of the cluster, so Raft does not replace
-/// them.
+/// Rolls a node back to when it was the only member, lets it accept a write, and checks that it ends up with the
+/// cluster's data.
+///
+/// The node's new entries have the same indices and terms as different entries of the cluster, so Raft alone would not
+/// replace them.
 #[test]
 fn a_copy_from_when_a_node_was_alone_ends_up_with_the_data_of_the_others() {
     let mut hosts = Hosts::new("raft", 1);

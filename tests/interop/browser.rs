@@ -183,7 +183,7 @@ impl Browser {
         assert_eq!(problems, serde_json::json!([]));
     }
 
-    /// Draws a line from one place of the circle to another, both relative to its centre.
+    /// Drags the mouse across the web UI's ring of nodes. `from` and `to` are pixel offsets from the ring's centre.
     pub(crate) async fn draw(&self, from: (f64, f64), to: (f64, f64)) {
         let element = self.client.find(Locator::Css("#ring svg")).await.unwrap();
         let to_point = |(x, y): (f64, f64)| PointerAction::MoveToElement {

@@ -339,8 +339,8 @@ async fn members_are_changed_and_a_backup_is_saved_in_the_browser() {
     assert_eq!(lab.run(&["backup", "verify", file, "--output", "json"]).ok().json()["keys"], 1);
 }
 
-/// A script that draws all events, and reads the arrows back: the lanes from where they begin, and the rest from their
-/// descriptions.
+/// JavaScript that draws all events in the message diagram, and returns each arrow's sender, send time, receiver and
+/// arrival time.
 const DRAWN_ARROWS: &str = "
     const axis = document.getElementById('axis');
     axis.value = 'time';
@@ -402,7 +402,8 @@ async fn a_picture_has_exactly_the_delivered_messages_and_opens_on_the_failure()
     browser.is_accessible().await;
 }
 
-/// A script that shows each episode of a picture, and reads back what the page has found in the episode.
+/// JavaScript that selects each episode of a trace's timeline in turn, and returns the leaders, faults, lies and steps
+/// that the page shows.
 const FINDINGS: &str = "
     const found = { leaders: [], faults: [], lies: [], steps: [] };
     for (const [number, { events }] of app.timeline.episodes().entries()) {
@@ -417,7 +418,7 @@ const FINDINGS: &str = "
     }
     return found;";
 
-/// A picture in which the text of every event, message and request is `x`.
+/// A copy of a trace's HTML page in which the text of every event, message and request is replaced by `x`.
 fn without_texts(page: &str) -> String {
     let (_, rest) = page.split_once("id=\"data\">").unwrap();
     let (data, _) = rest.split_once("</script>").unwrap();

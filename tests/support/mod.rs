@@ -213,7 +213,7 @@ impl Lab {
         self.state_dir().join(&self.name).join(format!("node-{id}"))
     }
 
-    /// The options with which commands in hints choose this cluster.
+    /// The command-line options that select this cluster, as they appear in the hints of error messages.
     pub(crate) fn choice(&self) -> String {
         format!("--cluster {} --state-dir {}", self.name, self.state_dir().display())
     }

@@ -40,11 +40,11 @@ impl Op {
 pub enum Record {
     /// The replica is in `view`, and its log ends at `op_number`.
     View { view: View, last_normal_view: View, op_number: OpNumber },
-    /// The log now ends with `op`, which follows an operation of the view `previous`.
+    /// Stores `op` at `op_number` as the new end of the log. `previous` is the view of the preceding operation.
     Op { op_number: OpNumber, previous: View, commit_number: OpNumber, op: Op },
 }
 
-/// The operations after `base`. A checkpoint covers the earlier ones.
+/// The in-memory log: the operations after op-number `base`. A checkpoint covers the earlier operations.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     base: OpNumber,
@@ -77,7 +77,7 @@ impl Log {
         self.number_after(self.entries.len())
     }
 
-    /// The number of the last operation that is on a disk which is durable up to `durable`.
+    /// The number of the last operation that is safely on disk, given that all records up to `durable` are synced.
     pub(crate) fn durable_op_number(&self, durable: Lsn) -> OpNumber {
         self.number_after(self.entries.partition_point(|entry| entry.lsn <= durable))
     }

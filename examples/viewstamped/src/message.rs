@@ -40,7 +40,8 @@ pub enum Body {
     Commit { op_number: OpNumber, commit_number: OpNumber },
     /// §4.2: a vote to leave the sender's view for the next one.
     StartViewChange,
-    /// §4.2: the sender has left all earlier views with this log.
+    /// §4.2: the sender has entered the new view, and reports how recent its log is so that the new primary can choose
+    /// a log.
     DoViewChange(LogRank),
     /// §4.2: the view has begun, with a log that ends at `op_number`.
     StartView { op_number: OpNumber, commit_number: OpNumber },
@@ -63,7 +64,7 @@ pub struct LogRank {
 }
 
 impl Message {
-    /// The first rule that the message breaks, if any.
+    /// Validates the message. Returns why it is invalid, or `None` if it is valid.
     pub(crate) fn flaw(&self, max_op_bytes: usize) -> Option<&'static str> {
         let is_too_large = |requests: &[Proposal]| batch_bytes(requests) > max_op_bytes;
         let outline = consensusctl_core::Message::outline(self);

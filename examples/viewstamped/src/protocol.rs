@@ -16,7 +16,7 @@ impl Protocol for Replica {
     type Message = Message;
     type Record = Record;
     type Options = Options;
-    /// The other replicas, and [`Options::max_op_bytes`].
+    /// What is needed to validate a message: the ids of the other replicas, and [`Options::max_op_bytes`].
     type Checker = (Arc<[NodeId]>, usize);
 
     const NAME: &str = "viewstamped";

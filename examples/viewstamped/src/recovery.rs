@@ -8,7 +8,7 @@ use crate::log::{Log, Record};
 use crate::message::LogRank;
 use crate::{OpNumber, View};
 
-/// What the disk of a replica says.
+/// The state of a replica as rebuilt from its records on disk.
 pub(crate) struct Replayed {
     pub(crate) view: View,
     pub(crate) last_normal_view: View,
@@ -17,8 +17,8 @@ pub(crate) struct Replayed {
     pub(crate) log: Log,
 }
 
-/// Repeats what the records did to the log, apart from what the checkpoint covers. Without any records, view 1 is to
-/// begin.
+/// Rebuilds a replica's log and view from its records, skipping operations that the checkpoint covers. Without records,
+/// the replica starts by entering view 1.
 pub(crate) fn replay(
     checkpoint: Option<&SnapshotMeta>,
     records: impl Iterator<Item = (Lsn, Record)>,
@@ -48,7 +48,8 @@ pub(crate) fn replay(
     state
 }
 
-/// For `cluster recover`: a view change on the disks of a stopped cluster. The most recent log of a quorum is complete.
+/// Recovers the operations from the disks of a stopped cluster, for `cluster recover`. As in a view change, the most
+/// recent log among a quorum contains all committed operations.
 pub(crate) fn salvage(cluster: &TrustedCluster, disks: Vec<Remains<Record>>) -> Vec<Salvaged> {
     let intact: Vec<_> = disks.iter().filter(|disk| disk.intact.is_some()).map(|disk| disk.id).collect();
     let tally =

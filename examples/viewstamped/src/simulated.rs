@@ -36,7 +36,7 @@ impl Simulated for Replica {
         matches!(record, Record::View { .. }).then_some("view-number")
     }
 
-    /// Two states: the checkpoint that is being saved, and the next checkpoint.
+    /// The maximum number of checkpoint states in memory: the one that is being saved, and the next one.
     fn most_states(_options: &Options, _nodes: usize) -> Option<usize> {
         Some(2)
     }
@@ -87,11 +87,13 @@ impl Simulated for Replica {
 /// a loss only if it happens to so many replicas that another operation is executed in its place.
 #[derive(Debug, Default)]
 pub struct Invariants {
-    /// The viewstamp of the last operation that any replica has executed, which stands for all before it (invariant 2).
+    /// The op-number and view of the last operation that any replica has executed. The pair also identifies all earlier
+    /// operations (invariant 2).
     committed: (OpNumber, View),
-    /// The view from which on every view's log contains the operation `committed`.
+    /// The first view whose log must contain the operation `committed`. The logs of all later views must contain it
+    /// too.
     committed_in: View,
-    /// The last committed viewstamp that was seen in the log of each replica.
+    /// For each replica, the op-number and view of the last committed operation that was seen in its log.
     held: BTreeMap<NodeId, (OpNumber, View)>,
     /// The views that have begun.
     views: BTreeSet<View>,
@@ -123,7 +125,8 @@ impl InvariantChecker<Replica> for Invariants {
         Ok(())
     }
 
-    /// A crash may take operations that were not durable, and so were not acknowledged.
+    /// Resets what a restarting replica is expected to hold. A crash may lose operations that were not yet durable, and
+    /// so were never acknowledged.
     fn found(&mut self, node: NodeId, _up_to: Lsn) -> CheckResult {
         self.held.remove(&node);
         Ok(())

@@ -51,9 +51,9 @@ pub struct Chart {
     vertical: Axis,
     marks: String,
     annotations: String,
-    /// For each row above the plot, the stretches that labels have taken.
+    /// For each row above the plot, the horizontal pixel ranges that labels already occupy.
     annotation_rows: [Vec<Range<f64>>; MAX_ANNOTATION_ROWS],
-    /// The class and the name of each series.
+    /// The CSS class and the name of each series.
     legend: Vec<(String, String)>,
 }
 
@@ -158,7 +158,8 @@ impl Chart {
         self.plot_height * (1.0 - self.vertical.share(value))
     }
 
-    /// Takes a stretch of the lowest annotation row that has room, and returns the row's number.
+    /// Reserves the horizontal range `stretch` for a label, in the lowest annotation row where it is free. Returns the
+    /// row's number, or `None` if no row has room.
     fn take_row(&mut self, stretch: Range<f64>) -> Option<usize> {
         let is_apart = |taken: &Range<f64>| taken.end <= stretch.start || stretch.end <= taken.start;
         let row = self.annotation_rows.iter().position(|row| row.iter().all(is_apart))?;

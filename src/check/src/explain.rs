@@ -33,11 +33,11 @@ pub struct Summary {
     pub unknown_executed: usize,
     /// The highest revision seen; zero for histories without revisions.
     pub revision: i64,
-    /// How many choices were tried and reverted.
+    /// How many times the search for an order had to backtrack.
     pub backtracks: u64,
 }
 
-/// The promise that was broken.
+/// The consistency guarantee that a history violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rule {
@@ -84,7 +84,7 @@ pub enum Rule {
 }
 
 impl Rule {
-    /// A short description of the broken promise.
+    /// A short description of the violated guarantee.
     pub const fn title(self) -> &'static str {
         match self {
             Self::RealTime => "an operation missed one that had completed before it began",
@@ -116,7 +116,7 @@ impl Rule {
 /// Why no correct store can have produced a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Explanation {
-    /// The broken promise.
+    /// The violated guarantee.
     pub rule: Rule,
     /// What happened, in one to three sentences.
     pub story: String,

@@ -96,7 +96,8 @@ pub fn check(history: &History, limits: &Limits<'_>) -> Verdict {
     check_with(history, &Witness::of_watches(history), limits)
 }
 
-/// Checks a history. Where the search has a choice, it first tries what the witness suggests.
+/// Like [`check`], but with hints about which operation created each revision. The search tries the hints in `witness`
+/// first, and does not trust them.
 pub fn check_with(history: &History, witness: &Witness, limits: &Limits<'_>) -> Verdict {
     judge(history, witness, limits).0
 }

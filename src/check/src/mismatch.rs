@@ -12,7 +12,7 @@ use crate::evidence::{Footprint, Observations, WriteEffect};
 use crate::explain::{Explanation, Rule, key_value, name, response, show};
 use crate::passes::watches::Difference;
 
-/// Why the replay reached a dead end.
+/// Why replaying a history on the model store has failed for the order that was tried.
 #[derive(Clone, Debug)]
 pub(crate) enum Mismatch {
     /// A reply differs from the model's.
@@ -23,15 +23,18 @@ pub(crate) enum Mismatch {
         /// The keys that may differ, as the model has them before the operation.
         keys: Vec<(Bytes, Option<KeyValue>)>,
     },
-    /// No candidate is left for a revision.
+    /// No remaining operation can have created this revision.
     Gap(i64),
-    /// No state during the operation explains its error.
+    /// The operation with this index returned an error that the model gives at no revision between its call and its
+    /// return.
     Error(usize),
     /// Some watches were sent other events than the model's. `watches` is their number.
     Watch { first: Difference, watches: usize },
 }
 
-/// Keys of which at least one must have another state for the replies to agree; `None` if they cannot be determined.
+/// Returns the keys that may explain why the `actual` reply differs from the model's `expected` reply.
+///
+/// At least one of these keys must be in a different state. `None` if the keys cannot be narrowed down.
 pub(crate) fn concerned(op: &Op, expected: &Reply, actual: &Response, model: &Store) -> Option<Vec<Bytes>> {
     if let (Op::Range(request), Response::Range(actual)) = (op, actual)
         && let Some(key) = differing(request, expected, actual, model)
@@ -78,8 +81,9 @@ pub(crate) fn get(model: &Store, key: &Bytes, revision: i64) -> Option<KeyValue>
 }
 
 impl Mismatch {
-    /// How close the replay came to explaining the revision of this mismatch; higher is closer. Watches are compared
-    /// after replies, and the fewer watches differ, the closer the replay came.
+    /// Ranks mismatches at the same revision, to report the order that came closest to succeeding; higher is closer.
+    ///
+    /// A mismatch of watches ranks above the other kinds, and ranks higher the fewer watches differ.
     pub(crate) fn depth(&self) -> usize {
         if let Self::Watch { watches, .. } = self { usize::MAX - watches } else { 0 }
     }
@@ -147,7 +151,7 @@ fn wrong_reply(
     Explanation::new(rule, story, &involved)
 }
 
-/// The key as shown in the reply.
+/// The state of `key` according to the reply of the operation `index`; `None` if the reply does not show the key.
 fn claimed(run: &ClassifiedHistory<'_>, index: usize, key: &Bytes) -> Option<KeyValue> {
     let operation = run.operation(index);
     let wrote = matches!(run.ops[index].place, Place::Write(_));

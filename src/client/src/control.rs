@@ -33,12 +33,12 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum timeout for a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The size limit for a piece of evidence or of a snapshot, in bytes. Evidence is the larger: it has two messages that each
-/// fit into a log segment of the default size.
+/// The size limit for a piece of a snapshot or of evidence of misbehaviour, in bytes. Evidence sets the limit: it has
+/// two messages, each up to the default size of a log segment.
 const MAX_PIECE_BYTES: usize = 16 << 20;
 
-/// The maximum number of pieces of evidence to fetch from one node. A node holds a few pieces of each kind against each
-/// member.
+/// The maximum number of pieces of evidence of misbehaviour to fetch from one node. An honest node holds only a few
+/// pieces of each kind against each member.
 const MAX_PIECES: u64 = 1024;
 
 /// The number of bytes after which no more pieces of evidence are fetched from a node. One piece is enough to convict a
@@ -130,7 +130,8 @@ impl ControlClient {
         self.call(self.client().set_certificate(request)).await.map(drop)
     }
 
-    /// Returns the node's attestation of the snapshot that was last pinned for a backup, unchecked.
+    /// Asks the node to sign that it has had the state with this digest, which must be the snapshot last retained for a
+    /// backup. The signature is not verified.
     pub async fn sign_state(&self, state: Digest) -> Result<Attestation, Error> {
         let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         let answer = self.call(client.sign_state(pb::SignStateRequest { digest: state.to_bytes() })).await?;
@@ -175,7 +176,7 @@ impl ControlClient {
             .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
     }
 
-    /// Returns the evidence that the node holds against others, unchecked.
+    /// Fetches the node's proofs that other participants have misbehaved. The proofs are not verified.
     pub async fn evidence(&self) -> Result<Proofs, Error> {
         let client = || self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         let mut proofs = Proofs::default();
@@ -196,13 +197,14 @@ impl ControlClient {
         Ok(proofs)
     }
 
-    /// Returns only the [`Proofs::members`] of the node, unchecked.
+    /// Fetches the node's proofs of membership changes ([`Proofs::members`]). The proofs are not verified.
     pub async fn member_proofs(&self) -> Result<bytes::Bytes, Error> {
         let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         Ok(self.call(client.get_evidence(pb::GetEvidenceRequest { number: 0 })).await?.members)
     }
 
-    /// Returns the faults on the node's links and disk, without kinds that only later versions have.
+    /// Returns the faults that are injected on the node's links and disk. Kinds of faults that this version does not
+    /// know are left out.
     pub async fn faults(&self) -> Result<(Vec<Rule>, DiskFault), Error> {
         let faults = self.call(self.client().get_faults(pb::GetFaultsRequest {})).await?;
         let rules = faults.links.into_iter().filter_map(|fault| fault.try_into().ok()).collect();

@@ -23,7 +23,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// download going forever.
 const MIN_RATE: u32 = 16 << 10;
 
-/// The nodes from which a state can be downloaded.
+/// The nodes from which a snapshot of the store can be downloaded, to be tried one after another.
 #[derive(Debug)]
 pub struct Sources {
     first: Option<Download>,
@@ -70,7 +70,7 @@ impl Sources {
     }
 }
 
-/// The state of a node, while it arrives.
+/// A download of a snapshot from one node.
 #[derive(Debug)]
 pub struct Download {
     responses: Streaming<SnapshotResponse>,
@@ -104,7 +104,8 @@ impl Download {
     }
 }
 
-/// How long the next bytes of a download may take. Waiting uses the time up, and received bytes restore it.
+/// Returns the timeout for the next chunk of a download. The time `waited` is subtracted from `time_left`, and the
+/// received `bytes` earn time back at [`MIN_RATE`].
 fn time_left_after(time_left: Duration, waited: Duration, bytes: usize) -> Duration {
     (time_left.saturating_sub(waited) + Duration::from_secs(bytes as u64) / MIN_RATE).min(STALL_TIMEOUT)
 }

@@ -10,8 +10,7 @@ use crate::proto::{Reason, etcd_texts};
 /// The endpoint in errors that arise in this process.
 pub(crate) const THIS_CLIENT: &str = "this client";
 
-/// Why a call failed. Each case requires a different reaction: correct the request or wait, find out what happened, or
-/// look for the cluster.
+/// Why a call failed. The variant tells whether the request was refused, may have been executed, or reached no node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The request was refused. It was not executed and will not be.
@@ -48,7 +47,7 @@ impl Error {
         }
     }
 
-    /// A refusal for a reason that has a text of its own.
+    /// Creates an [`Error::Refused`] whose message is the text of `reason`.
     pub fn refused(endpoint: &str, reason: impl Into<Reason> + fmt::Display) -> Self {
         let message = reason.to_string();
         Self::Refused { reason: Some(reason.into()), message, endpoint: endpoint.to_owned() }
@@ -82,7 +81,7 @@ impl Error {
         !matches!(self, Self::Unknown { .. })
     }
 
-    /// The message for a call to a single node: without `no node could be reached`.
+    /// Formats the error for a call that went to a single node, leaving out the prefix `no node could be reached`.
     pub fn of_one_node(self) -> String {
         match self {
             Self::Unreachable { message } => message,

@@ -11,8 +11,8 @@ use crate::error::THIS_CLIENT;
 use crate::proto::Reason;
 use crate::{Client, Consistency, Error};
 
-/// The time after which a waiter reads again, even if its watch has reported nothing. A watch of etcd 3.4 can miss a
-/// deletion.
+/// How often a client that waits for a lock rereads the lock's keys, even if its watch has reported nothing. A watch of
+/// etcd 3.4 can miss a deletion.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a read or a watch has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -13,8 +13,10 @@ use tonic::metadata::{Ascii, MetadataValue};
 use crate::options::User;
 use crate::proto::{ANONYMOUS, Bearer, key_of_password};
 
-/// The proof of who makes a client's calls. Clones share the proof, so that a new token reaches all of the client's
-/// connections. By default there is no proof, and a node uses the client's TLS certificate, if it has one.
+/// The user credentials that a client attaches to its calls.
+///
+/// Clones share the credentials, so that a new token reaches all of the client's connections. By default there are
+/// none, and a node identifies the client by its TLS certificate, if it has one.
 #[derive(Clone, Default)]
 pub(crate) struct Login(Arc<Mutex<LoginProofs>>);
 
@@ -24,11 +26,11 @@ enum LoginProofs {
     None,
     /// Every node gets the same token.
     Bearer(MetadataValue<Ascii>),
-    /// The replicas are not trusted, so each gets a proof that is useless at the others.
+    /// Under BFT, each replica gets its own read-only credential, which it cannot reuse at other replicas.
     PerReplica {
         token: Box<Token>,
         credential: Credential,
-        /// The proofs that were signed so far.
+        /// The read-only credentials that were created so far, by replica.
         proofs: BTreeMap<NodeId, MetadataValue<Ascii>>,
     },
 }
@@ -38,8 +40,10 @@ fn metadata_of(bearer: &Bearer) -> MetadataValue<Ascii> {
 }
 
 impl Login {
-    /// Makes the calls as the user of a token, or as nobody, whatever the certificate. `signer` is the id of a client
-    /// that signs its requests. Such a client does not trust the replicas, so they never get the token itself.
+    /// Sets the token for future calls. With `None`, calls are anonymous, even if the client has a certificate.
+    ///
+    /// `signer` is the client's id if it is a BFT client that signs its requests. Such a client does not trust the
+    /// replicas, so it sends restricted credentials instead of the token itself.
     pub(crate) fn set(&self, token: Option<&Token>, signer: Option<NodeId>) {
         let proofs = match (token, signer) {
             (None, _) => LoginProofs::Bearer(MetadataValue::from_static(ANONYMOUS)),
@@ -53,12 +57,13 @@ impl Login {
         *self.lock() = proofs;
     }
 
-    /// Makes the calls with a token of etcd itself.
+    /// Uses a token that a real etcd server has issued for future calls.
     pub(crate) fn set_foreign(&self, token: &str) {
         *self.lock() = token.parse().map_or(LoginProofs::None, LoginProofs::Bearer);
     }
 
-    /// The proof for calls to a single node. Under BFT, `replica` is that node's id.
+    /// Returns the `token` metadata for a call to a single node, if there is any. Under BFT, `replica` is that node's
+    /// id.
     pub(crate) fn metadata(&self, replica: Option<NodeId>) -> Option<MetadataValue<Ascii>> {
         match &mut *self.lock() {
             LoginProofs::None => None,
@@ -71,7 +76,7 @@ impl Login {
         }
     }
 
-    /// The proof for signed requests.
+    /// Returns the user credential that a BFT client includes in its signed requests.
     pub(crate) fn credential(&self) -> Credential {
         match &*self.lock() {
             LoginProofs::None | LoginProofs::Bearer(_) => Credential::Anonymous,

@@ -19,7 +19,7 @@ pub struct Options {
     pub cluster_id: Option<u64>,
     /// The TLS settings; `None` for connections without TLS.
     pub tls: Option<ClientTls>,
-    /// Who makes the calls, if the cluster needs to know.
+    /// The user to log in as, if the cluster has auth enabled.
     pub user: Option<User>,
 }
 

@@ -56,7 +56,9 @@ enum ClientKind {
 
 impl Client {
     /// Creates a client that trusts the node that answers. `endpoints` are the addresses (`host:port`) of some or all
-    /// nodes. Looks for the leader for a short time. If no node can be reached, only the first call fails.
+    /// nodes.
+    ///
+    /// Looks for the leader for a short time. Unreachable nodes are not an error here, but make later calls fail.
     ///
     /// # Errors
     /// Only if an address is invalid, or there are none.
@@ -70,9 +72,11 @@ impl Client {
         Ok(client)
     }
 
-    /// Creates a client that signs its requests, and trusts answers on which enough replicas agree. `C` is the client's
-    /// part of the cluster's protocol, as listed in `consensusctl_server::registry`. If no replica can be reached, only
-    /// the first call fails. Must be called within a tokio runtime.
+    /// Creates a BFT client, which signs its requests and trusts answers on which enough replicas agree. Must be called
+    /// within a tokio runtime.
+    ///
+    /// `C` is the client's part of the cluster's protocol, as listed in `consensusctl_server::registry`. Unreachable
+    /// replicas are not an error here, but make later calls fail.
     ///
     /// # Errors
     /// Only if an address is invalid, or a key is missing or invalid.
@@ -97,7 +101,8 @@ impl Client {
         Ok(Self(self.0, Some(Arc::new(Relogin { recheck, _task: task }))))
     }
 
-    /// Logs in again soon, if this client has a user, and its token is no longer valid.
+    /// Triggers a background check of this client's token, and a new login if the token is no longer valid. Does
+    /// nothing if the client has no user.
     pub fn check_login(&self) {
         if let Some(relogin) = &self.1 {
             relogin.recheck.notify_one();
@@ -128,8 +133,10 @@ impl Client {
         }
     }
 
-    /// A client with the same connections for the user of a token, or for an anonymous caller. The new client has none
-    /// of this client's rights, neither those of its user nor those of its certificate, and does not share its session.
+    /// Returns a client that shares this client's connections, but acts as the user of `token`, or anonymously with
+    /// `None`.
+    ///
+    /// The new client inherits no rights from this client's user or certificate, and does not share its session.
     #[must_use]
     pub fn acting_for(&self, token: Option<&Token>) -> Self {
         let client = Self::of(match &*self.0 {
@@ -153,8 +160,10 @@ impl Client {
         }
     }
 
-    /// Reads a range linearizably, without ever receiving a [large result](crate::proto::LARGE_RESULT). Returns `None`
-    /// if it takes [`get`](Self::get) to answer: the result may be large, or the store has refused the read.
+    /// Reads a range linearizably, without ever receiving a [large result](crate::proto::LARGE_RESULT).
+    ///
+    /// Returns `None` if the result may be large, or if the store has refused the read. Call [`get`](Self::get) in that
+    /// case.
     pub async fn get_if_small(&self, range: RangeRequest) -> Result<Option<RangeResponse>, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => {
@@ -167,9 +176,11 @@ impl Client {
         }
     }
 
-    /// Where to download the whole state, for a backup. The state has everything that was acknowledged before this
-    /// call. Under BFT, enough replicas agree on the digest of the state, and each replica may have that state. The
-    /// first download whose content has this [digest](crate::Download::expected) is right.
+    /// Returns the nodes from which a snapshot of the store can be downloaded, for a backup. The snapshot includes
+    /// every write that was acknowledged before this call.
+    ///
+    /// Under BFT, the replicas first agree on the snapshot's [digest](crate::Download::expected). Try the sources in
+    /// turn until a download matches that digest.
     pub async fn download(&self) -> Result<Sources, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
@@ -180,7 +191,7 @@ impl Client {
         }
     }
 
-    /// The calls that concern the servers instead of the store.
+    /// Returns a client for maintenance calls, such as listing the members or moving the leader.
     pub fn maintenance(&self) -> Maintenance {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => {
@@ -190,8 +201,10 @@ impl Client {
         }
     }
 
-    /// Asks for the members, and also calls these members from now on, as do all clients that share this client's
-    /// connections. A client that signs its requests follows the members by itself.
+    /// Fetches the list of members, and adds them to the nodes that this client uses. This also affects all clients
+    /// that share its connections.
+    ///
+    /// A BFT client does not need this call, because it follows membership changes by itself.
     pub async fn follow_members(&self) -> Result<(), Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.follow_members().await,
@@ -199,8 +212,8 @@ impl Client {
         }
     }
 
-    /// Requests a membership change, which the operator has signed. The answer does not say whether the replicas accept
-    /// the change: the configuration shows that.
+    /// Submits a membership change that the operator has signed. `Ok` does not mean that the replicas have accepted the
+    /// change: read the cluster's configuration to find out.
     pub async fn change_members(&self, change: MembershipChange) -> Result<(), Error> {
         let done: MembershipResponse = match &*self.0 {
             ClientKind::AnyNode(_) => {
@@ -310,18 +323,22 @@ impl Client {
         self.get(RangeRequest::only_revision(), Consistency::Linearizable).await.map(|range| range.revision)
     }
 
-    /// Closes the client before the process ends. If a replica's answer differed from the accepted one, this waits
-    /// briefly for the client's report to the other replicas, which may be lost if the client is only dropped. While
-    /// there are clones, this only drops one clone.
+    /// Closes the client. Call this before the process exits.
+    ///
+    /// A BFT client reports a replica that gave a wrong answer to the other replicas. This method waits briefly until
+    /// such reports are sent, whereas dropping the client may lose them. If other clones exist, it only drops this
+    /// clone.
     pub async fn close(self) {
         if let Ok(ClientKind::QuorumClient(quorum)) = Arc::try_unwrap(self.0) {
             quorum.close().await;
         }
     }
 
-    /// Executes a command for another client, and returns the store's reply, which may be an error. Reads are
-    /// linearizable. A command with a session tag is always sent with that tag. A command without a tag is treated like
-    /// this client's own.
+    /// Executes a command on behalf of another client, as a gateway does. Returns the store's reply, which may be an
+    /// error.
+    ///
+    /// Reads are linearizable. A command that has a session id and sequence number keeps them. Other commands are
+    /// treated like this client's own.
     pub async fn execute(&self, command: Command) -> Result<Reply, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.execute(command).await,

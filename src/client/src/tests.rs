@@ -273,7 +273,7 @@ async fn an_error_that_names_the_leader_leads_to_it() {
     assert_eq!(second.received().len(), 0);
 }
 
-/// Invariant 1, without a session.
+/// Without a session, a retry could execute the write twice.
 #[tokio::test]
 async fn a_write_that_may_have_been_executed_is_not_repeated_without_a_session() {
     let (first, first_address) = TestNode::start(1, 1, [timed_out()]).await;
@@ -284,7 +284,7 @@ async fn a_write_that_may_have_been_executed_is_not_repeated_without_a_session()
     assert_eq!((first.received().len(), second.received().len()), (1, 0));
 }
 
-/// Invariants 1 and 2, with a session: after an error, and without an answer.
+/// All attempts of a write carry the same sequence number, both after an error and after a missing answer.
 #[tokio::test]
 async fn a_write_in_a_session_is_repeated_with_the_same_number() {
     for step in [timed_out(), ScriptedReply::Hang] {
@@ -341,7 +341,7 @@ async fn put_three(address: String, options: Options) -> Vec<Option<i64>> {
     client.execute_all(vec![Op::Put(a_put()); 3]).await.into_iter().map(revision).collect()
 }
 
-/// Invariants 1 and 2.
+/// A write that gets no definite result in its batch keeps its sequence number, so that it is executed at most once.
 #[tokio::test]
 async fn a_write_that_its_batch_leaves_open_is_repeated_with_the_same_number() {
     let (node, address) = TestNode::start(1, 1, [mixed_batch()]).await;
@@ -351,7 +351,7 @@ async fn a_write_that_its_batch_leaves_open_is_repeated_with_the_same_number() {
     assert_eq!(numbers, [1, 2, 3, 3, 4]);
 }
 
-/// Invariant 1.
+/// Without a session, retrying a write whose outcome is unknown could execute it twice.
 #[tokio::test]
 async fn without_a_session_only_what_a_batch_has_not_executed_is_repeated() {
     let (node, address) = TestNode::start(1, 1, [mixed_batch()]).await;
@@ -379,7 +379,7 @@ async fn an_invalid_request_is_not_repeated() {
     assert_eq!(node.received().len(), 1);
 }
 
-/// The error's code is also the code of an overloaded node, where another attempt would make sense.
+/// An overloaded node uses the same status code, so the client must not decide on a retry by the code alone.
 #[tokio::test]
 async fn a_request_whose_result_is_too_large_is_not_repeated() {
     let mut refusal = status(Code::ResourceExhausted, "the result is too large", Execution::NeverExecuted);
@@ -392,7 +392,7 @@ async fn a_request_whose_result_is_too_large_is_not_repeated() {
     assert_eq!(node.received().len(), 1);
 }
 
-/// Invariants 3 and 4.
+/// The call ends by its deadline, with an error that says that nothing was executed.
 #[tokio::test]
 async fn a_cluster_that_cannot_be_reached_is_reported_by_the_deadline() {
     let addresses = [unused_address(), unused_address()];

@@ -31,14 +31,17 @@ use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::{REQUIRE_LEADER, UnexpectedResponse, check_items};
 use crate::watch_budget::WatchBudget;
 
-/// How many reports may wait for the caller.
+/// How many batches of changes a watch queues until its caller reads them.
 const MAX_WAITING_REPORTS: usize = 1;
 
-/// How many bytes a node may be ahead of the caller. Beyond that, the watch continues on a new stream.
+/// How many unread bytes a watch buffers from a node. Beyond that, the stream is dropped, and the watch resumes on a
+/// new stream.
 const MAX_BACKLOG_BYTES: usize = 8 << 20;
 
-/// The size limit for responses, in bytes. A part of a large revision takes more than 1.5 MiB only if it is a single
-/// change with its previous value.
+/// The size limit for one watch response, in bytes.
+///
+/// Nodes split large revisions into fragments of 1.5 MiB. A fragment is larger only if it consists of a single change
+/// with its previous value.
 const MAX_RESPONSE_BYTES: usize = 24 << 20;
 
 /// The limit for the changes of one revision, in bytes.
@@ -54,7 +57,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a node is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a watch, or one node, reports next.
+/// One item of a watch: the next batch of changes, or the reason why the watch has ended.
 pub(crate) type WatchReport = Result<Changes, WatchEnd>;
 
 /// The highest revision in the responses that a client has accepted. Clones share it.
@@ -97,7 +100,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// A watch whose reports `task` sends.
+    /// Creates a watch, and spawns `task` to produce its changes.
     pub(crate) fn new<F>(task: impl FnOnce(mpsc::Sender<WatchReport>) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -157,9 +160,9 @@ pub(crate) async fn follow(
 
 /// Why a watch on a connection has ended.
 enum Ended {
-    /// No other node would serve the watch.
+    /// The watch ends for good, because every other node would fail in the same way.
     Everywhere(WatchEnd),
-    /// Another connection may serve the watch.
+    /// Only this connection has failed. The watch can resume on another connection.
     Here(Status),
     /// The caller has dropped the watch.
     Dropped,
@@ -202,7 +205,7 @@ async fn try_to_follow(
     ahead.during(report_changes(endpoint, &requests, responses, from, seen, budget, reports)).await
 }
 
-/// Turns the responses on an open stream into reports.
+/// Reads the responses of an open watch stream, and forwards their changes to the watch's caller.
 async fn report_changes(
     endpoint: &Endpoint,
     requests: &mpsc::Sender<pb::WatchRequest>,
@@ -252,7 +255,8 @@ async fn report_changes(
     }
 }
 
-/// Reads and decodes a response. Both steps wait for room in the budget. Earlier responses still take `held` bytes.
+/// Reads and decodes the next watch response. Before each of the two steps, waits until the replica's [`WatchBudget`]
+/// allows the memory. `held` is the number of bytes that earlier responses still take.
 async fn next_response(
     responses: &mut MessageReader,
     budget: &WatchBudget,
@@ -279,8 +283,9 @@ fn silent() -> Status {
     Status::deadline_exceeded("the node no longer responds")
 }
 
-/// Sends a request, unless earlier requests are still waiting because the node reads none. Only requests for progress
-/// can come after the first request, and one waiting request is enough.
+/// Sends a request on a watch stream, or drops it if the channel is full.
+///
+/// Dropping is harmless: every request after the first only asks for progress, and one such request is enough.
 fn send(requests: &mpsc::Sender<pb::WatchRequest>, request: RequestUnion) {
     let _ = requests.try_send(pb::WatchRequest { request_union: Some(request) });
 }

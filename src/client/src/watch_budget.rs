@@ -1,27 +1,30 @@
-//! [`WatchBudget`]: how much of one replica's report a watch reads before it can compare the report.
+//! [`WatchBudget`]: limits how much a BFT watch buffers from one replica before it can compare the replicas' changes.
 //!
-//! A revision can have hundreds of megabytes, and is compared only once it is complete. A fixed limit would either refuse
-//! such revisions, or give that much memory to each liar. So a replica may take only a little more than `votes` replicas
-//! have asked for, one of which is honest. The honest replicas report a large revision side by side, and a liar waits.
+//! A revision can have hundreds of megabytes, and is compared only once it is complete. A fixed limit would either
+//! refuse such revisions, or give that much memory to each Byzantine replica. So a replica may use only a little more
+//! memory than `votes` replicas have needed, at least one of which is honest. Honest replicas send a large revision in
+//! parallel, and so raise the limit together. A Byzantine replica cannot raise the limit alone.
 
 use tokio::sync::watch;
 
-/// How far a replica may be ahead of the others, in bytes. Honest replicas divide the same changes into different
-/// responses, but that difference stays below the limit.
+/// How many bytes a watch buffers from one replica beyond what an honest replica is known to have needed. This slack
+/// allows for honest replicas that split the same changes into different responses.
 const MAX_LEAD_BYTES: usize = 1 << 20;
 
-/// The budget of one replica in one watch.
+/// Limits the memory that a watch uses for one replica's changes before they can be compared with those of other
+/// replicas.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchBudget {
-    /// The most bytes that each replica has asked for. The peaks never shrink, because a slow replica needs the room
-    /// later.
+    /// For each replica, the largest buffer in bytes that its changes have needed. The values never shrink, because a
+    /// slower replica will need the same room later.
     peaks: watch::Sender<Vec<usize>>,
     replica: usize,
     votes: usize,
 }
 
 impl WatchBudget {
-    /// The budgets of `replicas` replicas, of which any `votes` include an honest replica.
+    /// Creates one budget for each of `replicas` replicas. `votes` is f + 1, so any `votes` replicas include an honest
+    /// one.
     pub(crate) fn for_each(replicas: usize, votes: usize) -> Vec<Self> {
         let peaks = watch::Sender::new(vec![0; replicas]);
         (0..replicas).map(|replica| Self { peaks: peaks.clone(), replica, votes }).collect()
@@ -32,14 +35,15 @@ impl WatchBudget {
         Self::for_each(1, 1).remove(0)
     }
 
-    /// The largest size in bytes that an honest replica has surely asked for.
+    /// Returns the largest buffer size in bytes that at least `votes` replicas have needed. At least one of these
+    /// replicas is honest.
     pub(crate) fn confirmed_peak(&self) -> usize {
         let mut peaks = self.peaks.borrow().clone();
         peaks.sort_unstable();
         peaks.into_iter().nth_back(self.votes - 1).unwrap_or(0)
     }
 
-    /// Waits until the replica's unfinished report may take this many bytes.
+    /// Waits until the watch may buffer `bytes` bytes of this replica's changes.
     pub(crate) async fn wait_for(&self, bytes: usize) {
         self.peaks.send_if_modified(|peaks| {
             let before = peaks[self.replica];

@@ -1,12 +1,12 @@
-//! Which state of a node may decide what a caller can do, and when a stream of watches is checked again.
+//! How up to date a node's state must be to authorize a caller, and when a watch stream is authorized again.
 //!
 //! The store decides about a command when it executes it. For everything else, a node asks its own store, whose state
-//! may be from before `auth enable`. So the node first catches up to a read point.
+//! may be from before `auth enable`. So the node first catches up, as it would for a linearizable read.
 
 use consensusctl_core::Index;
 use consensusctl_kv::{Action, EventBuffer, KeyRange, Watches};
 
-/// What a node's state must include before it decides.
+/// How up to date a node's state must be before the node uses it to authorize a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     /// The state includes everything that was acknowledged before the call. This needs a quorum.
@@ -16,8 +16,10 @@ pub enum Freshness {
 }
 
 impl Freshness {
-    /// The index that the node must have applied, given its `first` read point since its start. `None` if the node
-    /// needs a new read point.
+    /// The index that the node must have applied before it authorizes a caller; `None` if it must first get a new index
+    /// with a linearizable read.
+    ///
+    /// `first` is the index of the node's first linearizable read since it started, if any.
     pub fn read_point(self, first: Option<Index>) -> Option<Index> {
         match self {
             Self::Current => None,
@@ -26,15 +28,17 @@ impl Freshness {
     }
 }
 
-/// Decides when the permissions of a stream of watches are checked. Changes of permissions arrive in one order with the
-/// changes of keys, so a stream is checked again before it is sent anything that follows a change of permissions.
+/// Decides when a watch stream must be authorized again.
+///
+/// Changes to permissions and to keys arrive in one sequence. After permissions have changed, the stream is checked
+/// before it is sent any later event.
 #[derive(Debug)]
 pub struct WatchAccess {
     /// The number of changes to permissions that had arrived when all watches were last checked.
     checked: u64,
 }
 
-/// A question for the node's own store, in the name of a stream's client.
+/// A permission check for the client of a watch stream, which the node runs against its own store.
 #[derive(Clone, Debug)]
 pub struct WatchCheck {
     /// What the client must be allowed.
@@ -44,7 +48,7 @@ pub struct WatchCheck {
 }
 
 impl WatchAccess {
-    /// How fresh the state must be at which a stream begins.
+    /// How up to date the node's state must be when a watch stream opens.
     pub const FRESHNESS: Freshness = Freshness::Current;
 
     /// The initial state, for a stream without watches.

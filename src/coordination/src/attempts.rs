@@ -14,8 +14,8 @@ use consensusctl_kv::{KvError, LeaseOp, Op};
 /// should not wait much longer.
 const BACKOFF: Backoff = Backoff { first: Duration::from_millis(10), limit: Duration::from_millis(100) };
 
-/// The minimum time that must be left for a further attempt. A shorter attempt would end without an answer, and so make
-/// a clear outcome unknown.
+/// The minimum time that must be left for a further attempt. A shorter attempt would probably time out, and turn a
+/// definite failure into an unknown outcome.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(20);
 
 /// When a call may be sent again.
@@ -23,7 +23,7 @@ const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(20);
 pub enum Retry {
     /// Retry after any failure: the call changes nothing that matters.
     Always,
-    /// Retry after any failure: the call is a write that is executed once however often it is sent.
+    /// Retry after any failure: the call is a write in a session, so the store executes it at most once.
     InSession,
     /// Retry only while no earlier attempt can have been executed.
     IfNotExecuted,

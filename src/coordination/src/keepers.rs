@@ -14,7 +14,7 @@ use consensusctl_kv::{
 /// How often a member checks whether it has something to propose: as often as etcd looks for expired leases.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A member's place in the cluster, as far as it knows.
+/// What a member knows about the cluster's leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
     /// For how long the member has been without a leader since its start.
@@ -66,13 +66,13 @@ impl LeaseKeeper {
         is_ordered
     }
 
-    /// How much of a renewal's time is left.
+    /// How long a lease has left until it expires, given its latest renewal.
     pub fn remaining(&self, renewal: Renewal, now: Time) -> Duration {
         self.expiry.remaining(renewal, self.lease_time(now))
     }
 
-    /// The time on the clock of leases. This clock never runs faster than the node's, and steps back when a leader
-    /// turns out to have failed.
+    /// The clock by which leases expire: `now` minus the total time without a leader. This clock can step back when a
+    /// leader turns out to have failed.
     fn lease_time(&self, now: Time) -> Time {
         Time::from_origin(now.since_origin().saturating_sub(self.leaderless))
     }

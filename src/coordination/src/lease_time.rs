@@ -1,10 +1,10 @@
-//! [`LeaseTimePoll`]: whose clocks say how much time a lease has left.
+//! [`LeaseTimePoll`]: determines how much time a lease has left, from the clocks of the nodes.
 
 use std::time::Duration;
 
 use consensusctl_core::{Configuration, FaultModel, NodeId};
 
-/// Collects the measurements of the nodes whose votes end a lease.
+/// Determines a lease's remaining time by asking the nodes that vote on its expiry.
 ///
 /// Under crash faults, only the leader votes. Under BFT, the lease ends with the vote of the (f + 1)th replica. Among
 /// 2f + 1 answers or more, the (f + 1)th shortest time lies between the times of two honest replicas.

@@ -1,8 +1,8 @@
 //! The decisions of clients, of a node's tasks and of the operator's commands, as state machines without I/O.
 //!
-//! What decides is pure, and what does I/O decides nothing. A caller tells one of these types what time it is and what
-//! has happened, and does what it is told in return. In production, the callers are tokio tasks. The simulator calls the
-//! same types, so its verdict covers them.
+//! Decision logic is kept apart from I/O. A caller passes the current time and each event to one of these types, and
+//! carries out the actions that it returns. In production, the callers are tokio tasks. The simulator calls the same
+//! types, so it tests the production logic.
 //!
 //! ```
 //! use consensusctl_coordination::{QueueCall, QueueStep, WaitQueue};

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use consensusctl_core::probe;
 
-/// The sequence numbers of a session that are in use: those of commands that may be sent again.
+/// Allocates the sequence numbers of a client's session, and tracks the numbers of commands that may still be retried.
 #[derive(Clone, Debug)]
 pub struct SequenceNumbers {
     span: u64,
@@ -19,7 +19,8 @@ impl SequenceNumbers {
         Self { span: Self::span(window), last: 0, in_use: BTreeSet::new() }
     }
 
-    /// The size of the span within which all numbers in use lie, so that retries never fall out of the store's window.
+    /// The largest range of sequence numbers that a client uses at a time: half of the store's deduplication `window`,
+    /// so that retries never fall out of that window.
     pub const fn span(window: u64) -> u64 {
         window / 2
     }

@@ -254,7 +254,7 @@ struct Counts {
     verifications: AtomicU64,
 }
 
-/// The counts are no part of a replica's state.
+/// Omits the counts, because they are statistics and not part of a replica's state.
 impl fmt::Debug for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
@@ -272,7 +272,7 @@ impl Keys {
         Self(Arc::new(KeyRing { public, ..KeyRing::default() }))
     }
 
-    /// Keys with the same owner, after these changes.
+    /// Returns a copy with the same secret key, and with `changes` applied to the public keys.
     #[must_use]
     pub fn with(&self, changes: &KeyChanges) -> Self {
         let mut ring = KeyRing::clone(&self.0);

@@ -47,7 +47,7 @@ pub fn is_hidden(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Replaces each [hidden](is_hidden) character by its escape, unless it is to be kept.
+/// Replaces each [hidden](is_hidden) character with the result of `escape`, unless `keep` returns `true` for it.
 // Not generic: it would be compiled with the command line, which is not optimised.
 pub fn escape_hidden(text: &str, keep: fn(char) -> bool, escape: fn(char) -> String) -> Cow<'_, str> {
     let must_escape = |c| is_hidden(c) && !keep(c);

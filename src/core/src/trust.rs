@@ -29,7 +29,8 @@ pub struct TrustedCheckpoint {
 }
 
 impl TrustedCheckpoint {
-    /// The operator's checkpoint, or a later one that a client has `saved`. The least f stays the operator's.
+    /// Chooses between this checkpoint, which comes from the operator, and a later checkpoint that a client has
+    /// `saved`. The result always has the operator's `min_faults`.
     ///
     /// A saved checkpoint is only as good as the checkpoint from which it was verified, whose index is `verified_from`.
     /// So the saved checkpoint no longer counts once the operator provides a checkpoint after that index. Otherwise, a
@@ -40,7 +41,8 @@ impl TrustedCheckpoint {
         if counts { Self { min_faults: self.min_faults, ..saved } } else { self }
     }
 
-    /// Checks that the members of `proven` may answer for the cluster (rules 2 and 3).
+    /// Checks that the configuration `proven` can be trusted: it must be no older than this checkpoint, and tolerate at
+    /// least `min_faults` faults.
     pub fn admits(&self, proven: &Self) -> Result<(), Distrust> {
         if proven.index < self.index {
             return Err(Distrust::Outdated { index: proven.index, trusted: self.index });

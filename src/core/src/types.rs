@@ -47,11 +47,11 @@ counter! {
     NodeId
 }
 counter! {
-    /// Identifies the data directory of a node, and with it the promises that are kept there.
+    /// Identifies a node's data directory. A new id shows that the node may have forgotten its votes and log entries.
     DataId
 }
 counter! {
-    /// A position in the order that the cluster agrees on. Zero is before the first.
+    /// A position in the replicated log. The first slot has the index 1.
     #[derive(Serialize, Deserialize)]
     #[serde(transparent)]
     Index
@@ -110,8 +110,9 @@ impl DataId {
     /// The directory of a bootstrap member.
     pub const BOOTSTRAP: Self = Self::ZERO;
 
-    /// The highest incarnation above which there is certainly room for more directories. As a time, it is in the year
-    /// 6429.
+    /// The highest incarnation number for which [`above`](Self::above) is guaranteed not to overflow.
+    ///
+    /// Incarnation numbers are based on Unix time in milliseconds, where this value is in the year 6429.
     pub const MAX_INCARNATION: u64 = 1 << 47;
 
     /// The id of a directory that is created after the bootstrap. The id consists of the time of creation, in
@@ -120,7 +121,8 @@ impl DataId {
         Self(created_ms << 16 | random as u64)
     }
 
-    /// This id, or a higher one if its incarnations would not be above `incarnation`: clocks can be wrong.
+    /// Returns an id whose [first incarnation](Self::first_incarnation) is greater than `incarnation`. That is this id,
+    /// unless its creation time is too early, for example because of a wrong clock.
     #[must_use]
     pub const fn above(self, incarnation: u64) -> Self {
         if self.0 >> 16 > incarnation {
@@ -130,15 +132,17 @@ impl DataId {
         }
     }
 
-    /// The number at which the incarnations of a node with this directory begin. A node that has lost its data must not
-    /// use an incarnation again, because the ids of its commands contain the incarnation.
+    /// The number from which a node with this directory counts its incarnations (starts): the directory's creation
+    /// time.
+    ///
+    /// Request ids contain the incarnation, so a node that has lost its data must not reuse an earlier number.
     pub const fn first_incarnation(self) -> u64 {
         self.0 >> 16
     }
 }
 
-/// A slot that a replica knew to be committed while the replica was in the slot's own epoch. Every leader from that
-/// epoch on has the slot.
+/// A slot that was known to be committed during the epoch in which it was proposed. The leaders of that epoch and of
+/// all later epochs must have the slot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CommitPoint {
     /// The epoch in which the slot was proposed.

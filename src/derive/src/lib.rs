@@ -98,7 +98,8 @@ fn implement(mut input: DeriveInput, trait_path: &TokenStream, method: &TokenStr
     }
 }
 
-/// A struct, or the values of an enum that have one tag.
+/// One case of the generated encoder and decoder: a struct, or an enum variant with its tag. A variant with
+/// `option_in_tag` has two cases.
 struct Case {
     /// The tag of the variant; `None` for a struct.
     tag: Option<u8>,
@@ -109,7 +110,8 @@ struct Case {
 }
 
 impl Case {
-    /// With `is_some`, the case covers only the values whose last field is `Some`, or only those where it is `None`.
+    /// Creates the case for a struct or a variant. `is_some` is set only for `option_in_tag`, and selects whether the
+    /// case matches `Some` or `None` in the last field.
     fn new(tag: Option<u8>, path: &TokenStream, fields: &Fields, is_some: Option<bool>) -> syn::Result<Self> {
         fields.iter().try_for_each(|field| refuse_attributes(&field.attrs))?;
         let mut bindings: Vec<_> = (0..fields.len()).map(|number| format_ident!("field{number}")).collect();

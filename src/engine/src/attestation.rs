@@ -8,8 +8,8 @@ use consensusctl_core::{Decode, Digest, Encode, NodeId, PublicKey, Signature};
 /// The domain separator for signatures of states.
 const DOMAIN: &[u8] = b"consensusctl backup 1";
 
-/// Signatures of replicas that had a state. If f + 1 members signed, at least one of them is honest, so the state is
-/// authentic, no matter who has stored the backup since.
+/// The signatures with which replicas vouch for the state in a backup. If f + 1 members signed, at least one of them is
+/// honest, so the state is authentic, no matter who has stored the backup since.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Attestation {
     /// Proves who the members were, like [`Proofs::members`](consensusctl_core::Proofs::members).

@@ -22,8 +22,8 @@ use crate::{Attestation, KeptState};
 const MAGIC: &[u8; 8] = b"CCTLCOPY";
 /// The version of the backup format.
 const FORMAT_VERSION: u32 = 1;
-/// The bit in the format's field that stands for [`BackupOrigin::may_be_behind`]. A version that could not show this
-/// mark refuses the backup.
+/// The flag in the header's format version that encodes [`BackupOrigin::may_be_behind`]. Older programs, which could
+/// not warn about such a backup, see an unknown format and refuse it.
 const MAY_BE_BEHIND: u32 = 1 << 16;
 
 /// The alignment of a backup, in bytes: the length of everything before the checksum is a multiple of this size. etcd's
@@ -36,7 +36,8 @@ const FIXED_BYTES: u64 = 64;
 /// How many bytes of a backup to read at once. A damaged length must not reserve much memory.
 const READ_BYTES: u64 = 1 << 20;
 
-/// The maximum size of an attestation: enough for thousands of membership changes.
+/// The maximum size in bytes of the signatures and membership proofs after a backup: enough for thousands of membership
+/// changes.
 const MAX_ATTESTATION_BYTES: u64 = 64 << 20;
 
 /// The state of a replica, read from a backup and checked.

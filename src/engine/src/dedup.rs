@@ -9,7 +9,7 @@ use consensusctl_core::{
     Committed, Encode, FaultModel, Outcome, RequestId, RequestStatus, State, StateMachine, probe,
 };
 
-/// The result of a request in the order.
+/// The result of applying a committed request, which may be a duplicate of an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyResult<R> {
     /// The request was applied now.

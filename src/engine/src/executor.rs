@@ -1,4 +1,4 @@
-//! The stage that owns the state machine.
+//! The part of the engine that applies committed slots to the state machine.
 //!
 //! Work that grows with the state (the digest of a checkpoint, and the state machine's background work) is done in
 //! steps of a few milliseconds. Each step [queues the next](Executed::unfinished) behind everything that is waiting.
@@ -29,7 +29,7 @@ pub enum ExecutorWork<M: StateMachine> {
     Compare,
     /// Do the next step of [unfinished](Executed::unfinished) work.
     Continue,
-    /// Look up the status of these requests in the client table.
+    /// Look up whether these requests were already executed, and with which outcome.
     RequestStatus(Vec<RequestId>),
     /// Replace the state with a received snapshot, which is durable and verified. A `repair` replaces even a newer
     /// state, because that state is wrong.
@@ -44,11 +44,13 @@ type Replies<M> = Vec<(Ticket, <M as StateMachine>::Reply)>;
 pub struct Executed<M: StateMachine> {
     /// Answers to requests that are waiting at this node.
     pub answers: Replies<M>,
-    /// Reads whose read point is reached but that may take a long time, to be answered in parallel with later work.
+    /// Potentially slow reads that are ready to be served. The caller should run them in parallel with the executor's
+    /// later work.
     pub queries: Vec<Query<M>>,
-    /// Commands of this node's clients that appeared in the order again after they were, or may have been, executed.
-    /// The client table has no reply for these commands. A client that is still waiting, because the first execution
-    /// came with a snapshot, cannot learn the outcome.
+    /// Duplicate commands of this node's clients for which no reply is stored.
+    ///
+    /// They are not executed, because they were or may have been executed before. A client may still be waiting if this
+    /// node skipped the first execution by installing a snapshot. That client cannot learn the outcome.
     pub unanswered: Vec<Ticket>,
     /// The index executed so far, if anything was executed.
     pub applied: Option<Index>,
@@ -88,34 +90,36 @@ impl<M: StateMachine> Query<M> {
 pub struct Installed {
     /// The snapshot's index, digest and configuration.
     pub meta: SnapshotMeta,
-    /// Whether the installation was a repair, which may have rolled the state back.
+    /// Whether the snapshot replaced a corrupt state. If so, the applied index may have gone backward.
     pub repair: bool,
 }
 
-/// Executes committed slots, and serves reads at their read point.
+/// Applies committed slots to the state machine, and serves each read once the slot that it waits for has been applied.
 #[derive(Debug)]
 pub struct Executor<M: StateMachine> {
     state: State<M>,
-    /// Decides who answers clients: this stage, or the protocol once enough nodes agree on an answer.
+    /// The protocol's fault model. With crash faults, the executor answers clients itself. Under BFT, the protocol
+    /// answers once enough nodes agree on the result.
     fault_model: FaultModel,
-    /// Whether a repair rolled the state back. Slots that were committed before the repair are skipped until the next
-    /// slot that the state needs arrives.
+    /// Whether a corrupt state was just replaced by an older snapshot. Slots that were already queued are then skipped,
+    /// until the slot right after the snapshot arrives.
     repaired: bool,
-    /// The origin whose commands are answered here: this node in its current incarnation.
+    /// This node's id and incarnation. The executor answers only the commands whose request ids match both.
     origin: (NodeId, u64),
     /// The members as of the last slot executed.
     configuration: Arc<Configuration>,
     /// The epoch of the last slot executed.
     epoch: Epoch,
-    /// The approximate size of a state's pieces.
+    /// The approximate size in bytes of the pieces into which a snapshot is split.
     piece_bytes: usize,
-    /// Reads that wait for their read point.
+    /// The waiting reads, keyed by the index that must be applied before each is served.
     reads: BTreeMap<(Index, ReadId), M::Query>,
     /// The checkpoint whose digest is being computed.
     checkpoint: Option<Checkpoint<M>>,
     /// Whether an [`ExecutorWork::Continue`] is queued.
     will_continue: bool,
-    /// The largest size of the state since the snapshot store was last told that it has shrunk, in bytes.
+    /// The state's peak size in bytes, used to notice when it shrinks. Reset whenever shrinkage is reported to the
+    /// snapshot store.
     largest: usize,
 }
 
@@ -187,7 +191,7 @@ impl<M: StateMachine> Executor<M> {
         self.state.do_background_work();
     }
 
-    /// Invariant 4: slots that a snapshot already covers are not executed.
+    /// Executes committed slots, skipping those that an installed snapshot already covers (invariant 4).
     fn commit(&mut self, slots: &[Committed], observer: &mut dyn Observer<M>, done: &mut Executed<M>) {
         for slot in slots {
             let next = self.state.applied.next();
@@ -225,7 +229,8 @@ impl<M: StateMachine> Executor<M> {
         }
     }
 
-    /// What the client table knows about a proposal in a slot that a snapshot already covers.
+    /// Looks up the stored outcome of a proposal that is not executed because an installed snapshot already covers its
+    /// slot.
     fn answered(&self, proposal: &Proposal) -> ApplyResult<M::Reply> {
         match self.state.clients.request_status(proposal.id) {
             RequestStatus::Executed(outcome) => ApplyResult::Before(outcome),
@@ -247,7 +252,7 @@ impl<M: StateMachine> Executor<M> {
         }
     }
 
-    /// Reports the index executed so far, and serves the reads whose read point is reached.
+    /// Reports the new applied index, and serves the reads that were waiting for it.
     fn moved(&mut self, done: &mut Executed<M>) {
         let applied = self.state.applied;
         done.applied = Some(applied);
@@ -263,7 +268,7 @@ impl<M: StateMachine> Executor<M> {
         }
     }
 
-    /// Answers a read whose read point is reached. Hands the read on as a [`Query`] if it may take a long time.
+    /// Answers a read from the current state. Hands the read on as a [`Query`] if it may take a long time.
     fn read(&mut self, id: ReadId, read: M::Query, done: &mut Executed<M>) {
         if M::is_slow(&read) {
             done.queries.push(Query { id, read, machine: self.state.machine.clone() });
@@ -304,7 +309,8 @@ impl<M: StateMachine> Executor<M> {
         done.snapshot_store.push(SnapshotWork::Keep(KeptState { epoch, configuration, snapshot }));
     }
 
-    /// Invariant 4: a snapshot never rolls the state back, unless the state is known to be wrong.
+    /// Replaces the state with a received snapshot. An older snapshot is used only if the current state is known to be
+    /// corrupt (invariant 4).
     fn replace(
         &mut self,
         installed: Installed,

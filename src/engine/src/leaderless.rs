@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use consensusctl_core::{NodeId, Time};
 
-/// How late a replica must be for a deadline to count as having been frozen.
+/// How far a replica must overshoot a timer deadline for its process to count as having been suspended.
 const FREEZE_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// The time without a leader. A follower notices a failure only after a timeout, so that time begins in retrospect, with
-/// the leader's last message.
+/// Measures how long a replica has been without a leader. A follower notices a failure only after a timeout, so the
+/// outage is counted from the leader's last message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Leaderless {
     pub(crate) total: Duration,
@@ -23,8 +23,8 @@ impl Leaderless {
         Self { total: Duration::ZERO, leader: None, settled: now, me }
     }
 
-    /// Notices whether the replica was frozen. Must be called before each input. A replica that was frozen has had no
-    /// leader, even if it is the leader.
+    /// Detects from a missed `deadline` that the process was suspended. That time counts as leaderless, even on the
+    /// leader. Must be called before each input.
     pub(crate) fn wake(&mut self, now: Time, deadline: impl FnOnce() -> Option<Time>) {
         if now.since(self.settled) > FREEZE_THRESHOLD
             && deadline().is_some_and(|due| now.since(due) > FREEZE_THRESHOLD)

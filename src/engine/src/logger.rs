@@ -1,4 +1,4 @@
-//! The stage that owns the log: everything that is waiting becomes one batch with one sync.
+//! The part of the engine that writes the log. All queued records become one batch with one sync.
 
 use bytes::Bytes;
 use consensusctl_core::{Lsn, Pressure, ReadRecords, RecordRequest, SnapshotSize};
@@ -13,7 +13,8 @@ pub struct LogWork {
     pub retain_from: Option<Lsn>,
     /// Check whether the disk still responds.
     pub probe: bool,
-    /// The size of a new snapshot, from which the length of the log follows.
+    /// The size of the newest snapshot, if it has changed. It limits how much space the log keeps in old segments for
+    /// reuse.
     pub snapshot_size: Option<SnapshotSize>,
 }
 
@@ -42,7 +43,8 @@ pub struct Logger {
     waiting: Vec<(Lsn, Bytes)>,
     retain_from: Option<Lsn>,
     probe: bool,
-    /// Whether the last preparation of a segment found no space, and it is not yet time to retry.
+    /// Whether creating the next log segment failed for lack of resources such as disk space. Cleared by
+    /// [`retry`](Self::retry).
     out_of_room: bool,
 }
 
@@ -62,7 +64,7 @@ impl Logger {
         }
     }
 
-    /// Whether [`write`](Self::write) has something to write.
+    /// Whether [`write`](Self::write) has nothing to do.
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.retain_from.is_none() && !self.probe
     }
@@ -97,8 +99,7 @@ impl Logger {
         Ok(Logged { durable, pressure: self.wal.pressure() })
     }
 
-    /// Invariant 5: records that the protocol no longer needs are deleted once everything that the protocol had written
-    /// by then is durable.
+    /// Performs a requested log truncation, once all queued records are written and durable (invariant 5).
     fn forget(&mut self) {
         if self.waiting.is_empty()
             && self.wal.durable().next() == self.wal.next_lsn()
@@ -113,32 +114,33 @@ impl Logger {
         self.wal.pressure()
     }
 
-    /// The preparation of the next segment, if one is due. Run the preparation elsewhere and pass the result to
-    /// [`prepared`](Self::prepared). If a preparation found no space, none is due until [`retry`](Self::retry), because
-    /// constant attempts would keep the disk busy.
+    /// Returns the job of creating the next log segment, if one is needed.
+    ///
+    /// Run the job in the background and pass its result to [`prepared`](Self::prepared). After a job has found the
+    /// disk full, this returns `None` until [`retry`](Self::retry), because constant attempts would keep the disk busy.
     pub fn preparation(&mut self) -> Option<Preparation> {
         if self.out_of_room { None } else { self.wal.preparation() }
     }
 
-    /// Allows another preparation, because a full disk may have space again.
+    /// Allows another attempt to create the next log segment, after one failed because the disk was full.
     pub fn retry(&mut self) {
         self.out_of_room = false;
     }
 
-    /// Takes a prepared segment, or the failure to prepare one. Returns whether the disk can take more writes now. An
-    /// error is final.
+    /// Accepts the result of a job from [`preparation`](Self::preparation), and returns whether the disk can take more
+    /// writes now. After an error, the node must stop.
     pub fn prepared(&mut self, prepared: Prepared) -> Result<Pressure, WalError> {
         self.out_of_room = prepared.failure().is_some_and(|error| error.shortage().is_some());
         self.wal.prepared(prepared)?;
         Ok(self.wal.pressure())
     }
 
-    /// Returns a reader that reads records back, in parallel with this stage.
+    /// Returns a reader for the log's records, which can be used while the logger writes.
     pub fn reader(&self) -> RecordReader {
         RecordReader(self.wal.reader().clone())
     }
 
-    /// The reader with which a scrubber checks the log.
+    /// Returns a low-level reader, for the background task that scans the log for corruption.
     pub fn log_reader(&self) -> LogReader {
         self.wal.reader().clone()
     }

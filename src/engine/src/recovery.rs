@@ -1,4 +1,4 @@
-//! Opens a data directory and rebuilds the four stages from it.
+//! Opens a data directory, and rebuilds the sequencer, logger, executor and snapshot store from it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,17 +31,21 @@ pub struct EngineConfig<P: Protocol> {
     pub configuration: Configuration,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// The id of the directory if it is empty and may be initialised.
+    /// The id to give the data directory if it is empty; `None` if an empty directory must not be initialised.
     pub create: Option<DataId>,
-    /// The node's rollback marker, which is stored outside the directory, and the id that the directory gets if it
-    /// turns out to be an older copy.
+    /// The means to detect that the data directory was replaced by an older copy.
+    ///
+    /// The marker records how far the node's log is known to have reached, and is stored outside the directory. If the
+    /// directory is behind the marker, it gets the given new id.
     pub known: Option<(RollbackMarker, DataId)>,
-    /// The id of a directory whose log must be set aside.
+    /// If the data directory has this id, its log and snapshot are moved aside instead of being loaded, because they
+    /// may conflict with the cluster's history.
     pub set_aside: Option<DataId>,
-    /// What an earlier incarnation knew to be committed.
+    /// A slot that the node knew to be committed before this start. The protocol uses it to detect the loss of
+    /// committed writes.
     pub committed: Option<CommitPoint>,
-    /// The wall-clock time at startup, or a later time. The time must be above all incarnations of the node that are
-    /// known outside the data directory.
+    /// The wall-clock time at startup, from which the node's new incarnation number is derived. Pass a later time if
+    /// necessary to exceed all incarnations known outside the data directory.
     pub started: WallTime,
     /// The seed for the protocol's random numbers.
     pub seed: u64,
@@ -62,13 +66,13 @@ pub struct EngineConfig<P: Protocol> {
 /// A replica that is ready to run.
 #[derive(Debug)]
 pub struct Opened<P: Protocol, M: StateMachine> {
-    /// The stage that owns the protocol.
+    /// Runs the consensus protocol.
     pub sequencer: Sequencer<P, M>,
-    /// The stage that owns the log.
+    /// Writes and syncs the log.
     pub logger: Logger,
-    /// The stage that owns the state machine.
+    /// Applies committed slots to the state machine, and serves reads.
     pub executor: Executor<M>,
-    /// The stage that owns the snapshots.
+    /// Saves, reads and receives snapshots.
     pub snapshot_store: SnapshotStore<M>,
     /// Checks peers' messages.
     pub checker: P::Checker,
@@ -89,9 +93,10 @@ pub struct Recovery {
     pub records: usize,
     /// The number of the last record.
     pub last_lsn: Lsn,
-    /// The torn tail that was removed, if there was one.
+    /// The incomplete write that a crash left at the end of the log and that recovery removed, if any.
     pub torn: Option<TornTail>,
-    /// Whether the directory is an older copy, so that the node has to catch up before it counts again.
+    /// Whether the data directory was found to be an outdated copy. If so, the node must catch up before it counts
+    /// towards quorums again.
     pub is_old_copy: bool,
     /// Whether the replica must no longer sign with its key; see [`Setup::key_is_spent`].
     pub key_is_spent: bool,
@@ -104,7 +109,7 @@ pub enum OpenError {
     /// The directory, the log or a snapshot is in use, is damaged, or belongs to another node.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// The directory has only a part of a backup.
+    /// Restoring a backup into this directory was started but not completed.
     #[error("the restore of a backup to {} was interrupted: repeat it with `node --restore`", .0.display())]
     PartlyRestored(PathBuf),
     /// A snapshot passes its checksums but cannot be restored by the state machine.

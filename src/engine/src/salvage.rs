@@ -32,7 +32,7 @@ pub struct Survivor {
     pub key: Option<PublicKey>,
 }
 
-/// The newest state that can be reached from the snapshot of one node.
+/// The result of disaster recovery for one node: its snapshot, with all recoverable later slots applied.
 #[derive(Debug)]
 pub struct Salvage<M> {
     /// The node whose files lead to this state.
@@ -51,16 +51,17 @@ pub struct Salvage<M> {
     pub incomplete: Option<Incomplete>,
     /// The members as of the last slot.
     pub configuration: Arc<Configuration>,
-    /// How many nodes' data leads to this state, including this node's.
+    /// The number of nodes from whose data this same state was recovered, including this node.
     pub agree: usize,
     /// What is wrong with the node's log. The records after the damage are missing.
     pub damage: Option<WalError>,
 }
 
-/// Receives the state that each node's data leads to, or why the data cannot be used.
+/// A callback that receives, for each node, the state recovered from its data or the reason why recovery failed.
 pub type SalvageReport<'a, M> = &'a mut dyn FnMut(NodeId, Result<&Salvage<M>, OpenError>);
 
-/// The parts of a data directory that the protocol does not need.
+/// The starting point for rebuilding one node's state: its snapshot, and what else was read from its directory besides
+/// the log records.
 struct Base<'a> {
     node: &'a Survivor,
     cluster_id: u64,
@@ -68,8 +69,10 @@ struct Base<'a> {
     damage: Option<WalError>,
 }
 
-/// Reads the data of nodes, without changing it, and returns the best state. `empty` is as for
-/// [`open`](crate::open).
+/// Recovers a state from the files of each stopped node, and returns the most trustworthy and complete one.
+///
+/// Returns `None` if no node's files are usable. No files are changed. `empty` is the state machine before its first
+/// command.
 pub fn salvage<P: DisasterRecovery, M: StateMachine>(
     disk: &dyn Disk,
     survivors: &[Survivor],
@@ -177,9 +180,11 @@ fn execute<P: Protocol, M: StateMachine>(
     })
 }
 
-/// Ranks a state that the data of `agree` nodes leads to. Under BFT, `adversaries` is f. A Byzantine replica can make
-/// its own state look complete, so a state that an honest node has ranks first. Among complete states, the number of
-/// nodes decides.
+/// Returns the sort key of a state that was recovered from `agree` nodes; higher is better. `adversaries` is f under
+/// BFT, and `None` otherwise.
+///
+/// Under BFT, states from more than f nodes rank first, because a Byzantine node can make its own state look complete.
+/// Next, complete states rank above incomplete ones. Under BFT, complete states are then ranked by `agree`.
 fn support(agree: usize, is_complete: bool, adversaries: Option<usize>) -> (bool, Option<usize>) {
     (
         adversaries.is_none_or(|adversaries| agree > adversaries),

@@ -1,4 +1,4 @@
-//! The stage that owns the protocol.
+//! The part of the engine that runs the consensus protocol.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,8 +23,8 @@ const MAX_UNEXECUTED_BYTES: usize = 64 << 20;
 /// An input of the sequencer. `T` is the protocol's type of messages.
 #[derive(Debug)]
 pub enum Event<T> {
-    /// An input for the protocol. The ids of reads come from [`Sequencer::hold_reads`], and [`Input::Storage`] is the
-    /// state of the disk alone.
+    /// An input for the protocol. Create read inputs with [`Sequencer::hold_reads`]. [`Input::Storage`] should describe
+    /// only the disk, because the sequencer accounts for its own backlog.
     Input(Input<T>),
     /// A received snapshot has replaced the state.
     Installed(Installed),
@@ -51,9 +51,9 @@ pub struct Effects<P: Protocol, M: StateMachine> {
     pub snapshot_store: Vec<SnapshotWork>,
     /// Answers that enough nodes agree on, under BFT.
     pub answered: Vec<(Ticket, M::Reply)>,
-    /// Whether to propose a [barrier](Output::barrier).
+    /// Whether the caller must propose a [barrier](Output::barrier): an empty command for which no client waits.
     pub barrier: bool,
-    /// Requests that get no answer.
+    /// The requests that were rejected, each with the reason.
     pub rejected: Vec<(Ticket, Rejection)>,
     /// Events for traces.
     pub trace: Vec<consensusctl_core::TraceEvent>,
@@ -75,7 +75,8 @@ impl<P: Protocol, M: StateMachine> Default for Effects<P, M> {
     }
 }
 
-/// Owns the protocol, and everything that waits for the log or for a read point.
+/// Runs the consensus protocol, and turns its output into work for the rest of the engine. Holds back each message
+/// until the log records that it depends on are durable.
 #[derive(Debug)]
 pub struct Sequencer<P: Protocol, M: StateMachine> {
     protocol: P,
@@ -91,13 +92,13 @@ pub struct Sequencer<P: Protocol, M: StateMachine> {
     unexecuted: Backlog<Index>,
     /// The last slot given to the executor.
     committed: Index,
-    /// Linearizable reads without a read point yet.
+    /// The linearizable reads for which the protocol has not yet said at which index they may be served.
     reads: BTreeMap<ReadId, M::Query>,
     /// The state of the disk as reported by the logger.
     disk: Pressure,
-    /// The pressure last reported to the protocol.
+    /// The storage backpressure, such as a slow or full disk, that was last reported to the protocol.
     pressure: Pressure,
-    /// The last snapshot of which pieces have arrived.
+    /// The progress of the most recent incoming snapshot.
     receiving: Receiving,
     leaderless: Leaderless,
 }
@@ -149,12 +150,12 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         &self.protocol
     }
 
-    /// The log is durable up to this record, as far as this stage knows.
+    /// The last log record that has been reported to the sequencer as durable.
     pub fn durable(&self) -> Lsn {
         self.durable
     }
 
-    /// Reports that `count` messages from a peer were refused before they reached this stage.
+    /// Tells the protocol that `count` messages from a peer failed validation and were dropped.
     pub fn note_refused(&mut self, now: Time, from: NodeId, count: u64) {
         self.now = self.now.max(now);
         self.protocol.note_refused(self.now, from, count);
@@ -186,7 +187,8 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         self.update_pressure(effects);
     }
 
-    /// Keeps linearizable reads until they have a read point, and returns the input that requests it.
+    /// Stores linearizable reads until the protocol says at which index they may be served. Returns the input that asks
+    /// for this index, to be passed to [`handle`](Self::handle).
     pub fn hold_reads(&mut self, reads: Vec<(ReadId, M::Query)>) -> Input<P::Message> {
         let ids = reads.iter().map(|(id, _)| *id).collect();
         self.reads.extend(reads);
@@ -208,8 +210,9 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         Input::Durable(lsn)
     }
 
-    /// A snapshot that replaced the state covers the slots up to its index. After a repair, the protocol commits the
-    /// slots beyond that index again, too.
+    /// Records that a received snapshot has replaced the state, and returns the input that tells the protocol.
+    ///
+    /// If it replaced a corrupt state, the protocol will commit the slots after the snapshot again.
     fn on_installed(&mut self, Installed { meta, repair }: Installed) -> Input<P::Message> {
         if repair {
             self.committed = meta.index;
@@ -281,8 +284,8 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         effects.execute.push(ExecutorWork::Commit(slots));
     }
 
-    /// Asks the executor for the status of requests. The question follows the slots of the same output, so that the
-    /// answer takes those slots into account.
+    /// Asks the executor whether certain requests were already executed. The lookup is queued behind the newly
+    /// committed slots, so that the answer takes them into account.
     fn take_request_statuses(&mut self, effects: &mut Effects<P, M>) {
         if !self.out.request_status.is_empty() {
             effects.execute.push(ExecutorWork::RequestStatus(std::mem::take(&mut self.out.request_status)));
@@ -348,7 +351,7 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
     }
 }
 
-/// Counts a piece if it is the next one, or the first of a snapshot.
+/// Updates the progress of an incoming snapshot, if the piece is the next one expected or starts a new snapshot.
 fn count_piece(receiving: &mut Receiving, SnapshotPiece { meta, number, data, .. }: &SnapshotPiece) {
     if *number == 0 && receiving.index != meta.index.0 {
         *receiving = Receiving { index: meta.index.0, total: meta.pieces, ..Receiving::default() };

@@ -26,18 +26,18 @@ use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 pub enum SnapshotWork {
     /// Keep this state of the replica in memory until it is released.
     Keep(KeptState),
-    /// Save the kept state at this index to disk. Does nothing if a peer's snapshot has overtaken that state.
+    /// Save the in-memory state at this index to disk. Does nothing if a newer snapshot has been received from a peer.
     Save(Index),
-    /// Drop kept states.
+    /// Drop the in-memory checkpoint states that the protocol no longer needs.
     Release(Release),
-    /// Drop all kept states, because the state that they came from was wrong.
+    /// Drop all in-memory checkpoint states, because the replica's state was found to be corrupt.
     Discard,
     /// Read a piece for a peer.
     Read(PieceRequest),
     /// Store a piece that a peer sent.
     Receive(Install),
-    /// Report what the snapshot that is being received shares with this state, and complete the snapshot's pieces from
-    /// the shared data.
+    /// Compare the incoming snapshot with this local state, and report which parts are equal. Peers can then omit those
+    /// parts, which are filled in from the local state.
     Compare(Arc<dyn Snapshot>),
     /// Discard the pieces of the snapshot that is being received.
     Abandon,
@@ -81,7 +81,8 @@ pub enum SnapshotResult<M> {
     Piece(SnapshotPiece),
     /// The progress of a snapshot that is being received.
     Progress(InstallProgress),
-    /// A received snapshot is durable and verified, and should replace the state; with `repair`, even a newer one.
+    /// A received snapshot is durable and verified, and should replace the current state. With `repair`, the current
+    /// state is corrupt and must be replaced even if it is newer.
     Received { meta: SnapshotMeta, state: Box<State<M>>, repair: bool },
     /// The disk is full. Saving the snapshot was abandoned until the next [`SnapshotStore::retry`].
     Full,
@@ -107,10 +108,10 @@ pub struct SnapshotStore<M: StateMachine> {
     /// A state that could not be saved because the disk was full.
     given_up: Option<KeptState>,
     receiving: Option<IncomingSnapshot<M>>,
-    /// The state from which the pieces of the snapshot at an index are completed. The state stays the same if the
-    /// transfer starts again, because the peers were told what the state has.
+    /// The index of the incoming snapshot, and the local state that supplies the parts that peers omit. It is kept if
+    /// the transfer restarts, because peers were already told which parts to omit.
     compared: Option<(Index, Arc<dyn Snapshot>)>,
-    /// The size of the state at an index after the newest snapshot, if it has shrunk.
+    /// The index and the size of the state when it was last reported to have shrunk.
     shrunk: Option<(Index, SnapshotSize)>,
     /// Whether the last step has failed because the disk was full.
     lacks_room: bool,
@@ -140,7 +141,8 @@ struct IncomingSnapshot<M: StateMachine> {
     from: NodeId,
     writer: SnapshotWriter,
     restore: M::Restore,
-    /// Piece 0, once it is verified.
+    /// The snapshot's first piece, against which the other pieces are verified; `None` until it has arrived and is
+    /// verified itself.
     manifest: Option<Bytes>,
     repair: bool,
     next: u32,
@@ -184,7 +186,8 @@ impl<M: StateMachine> SnapshotStore<M> {
         shrunk.map_or(self.snapshots.size(), |(_, size)| size.min(self.snapshots.size()))
     }
 
-    /// The size to report to the protocol before a result, if any.
+    /// The snapshot size that the caller must report to the protocol before passing on `result`; `None` if there is
+    /// nothing to report.
     pub fn size_after(&self, result: &SnapshotResult<M>) -> Option<SnapshotSize> {
         match result {
             SnapshotResult::Saved(_) | SnapshotResult::Received { .. } | SnapshotResult::Shrunk => {
@@ -319,7 +322,8 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    /// A full disk is not a failure: everything durable stays, and saving the snapshot is retried when there is space.
+    /// Handles an error while saving a snapshot. After a shortage such as a full disk, the state is kept for
+    /// [`retry`](Self::retry). A superseded snapshot is dropped. Any other error is returned.
     fn give_up(&mut self, kept: KeptState, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
         if matches!(error, WalError::StaleSnapshot { .. }) {
             return Ok(None); // A snapshot from a peer has overtaken it.

@@ -2,14 +2,15 @@
 
 use consensusctl_core::{Committed, FaultModel, Index, StateMachine};
 
-/// The slot at which a replica has to stop.
+/// The error for a committed slot with a command that this version cannot decode. The replica must stop, because
+/// skipping the command would make its state diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the state machine cannot decode a command at index {0}: start this node with the version that has proposed it"
 )]
 pub struct UndecodableSlot(pub Index);
 
-/// Checks whether a replica may apply a committed slot.
+/// Checks that the state machine can decode all commands in a committed slot. Always succeeds under BFT.
 pub fn check_slot<M: StateMachine>(slot: &Committed, fault_model: FaultModel) -> Result<(), UndecodableSlot> {
     if fault_model == FaultModel::Byzantine {
         return Ok(());

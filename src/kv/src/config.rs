@@ -44,7 +44,8 @@ pub struct StoreConfig {
     pub max_reported_changes: usize,
     /// How much work a step of a compaction does, as the number of keys and versions that it examines.
     pub compaction_step: usize,
-    /// How much work a step of a large deletion or of a digest does. These steps change nothing that can be observed.
+    /// How much work one background step does to complete a large deletion or to prepare a digest. The value affects no
+    /// reply and no digest.
     pub background_step: usize,
 }
 
@@ -54,15 +55,16 @@ impl StoreConfig {
         if self.trusts_nodes { self.members.len().div_ceil(2) } else { self.expiry_votes }
     }
 
-    /// How much work a compaction does after each slot. This is a small part of a step, because a caller may wait
-    /// behind hundreds of slots. Whole steps are [commands](crate::Op::ContinueCompaction), which are interleaved with
-    /// other commands.
+    /// How many keys and versions a pending compaction examines after each slot.
+    ///
+    /// This is a small fraction of `compaction_step`, because a caller may wait behind hundreds of slots. Full steps
+    /// run as separate [commands](crate::Op::ContinueCompaction).
     pub(crate) fn compacted_after_slot(&self) -> usize {
         self.compaction_step.div_ceil(100)
     }
 
-    /// How many deletions are completed together with the command that made them. The other deletions are completed in
-    /// the background, or when their keys are read.
+    /// For how many deleted keys a command writes the tombstones at once. The remaining tombstones are written in the
+    /// background, or when the keys are read.
     pub(crate) fn settled_at_once(&self) -> usize {
         self.background_step / 10
     }
@@ -73,8 +75,9 @@ impl StoreConfig {
         self.max_result_bytes / (MAX_RESULT_BYTES / (64 << 10))
     }
 
-    /// How many changes are examined at a time for a watch that is behind. With this limit, a read ends soon even if no
-    /// change concerns the watch. The limit is above the number of reported changes, which are read in the same way.
+    /// How many changes one read for a lagging watch may examine, so that the read ends soon even if no change matches.
+    ///
+    /// The limit exceeds `max_reported_changes`, because a command's changes are collected by the same kind of read.
     pub(crate) fn max_visited_changes(&self) -> usize {
         5 * self.max_reported_changes
     }

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use consensusctl_core::Digest;
 pub(crate) use consensusctl_core::machine::Hasher;
 
-/// The digest of an empty node.
+/// The digest of an empty node of the Merkle tree.
 pub(crate) const EMPTY: Digest = Digest([0; 32]);
 
-/// The kind of data that is hashed. The client table and the reply caches use the missing numbers.
+/// The kind of data that is hashed, for domain separation. The numbers that are skipped here belong to the client table
+/// and the reply caches in `consensusctl_core`.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(crate) enum Domain {
@@ -61,6 +62,8 @@ impl From<Domain> for u8 {
 }
 
 /// The digest of all sections of one kind, given their numbers and digests.
+///
+/// A section is a group of entries that is hashed and transferred as a unit.
 pub(crate) fn digest_of_sections<N: Copy + Into<u64>>(
     domain: Domain,
     sections: &BTreeMap<N, Digest>,

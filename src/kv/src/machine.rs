@@ -12,8 +12,10 @@ use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
 use crate::{Payload, Read, Reply, Store};
 
-/// How many slots later a pinned snapshot is dropped, if it has not been replaced. A large state takes minutes to
-/// download, and everything that is overwritten in the meantime stays in memory.
+/// For how many slots a snapshot that is pinned for a download stays in memory, unless it is replaced earlier.
+///
+/// The limit must allow for a download of several minutes. But while the snapshot is pinned, overwritten values cannot
+/// be freed.
 const PINNED_SLOTS: u64 = 1_000_000;
 
 impl StateMachine for Store {
@@ -85,8 +87,8 @@ impl StateMachine for Store {
         self.mvcc.settle(self.config.background_step);
     }
 
-    /// Clones the store for computing a digest. Hashes everything but the keys first, because clones do not share these
-    /// digests once they have diverged.
+    /// Clones the store for computing a digest. First updates the cached hashes of everything but the keys, so that the
+    /// two copies do not both have to compute them.
     fn clone_for_digest(&mut self) -> Self {
         self.summary(&mut ClientTable::default());
         self.clone()

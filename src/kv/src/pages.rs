@@ -24,9 +24,10 @@ pub struct Pages {
     whole: RangeRequest,
     /// The next page, without filters and sorting. `None` after the last.
     next: Option<RangeRequest>,
-    /// How many more keys are needed: one more than the limit, which shows that there are more.
+    /// How many more keys to read. Starts at one above the request's limit, to find out whether the limit cuts off any
+    /// keys.
     wanted: usize,
-    /// How many keys were taken.
+    /// How many keys [`take`](Self::take) has returned so far.
     taken: usize,
     /// The size of all pages so far, in bytes.
     scanned: usize,
@@ -122,7 +123,8 @@ impl Pages {
         self.response.kvs.drain(..count).collect()
     }
 
-    /// The response after the last page, without the keys that were taken.
+    /// Returns the final response, after the last page. It omits the keys that [`take`](Self::take) has already
+    /// returned.
     pub fn finish(mut self) -> RangeResponse {
         let left = self.limit() - self.taken;
         let kvs = &mut self.response.kvs;

@@ -13,18 +13,21 @@ use imbl::OrdMap;
 use crate::hash::{Domain, Hasher};
 use crate::{KvError, Reply, SessionTag, StoreConfig};
 
-/// How many sessions are usually [kept](crate::StoreConfig::max_sessions).
+/// The default of [`StoreConfig::max_sessions`](crate::StoreConfig::max_sessions): how many client sessions the store
+/// keeps.
 pub const MAX_SESSIONS: usize = 10_000;
 
-/// How far a sequence number may lag behind its session's newest executed one and still be executed, or answered again.
-/// This limits the number of commands that a client may have in flight.
+/// How many of a session's most recent sequence numbers the store tracks.
+///
+/// An older command is neither executed nor answered again, so this limits the number of commands that a client may
+/// have in flight.
 pub const SESSION_WINDOW: u64 = 256;
 
 /// How many bytes of encoded replies a session keeps; the oldest are dropped first. This is enough for a window of
 /// plain writes, and limits all sessions together to 160 MB.
 pub const SESSION_REPLY_BYTES: usize = 16 * 1024;
 
-/// How much a session keeps.
+/// The limits of each session's reply cache.
 fn limits(&StoreConfig { session_window, session_reply_bytes, .. }: &StoreConfig) -> ReplyLimits {
     ReplyLimits { window: session_window, reply_bytes: session_reply_bytes, total_bytes: session_reply_bytes }
 }
@@ -133,6 +136,8 @@ impl Sessions {
     }
 
     /// The digests of the sections that are not empty, by section number.
+    ///
+    /// A section is a group of entries that is hashed and transferred as a unit.
     pub(crate) fn section_digests(&mut self) -> BTreeMap<u64, Digest> {
         let stale: Vec<u64> =
             self.table.iter().filter(|(_, session)| session.digest.is_none()).map(|(id, _)| *id).collect();

@@ -160,7 +160,7 @@ impl Store {
         self.quota.votes.get(&member).copied()
     }
 
-    /// Whether large deletions have left no work for the background.
+    /// Whether the background cleanup after large deletions is complete.
     pub(crate) fn is_settled(&self) -> bool {
         self.mvcc.tree.is_settled() && self.mvcc.leases.is_settled()
     }
@@ -331,8 +331,8 @@ impl Store {
         self.end_alarm_without_votes(were_disks_full);
     }
 
-    /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does
-    /// not change.
+    /// Executes one operation of an anonymous caller directly, without a log slot, for models and tests.
+    /// [`Self::applied`] does not change.
     pub fn execute(&mut self, op: &Op) -> Reply {
         self.authenticate_and_authorize(&Credential::Anonymous, None, op)?;
         self.execute_unordered(op)
@@ -382,8 +382,10 @@ impl Store {
         reply
     }
 
-    /// Completes some of a command's deletions, unless earlier deletions were still pending. A command does not pay for
-    /// the deletions of other commands.
+    /// Does a limited amount of cleanup for the keys that a command has just deleted.
+    ///
+    /// `was_settled` is whether no cleanup was pending before the command. If some was, nothing is done, so that no
+    /// command is slowed by the deletions of other commands.
     fn settle_own_deletions(&mut self, was_settled: bool) {
         if was_settled {
             self.mvcc.settle(self.config.settled_at_once());
@@ -531,7 +533,8 @@ impl Store {
     }
 }
 
-/// A number that differs between clusters, from the proposal that opens a session.
+/// Derives the seed for session ids from the proposal that opens a session, so that different clusters use different
+/// ids.
 fn session_seed(Proposal { id, time, .. }: &Proposal) -> u64 {
     let numbers = [id.origin.0, id.incarnation, id.counter, time.0];
     numbers.into_iter().fold(Hasher::new(Domain::FirstSession), Hasher::u64).number()

@@ -13,8 +13,9 @@ use consensusctl_kv::{
 
 use crate::{Api, CALL_TIMEOUT, Load};
 
-/// The options of the library's clients. Their retries are part of what is measured. With protocols whose clients trust
-/// a single node they use no session, like etcd's clients.
+/// The options for benchmark clients that use the client library. Their retries are included in the measurement.
+///
+/// If the protocol lets clients trust a single node, they use no session, like etcd's clients.
 pub(crate) const OPTIONS: Options =
     Options { timeout: CALL_TIMEOUT, attempt_timeout: CALL_TIMEOUT, sessions: false, ..Options::DEFAULT };
 
@@ -29,7 +30,7 @@ pub struct BenchTarget {
     pub processes: BTreeSet<u32>,
 }
 
-/// A connection, which all clones share.
+/// A connection to the cluster under test. Clones share the connection.
 #[derive(Clone, Debug)]
 pub enum Caller {
     /// A connection to the etcd API of one node.

@@ -100,7 +100,7 @@ impl LatencyRecorder {
         }
     }
 
-    /// The figures of changes that were recorded when they arrived.
+    /// Summarizes the recorded watch events or lists as latencies and a rate over the duration `took`.
     pub(crate) fn arrivals(&self, took: Duration) -> Arrivals {
         Arrivals { per_second: self.per_second(took), latency_ms: Latency::of(&self.latencies) }
     }
@@ -131,16 +131,17 @@ pub struct Figures {
     pub cpu_us: Option<f64>,
     /// The system calls that a command took in all nodes together, if they were counted.
     pub system_calls: Option<f64>,
-    /// The changes that watches returned. `None` if there were no watches.
+    /// The rate and latency of watch events. `None` if there were no watches.
     pub changes: Option<Arrivals>,
-    /// The lists of [`Operation::Kubernetes`](crate::Operation::Kubernetes), each with all its pages.
+    /// The rate and latency of the list requests of [`Operation::Kubernetes`](crate::Operation::Kubernetes). All pages
+    /// of a list count as one request.
     pub lists: Option<Arrivals>,
     /// The disk writes and the memory for each byte of values. Measured only for
     /// [`Operation::Growth`](crate::Operation::Growth), if the nodes are processes on this machine.
     pub footprint: Option<Footprint>,
 }
 
-/// How quickly changes reach their watchers, or lists their callers.
+/// The rate and latency of watch events, or of list requests.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Arrivals {
     /// The number of changes or lists per second. A change is counted once for each watch.

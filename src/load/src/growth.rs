@@ -37,8 +37,9 @@ pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
     }
 }
 
-/// Waits until a snapshot cycle of the full store begins. Another system, which has no such cycle, overwrites enough
-/// keys for two compactions instead.
+/// Waits for two snapshots, so that the measurement begins right after a snapshot of the full store.
+///
+/// If the server reports no snapshots, as with etcd, waits for enough writes to cause two compactions instead.
 pub(crate) async fn warm_up(meter: &Meter, shared: &LoadState) {
     if meter.snapshot().await.is_none() {
         return calls(shared, 2 * shared.load.keys / HISTORY_FRACTION).await;
@@ -48,8 +49,9 @@ pub(crate) async fn warm_up(meter: &Meter, shared: &LoadState) {
     next_snapshot(meter, shared).await;
 }
 
-/// Waits until a node has finished its next snapshot. Another system, which does not report snapshots, overwrites half
-/// of its keys instead.
+/// Waits until the first node has finished its next snapshot.
+///
+/// If the server reports no snapshots, as with etcd, waits until half of the keys have been overwritten instead.
 pub(crate) async fn next_snapshot(meter: &Meter, shared: &LoadState) {
     let load = &shared.load;
     let Some(last) = meter.snapshot().await else { return calls(shared, load.keys / 2).await };

@@ -15,7 +15,7 @@ pub const MAX_KEYS: u64 = 99_999_999;
 /// The largest value. A request may have 1.5 MiB, including its key and the overhead of its encoding.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// The smallest value that can be watched: it contains the time at which it was sent.
+/// The minimum size of values in a load with watches, in bytes. Each value must hold the time at which it was sent.
 pub const MIN_WATCHED_BYTES: usize = 8;
 
 /// What the callers do.
@@ -30,8 +30,9 @@ pub enum Operation {
     Mixed,
     /// Check whether a key exists, and write it, in one transaction.
     Txn,
-    /// Write all keys, then overwrite them and compact, so that the store keeps its size. The window covers whole
-    /// cycles from one snapshot to the next, and calls that fail before the window count, too.
+    /// Write all keys, then keep overwriting them and compacting, so that the store keeps its size.
+    ///
+    /// The measurement starts and ends at a snapshot. Errors during the warm-up are counted, too.
     Growth,
     /// What Kubernetes' API server does: conditional updates, watches of kinds, paged lists, and compactions.
     Kubernetes,

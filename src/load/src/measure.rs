@@ -145,7 +145,7 @@ impl LoadState {
         }
     }
 
-    /// Records the error of a call, if it has one that counts (invariant 1).
+    /// Records the error of a failed call. Errors outside the measurement window count only for [`Operation::Growth`].
     pub(crate) fn record_error(&self, answer: Result<(), Error>) {
         if let Err(error) = answer
             && (self.counting.load(Relaxed) || self.load.operation == Operation::Growth)

@@ -82,7 +82,7 @@ impl Meter {
 /// How many clock ticks Linux reports per second, whatever its own clock does.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What processes have used together.
+/// The combined resource usage of a set of processes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
     pub(crate) processor: Duration,
@@ -105,7 +105,8 @@ pub(crate) fn usage(processes: &BTreeSet<u32>) -> Option<Usage> {
     })
 }
 
-/// The cost of one command, if `commands` were executed between two readings (invariant 3).
+/// The average cost of a command, given that `commands` commands were executed between two readings of the counters.
+/// `None` if it is unknown, for example because a node stopped or started in between.
 pub(crate) fn costs(before: &Reading, after: &Reading, commands: u64) -> Option<Costs> {
     let incarnations = |reading: &Reading| {
         reading.iter().map(|(address, (incarnation, _))| (address.clone(), *incarnation)).collect::<Vec<_>>()

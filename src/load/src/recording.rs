@@ -50,8 +50,8 @@ pub(crate) struct Recording {
 struct Calls {
     recorder: Recorder,
     count: usize,
-    /// The numbers of the idle clients. A client of a history makes one call at a time, so each call takes the number
-    /// of an idle client.
+    /// The client ids that have no call in progress. Each new call takes one, because a client in a history may make
+    /// only one call at a time.
     idle: Vec<u64>,
     clients: u64,
 }
@@ -143,7 +143,8 @@ impl PrefixWatch {
         Ok(Self { client, end, task })
     }
 
-    /// Returns the revisions, at least up to the last one in any reply so far.
+    /// Ends the watch, and returns the revisions that changed keys under the prefix. They include every write that was
+    /// acknowledged before this call.
     pub async fn finish(mut self) -> Result<BTreeSet<i64>, Error> {
         let mark_end = async {
             loop {

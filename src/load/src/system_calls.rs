@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 /// The kernel's event for the beginning of any system call.
 const EVENT: &str = "raw_syscalls:sys_enter";
 
-/// A count in progress. It makes each system call a little slower.
+/// A running `perf` process that counts system calls. Counting makes each system call a little slower.
 #[derive(Debug)]
 pub struct SystemCalls(Child);
 

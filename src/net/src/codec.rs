@@ -6,15 +6,16 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-/// The size in bytes of the buffers that a call begins with, and the steps in which they grow. Most messages are
-/// smaller. The library's 8 KiB for each direction would not fit into the processor's caches with a thousand concurrent
-/// calls.
+/// The initial size of a call's encoding and decoding buffers, and the step by which they grow, in bytes.
+///
+/// Most messages are smaller. With tonic's default of 8 KiB, the buffers of a thousand concurrent calls would not fit
+/// into the processor's caches.
 const BUFFER_BYTES: usize = 512;
 
 /// How many bytes of ready messages a stream sends together.
 const COALESCED_BYTES: usize = 32 << 10;
 
-/// The library's codec for protobuf, with smaller buffers.
+/// tonic's protobuf codec, with smaller buffers than the default.
 #[derive(Debug)]
 pub struct ProstCodec<T, U>(PhantomData<(T, U)>);
 

@@ -27,7 +27,8 @@ pub struct MessageReader {
     unread: Bytes,
 }
 
-/// A body that travels past the gRPC library, as an extension of its request or response.
+/// An HTTP body that is stored in the extensions of its request or response, so that the gRPC library does not decode
+/// it.
 #[derive(Clone)]
 struct DivertedBody(Arc<Mutex<Body>>);
 
@@ -38,8 +39,8 @@ pub(crate) fn divert(body: Body, extensions: &mut Extensions) -> Body {
 }
 
 impl MessageReader {
-    /// Takes the body out of the extensions of a response from an [`Undecoded`] connection. `resize` limits the
-    /// stream's backlog: see [`read_ahead()`].
+    /// Creates a reader for the body that an [`Undecoded`] connection has stored in a response's extensions. `resize`
+    /// limits how much unread data is buffered: see [`read_ahead()`].
     pub fn take(
         extensions: &Extensions,
         resize: impl FnMut(usize) -> bool + Send + 'static,
@@ -68,7 +69,7 @@ impl MessageReader {
         Ok(length)
     }
 
-    /// Reads the message that was announced with this length.
+    /// Reads the next message. `length` is the result of the preceding [`next_length`](Self::next_length).
     pub async fn read(&mut self, length: usize) -> Result<Bytes, Status> {
         let mut message = Vec::with_capacity(length);
         self.copy_to(&mut message, length).await?;
@@ -97,7 +98,8 @@ impl MessageReader {
     }
 }
 
-/// A connection whose responses are left to a [`MessageReader`]. The gRPC library finds the responses empty.
+/// Wraps a connection so that response bodies bypass the gRPC library, and can be read with a [`MessageReader`]. The
+/// library sees only empty bodies.
 #[derive(Clone, Debug)]
 pub struct Undecoded<S>(pub S);
 

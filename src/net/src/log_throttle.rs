@@ -29,8 +29,8 @@ impl RepeatedWarning {
     }
 }
 
-/// Limits one kind of log lines to [`Self::LINES`] in ten seconds. Meant for lines that callers can cause, and whose
-/// texts differ.
+/// A rate limit for one kind of log line: [`Self::LINES`] in ten seconds. Use it for lines that remote callers can
+/// trigger, and whose text differs each time.
 #[derive(Debug, Default)]
 pub struct LogBudget(Mutex<(RepeatedWarning, u64)>);
 

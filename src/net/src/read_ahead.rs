@@ -18,7 +18,7 @@ use http_body::{Body as _, Frame};
 use tonic::Status;
 use tonic::body::Body;
 
-/// The size of the chunks of a backlog, in bytes.
+/// The size of the chunks in which unread data is buffered, in bytes.
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// How many bytes are read ahead before the reader gets another turn.
@@ -27,7 +27,8 @@ const TURN_BYTES: usize = 1 << 20;
 /// What a body yields.
 type NextFrame = Option<Result<Frame<Bytes>, Status>>;
 
-/// Wraps `body`, so that the returned future can read ahead of the body's reader.
+/// Wraps `body` so that its data is moved to a buffer, the *backlog*, while the reader is busy. Returns the new body,
+/// and the future that fills the backlog.
 ///
 /// `resize` is told the size of the backlog in bytes whenever that changes, and returns whether the size is allowed. After
 /// a refusal, the reader gets the backlog and then `ResourceExhausted`.
@@ -44,7 +45,8 @@ pub fn read_ahead(body: Body, resize: impl FnMut(usize) -> bool + Send + 'static
     (Body::new(BackloggedBody(stream)), read_ahead)
 }
 
-/// Fills the backlog of a body, until the body ends or is dropped.
+/// A future that buffers the incoming data of an HTTP body while the body's reader is busy. It runs until the body ends
+/// or is dropped.
 #[derive(Debug)]
 #[must_use = "nothing is read ahead unless this is polled"]
 pub struct ReadAhead(Weak<Mutex<SharedStream>>);
@@ -96,7 +98,8 @@ struct SharedStream {
 
 enum Source {
     Open(Body),
-    /// The body has no more data. Its trailers or its error follow the backlog.
+    /// The body has no more data. The value is its trailers or its error, which the reader gets after the buffered
+    /// data.
     Ended(NextFrame),
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SocketStatistics(Weak<OwnedFd>);
 
-/// The segments of a connection so far.
+/// The kernel's counts of the TCP segments on a connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Segments {
     pub(crate) sent: u64,
@@ -21,8 +21,8 @@ pub(crate) struct Segments {
 }
 
 impl SocketStatistics {
-    /// Returns the statistics of a socket, and a guard. The guard keeps the socket open, so both must be dropped
-    /// together.
+    /// Returns a reader for a socket's statistics, and a guard that must be kept for the reader to work. The guard
+    /// keeps the socket open, so drop it together with the socket.
     pub(crate) fn of(socket: &impl AsFd) -> (Self, Option<Arc<OwnedFd>>) {
         let guard = socket.as_fd().try_clone_to_owned().ok().map(Arc::new);
         (Self(guard.as_ref().map(Arc::downgrade).unwrap_or_default()), guard)

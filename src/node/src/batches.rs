@@ -20,7 +20,8 @@ use crate::runtime::CLIENT_THREADS;
 /// The maximum number of items in a batch. The limit bounds how long the receiver's other work waits for a batch.
 const MAX_BATCH: usize = 256;
 
-/// Passes items to another thread. The permits of requests limit how many can wait.
+/// Collects items, and passes them to another thread in batches. The queue is bounded only by the node's limit on
+/// requests in progress.
 #[derive(Debug)]
 pub(crate) struct Batcher<R: Receiver> {
     receiver: R,
@@ -69,7 +70,8 @@ impl<R: Receiver> Batcher<R> {
         batcher
     }
 
-    /// Passes an item on: immediately if it `is_alone` at the node, because then there is nothing to wait for.
+    /// Queues an item for the next batch. If `is_alone` is true, the node has no other request to batch the item with,
+    /// so the item is passed on immediately.
     pub(crate) fn send(&self, item: R::Item, is_alone: bool) -> Result<(), NodeError> {
         if is_alone {
             return self.receiver.take(vec![item]);

@@ -54,15 +54,17 @@ pub struct NodeConfig {
     pub keys: Keys,
     /// The node's data directory.
     pub data_dir: PathBuf,
-    /// The id of the data directory if it is empty and may be initialised: [`DataId::BOOTSTRAP`] for a new cluster, a
-    /// random one for a node that joins, or that has lost its data.
+    /// The id to give the data directory if it is empty. With `None`, an empty directory is an error.
+    ///
+    /// Use [`DataId::BOOTSTRAP`] for a new cluster, and a fresh id for a node that joins or has lost its data.
     pub create: Option<DataId>,
-    /// Whether the members are fixed, because a node that was added later could not be started. A node of such a cluster
-    /// bootstraps only after all peers have said that they know no earlier incarnation of it. All members must have the same
-    /// setting.
+    /// Whether the cluster's members are fixed, as they are when nodes are started with etcd's flags. All members must
+    /// have the same setting.
+    ///
+    /// A node of such a cluster bootstraps only after all peers have confirmed that they have not seen it run before.
     pub is_static: bool,
-    /// A file outside the data directory in which the node records its durable position, so that it notices if the
-    /// directory is replaced by an older copy.
+    /// The path of the rollback marker: a file outside the data directory that records how far the log is durable. With
+    /// this file, the node notices if its directory is replaced by an older copy.
     pub marker: Option<PathBuf>,
     /// Whether faults may be injected into this node.
     pub laboratory: bool,
@@ -156,8 +158,8 @@ pub fn new_data_id() -> DataId {
     DataId::new(wall_time().0, rand::random())
 }
 
-/// Deletes the removed settings from a protocol's section of the configuration. Fails if such a setting asks for
-/// something that the protocol no longer does.
+/// Deletes obsolete settings, which only earlier versions had, from a protocol's section of the configuration. Fails if
+/// such a setting asks for something that the protocol no longer does.
 pub fn drop_removed_options(
     section: &mut toml::Table,
     removed: &[RemovedOption],

@@ -33,7 +33,8 @@ use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::tasks::rollback_markers::SharedCommits;
 
-/// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
+/// How many inputs of one kind the core task processes in one iteration of its loop. This limits how long inputs of
+/// other kinds wait.
 const MAX_BATCH: usize = 1024;
 
 /// How many requests are traced in each pass of the core's loop. Under load, the trace then shows the whole path of a
@@ -45,9 +46,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many samples of the counters are kept: the ten minutes that the web UI's charts show.
 const MAX_SAMPLES: usize = 600;
 
-/// The core's inputs.
+/// The channels on which the core task, which runs the protocol, receives its inputs.
 pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
-    /// What the threads have done.
+    /// Reports of completed work from the node's worker threads, such as the log and apply threads.
     pub(crate) reports: UnboundedReceiver<Event<P::Message>>,
     pub(crate) messages: Inbox<P::Message>,
     /// Keeps `messages` open in a cluster of one node, which has no links to do so.
@@ -55,7 +56,7 @@ pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
     pub(crate) requests: UnboundedReceiver<CoreRequest<M>>,
 }
 
-/// The channels for work for the threads.
+/// The channels on which the core task sends work to the node's worker threads.
 #[derive(Clone, Debug)]
 pub(crate) struct Work<M: StateMachine> {
     pub(crate) log: std::sync::mpsc::Sender<ToLog>,
@@ -74,8 +75,8 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) configuration: Arc<Configuration>,
     pub(crate) removals: Removals,
     pub(crate) commits: SharedCommits,
-    /// The index of the last command that an earlier incarnation acknowledged while it ran on an older copy of its
-    /// data.
+    /// The index of the last write that this node acknowledged while it ran on an outdated copy of its data directory,
+    /// before a restart. The cluster has probably lost that write.
     pub(crate) lost: Option<Index>,
     pub(crate) quarantine: Arc<Quarantine>,
     /// Ends the node, with the failure that is sent.
@@ -98,7 +99,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) attack: Option<Attack>,
 }
 
-/// The inputs of one pass.
+/// The inputs that the core task handles in one iteration of its loop.
 struct InputBatch<P: Protocol, M: StateMachine> {
     reports: Vec<Event<P::Message>>,
     messages: Vec<Received<P::Message>>,
@@ -181,14 +182,16 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         self.samples.push_back(Sample { at_us, totals: self.counters.totals(self.links.counters()) });
     }
 
-    /// The sequencer's next deadline.
+    /// When the protocol's next timer expires; `None` if no timer is set.
     fn due(&self) -> Option<Instant> {
         let deadline = self.sequencer.deadline().filter(|_| !self.quarantine.has_begun());
         deadline.map(|time| self.clock.instant(time).into())
     }
 
-    /// Passes a batch to the sequencer. Reports come first, since other inputs may be waiting for them. Then comes the
-    /// deadline if it has passed, so that a flood of messages cannot delay a heartbeat.
+    /// Passes a batch of inputs to the sequencer, which drives the protocol.
+    ///
+    /// Reports from the worker threads come first, since other inputs may depend on them. An expired timer comes next,
+    /// so that a flood of messages cannot delay a heartbeat.
     fn process(&mut self, batch: &mut InputBatch<P, M>) {
         for report in batch.reports.drain(..) {
             if let Event::Input(Input::Durable(lsn)) = &report {
@@ -217,7 +220,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Answers questions about the node, and rejects all calls. No effect of the protocol is dispatched any more.
+    /// Handles a batch of inputs after a storage fault has put the node into quarantine. Answers status requests,
+    /// rejects all client calls, and dispatches no effects of the protocol.
     fn process_in_quarantine(&mut self, batch: &mut InputBatch<P, M>) {
         batch.reports.clear();
         batch.messages.clear();
@@ -234,7 +238,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// The status of the replica. In quarantine, what the protocol last knew about the others is out of date.
+    /// Returns the status of the replica. Takes into account that a node in quarantine (after a storage fault) has only
+    /// outdated knowledge of its peers.
     fn replica_status(&self) -> Status {
         let status = self.sequencer.status();
         let Some(fault) = self.quarantine.fault() else { return status };
@@ -361,7 +366,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         self.handle_caused(event.into(), None);
     }
 
-    /// Handles an event. `cause` is the message that the event consists of, if any.
+    /// Passes an event to the protocol. If the event is a received message, `cause` has the message's sender and id,
+    /// for tracing.
     fn handle_caused(&mut self, event: Event<P::Message>, cause: Option<(NodeId, MessageId)>) {
         let before = self.effects.trace.len();
         self.sequencer.handle(self.clock.now(), event, &mut self.effects);
@@ -370,7 +376,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Dispatches the effects of this pass. Fails if a thread has ended.
+    /// Sends the messages and the work for the worker threads that the last batch of inputs has produced. Fails if a
+    /// thread has ended.
     fn dispatch_effects(&mut self) -> Result<(), Disconnected> {
         if !self.effects.log.is_empty() {
             self.work
@@ -401,8 +408,10 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         Ok(())
     }
 
-    /// Passes work to the apply thread, with the reply channels for it. Reads come last, and together: their read point
-    /// decides when they are served, not their place in the queue.
+    /// Passes work to the apply thread, together with its reply channels.
+    ///
+    /// Reads are sent last, in one batch. Their order in the queue does not matter, because each read waits for its own
+    /// log index to be applied.
     fn dispatch_to_apply(&mut self) -> Result<(), Disconnected> {
         let mut reads = Vec::new();
         for work in std::mem::take(&mut self.effects.execute) {

@@ -8,12 +8,14 @@ pub enum NodeFailure {
     /// An invariant is broken, a command cannot be decoded, or a part of the node has ended.
     #[error("{0}")]
     Broken(String),
-    /// This peer has shown that the data directory is an older copy. The node can restart at once, and then knows that
-    /// its directory is an older copy.
+    /// The given peer has shown that this node's data directory was replaced by an older copy. The finding is saved, so
+    /// the node can restart at once and take it into account.
     #[error("node {0} remembers more about this node than its data directory does")]
     OldCopy(NodeId),
-    /// The cluster ignores this incarnation, because it knows a higher incarnation. The node can restart at once, with
-    /// an incarnation that is higher still.
+    /// The cluster ignores this node, because it has seen the node with a higher incarnation (a number that must grow
+    /// with every start).
+    ///
+    /// The node can restart at once, and then uses a number that is high enough.
     #[error("the cluster knows a higher incarnation of this node, so a clock is or was wrong")]
     Superseded,
     /// The node is no longer a member, and never will be again.

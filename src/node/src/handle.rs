@@ -38,7 +38,8 @@ pub(crate) const MAX_REQUESTS: usize = 16_384;
 /// How much longer than the protocol the handle waits for a read, so that the protocol's own error comes first.
 const READ_GRACE: Duration = Duration::from_millis(250);
 
-/// How long a status waits for the digest: less than callers wait for the status.
+/// How long a status request waits for the digest of the state machine. This is shorter than callers' timeouts, so that
+/// they still get the rest of the status.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 
 type ReplyChannel<R> = (Responder<R>, ReplyReceiver<R>);
@@ -169,8 +170,10 @@ impl<M: StateMachine> Handle<M> {
         self.shared.config.laboratory
     }
 
-    /// A handle whose requests keep `permit` until they end. A request may continue after its caller has given up, so a
-    /// caller that kept the permit itself could escape the limit by cancelling its calls.
+    /// Returns a handle whose requests keep `permit` alive until the node has finished them.
+    ///
+    /// Use this to enforce a concurrency limit. A request may continue after its future is dropped, so a permit that
+    /// the future held would be released too early.
     #[must_use]
     pub fn holding(&self, permit: impl std::fmt::Debug + Send + Sync + 'static) -> Self {
         Self { shared: Arc::clone(&self.shared), held: Some(Arc::new(permit)) }
@@ -195,8 +198,8 @@ impl<M: StateMachine> Handle<M> {
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next incarnation need
-    /// not raise it.
+    /// Records that the alarm for [lost writes](consensus::Status::lost) is committed, so that the node does not raise
+    /// it again after a restart.
     pub fn note_loss_reported(&self) -> Result<(), NodeError> {
         self.send(CoreRequest::LossReported)
     }
@@ -349,7 +352,8 @@ impl<M: StateMachine> Handle<M> {
         })
     }
 
-    /// The names of the members and their addresses for clients: what each has said, or else what the settings say.
+    /// Returns each member's name and addresses for clients. Uses what the member has announced, and falls back to this
+    /// node's configuration.
     pub async fn advertised(&self) -> Result<BTreeMap<NodeId, Advertised>, NodeError> {
         let heard = self
             .ask(CoreRequest::Links)
@@ -373,7 +377,8 @@ impl<M: StateMachine> Handle<M> {
         tokio::time::timeout(DIGEST_TIMEOUT, digest).await.ok().transpose().map_err(|_| NodeError::Stopped)
     }
 
-    /// The settings for the node's next incarnation: `config`, with its current link and disk faults.
+    /// Returns `config` with the link and disk faults that are currently injected, so that the faults survive a restart
+    /// of the node.
     pub fn with_current_faults(&self, config: NodeConfig) -> NodeConfig {
         let Parts { links, disk, .. } = &self.shared.parts;
         NodeConfig { blocked: links.blocked(), link_rules: links.rules(), disk_fault: disk.get(), ..config }
@@ -384,7 +389,7 @@ impl<M: StateMachine> Handle<M> {
         &self.shared.config.credentials
     }
 
-    /// Latency histograms of the node's stages.
+    /// The node's latency histograms: for log syncs, commits, execution and whole requests.
     pub fn timings(&self) -> &Timings {
         &self.shared.parts.counters.timings
     }
@@ -406,8 +411,8 @@ impl<M: StateMachine> Handle<M> {
         tokio::task::spawn_blocking(move || bytes_on_disk(&dir)).await.unwrap_or(0)
     }
 
-    /// The space that is available for the next snapshot and for more log, and the size of the disk, in bytes. What a
-    /// snapshot in progress has taken counts as available.
+    /// Returns the available space and the total size of the node's disk, in bytes. The space that an unfinished
+    /// snapshot has taken counts as available.
     pub async fn disk_space(&self) -> Option<(u64, u64)> {
         let dir = self.shared.config.data_dir.clone();
         let counters = Arc::clone(&self.shared.parts.counters);
@@ -421,7 +426,8 @@ impl<M: StateMachine> Handle<M> {
         tokio::task::spawn_blocking(measure).await.ok()?
     }
 
-    /// Saves disk space until the next snapshot: see [`SnapshotSize::NO_ROOM`](consensus::SnapshotSize::NO_ROOM).
+    /// Makes the node retain as little log as possible until the next snapshot, to save disk space. See
+    /// [`SnapshotSize::NO_ROOM`](consensus::SnapshotSize::NO_ROOM).
     pub fn shorten_log(&self) -> Result<(), NodeError> {
         self.send(CoreRequest::ShortenLog)
     }
@@ -443,7 +449,7 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.recorder.note(fact);
     }
 
-    /// The evidence that the replica holds against others.
+    /// Returns the replica's proofs that other participants have misbehaved.
     pub async fn evidence(&self) -> Result<Proofs, NodeError> {
         self.ask(CoreRequest::Evidence).await
     }
@@ -453,8 +459,8 @@ impl<M: StateMachine> Handle<M> {
         self.shared.config.keys.sign(statement)
     }
 
-    /// Attests that this node has had the state with this digest. `None` unless `has_had` confirms the state, and the
-    /// node has a key.
+    /// Signs a statement that this node has had the state with this digest. Returns `None` if `has_had` does not
+    /// confirm the state, or if the node has no signing key.
     pub async fn attest(
         &self,
         state: Digest,

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use crate::reply::Responder;
 use crate::runtime::clock::wall_time;
 
-/// A request of a client that needs the protocol.
+/// A client request that has to go through the consensus protocol.
 #[derive(Debug)]
 pub(crate) enum ClientCall<M: StateMachine> {
     Propose(Proposal, Responder<M::Reply>),
@@ -32,12 +32,13 @@ pub(crate) enum CoreRequest<M: StateMachine> {
     Status(oneshot::Sender<NodeStatus>),
     RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
     Links(oneshot::Sender<Vec<LinkReport>>),
-    /// Asks for the end of the log, and for the samples after this time, in microseconds since the Unix epoch.
+    /// Asks for the end of the log, and for the samples of the node's counters after the given time, in microseconds
+    /// since the Unix epoch.
     Inspect(u64, oneshot::Sender<NodeInspection>),
     Evidence(oneshot::Sender<Proofs>),
     /// The alarm for lost writes is committed.
     LossReported,
-    /// Disk space is tight.
+    /// Asks the node to retain as little log as possible, because disk space is tight.
     ShortenLog,
     TransferLeadership(Option<NodeId>),
     SetAttack(Option<Attack>, oneshot::Sender<Result<(), String>>),
@@ -50,8 +51,10 @@ impl<M: StateMachine> CoreRequest<M> {
     }
 }
 
-/// The applied index. If the apply thread answers clients itself, nothing waits for the core to learn the index. So the
-/// core is not woken up, and reads the index here before it handles anything else.
+/// Passes the applied index from the apply thread to the core task without waking the core task.
+///
+/// This is enough when the apply thread answers clients itself, because nothing then waits for the core. The core reads
+/// the index before it handles its next input.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuietProgress(Arc<AtomicU64>);
 
@@ -105,9 +108,9 @@ impl ApplyProgress {
 
 /// Messages to the apply thread.
 pub(crate) enum ToApply<M: StateMachine> {
-    /// Work from the sequencer, with the reply channels for it.
+    /// Work for the state machine, such as committed commands, with the channels for the replies to clients.
     Work { work: ExecutorWork<M>, replies: Vec<(Ticket, Responder<M::Reply>)> },
-    /// Reads that have their read point, or need none.
+    /// Reads to serve. For a linearizable read, the protocol has already determined the log index to wait for.
     Reads(Vec<(ExecutorWork<M>, Responder<M::Reply>)>),
     /// Asks for the digest of the state, and its index.
     Digest(oneshot::Sender<(Index, Digest)>),
@@ -133,7 +136,7 @@ pub(crate) enum ToSnapshotStore {
     Stop,
 }
 
-/// Numbers the commands that a node proposes in one incarnation. Clones share the counter.
+/// Assigns request ids to the commands that a node proposes between its start and its stop. Clones share the counter.
 #[derive(Clone, Debug)]
 pub(crate) struct Proposer {
     pub(crate) id: NodeId,

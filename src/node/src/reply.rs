@@ -31,12 +31,14 @@ pub enum NodeError {
     Stopped,
 }
 
-/// Carries the answer to a caller. The responder travels with the request and holds the request's permit. So a caller
-/// that gives up makes no room for another request while its own request is still in progress.
+/// The channel on which a request's answer returns to its caller.
+///
+/// The responder travels with the request, and holds the request's permit. So a request counts towards the node's limit
+/// until it is finished, even if its caller gives up.
 #[derive(Debug)]
 pub(crate) struct Responder<R> {
     channel: oneshot::Sender<Result<NodeReply<R>, NodeError>>,
-    /// Records the answer, if the request is among those that are recorded.
+    /// The event recorder and the request's id, if this request was selected for the event trace.
     record: Option<(Recorder, Ticket)>,
     /// When the request was accepted.
     began: Instant,
@@ -72,7 +74,7 @@ impl<R> Responder<R> {
         self.channel.is_closed()
     }
 
-    /// Records the answer to this request.
+    /// Selects this request for the event trace, so that its answer is recorded when it is sent.
     pub(crate) fn record(&mut self, recorder: &Recorder, request: Ticket) {
         self.record = Some((recorder.clone(), request));
     }
@@ -85,7 +87,7 @@ impl<R> Responder<R> {
         }
     }
 
-    /// Whether the request is recorded.
+    /// Whether this request was selected for the event trace.
     pub(crate) fn is_recorded(&self) -> bool {
         self.record.is_some()
     }

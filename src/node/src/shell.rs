@@ -250,9 +250,11 @@ impl<M: StateMachine> Node<M> {
         })
     }
 
-    /// Serves the node's peers on this port until the node ends. Only members can open links, but anybody can open
-    /// connections, and nothing limits them. A port that others can reach, or that also serves clients, needs a server
-    /// of its own for the [`peer_routes`](Self::peer_routes).
+    /// Serves the node's peers on this port until the node ends.
+    ///
+    /// Only members can exchange protocol messages, but the number of connections is not limited. If untrusted hosts
+    /// can reach the port, or if it also serves clients, serve [`peer_routes`](Self::peer_routes) with your own server
+    /// instead.
     pub fn listen(&mut self, listener: TcpListener) {
         self.listener.spawn(transport::serve_peers(listener, self.acceptor(), self.peer_routes()));
     }
@@ -272,7 +274,8 @@ impl<M: StateMachine> Node<M> {
         self.acceptor.clone()
     }
 
-    /// A gate that is paused while the node is paused. Whoever serves the node's port must pause, too.
+    /// Returns the switch that shows whether the node is paused. A server for the node's port must stop its I/O while
+    /// this gate is paused.
     pub fn gate(&self) -> Gate {
         self.gate.clone()
     }

@@ -100,7 +100,7 @@ pub(crate) fn record(record: &Record) -> String {
     }
 }
 
-/// A record with its commands instead of the requests' ids.
+/// Describes a log record, showing its commands instead of the request ids. `command` formats one command.
 pub(crate) fn stored(record: &Record, command: fn(&Bytes) -> String) -> String {
     let (head, batch) = match record {
         Record::PrePrepare { pre_prepare: Signed { body, .. }, batch: Some(batch) } => {

@@ -195,8 +195,8 @@ pub use options::Options;
 pub use proof::Signer;
 pub use protocol::Pbft;
 
-/// The epoch of every slot, as `Protocol` calls it: a batch does not belong to a view, because replicas may decide it
-/// in different views.
+/// The epoch that PBFT reports to the engine for every slot. The view cannot serve as the epoch, because replicas may
+/// decide the same slot in different views.
 const EPOCH: consensusctl_core::Epoch = consensusctl_core::Epoch::ZERO;
 
 #[cfg(test)]

@@ -122,8 +122,10 @@ impl Options {
         self.validate_pending()
     }
 
-    /// The settings that all replicas share. A replica cannot simply accept the largest values that a peer might have:
-    /// these settings bound the memory that a Byzantine primary can take.
+    /// The names and values of the settings that must be equal on all replicas.
+    ///
+    /// They limit the memory that a Byzantine primary can make a replica use, so a replica cannot simply tolerate
+    /// larger values from its peers.
     pub(crate) fn shared(&self) -> Vec<(&'static str, u64)> {
         vec![
             ("checkpoint_interval", self.checkpoint_interval),

@@ -41,7 +41,7 @@ impl Pbft {
         self.replica.view()
     }
 
-    /// Whether the replica is the primary of a view that is installed.
+    /// Whether the replica is the primary of its view. Returns `false` during a view change.
     pub fn is_primary(&self) -> bool {
         self.replica.is_primary()
     }

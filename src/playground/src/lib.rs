@@ -37,10 +37,10 @@ use consensusctl_telemetry::scene::{Charge, KeyListing, KeyQuery, ProtocolInfo, 
 use request::UiRequest;
 use serde::{Deserialize, Serialize};
 
-/// How many events a frame has at most: as many as the web UI keeps.
+/// Limits the trace events in one response to as many as the web UI keeps.
 const TRACING: Tracing = Tracing::Last(20_000);
 
-/// Opens the link of one protocol.
+/// A function that opens a session of one particular protocol from the session's URL.
 type Opener = fn(&str) -> Result<Box<dyn AnySession>, Invalid>;
 
 /// The protocols. The first one is the default.
@@ -95,7 +95,8 @@ struct Frame {
     events: Vec<Event>,
     samples: BTreeMap<NodeId, VecDeque<Sample>>,
     answers: Vec<UserAnswer>,
-    /// All actions of the link, also those that are still scheduled: the time of each, and its line in a shell script.
+    /// All user actions of the session, including those scheduled for later. Each is a time in microseconds and the
+    /// equivalent line of a shell script.
     actions: Vec<(u64, String)>,
     failure: Option<Failure>,
     /// After `act`, the commands that have the same effect on a real cluster.

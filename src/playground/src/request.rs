@@ -40,8 +40,8 @@ impl UiRequest {
         request.map_err(|error| Invalid::new(format!("the playground cannot do this: {error}")))
     }
 
-    /// The words of the action. The session parses the words as it parses a link, so a request and its link cannot
-    /// differ.
+    /// The request as command-line words. The session parses them just like the actions in its URL, so replaying the
+    /// URL has the same effect as the request.
     pub(crate) fn words(&self) -> Vec<String> {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
         let fault = match self.clone() {

@@ -12,7 +12,8 @@ const MIB: usize = 1024 * KIB;
 /// receiver.
 pub(crate) const MAX_MESSAGE_ITEMS: usize = 4096;
 
-/// The setting with which earlier versions chose between rollback markers and strict protection.
+/// A removed setting. Earlier versions used it to choose how to guard against a server that restarts with an outdated
+/// copy of its data.
 pub(crate) const ROLLBACK_PROTECTION: RemovedOption = RemovedOption {
     name: "rollback_protection",
     harmless_values: &["marker", "anchor"],

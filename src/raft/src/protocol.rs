@@ -134,7 +134,8 @@ impl FailureDetection for Raft {
         options.election_timeout_min()
     }
 
-    /// Allows for two election timeouts, because the leader checks its quorum only once in each timeout.
+    /// The minimum duration of a lease. It allows two election timeouts for a leader to notice that it has lost its
+    /// quorum, because the leader checks only once in each timeout.
     fn grace_period(options: &Options) -> Duration {
         3 * options.election_timeout_max()
     }
@@ -266,7 +267,8 @@ impl Raft {
         server.reject_overdue(out);
     }
 
-    /// Records up to `lsn` are on disk, so the promises in them count now (invariant 1).
+    /// Handles the log becoming durable up to `lsn`. The server's own vote and entries in these records now count
+    /// towards quorums (invariant 1).
     fn on_durable(&mut self, lsn: Lsn, out: &mut Out) {
         self.server.disk.on_durable(self.server.now, lsn);
         self.server.log.on_durable(lsn);

@@ -27,7 +27,7 @@ use consensusctl_wal::{RealDisk, WalError, WalOptions};
 
 use crate::node::{Node, StoreLimits};
 
-/// A protocol, as the rest of the program sees it.
+/// Describes one consensus protocol, such as Raft, for code that selects the protocol by name at run time.
 #[derive(Debug)]
 pub struct Entry {
     /// The protocol's name on the command line, in the configuration and in data directories.
@@ -38,7 +38,7 @@ pub struct Entry {
     pub default_nodes: u64,
     /// The default port of node 1. Node 2 has the next port, and so on.
     pub default_port: u16,
-    /// The protocol's own words for the neutral terms of shared code.
+    /// The protocol's own words for generic concepts. For example, an epoch is a "term" in Raft and a "view" in PBFT.
     pub vocabulary: Vocabulary,
     /// Whether the protocol's members and clients sign their messages, and so need keys.
     pub signs: bool,
@@ -71,11 +71,12 @@ pub struct Entry {
     pub default_options: fn() -> toml::Table,
     /// The settings that only earlier versions of the protocol had.
     pub removed_options: &'static [RemovedOption],
-    /// See [`consensusctl_core::FailureDetection::leader_timeout`], for the protocol's section of the configuration.
+    /// Computes [`consensusctl_core::FailureDetection::leader_timeout`] from the protocol's section of the
+    /// configuration.
     pub leader_timeout: fn(&toml::Table) -> Duration,
     /// Formats a log record for people.
     pub render_record: fn(&[u8]) -> String,
-    /// Checks a piece of evidence and explains it.
+    /// Verifies a piece of evidence that a participant has misbehaved, and explains it.
     pub judge_evidence: JudgeEvidence,
     /// Checks the proofs of membership changes, and returns the last configuration.
     pub proven_members: fn(&TrustedCluster, &Bytes) -> Result<ProvenMembers, String>,
@@ -215,8 +216,10 @@ pub fn named(name: &str) -> Result<&'static Entry, String> {
     find(name).ok_or_else(|| format!("unknown protocol {name}; known protocols: {}", known()))
 }
 
-/// The kinds of messages for a recorded run. A run does not name its protocol, so the first protocol that has all of
-/// the run's messages is chosen. Empty if no protocol fits.
+/// Returns the message kinds of the protocol that produced these recorded events.
+///
+/// Events do not name their protocol, so this picks the first protocol that knows all of their messages. Empty if no
+/// protocol fits.
 pub fn message_kinds_of(events: &[Event]) -> &'static [MessageKind] {
     let messages = events.iter().filter_map(|event| event.fact.message());
     let names: BTreeSet<&str> = messages.map(|message| &*message.name).collect();

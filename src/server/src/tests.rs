@@ -32,7 +32,7 @@ async fn start() -> (Node, TempDir) {
     (node, data)
 }
 
-/// Each shared read costs a round of messages.
+/// The rate must be bounded because each linearizable read costs a round of messages in the cluster.
 #[tokio::test]
 async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
     let (node, _data) = start().await;
@@ -45,7 +45,7 @@ async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
     assert!(began.elapsed() >= Duration::from_millis(100), "eleven reads took {:?}", began.elapsed());
 }
 
-/// Argon2 cannot be cancelled, so it keeps its memory.
+/// Password hashing (Argon2) cannot be cancelled, so an abandoned login uses its memory until the hashing ends.
 #[tokio::test]
 async fn an_abandoned_login_counts_until_its_work_has_ended() {
     let logins = Queues::new(1).logins;

@@ -10,12 +10,16 @@ use consensusctl_core::simulation::Fingerprint;
 use consensusctl_core::{Input, Message, TraceEvent};
 use consensusctl_engine::Event;
 
-/// The situations that a run has reached, as hashes.
+/// The situations that a simulation has reached, as hashes.
+///
+/// A situation is a trace event of the protocol, paired with either its cause or the node's previous trace event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage(BTreeSet<u64>);
 
 impl Coverage {
-    /// A protocol has reported something. `before` is the previous report of the same node, and is replaced.
+    /// Records that a node's protocol emitted the trace event `reported` while handling an input of the kind `cause`.
+    ///
+    /// `before` holds the hash of the node's previous trace event, and is set to the hash of `reported`.
     pub(crate) fn reached(&mut self, cause: &str, before: &mut u64, reported: &TraceEvent) {
         let now = hash(&words(reported));
         self.0.insert(now ^ hash(&[cause]).rotate_left(1));
@@ -23,7 +27,7 @@ impl Coverage {
         *before = now;
     }
 
-    /// Adds what another run has reached, and returns how much of it is new.
+    /// Merges the coverage of another run into this one. Returns the number of new situations.
     pub(crate) fn add(&mut self, other: &Self) -> usize {
         let before = self.0.len();
         self.0.extend(&other.0);
@@ -39,7 +43,7 @@ fn hash(words: &[&str]) -> u64 {
     print.value()
 }
 
-/// A report, without what differs in each run.
+/// The strings that identify the kind of a trace event, without details that vary between runs, such as node ids.
 fn words(reported: &TraceEvent) -> [&str; 2] {
     match reported {
         TraceEvent::Became { role, why, .. } => [role.name(), why],

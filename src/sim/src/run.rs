@@ -23,7 +23,7 @@ use crate::trace::{Trace, Tracing};
 use crate::world::participants::Participants;
 use crate::world::{Workload, World};
 
-/// Selects a run. Equal options give equal runs.
+/// The parameters of a run, which is one simulation of a cluster. Equal options give equal runs.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
     /// Determines all random choices.
@@ -50,12 +50,13 @@ pub struct RunOptions {
     /// The scenario that the options [come from](crate::Simulator::options_for). Without a `schedule`, its steps
     /// determine the faults, and when they end.
     pub scenario: Option<Arc<Scenario>>,
-    /// The session that the options [come from](crate::Simulator::options_for_link). Then only `tracing` matters.
+    /// The interactive session to replay, as set by [`options_for_link`](crate::Simulator::options_for_link). If there
+    /// is one, all other options except `tracing` are ignored.
     pub link: Option<Arc<Link>>,
     /// Inject only the faults with these numbers; `None` for all.
     pub keep: Option<Vec<usize>>,
-    /// A time in microseconds, and a number. From that time on, the number reseeds the delays of the network, the disks
-    /// and the processors.
+    /// Makes the run diverge partway through. With `(time, seed)`, the random delays of the network, the disks and the
+    /// processors are reseeded at `time`, in microseconds.
     pub fork: Option<(u64, u64)>,
     /// How much of the run to trace.
     pub tracing: Tracing,
@@ -97,7 +98,7 @@ impl RunOptions {
         self.time_us / 3 * 2
     }
 
-    /// The seed of everything that differs between variants.
+    /// The seed for the timing and the requests, derived from `seed` and `variant`.
     pub(crate) fn variant_seed(&self) -> u64 {
         if self.variant == 0 {
             return self.seed;
@@ -108,7 +109,7 @@ impl RunOptions {
         print.value()
     }
 
-    /// The options of one run of a sweep.
+    /// A copy of these options with the seed and the variant of `report`. Use it to repeat one run of a sweep.
     #[must_use]
     pub fn of(&self, report: &RunReport) -> Self {
         Self { seed: report.seed, variant: report.variant, ..self.clone() }
@@ -184,7 +185,7 @@ pub struct RunReport {
     pub stats: Stats,
     /// The violated invariant, if any.
     pub failure: Option<Failure>,
-    /// Why there is no verdict on the clients' history, if there is none.
+    /// The reason why the clients' history could not be judged correct or incorrect, if that happened.
     pub unknown: Option<String>,
     /// The faults that were due before the end.
     pub schedule: Vec<Injection>,
@@ -219,7 +220,7 @@ pub struct Failure {
     pub at: u64,
 }
 
-/// The probes of a protocol, a workload and the engine, in order.
+/// The probes (marked code branches) of a protocol, a workload and the engine, in order.
 pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
     let crate_of = |name: &'static str| name.split("::").next().unwrap_or(name);
     let owners = [type_name::<P>(), type_name::<W::Machine>(), "consensusctl_engine"].map(crate_of);

@@ -75,13 +75,15 @@ impl Simulator {
         (self.run)(options)
     }
 
-    /// Checks all runs of the protocol's small cases, with more and more deviations from the plain schedule, until one
-    /// fails. Returns the last result of each case.
+    /// Exhaustively checks the protocol on a few small test cases. Returns the last result of each case.
+    ///
+    /// Each round allows one more deviation from the default schedule, such as a delayed message. The search ends at
+    /// the first violation, or at `bounds`.
     pub fn explore(self, bounds: Bounds, progress: OnResult<'_>) -> Vec<Explored> {
         (self.explore)(bounds, progress)
     }
 
-    /// The probes in the code that the simulator runs, in order.
+    /// The [`Probe`]s (marked branches) in the code that the simulator runs, in order.
     pub fn probes(self) -> Vec<&'static Probe> {
         (self.probes)()
     }

@@ -15,7 +15,7 @@ pub struct Stats {
     pub elections: u64,
     /// Crashes of nodes, whatever the cause.
     pub crashes: u64,
-    /// Crashes between two effects of one step.
+    /// Crashes that hit a node after it had carried out only some effects of a step, such as sends and log writes.
     pub crashes_between_effects: u64,
     /// Successful starts after a crash.
     pub restarts: u64,

@@ -106,8 +106,10 @@ fn probes_have_different_names() {
     }
 }
 
-/// The seed matters. With some other seeds, commands take seconds to execute, so that calls time out; or the log is so
-/// short that a follower gets a snapshot instead of the entries whose replies its callers wait for.
+/// Checks that all calls are answered in a run without faults.
+///
+/// This does not hold for every seed. With some seeds, commands take seconds to execute, so calls time out. With
+/// others, a follower catches up from a snapshot, and so never computes the replies that its callers wait for.
 #[test]
 fn a_calm_run_answers_everything() {
     let report = passes(&RunOptions { faults: FaultMix::none(), ..short(2) });

@@ -21,7 +21,7 @@ pub enum Tracing {
 pub(crate) struct Trace {
     tracing: Tracing,
     lines: VecDeque<Event>,
-    /// For each place, the last change of its role among the lines that were dropped.
+    /// Each node's latest role change among the trace lines that were dropped.
     earlier_roles: BTreeMap<Place, Event>,
     /// The message that a node handles right now.
     pub(crate) cause: Option<DecisionCause>,
@@ -47,7 +47,7 @@ impl Trace {
         self.lines.push_back(line);
     }
 
-    /// The lines of the last instant, newest first, if that instant is `now`.
+    /// The lines at the end of the trace whose time is `now`, newest first.
     pub(crate) fn at(&self, now: u64) -> impl Iterator<Item = &Event> {
         self.lines.iter().rev().take_while(move |line| line.at_us == now)
     }

@@ -18,8 +18,8 @@ pub(crate) const EMFILE: i32 = 24;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum WalError {
-    /// An operation failed with the system's message `why`. No promise depends on the operation. `shortage` is the
-    /// resource that ran out, if that was the reason.
+    /// An I/O operation failed with the system's message `why`, without affecting data that was reported as durable.
+    /// `shortage` is the resource that ran out, if that was the reason.
     #[error("cannot {action} {path}: {why}")]
     Io { action: &'static str, path: PathBuf, shortage: Option<Shortage>, why: String },
     /// A write or sync of the live log failed. This is permanent: every later call returns the same error.
@@ -28,8 +28,8 @@ pub enum WalError {
          and the node must stop (check the disk, then start the node again)"
     )]
     Final { action: &'static str, path: PathBuf, why: String },
-    /// The batch has `needed` bytes, and only `room` are left. The batch was not written; retry after a preparation has
-    /// succeeded.
+    /// The log has no room for a batch of `needed` bytes, because only `room` bytes are left. The batch was not
+    /// written. Retry once a new segment has been prepared.
     #[error("the disk is full: the log has {room} bytes left and needs {needed}; free some space")]
     Full { needed: u64, room: u64 },
     /// The next segment is needed now but is still being prepared. Nothing was written: wait for the preparation, pass

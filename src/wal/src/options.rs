@@ -7,13 +7,15 @@ use crate::log::segment::{BATCH_HEADER_BYTES, HEADER_BYTES, RECORD_HEADER_BYTES}
 pub struct WalOptions {
     /// Length of a new segment, in bytes. Existing segments keep their length.
     pub segment_bytes: u64,
-    /// On a full disk the log reports [`consensusctl_core::Pressure::Full`] when it has less room than this, in bytes:
-    /// enough for everything that may be in flight when proposals start to be refused.
+    /// The remaining room in bytes below which the log reports [`consensusctl_core::Pressure::Full`], if the disk has
+    /// no space for another segment.
+    ///
+    /// It must cover the writes that are still in flight when the node starts to refuse proposals.
     pub full_below: u64,
-    /// Bytes at the end of the last segment that only small batches may use while no other segment is ready: room for
-    /// terms and votes on a full disk.
+    /// The number of bytes at the end of the last segment that are reserved for small batches while no next segment is
+    /// ready. This lets a node record terms and votes on a full disk.
     pub reserve: u64,
-    /// The largest small batch, in bytes.
+    /// The maximum size in bytes of a batch that may use the [`reserve`](Self::reserve).
     pub small: u64,
     /// A number that clients cannot know, ideally a different one at each start of the node. The number salts the
     /// checksums of new segments, so that no value can be made to look like a batch.

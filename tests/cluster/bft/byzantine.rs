@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::{Lab, Mode, ONLY_CRASHES, eventually, unknown_attack};
 
-/// The protocol that has attacks.
+/// The registry entry of the protocol whose nodes can be made Byzantine.
 fn lying() -> &'static Entry {
     pbft()
 }

@@ -131,7 +131,8 @@ fn a_cluster_proves_which_replica_lies_and_the_proof_can_be_verified_elsewhere()
     }
 }
 
-/// The configuration knows only the keys of the bootstrap members.
+/// Checks that evidence against a replica that joined later can be verified. The configuration file has only the
+/// initial members' keys, so the evidence must carry the later membership.
 #[test]
 fn a_replica_that_joined_later_can_be_convicted_by_its_own_key() {
     let lab = Lab::new(4, Mode::InProcess);

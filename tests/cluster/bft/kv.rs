@@ -136,7 +136,8 @@ fn faketime() -> Option<String> {
     found
 }
 
-/// More incarnations of one client than the reply cache holds, on a host whose clock is a year ahead.
+/// Overfills the reply cache by running `kv put` many times with a clock that is a year ahead. Checks that the same
+/// client can then still write with a correct clock.
 #[test]
 fn a_host_whose_clock_is_ahead_locks_no_other_out() {
     let Some(library) = faketime() else { return };

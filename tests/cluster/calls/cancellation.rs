@@ -40,8 +40,10 @@ const WITHOUT_ARGUMENTS: &[&str] = &[
     "Downgrade",
 ];
 
-/// The methods that would change the cluster under the other clients. A client's request to them is empty and is
-/// refused. [`an_operators_calls`] cancels them one at a time.
+/// The administrative methods, which would disturb the other test clients by changing the cluster.
+///
+/// The general test sends them only empty requests, which are refused. [`an_operators_calls`] tests their cancellation
+/// one at a time.
 const FOR_OPERATORS: [&str; 6] =
     ["MemberAdd", "MemberUpdate", "MemberRemove", "MoveLeader", "MemberPromote", "AuthEnable"];
 
@@ -50,9 +52,11 @@ const FOR_OPERATORS: [&str; 6] =
 enum Wait {
     /// The call waits for the caller's message.
     Message,
-    /// The call waits for a way to the other nodes, so it takes effect after its retry.
+    /// The node's outgoing links are cut, so it cannot forward the call. The cancelled call can take effect only after
+    /// its retry.
     Forwarding,
-    /// The call waits for the answer of the other nodes, so it may take effect before its retry.
+    /// The node's incoming links are cut, so it forwards the call but gets no answer. The cancelled call may take
+    /// effect before its retry.
     Answer,
 }
 

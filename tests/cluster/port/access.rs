@@ -93,7 +93,7 @@ async fn callers_can_do_what_the_documentation_says() {
     calls.join_all().await;
 }
 
-/// Whether a client can read, and see whether the port serves.
+/// Tries a read and a health check on `connection`. Returns the read's result, and whether the health check succeeded.
 async fn reads(connection: Channel) -> (Result<(), String>, bool) {
     let range = RangeRequest { key: "a".into(), ..Default::default() };
     let read = KvClient::new(connection.clone()).range(range).await;

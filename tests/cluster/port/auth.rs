@@ -95,7 +95,8 @@ async fn connections_that_have_failed_share_one_flow() {
     assert!(ahead < CONNECTIONS / 2, "the login has waited for {ahead} guesses");
 }
 
-/// The messages are not valid, so the error shows that they were not decoded.
+/// Sends large, malformed messages without valid credentials. An authentication error instead of a decoding error shows
+/// that the server did not decode them.
 #[tokio::test]
 async fn a_large_message_is_not_read_before_its_caller_has_logged_in() {
     let (node, auth) = protected().await;
@@ -125,7 +126,8 @@ async fn a_large_message_is_not_read_before_its_caller_has_logged_in() {
     assert!(error.contains(&KvError::UserEmpty.to_string()), "{error}");
 }
 
-/// Clients derive the key of a password themselves, so each token that they make up is a guess.
+/// Checks that invalid tokens are rate-limited. A client can derive a token from a password by itself, so each forged
+/// token is a password guess.
 #[tokio::test]
 async fn guesses_by_token_are_slow_however_many_come_at_once() {
     let (node, _) = protected().await;

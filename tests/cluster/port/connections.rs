@@ -87,7 +87,8 @@ async fn any_authority_is_accepted() {
     }
 }
 
-/// Unused connections come from pools and health checks.
+/// Checks that connections that close without a call do not make later calls from the same address fail. Connection
+/// pools and health checks open such connections.
 #[tokio::test]
 async fn unused_connections_cost_the_clients_at_their_address_no_call() {
     let node = start(false).await;
@@ -129,8 +130,8 @@ async fn garbage_on_the_port_does_no_harm() {
     client.put(put("a", "1")).await.unwrap();
 }
 
-/// Clients must find a node that is paused within its process as silent as a process after SIGSTOP. Otherwise, a watch
-/// would believe a node that reports no changes, and not move on to another one.
+/// Checks that pausing an in-process node makes it as silent as a process after SIGSTOP. Otherwise, a watching client
+/// would stay with the paused node instead of moving to another one.
 #[tokio::test]
 async fn a_paused_node_is_silent_and_continues_where_it_was() {
     let node = start(true).await;

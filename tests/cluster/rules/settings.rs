@@ -66,7 +66,8 @@ const LOW: usize = 1;
 const HIGH: usize = 2;
 const FLAG: usize = 3;
 
-/// Parts of the names of flags that say who a node is, where it is, whom it trusts and how it begins. They set no limit.
+/// Substrings of the flags that set a node's identity, addresses, trust and bootstrapping. These flags set no limit, so
+/// they need no low and high values.
 const IDENTITY_FLAGS: [&str; 11] = [
     "name",
     "data-dir",
@@ -112,7 +113,9 @@ fn every_setting_and_every_flag_has_a_row() {
     }
 }
 
-/// Node 1 leads: it has the shortest election timeout on Raft, and is the first primary on PBFT.
+/// Checks that nodes with a low value for every setting can follow node 1, which has high values.
+///
+/// Node 1 leads because it has the shortest election timeout on Raft, and is the first primary on PBFT.
 fn follow_a_leader_with_other_settings(protocol: &str, value_bytes: usize) {
     if !is_installed("etcdctl", "etcd-client") {
         return;

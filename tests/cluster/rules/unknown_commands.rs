@@ -42,7 +42,7 @@ counter!(Old, u8);
 counter!(New, u64);
 counter!(Faulty, Unreadable);
 
-/// A command that is decoded from more bytes than it is encoded to.
+/// A command that cannot be decoded, because its decoder expects more bytes than its encoder writes.
 #[derive(Debug, Encode)]
 struct Unreadable(u8);
 

@@ -106,7 +106,8 @@ fn text(bytes: &str) -> String {
     STANDARD.encode(bytes)
 }
 
-/// The rows of the table by call: which users may make it, and who else.
+/// Parses the table in `docs/reference/permissions.md`. Maps each `Service/Method` to the users that may call it, and
+/// to the other permitted callers.
 fn table() -> BTreeMap<String, (String, String)> {
     let page = fs::read_to_string("docs/reference/permissions.md").unwrap();
     let section = page.split("\n## ").find(|section| section.starts_with("Who may do what")).unwrap();
@@ -151,7 +152,7 @@ enum Path {
 
 const PATHS: [Path; 4] = [Path::Fast, Path::Router, Path::Json, Path::Execute];
 
-/// A principal at a port.
+/// A test client that calls one server under one identity.
 struct Principal {
     address: String,
     token: Option<String>,

@@ -45,8 +45,11 @@ impl Fuzzed for Pbft {
     }
 }
 
-/// Signs the liar's statements. Statements of other replicas may only have signatures that were `seen`: the fuzzer
-/// watches comparisons, so it would learn the simulator's short signatures from the code that verifies them.
+/// Returns a visitor that signs the Byzantine replica's statements with `liar`, and zeroes all other signatures that
+/// are not in `seen`.
+///
+/// Otherwise, the fuzzer could forge honest replicas' signatures: it observes comparisons, so it would learn the
+/// simulator's short signatures from the code that verifies them.
 fn as_liar(liar: &Signer, seen: &BTreeSet<Signature>) -> impl FnMut(NodeId, &mut Signature, Sign<'_>) {
     |id, signature, sign| match id {
         LIAR => *signature = sign(liar),
@@ -147,10 +150,12 @@ fn visit_evidence(evidence: &Evidence, visitor: Visitor<'_>) -> Bytes {
     bytes.into()
 }
 
-/// The run from which all evidence comes, since honest nodes do contradict what they say in other runs.
+/// The script of the one run from which all evidence is taken. Mixing runs could convict honest nodes, because their
+/// statements in different runs may conflict.
 const RUN: &str = "0ppp 0s 1p 1s";
 
-/// What a judge knows, the liar's key, and the signatures of the run.
+/// The fixture for fuzzing evidence: the cluster's trusted keys, the Byzantine replica's signer, and all signatures
+/// made in [`RUN`].
 static COURT: LazyLock<(TrustedCluster, Signer, BTreeSet<Signature>)> = LazyLock::new(|| {
     let mut seen = BTreeSet::new();
     record::<Pbft>(RUN).1.iter().for_each(|message| Pbft::observe(&mut seen, message));

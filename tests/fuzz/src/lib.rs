@@ -34,7 +34,7 @@ const SEPARATOR: &[u8] = b"\xfe<>\xfe";
 pub struct Target {
     /// The target's name, as on the command line of `tests/fuzz/run`.
     pub name: &'static str,
-    /// Valid inputs.
+    /// Generates the valid inputs from which the fuzzer starts.
     pub seeds: fn() -> Vec<Vec<u8>>,
     /// Returns whether the input was accepted, so that a test can tell if the seeds are still valid.
     check: fn(&[u8]) -> bool,

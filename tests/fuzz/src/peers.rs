@@ -38,12 +38,13 @@ pub(crate) trait Fuzzed: Simulated {
     /// Adds the signatures in a message of an honest node to those that the liar has `seen`.
     fn observe(_seen: &mut BTreeSet<Signature>, _message: &Self::Message) {}
 
-    /// Makes the liar's signatures in a message valid, and all other signatures invalid unless the liar has `seen`
-    /// them. The seeds have signatures that honest nodes have made in other runs.
+    /// Signs the faulty node's statements in a message, and invalidates all other signatures that are not in `seen`.
+    ///
+    /// This is needed because the fuzzer's seeds contain signatures that honest nodes made in other runs.
     fn sign(_cluster: &SteppedCluster<Self>, _seen: &BTreeSet<Signature>, _message: &mut Self::Message) {}
 }
 
-/// One step of a fuzzed run. Sets of places are bit masks.
+/// One step of a fuzzed run. A set of nodes is given as a bit mask of their positions.
 #[derive(Clone, Debug)]
 enum Instruction<M> {
     /// One of [`ACTIONS`], at a place.
@@ -155,8 +156,10 @@ pub(crate) fn messages<P: Fuzzed>(input: &[u8]) -> bool {
     are_valid
 }
 
-/// The scripts from which seeds are made. The digits are places, and each letter is an action at the place before it,
-/// in the order of [`ACTIONS`]. `x` cuts that place off, and `o` ends the cut.
+/// The scripts from which the fuzzer's seeds are made.
+///
+/// A digit selects a node by its position. The letters `tprscd` stand for the [`ACTIONS`], in order, at the selected
+/// node. `x` cuts that node off, and `o` reconnects it.
 const SCRIPTS: [&str; 5] = [
     "0t 0p 1p 1r 0s 1p",
     "1t 1p 0p 0r 1s 0s 0t 1t",
@@ -165,7 +168,8 @@ const SCRIPTS: [&str; 5] = [
     "0t 0p 0d 1c 0s 1t 2t",
 ];
 
-/// A run in which node 1 is honest: as an input, and as the messages of all nodes.
+/// Runs `script` with node 1 behaving honestly. Returns the run encoded as a fuzzer input, and the messages that all
+/// nodes sent.
 pub(crate) fn record<P: Fuzzed>(script: &str) -> (Vec<u8>, Vec<P::Message>) {
     let mut network = Network::<P> { recorded: Some(Vec::new()), ..Network::new() };
     let mut parts = Vec::new();

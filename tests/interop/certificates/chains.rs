@@ -64,7 +64,7 @@ impl Holder {
         Self::new(params, &format!("CA {}", unique_number()), issuer, vary)
     }
 
-    /// The user `root`, who can also serve on this machine.
+    /// A leaf certificate for the user `root`, which is also valid as a server certificate for this machine.
     pub(super) fn leaf(issuer: Option<&Self>, vary: Variation) -> Self {
         let params = CertificateParams::new(["127.0.0.1", "app.example.org"].map(str::to_owned)).unwrap();
         Self::new(params, "root", issuer, vary)

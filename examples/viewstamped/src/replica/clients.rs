@@ -13,7 +13,8 @@ use super::Replica;
 use crate::log::request_bytes;
 use crate::{Body, Out};
 
-/// How many requests may wait: far fewer than the client table can tell apart.
+/// The maximum number of waiting requests. It is far below the number of requests that the engine's deduplication can
+/// track.
 const MAX_WAITING: usize = 16_384;
 
 /// The maximum size of the waiting requests in bytes: room for a few dozen of the largest.
@@ -24,7 +25,7 @@ pub(super) struct Clients {
     timeout: Duration,
     waiting: BTreeMap<RequestId, Waiting>,
     bytes: usize,
-    /// The reads that wait for the next barrier.
+    /// The reads that wait for the next barrier: an empty request whose commit shows that they can be served.
     reads: Vec<ReadId>,
 }
 
@@ -55,7 +56,8 @@ impl Clients {
 }
 
 impl Replica {
-    /// Makes reads wait for a barrier. The engine proposes one barrier for all reads that have arrived together.
+    /// Queues reads until a barrier (an empty request) has gone through the log. The engine proposes one barrier for
+    /// all reads that have arrived together.
     pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Out) {
         self.clients.reads.extend(ids);
         out.barrier = true;

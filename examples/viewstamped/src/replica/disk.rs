@@ -74,7 +74,7 @@ impl Replica {
         self.disk.durable < self.disk.written && waited >= self.options.view_timeout()
     }
 
-    /// Whether the replica could commit anything as the primary.
+    /// Whether the disk is healthy enough for this replica to commit operations as the primary.
     pub(super) fn is_disk_working(&self) -> bool {
         !self.is_disk_stalled() && !self.disk.pressure.is_full()
     }

@@ -51,7 +51,7 @@ pub struct Replica {
     disk: Disk,
 }
 
-/// What a replica forgets when it leaves a view.
+/// The state that belongs to the current view, and is reset when the replica leaves that view.
 #[derive(Debug, Default)]
 struct CurrentView {
     /// When the replica entered the view, or last heard from the primary.
@@ -62,7 +62,7 @@ struct CurrentView {
     transfer: Option<Transfer>,
     /// When each replica last voted to leave the view.
     votes: BTreeMap<NodeId, Time>,
-    /// On the primary: the logs with which the others have entered the view.
+    /// On the primary: how recent each replica's log is, according to its `DoViewChange`.
     ranks: BTreeMap<NodeId, LogRank>,
     /// On the primary: how much each backup has acknowledged, and when it last did.
     acknowledged: BTreeMap<NodeId, (OpNumber, Time)>,
@@ -160,7 +160,8 @@ impl Replica {
         }
     }
 
-    /// Any message may be lost, so each tick repeats what the replica has to say in its state.
+    /// Handles the periodic timer. Resends the messages that the replica's current state calls for, because any of them
+    /// may have been lost.
     fn on_tick(&mut self, out: &mut Out) {
         self.next_tick = self.now + self.options.tick();
         if self.is_primary() {

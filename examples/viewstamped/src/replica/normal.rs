@@ -30,8 +30,8 @@ impl Replica {
         }
     }
 
-    /// Acknowledges operations to the primary. A backup that is still fetching the view's log acknowledges nothing
-    /// (invariant 4), but shows that it follows.
+    /// Acknowledges operations to the primary. While a backup is still fetching the view's log, the message
+    /// acknowledges nothing (invariant 4) and serves only as a heartbeat.
     pub(super) fn send_prepare_ok(&self, out: &mut Out) {
         let op_number = if self.is_normal() { self.durable_op_number() } else { OpNumber::ZERO };
         self.send(self.primary(), Body::PrepareOk(op_number), out);
@@ -49,7 +49,7 @@ impl Replica {
         if id == self.id { self.durable_op_number() } else { of_backup }
     }
 
-    /// Steps 5 and 7: executes the operations that a quorum has, as far as this replica has them, too (invariant 5).
+    /// Executes the committed operations that are durable in this replica's own log (§4.1, steps 5 and 7; invariant 5).
     pub(super) fn execute_committed(&mut self, out: &mut Out) {
         if self.is_primary() {
             let prepared = self.configuration.quorum_index(|id| self.acknowledged_by(id));

@@ -120,8 +120,8 @@ impl Replica {
         self.continue_transfer(out);
     }
 
-    /// A checkpoint has replaced the state. By invariant 2, a log without the checkpoint's last operation has nothing
-    /// worth keeping.
+    /// Continues after a received checkpoint has replaced the state. The log is discarded unless it contains the
+    /// checkpoint's last operation (invariant 2).
     fn on_installed(&mut self, meta: &SnapshotMeta, out: &mut Out) {
         probe!(Trigger, "a replica installs a checkpoint");
         out.trace.push(TraceEvent::Noted { what: "installed a checkpoint", index: meta.index });

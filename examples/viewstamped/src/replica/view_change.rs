@@ -25,8 +25,8 @@ impl Replica {
         self.current.acknowledged.get(&id).is_some_and(|(_, at)| self.is_recent(*at))
     }
 
-    /// Sends a heartbeat, or leaves the view if this primary cannot commit. Such a primary must not keep its backups
-    /// content with heartbeats.
+    /// Sends a heartbeat, or leaves the view if this primary cannot commit. Heartbeats from such a primary would keep
+    /// the backups from replacing it.
     pub(super) fn lead_or_resign(&mut self, out: &mut Out) {
         let has_quorum = self.configuration.has_quorum(|id| id == self.id || self.is_following(id));
         if !self.is_disk_working() {
@@ -38,8 +38,8 @@ impl Replica {
         }
     }
 
-    /// Step 1: votes to leave the view. The vote promises nothing: if the primary is heard again, the replica goes on
-    /// as its backup.
+    /// Votes for a view change (§4.2, step 1). The vote is not binding: if the replica hears from the primary again, it
+    /// continues as a backup.
     pub(super) fn vote_for_next_view(&mut self, out: &mut Out) {
         // Each view takes a record, so a cluster of full disks must not run through views.
         if self.is_disk_working() {
@@ -48,7 +48,7 @@ impl Replica {
         }
     }
 
-    /// Step 2: a quorum of recent votes ends the view.
+    /// Counts a vote for a view change, and moves to the next view once a quorum has voted recently (§4.2, step 2).
     pub(super) fn on_start_view_change(&mut self, from: NodeId, out: &mut Out) {
         self.current.votes.insert(from, self.now);
         let has_voted = |id| self.current.votes.get(&id).is_some_and(|at| self.is_recent(*at));
@@ -57,7 +57,8 @@ impl Replica {
         }
     }
 
-    /// Leaves all earlier views for good. Of the new view's log, the replica knows only the committed operations.
+    /// Moves to `view`, never to return to an earlier one. At this point, only the committed part of the replica's log
+    /// is known to match the new view's log.
     pub(super) fn enter_view(&mut self, view: View, why: &'static str, out: &mut Out) {
         probe!(Trigger, "a replica enters a view");
         self.view = view;
@@ -100,7 +101,8 @@ impl Replica {
         }
     }
 
-    /// Step 5, and §5.2: any message of the primary shows that the view has begun, and how long its log is.
+    /// Handles the log position in a message from the primary. Any such message shows that the view has begun (§4.2,
+    /// step 5; §5.2).
     pub(super) fn follow_primary(&mut self, op_number: OpNumber, commit_number: OpNumber, out: &mut Out) {
         self.current.heard_at = self.now;
         self.known_commit = self.known_commit.max(commit_number);
@@ -118,8 +120,9 @@ impl Replica {
         self.start_transfer(self.primary(), op_number, out);
     }
 
-    /// Steps 3 and 5: the replica has the log with which the view begins. One record drops the operations beyond that
-    /// log, and makes the replica's status normal (invariants 3 and 4).
+    /// Completes the view change, once the replica has the log with which the view begins (§4.2, steps 3 and 5).
+    ///
+    /// One record drops the operations beyond that log, and makes the replica's status normal (invariants 3 and 4).
     pub(super) fn become_normal(&mut self, out: &mut Out) {
         probe!("a view change drops operations", if self.log.op_number() > self.current.matched);
         self.log.truncate(self.current.matched);

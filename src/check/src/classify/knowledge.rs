@@ -12,23 +12,29 @@ use consensusctl_kv::KeyRange;
 use super::run::{ClassifiedHistory, Place};
 use crate::evidence::{Footprint, Observation, Observations};
 
-/// A key that a reply shows with a revision whose writer is not known.
+/// Evidence of what a gap wrote: a reply shows a key that was created or modified at that revision.
+///
+/// A gap is a revision whose writing operation is not known.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyProof {
     /// The key, as the reply shows it.
     pub(crate) observation: Observation,
-    /// The operation that got the reply.
+    /// The index of the operation whose reply shows the key.
     pub(crate) witness: usize,
     /// Whether the revision only created the key, and a later one wrote the state that is shown.
     pub(crate) creation: bool,
 }
 
-/// Everything that replies prove.
+/// What the replies in a history prove about its gaps, whatever the order of the operations.
+///
+/// A gap is a revision whose writing operation is not known.
 #[derive(Debug, Default)]
 pub(crate) struct Knowledge {
     /// The revisions without a known writer, called gaps.
     pub(crate) gaps: BTreeSet<i64>,
     /// The operations that may have created the gaps, in the order of their calls, with the keys that they may write.
+    ///
+    /// A gap is a revision whose writing operation is not known.
     pub(crate) maybe_writes: BTreeMap<usize, Footprint>,
     /// For each gap (a revision without a known writer), the keys that show what the revision wrote.
     pub(crate) proofs: BTreeMap<i64, Vec<KeyProof>>,
@@ -37,13 +43,16 @@ pub(crate) struct Knowledge {
     /// For each gap (a revision without a known writer), the operations that may have created the revision, the latest
     /// call first.
     candidates: BTreeMap<i64, Vec<usize>>,
-    /// Pairs of revisions for each key. The key was written at the first revision of a pair, and not again up to and
-    /// including the second.
+    /// For each key, the spans of revisions in which it did not change. An entry `(written, until)` means that the key
+    /// was written at `written`, and not again up to and including `until`.
     unchanged: BTreeMap<Bytes, BTreeMap<i64, i64>>,
-    /// Pairs of revisions for each key, in the order of replay. Once the first revision of a pair is replayed, the
-    /// key's state is certain up to the second.
+    /// For each key, how far replies have confirmed its state.
+    ///
+    /// An entry `(replayed, until)` means that once the revision `replayed` has been replayed, the key's state is
+    /// certain up to the revision `until`.
     certain: BTreeMap<Bytes, BTreeMap<i64, i64>>,
-    /// By the revision that created a key, and the key: the versions seen, and the revisions that wrote them.
+    /// The observed versions of each key. Maps `(create revision, key)` to a map from version number to the revision
+    /// that wrote the version.
     lifetimes: BTreeMap<(i64, Bytes), BTreeMap<i64, i64>>,
 }
 
@@ -155,6 +164,8 @@ impl Knowledge {
     }
 
     /// The operations that may have created a gap, the latest call first.
+    ///
+    /// A gap is a revision whose writing operation is not known.
     pub(crate) fn candidates(&self, gap: i64) -> &[usize] {
         self.candidates.get(&gap).map_or(&[], Vec::as_slice)
     }
@@ -190,9 +201,10 @@ impl Knowledge {
         proven && if footprint.compares.is_empty() { !spans.any(unchanged) } else { !spans.all(unchanged) }
     }
 
-    /// Finds the keys that must be absent after each gap. A key did not exist right before it was created. If the
-    /// revisions right before are gaps, the key must not exist after the last gap that may write it. Checking this at
-    /// that gap saves the search everything in between.
+    /// Finds the keys that must not exist after each gap (a revision without a known writer).
+    ///
+    /// A key cannot exist just before the revision that creates it. If gaps directly precede that revision, the key
+    /// must be absent after the last of them that may write it. Checking this at that gap lets the search fail early.
     fn find_absent(&mut self) {
         for (created, key) in self.lifetimes.keys() {
             let gaps = (2..*created).rev().take_while(|revision| self.gaps.contains(revision));
@@ -205,7 +217,8 @@ impl Knowledge {
     }
 }
 
-/// If a gap has only one candidate, removes that candidate from all other gaps, and repeats.
+/// Narrows down which operations may have created each gap (a revision without a known writer). If a gap has only one
+/// candidate, removes that candidate from all other gaps, and repeats.
 fn reserve(candidates: &mut BTreeMap<i64, Vec<usize>>) {
     let mut owners: BTreeMap<usize, i64> = BTreeMap::new();
     loop {
@@ -224,8 +237,8 @@ fn reserve(candidates: &mut BTreeMap<i64, Vec<usize>>) {
     }
 }
 
-/// For each gap, the first return of an operation that saw the gap or a later revision. The gap's writer was called
-/// before that return.
+/// For each gap (a revision without a known writer), the earliest time at which a reply showed that revision or a later
+/// one. The gap's writer must have been called by then.
 fn returned(run: &ClassifiedHistory<'_>, gaps: &BTreeSet<i64>) -> BTreeMap<i64, u64> {
     let mut seen: Vec<(i64, u64)> =
         run.ops.iter().filter_map(|op| Some((op.place.revision()?, op.completed))).collect();

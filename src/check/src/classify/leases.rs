@@ -12,7 +12,8 @@ use consensusctl_kv::{KeyRange, LeaseOp, Op, PutRequest, Reply, Response, Store,
 use crate::evidence::{Footprint, WriteEffect};
 use crate::history::{CallOutcome, Consistency, History, Operation};
 
-/// The ends of all leases in a history.
+/// Synthetic operations that stand for the end of each lease in a history. No reply shows when a lease ends, so each
+/// operation has an unknown outcome.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseEnds {
     pub(crate) operations: Vec<Operation>,
@@ -128,8 +129,10 @@ pub(crate) fn end_of(lease: i64) -> Op {
     Op::Lease(LeaseOp::Revoke(lease))
 }
 
-/// Executes an operation with an unknown outcome. If the operation ends a lease, the lease exists again afterwards, so
-/// that no later put fails for lack of the lease. [`LeaseEnds::allow`] has checked when the lease may have ended.
+/// Executes an operation with an unknown outcome.
+///
+/// If the operation ends a lease, the lease is then granted again, so that no later put fails for lack of the lease.
+/// [`LeaseEnds::allow`] has checked when the lease may have ended.
 pub(crate) fn execute(store: &mut Store, op: &Op) -> Reply {
     let reply = store.execute(op);
     if let Op::Lease(LeaseOp::Revoke(lease)) = op {

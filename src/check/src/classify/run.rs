@@ -47,15 +47,15 @@ pub(crate) struct PlacedOp<'a> {
     pub(crate) completed: u64,
 }
 
-/// A history whose operations are classified.
+/// A history in which each operation is annotated with its [`Place`] in the order of revisions.
 #[derive(Debug)]
 pub(crate) struct ClassifiedHistory<'a> {
     /// All operations, in the order of their calls, and the ends of leases.
     pub(crate) ops: Vec<PlacedOp<'a>>,
     pub(crate) ends: &'a LeaseEnds,
-    /// By revision: the operation that created it, if replies reveal it.
+    /// Maps each revision to the index of the operation that created it, where the replies reveal that operation.
     pub(crate) writers: BTreeMap<i64, usize>,
-    /// By revision: all kinds of reads that saw it.
+    /// Maps each revision to the indices of the operations that read at that revision.
     pub(crate) readers: BTreeMap<i64, Vec<usize>>,
 }
 

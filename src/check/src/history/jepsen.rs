@@ -17,8 +17,8 @@ use consensusctl_kv::{
 use super::format::{FormatError, invalid};
 use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
 
-/// The maximum size of a Jepsen file, in bytes. The whole file is read into memory. No search decides a history of
-/// registers that is nearly this long.
+/// The maximum size of a Jepsen file, in bytes. The whole file is read into memory. A history of this size would be far
+/// too long to check anyway.
 const MAX_BYTES: u64 = 256 << 20;
 
 /// The maximum size of one event, in bytes.
@@ -53,7 +53,7 @@ struct Pairing {
     history: History,
     /// The operation that each process has invoked and not completed yet.
     open: BTreeMap<u64, Operation>,
-    /// The times and functions of the nemesis's events.
+    /// The time and the `:f` of each event of the nemesis, Jepsen's fault injector.
     nemesis: Vec<(u64, String)>,
     /// The time of the last event, in microseconds.
     now: u64,
@@ -87,8 +87,10 @@ pub(super) fn read(input: impl Read) -> Result<History, FormatError> {
     Ok(History { header: Header { source: "Jepsen".to_owned(), ..Header::default() }, ..history })
 }
 
-/// Pairs the functions of the nemesis that begin and end a fault. Each function appears twice: when it is invoked, and
-/// when it completes. A fault that is not ended lasts until `end`.
+/// Turns the events of Jepsen's fault injector (the nemesis) into faults, by pairing events such as `start` and `stop`.
+///
+/// Each event appears twice: when it is invoked, and when it completes. A fault that is never stopped lasts until
+/// `end`.
 fn faults(nemesis: &[(u64, String)], end: u64) -> Vec<Fact> {
     let has = |name: &str| nemesis.iter().any(|(_, function)| function == name);
     let start_restarts = has("kill") && !has("stop");
@@ -289,7 +291,8 @@ fn content(value: &Edn<'_>) -> Result<Option<Bytes>, String> {
     }
 }
 
-/// The register of an event, and its own value. With independent registers, the value is `[key value]`.
+/// Returns the key of the register that an event concerns, and the event's value without that key. In a history with
+/// several registers, Jepsen writes values as `[key value]`.
 fn register_of<'a>(event: &JepsenEvent<'a>) -> Result<(Bytes, &'a Edn<'a>), String> {
     match pair(event.value).filter(|(_, own)| event.function != "cas" || pair(own).is_some()) {
         Some((key, own)) => Ok((content(key)?.ok_or("the key of a register cannot be nil")?, own)),

@@ -9,7 +9,7 @@ use consensusctl_core::NodeId;
 use consensusctl_kv::{Change, KvError, Op, Response, SessionTag, WatchRequest};
 use serde::{Deserialize, Serialize};
 
-/// A run as its clients observed it.
+/// The record of a test from the clients' point of view: every request, its outcome and its timing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     /// Describes the run.
@@ -22,7 +22,7 @@ pub struct History {
     pub facts: Vec<Fact>,
 }
 
-/// Describes the run that a history was recorded from. All fields are for people.
+/// Describes where a history comes from. The fields are only displayed, and do not affect the verdict.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// The protocol, such as `raft`.
@@ -128,7 +128,7 @@ pub enum Notification {
     Progress(i64),
 }
 
-/// An event in the cluster.
+/// An event in the cluster, such as an injected fault. Reports show it, but it does not affect the verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fact {
     /// When the event happened, in microseconds since the run began.

@@ -10,16 +10,16 @@ use consensusctl_kv::{
 use super::{CallOutcome, History, Notification};
 use crate::evidence::wrote;
 
-/// What a revision means where it appears.
+/// How a request or reply uses a revision number. This decides how the revision is renumbered.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RevisionUse {
     /// The revision changed one of the history's keys.
     Change,
-    /// The revision stands for all changes up to and including itself.
+    /// The revision is an inclusive upper bound, such as the revision of a read.
     Through,
-    /// The revision stands for its own change and all later changes.
+    /// The revision is an inclusive lower bound, such as the start of a watch.
     From,
-    /// The revision stands for only the change that it made, if any.
+    /// The revision is compared for equality, so it must not be rounded to a neighbouring change.
     Exactly,
 }
 
@@ -27,8 +27,10 @@ enum RevisionUse {
 struct Visitor<'a>(&'a mut dyn FnMut(&mut i64, RevisionUse));
 
 impl History {
-    /// Turns a history that was recorded under a fresh key prefix, in a store that has other keys and other clients, into
-    /// that of an empty store. The revisions that changed keys under the prefix become 2, 3, and so on.
+    /// Renumbers the revisions as if the history had been recorded in an empty store.
+    ///
+    /// The history must have been recorded under a fresh key prefix, in a store that may have other keys and clients.
+    /// The revisions that changed keys under the prefix become 2, 3, and so on.
     ///
     /// `revisions` are the revisions that changed such keys, according to a watch of the prefix. The revisions that
     /// replies and events show are added. If a write of unknown outcome or the end of a lease is missing from both,

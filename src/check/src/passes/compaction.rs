@@ -31,7 +31,7 @@ struct Compaction {
     until: Vec<usize>,
 }
 
-/// Checks all compactions of a run.
+/// Checks that the compactions in a history are consistent with the requests that were served or refused.
 pub(crate) fn check(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     let mut chain = compactions(run)?;
     let served = served(run);
@@ -51,7 +51,8 @@ fn place(run: &ClassifiedHistory<'_>, index: usize) -> i64 {
     run.ops[index].place.revision().unwrap_or_default()
 }
 
-/// The compactions that succeeded, in their only possible order (rule 1).
+/// Returns the successful compactions in ascending order of the compacted revision, which is the only order in which
+/// they can all succeed.
 fn compactions(run: &ClassifiedHistory<'_>) -> Result<Vec<Compaction>, Verdict> {
     let mut chain: Vec<Compaction> = run
         .ops
@@ -80,9 +81,10 @@ fn compactions(run: &ClassifiedHistory<'_>) -> Result<Vec<Compaction>, Verdict> 
     Ok(chain)
 }
 
-/// Reads that asked for a revision and succeeded: the operation, its place, and the revision asked for. Reads within
-/// transactions are not included: whether they were executed depends on the branch, and this pass must not report false
-/// violations.
+/// Returns the successful reads of an explicit revision, as `(operation index, store revision, requested revision)`.
+///
+/// Reads within transactions are left out. Whether they were executed depends on the branch, and this pass must not
+/// report false violations.
 fn served(run: &ClassifiedHistory<'_>) -> Vec<(usize, i64, i64)> {
     let numbered = run.ops.iter().enumerate().filter_map(|(index, op)| match (&op.operation.op, op.place) {
         (Op::Range(request), Place::Read(at)) if request.revision > 0 => Some((index, at, request.revision)),
@@ -91,7 +93,8 @@ fn served(run: &ClassifiedHistory<'_>) -> Vec<(usize, i64, i64)> {
     numbered.collect()
 }
 
-/// Checks that each refusal has a possible cause (rule 3), and notes which operations came after each compaction.
+/// Checks that some compaction can explain each "compacted" error, and records which operations must have come after
+/// each compaction.
 fn refusals(run: &ClassifiedHistory<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
     let maybe: Vec<(u64, i64)> = run
         .ops
@@ -135,8 +138,10 @@ fn refusals(run: &ClassifiedHistory<'_>, chain: &mut [Compaction]) -> Result<(),
     Ok(())
 }
 
-/// Goes through the compactions in order: operations that must precede a compaction must have been called before the
-/// compaction returned, and before the operations that saw the compaction returned.
+/// Checks the compactions against real time.
+///
+/// A successful read below a compaction's revision must precede the compaction. So the read must have been called
+/// before the compaction returned, and before any request that the compaction made fail returned.
 fn in_time(
     run: &ClassifiedHistory<'_>,
     chain: &[Compaction],

@@ -16,7 +16,8 @@ use crate::classify::run::{ClassifiedHistory, Place};
 use crate::explain::{Explanation, Rule, Verdict, name, seconds};
 use crate::mismatch::Mismatch;
 
-/// The latest call among the operations that come earlier in the order.
+/// Tracks which of the operations visited so far was called last. A pass over the operations in their logical order
+/// uses this to find violations of real-time order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LatestCall {
     overall: Option<usize>,
@@ -50,8 +51,10 @@ pub(crate) fn check(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     order_in_time(run)
 }
 
-/// A revision can be seen only if enough writes had been called: known writes up to it, and writes with unknown
-/// outcomes that were called before the reply arrived.
+/// Checks that enough writes exist to explain each revision in a reply.
+///
+/// Two kinds of writes count: known writes up to that revision, and writes with unknown outcomes that were called
+/// before the reply arrived.
 fn revisions_exist(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     let maybe: Vec<u64> = run.at(Place::MaybeWrite).map(|index| run.ops[index].invoked).collect();
     let seen = run.ops.iter().enumerate().filter_map(|(index, op)| {

@@ -23,8 +23,8 @@ type Value = Option<Bytes>;
 pub(crate) enum RegisterOp {
     Write(Value),
     Read(Value),
-    /// A compare-and-set that succeeded, or may have. A compare-and-set with an unknown outcome that fails is never
-    /// placed.
+    /// A compare-and-set that succeeded, or whose outcome is unknown. The search models the failure of an unknown
+    /// compare-and-set by leaving it out of the order.
     Swap {
         old: Value,
         new: Value,
@@ -229,16 +229,20 @@ const MAX_SEEN_BYTES: usize = 1 << 30;
 /// The approximate memory that a state needs besides its bitmap, in bytes.
 const BYTES_PER_STATE: usize = 200;
 
-/// How many full words a bitmap begins with, and the rest without the empty words at its end. Operations are placed nearly
-/// in order, so that rest is usually short.
+/// Compresses a bitmap.
+///
+/// Returns the number of leading all-ones words, and the remaining words without trailing zero words. Operations are
+/// linearized nearly in order, so few words usually remain.
 fn trimmed(bits: &[u64]) -> (usize, &[u64]) {
     let full = bits.iter().take_while(|&&word| word == u64::MAX).count();
     let end = bits.iter().rposition(|&word| word != 0).map_or(0, |last| last + 1);
     (full, &bits[full..end])
 }
 
-/// The next operation that can come now, and the value after it. An operation cannot come now if another operation that
-/// is not placed yet returned before it was called.
+/// Finds the first operation from the index `from` on that can be linearized next. Returns its index and the register's
+/// value after it.
+///
+/// An operation must wait for all operations that returned before it was called.
 fn next(
     accesses: &[RegisterAccess<'_>],
     done: &Bits,
@@ -260,8 +264,8 @@ fn next(
         .map(|index| (index, accesses[index].action.written().map_or(value, Option::as_ref).cloned()))
 }
 
-/// Names the operation that could not be placed when most others were, and the operation that wrote the value before
-/// it.
+/// Explains why the operations on `key` cannot be linearized. Names the operation at which the longest valid order got
+/// stuck, and the last write in that order.
 fn no_order(
     key: &Bytes,
     accesses: &[RegisterAccess<'_>],

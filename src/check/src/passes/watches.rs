@@ -49,7 +49,7 @@ pub(crate) struct Difference {
     pub(crate) explanation: Explanation,
 }
 
-/// The last revision of the model.
+/// The revision that the model store has just created, for comparison with the events of watches.
 struct Revision<'a> {
     number: i64,
     changes: Vec<Change>,
@@ -59,7 +59,8 @@ struct Revision<'a> {
 }
 
 impl<'a> Watches<'a> {
-    /// Finds the watches that contradict themselves.
+    /// Prepares the watches of a history for comparison with the model. Records a finding for watches whose responses
+    /// contradict each other.
     pub(crate) fn new(history: &'a History, run: &ClassifiedHistory<'_>) -> Self {
         let seen = run.writers.keys().chain(run.readers.keys()).copied().max().unwrap_or(1);
         let possible = seen.saturating_add(run.at(Place::MaybeWrite).count() as i64);
@@ -95,7 +96,8 @@ impl<'a> Watches<'a> {
         }
     }
 
-    /// Notes a difference that no order of the operations avoids, and compares its watch no further.
+    /// Records `difference` as a violation, and stops comparing its watch with the model. For differences that occur in
+    /// every order of the operations.
     pub(crate) fn reject(&mut self, difference: Difference) {
         self.compared.remove(&difference.watch);
         self.note(difference.explanation);
@@ -116,8 +118,11 @@ impl<'a> Watches<'a> {
 }
 
 impl<'a> Watched<'a> {
-    /// Reports each contradiction to `broken`, with the revision of its event. Returns `None` if the events cannot be
-    /// compared with the model's. The operations cannot have created a revision above `possible`.
+    /// Checks a watch's responses against each other, and reports each contradiction to `broken`, with the revision of
+    /// its event.
+    ///
+    /// Returns `None` if the events cannot be compared with the model's. The operations cannot have created a revision
+    /// above `possible`.
     fn new(
         record: &'a WatchRecord,
         possible: i64,
@@ -262,7 +267,8 @@ impl Revision<'_> {
     }
 }
 
-/// The broken rule and its story for a progress notification below `through`, up to which the watch needs nothing more.
+/// Returns the violated rule and an explanation for a progress notification that goes backward. Its revision,
+/// `progress`, is below `through`, which the watch had already reached.
 fn early_progress(start_revision: i64, progress: i64, through: i64) -> (Rule, String) {
     if start_revision > 0 && progress < start_revision - 1 {
         let story = format!(

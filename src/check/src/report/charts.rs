@@ -134,7 +134,7 @@ impl Charts<'_> {
         Chart::new(WIDTH, HEIGHT, Axis::linear(end as f64, ticks.collect()), vertical)
     }
 
-    /// Adds the facts to a chart, and writes the chart under a heading.
+    /// Marks the cluster's events, such as faults, in a chart, and writes the chart under a heading.
     fn write_figure(&self, out: &mut String, title: &str, note: &str, mut chart: Chart) {
         for fact in self.facts {
             chart.annotate(&Annotation {

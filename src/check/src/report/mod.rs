@@ -12,7 +12,7 @@ use consensusctl_core::text::counted;
 
 use crate::{CallOutcome, Explanation, Fact, History, Verdict};
 
-/// The maximum number of facts that are drawn and listed. More would cover the charts.
+/// The maximum number of cluster events, such as faults, that are drawn and listed. More would cover the charts.
 const MAX_FACTS: usize = 150;
 /// The maximum number of operations of one violation that are drawn and listed.
 const MAX_CONFLICTING: usize = 8;
@@ -32,7 +32,8 @@ pub struct Page<'a> {
     pub verdict: &'a Verdict,
     /// The further findings of [`check_all`](crate::check_all).
     pub further: &'a [Explanation],
-    /// An expectation that was not met, as a sentence. The run has then failed, unless its history is violated.
+    /// A sentence about a failed expectation of the test, if any. The report is then headed "failed", unless the
+    /// verdict is a violation, which takes precedence.
     pub failure: Option<&'a str>,
 }
 

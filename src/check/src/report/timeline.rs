@@ -179,7 +179,7 @@ fn context<'a>(history: &'a History, conflicting: &[&Operation]) -> Vec<&'a Oper
     related
 }
 
-/// Where each bar begins and ends, and where the last one ends.
+/// Lays out the operations as bars. Returns each bar's left and right edge, and the total width, in pixels.
 fn layout(operations: &[&Operation]) -> (Vec<(f64, f64)>, f64) {
     // At equal times, calls come first: such operations count as concurrent.
     let events = operations.iter().enumerate();

@@ -37,13 +37,15 @@ use crate::{Limits, Summary};
 /// A gap (a revision without a known writer) that is filled with a candidate operation.
 struct Choice {
     gap: i64,
-    /// The model before the gap.
+    /// The model store just before the revision that this choice fills, for backtracking.
     before: Store,
     candidates: Vec<usize>,
     /// The index of the next candidate to try.
     next: usize,
     chosen: usize,
     /// Earlier gaps that may be the reason why candidates have failed so far.
+    ///
+    /// A gap is a revision whose writing operation is not known.
     blamed: BTreeSet<i64>,
 }
 
@@ -56,13 +58,13 @@ struct DeadEnd {
 /// Why the search ended without success.
 enum Stop {
     Violated(Box<Explanation>),
-    /// No order is left, and this watch ended the longest order that was tried.
+    /// Every order has failed. The order that got furthest failed because a watch differed from the model in this way.
     Watch(Box<Difference>),
     /// The search has reached its limits. The text says how far the search got.
     OutOfBudget(String),
 }
 
-/// The watches for which the search goes back, if they differ from the model and another choice at a gap may avoid that.
+/// Selects the watches that make the search backtrack when their events differ from the model's.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Heeded {
     All,
@@ -70,8 +72,8 @@ enum Heeded {
     None,
 }
 
-/// The maximum number of watches to reject where only a whole search proves the watch wrong. Each such watch costs two
-/// more replays.
+/// The maximum number of wrong watches that [`find_culprits`] identifies. Each one costs two more replays of the
+/// history.
 const MAX_SEARCHED_WATCHES: usize = 8;
 
 struct Search<'a, 'w> {
@@ -82,12 +84,12 @@ struct Search<'a, 'w> {
     limits: &'a Limits<'a>,
     model: Store,
     choices: Vec<Choice>,
-    /// By candidate: the gap that it fills.
+    /// Maps each operation that the search has chosen as a writer to the revision that it is assumed to have created.
     used: BTreeMap<usize, i64>,
-    /// By gap: the candidate to try first.
+    /// For each revision without a known writer, the index of the operation to try first.
     preferred: BTreeMap<i64, usize>,
     windows: Vec<ErrorWindow>,
-    /// By window: the revision at which the error was explained.
+    /// For each entry of `windows`, the revision at which the model returned the same error; `None` if it has not yet.
     explained: Vec<Option<i64>>,
     /// The failure at the highest revision so far.
     deepest: Option<(i64, Mismatch)>,
@@ -122,7 +124,8 @@ pub(crate) fn judge(
     if matches!(alone, Verdict::Violated(_)) || !watches.findings.is_empty() { alone } else { together }
 }
 
-/// Finds the watches that are at fault when the operations have an order, but no order that all watches agree with.
+/// Identifies the watches that were sent wrong events. Called when some order explains all replies, but no order also
+/// explains all watches.
 fn find_culprits(
     run: &ClassifiedHistory<'_>,
     watches: &mut Watches<'_>,
@@ -218,7 +221,8 @@ impl Search<'_, '_> {
         )))
     }
 
-    /// Creates a revision, unless [`Self::go_back`] has done so, and compares the replies of its readers.
+    /// Replays one revision: executes its write on the model, unless [`Self::go_back`] has already done so. Then checks
+    /// the reads, watches and errors at that revision.
     fn step(&mut self, revision: i64) -> Result<(), DeadEnd> {
         if self.model.revision() < revision {
             match self.run.writers.get(&revision) {
@@ -309,7 +313,8 @@ impl Search<'_, '_> {
         DeadEnd { failure: Box::new(Mismatch::Reply { index, expected, keys }), blamed }
     }
 
-    /// Checks errors that some state during the operation must explain.
+    /// Tries to reproduce on the model each error reply that may have occurred at `revision`. Fails if an error is
+    /// still unexplained at its last possible revision.
     fn explain_errors(&mut self, revision: i64) -> Result<(), DeadEnd> {
         for number in 0..self.windows.len() {
             let window = &self.windows[number];
@@ -329,6 +334,8 @@ impl Search<'_, '_> {
 
     /// The gaps that can have affected these keys' state at revision `until`, while `revision` is being replayed; all
     /// gaps if `keys` is `None`.
+    ///
+    /// A gap is a revision whose writing operation is not known.
     fn blame(&self, keys: Option<&[Bytes]>, revision: i64, until: i64) -> BTreeSet<i64> {
         let all = || self.choices.iter().map(|choice| choice.gap).filter(|&gap| gap <= until).collect();
         let Some(keys) = keys else { return all() };
@@ -361,14 +368,17 @@ impl Search<'_, '_> {
         blamed
     }
 
-    /// Whether one of the candidates may write the key, not counting those that fill a gap that is already blamed: as
-    /// long as that gap stays unchanged, they cannot fill another.
+    /// Whether any operation in `candidates` may write `key`.
+    ///
+    /// Ignores the operations that are assigned to a revision in `blamed`. They cannot create another revision until
+    /// the search backtracks to that assignment.
     fn may_be_written(&self, candidates: &[usize], key: &Bytes, blamed: &BTreeSet<i64>) -> bool {
         let free = |index: &&usize| self.used.get(index).is_none_or(|gap| !blamed.contains(gap));
         candidates.iter().filter(free).any(|index| self.knowledge.maybe_writes[index].may_write(key))
     }
 
-    /// Tries to fill a gap that is reached for the first time since the last jump back.
+    /// Chooses a writer for `gap`, a revision without a known writer. Called when the replay reaches the revision going
+    /// forward, not when it backtracks.
     fn open_gap(&mut self, gap: i64) -> Result<(), DeadEnd> {
         let mut candidates = self.knowledge.candidates(gap).to_vec();
         let preferred = self.preferred.get(&gap);
@@ -382,6 +392,8 @@ impl Search<'_, '_> {
 
     /// Fills the gap with the next candidate that works; if there is none, returns the earlier gaps that may be the
     /// cause.
+    ///
+    /// A gap is a revision whose writing operation is not known.
     fn fill(&mut self, mut choice: Choice) -> Result<(), BTreeSet<i64>> {
         while let Some(&candidate) = choice.candidates.get(choice.next) {
             choice.next += 1;
@@ -419,7 +431,10 @@ impl Search<'_, '_> {
         Err(choice.blamed)
     }
 
-    /// If a reply shows that the gap left a different state than the model has, returns the gaps that may be the cause.
+    /// Checks the assumption that the operation `candidate` created the revision `gap`, resulting in `model`.
+    ///
+    /// If a reply contradicts the model, returns the earlier revisions whose assumed writers may be the cause.
+    /// Otherwise, returns `None`.
     fn disproved(&self, gap: i64, candidate: usize, model: &Store) -> Option<BTreeSet<i64>> {
         let wrong = self.wrong_by_proof(gap, model).or_else(|| {
             let mut absent = self.knowledge.absent.get(&gap)?.iter();
@@ -434,7 +449,7 @@ impl Search<'_, '_> {
         Some(self.blame(keys.as_deref(), gap, gap - 1))
     }
 
-    /// A key whose state in the model differs from the state that the gap left according to a reply.
+    /// Finds a key for which the model contradicts what a reply proves about the revision `gap`.
     fn wrong_by_proof(&self, gap: i64, model: &Store) -> Option<&Bytes> {
         let wrong = self.knowledge.proofs.get(&gap)?.iter().find(|proof| {
             let shown = &proof.observation.kv;
@@ -452,8 +467,10 @@ impl Search<'_, '_> {
         Some(&wrong.observation.kv.key)
     }
 
-    /// Leaves a dead end: goes back to the latest blamed gap that has another candidate. Returns the revision to
-    /// continue with.
+    /// Backtracks to the latest gap that may have caused the dead end, and that has another candidate writer. Returns
+    /// the revision at which the replay continues.
+    ///
+    /// A gap is a revision whose writing operation is not known.
     fn go_back(&mut self, revision: i64, dead_end: DeadEnd) -> Result<i64, Stop> {
         let DeadEnd { failure, mut blamed } = dead_end;
         if blamed.is_empty() {
@@ -481,6 +498,8 @@ impl Search<'_, '_> {
     }
 
     /// Reverts all choices from this gap on, and returns the choice for this gap.
+    ///
+    /// A gap is a revision whose writing operation is not known.
     fn take_back(&mut self, gap: i64) -> Option<Choice> {
         while let Some(choice) = self.choices.pop() {
             self.used.remove(&choice.chosen);

@@ -1,11 +1,13 @@
-//! Errors carry no revision. Their possible position follows from the revisions before and after them in time.
+//! Finds the revisions at which an error reply may have occurred. Errors carry no revision, so the bounds come from the
+//! operations before and after them in real time.
 
 use consensusctl_kv::KvError;
 
 use crate::classify::run::{ClassifiedHistory, Place};
 use crate::history::{CallOutcome, Consistency};
 
-/// The range of revisions at one of which the store must have returned the error.
+/// An error reply, and the range of revisions in which it may have occurred. The model must return the same error for
+/// at least one of these revisions.
 #[derive(Debug)]
 pub(crate) struct ErrorWindow {
     pub(crate) index: usize,
@@ -14,7 +16,7 @@ pub(crate) struct ErrorWindow {
     pub(crate) last: i64,
 }
 
-/// The windows of all errors that depend on the state of keys or on the revision.
+/// Computes an [`ErrorWindow`] for each error reply that depends on the state of keys or on the revision.
 pub(crate) fn windows(run: &ClassifiedHistory<'_>) -> Vec<ErrorWindow> {
     // Sorted by return time, the highest revision returned so far; sorted by call time, the lowest revision called from
     // then on.

@@ -15,13 +15,15 @@ use crate::classify::run::ClassifiedHistory;
 use crate::evidence::wrote;
 use crate::history::{History, Notification};
 
-/// For each revision, the operation that is said to have created it.
+/// Hints that speed up the checker's search: for each revision, the operation that is believed to have created it. The
+/// checker verifies the hints.
 #[derive(Clone, Debug, Default)]
 pub struct Witness(BTreeMap<i64, Op>);
 
 impl Witness {
-    /// Guesses from the recorded watches who has written the keys that have leases. These are the keys of locks, which a
-    /// server writes on behalf of its callers, so that no reply names the revisions.
+    /// Derives hints from the recorded watch events, for writes of keys that have leases.
+    ///
+    /// Such keys belong to locks. A server writes them on behalf of its callers, so no reply reveals their revisions.
     pub(crate) fn of_watches(history: &History) -> Self {
         let responses = history.watches.iter().flat_map(|watch| &watch.responses);
         let events = responses.flat_map(|response| match response {
@@ -66,9 +68,10 @@ impl Witness {
         self.0.insert(revision, end_of(lease));
     }
 
-    /// For each revision without a known writer: the candidate with the operation that the witness names. If several
-    /// have the same operation, the latest that fits is used, because an operation that fits a gap in time fits every
-    /// later gap.
+    /// Maps each revision without a known writer to the index of the operation that matches the hint.
+    ///
+    /// Among identical operations, the one that was called last is chosen. An operation that was called early enough
+    /// for one revision is also early enough for all later revisions.
     pub(crate) fn preferred(
         &self,
         run: &ClassifiedHistory<'_>,

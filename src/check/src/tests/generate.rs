@@ -16,7 +16,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::{CallOutcome, Consistency, Header, History, Operation, Witness};
 
-/// A bug that the store has once in a run.
+/// A bug that is injected into the store once for each generated history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bug {
     StaleRead,
@@ -28,7 +28,7 @@ pub(super) enum Bug {
     RefusedButExecuted,
 }
 
-/// What to generate.
+/// The parameters of a generated history.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
     pub(super) seed: u64,
@@ -74,7 +74,7 @@ struct World {
     lease: i64,
 }
 
-/// Runs a plan.
+/// Generates a history with the parameters in `plan`.
 pub(super) fn generate(plan: &Plan) -> Generated {
     run(plan, false)
 }

@@ -16,7 +16,11 @@ fn put(key: &'static str, value: &'static str) -> Op {
     Op::Put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() })
 }
 
-/// Revision 2 writes `a`, 3 writes `b` with an unknown outcome, 4 writes `a`, and 5 deletes both. Another write of `b` is lost.
+/// Checks a fixed history with one watch, and returns the violated rule, if any. `responses` builds the watch's
+/// responses from the history's changes.
+///
+/// Revision 2 writes `a`, 3 writes `b` with an unknown outcome, 4 writes `a`, and 5 deletes both. Another write of `b`
+/// is lost.
 fn broken_rule(responses: impl FnOnce([Change; 5]) -> Vec<Notification>) -> Option<Rule> {
     let recorder = Recorder::default();
     let mut store = Store::new();
@@ -107,6 +111,8 @@ fn findings(history: &History) -> Vec<(Rule, Vec<usize>)> {
     first.into_iter().chain(further).map(|finding| (finding.rule, finding.lines)).collect()
 }
 
+/// Builds a history with a compaction, and returns it with its three changes.
+///
 /// Lines 2 to 4 put `a`, delete it, and put `b`, at these revisions. Line 5 compacts at the deletion.
 fn compacted() -> (History, [Change; 3]) {
     let recorder = Recorder::default();

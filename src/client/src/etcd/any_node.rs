@@ -38,7 +38,7 @@ use crate::watch_budget::WatchBudget;
 /// How long to look for the leader. Knowing the leader only saves time, so the search must be short.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A client of nodes that can each serve every request.
+/// A client that sends each request to any one node over etcd's API, and trusts that node's answer.
 ///
 /// Most calls return boxed futures, because an `async fn` would be compiled again in each crate that awaits it.
 #[derive(Debug)]
@@ -194,7 +194,7 @@ impl AnyNode {
         })
     }
 
-    /// The state of a node that has everything that was acknowledged before this call.
+    /// Begins to download a snapshot that includes every write that was acknowledged before this call.
     pub(crate) async fn download(&self) -> Result<Download, Error> {
         let send = |connection: Connection| async move {
             let read = pb::RangeRequest::from(RangeRequest::only_revision());
@@ -289,9 +289,11 @@ impl AnyNode {
         }
     }
 
-    /// Executes `op`, which is `request` in etcd's API. If the caller has its own session, `tag` belongs to that
-    /// session. Otherwise an operation that is not safe to repeat gets a number of this client's session, if the client
-    /// has a session.
+    /// Sends `request`, the etcd form of `op`, and retries it on other nodes as far as that is safe.
+    ///
+    /// `tag` is the session and sequence number with which the cluster detects duplicates, if the caller has its own
+    /// session. Without `tag`, an operation that is not safe to repeat gets a number from this client's session, if
+    /// there is one.
     pub(crate) async fn call<R, T, F>(
         &self,
         op: Op,

@@ -23,8 +23,8 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 pub(crate) struct Nodes {
     /// The known nodes. The list is shared with the clients of other users, so that all follow membership changes.
     known: Arc<RwLock<Arc<[KnownNode]>>>,
-    /// How many nodes were given at the start. The given nodes stay, because the addresses that members advertise may
-    /// be unreachable.
+    /// How many of the known nodes come from the client's initial endpoints. These nodes are never removed, because the
+    /// addresses that members advertise may be unreachable.
     given: usize,
     login: Login,
     preferred: AtomicUsize,
@@ -177,7 +177,7 @@ impl Nodes {
     }
 }
 
-/// What an error says about the execution of the call.
+/// Classifies the error of an attempt: whether the call may have been executed, and whether a retry makes sense.
 pub(crate) fn classify(status: &Status) -> AttemptFailure {
     if never_sent(status) {
         return AttemptFailure::NotConnected;
@@ -197,7 +197,8 @@ pub(crate) fn classify(status: &Status) -> AttemptFailure {
     }
 }
 
-/// Whether a check before the store found the request itself unacceptable.
+/// Whether the status code rejects the request itself, for example as invalid or unauthorized, so that a retry would
+/// not help.
 fn is_final(status: &Status) -> bool {
     matches!(
         status.code(),

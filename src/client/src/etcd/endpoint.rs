@@ -21,16 +21,16 @@ use crate::proto::{CLUSTER, TOKEN, reason_of};
 /// The size limit for answers, in bytes. A range of the whole store can be large.
 pub(crate) const MAX_ANSWER_BYTES: usize = 256 << 20;
 
-/// The size limit for answers without keys, in bytes. A gateway can wait for many such answers from a replica that
-/// finishes none.
+/// The size limit for responses that contain no keys, in bytes. It is low because a Byzantine replica could make a
+/// gateway buffer many unfinished responses.
 pub(crate) const MAX_BRIEF_ANSWER_BYTES: usize = 4 << 10;
 
 /// How long to wait for a connection. On loopback and in a data centre it takes milliseconds, and a node that silently
 /// disappeared should not use up much of a call's time.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How many bytes a node may send ahead on a connection. A larger window would also let more tiny frames wait in the
-/// HTTP/2 library.
+/// The HTTP/2 flow control window of a connection, in bytes. A larger window would let a node fill more of the client's
+/// memory with tiny frames.
 const CONNECTION_WINDOW: u32 = 32 << 20;
 
 /// A node's address and the connection to it. The connection is opened by the first call, and reopened after it was
@@ -42,7 +42,7 @@ pub(crate) struct Endpoint {
     metadata: CallMetadata,
 }
 
-/// A connection on which all calls say for which cluster they are meant, and who makes them, if this is known.
+/// A gRPC channel that adds the cluster's id and the user's token, where known, to the metadata of every call.
 pub(crate) type Connection = InterceptedService<Channel, CallMetadata>;
 
 /// The metadata of all calls.
@@ -107,7 +107,8 @@ impl Endpoint {
         Self { metadata: CallMetadata { cluster, ..self.metadata }, ..self }
     }
 
-    /// A copy of this endpoint whose calls carry the read-only proofs for this replica.
+    /// Marks this endpoint as that of the BFT replica `id`. Instead of the user's token, calls then carry a read-only
+    /// credential that is valid only at this replica.
     pub(crate) fn of_replica(self, id: NodeId) -> Self {
         Self { metadata: CallMetadata { replica: Some(id), ..self.metadata }, ..self }
     }
@@ -156,8 +157,8 @@ pub(crate) fn connection_failed(status: &Status) -> bool {
     status.source().is_some()
 }
 
-/// The innermost cause of an error, such as `connection refused` instead of `transport error`. A node's text cannot add
-/// lines to ours.
+/// Returns the text of an error's innermost cause, such as `connection refused` instead of `transport error`. The text
+/// is sanitised, so that a node cannot inject lines into this program's output.
 pub(crate) fn text_of(status: &Status) -> String {
     if let Some(problem) = status.source().and_then(tls::problem) {
         return problem.to_string();

@@ -66,8 +66,9 @@ impl AnyNode {
         })
     }
 
-    /// The remaining time of a lease: the median of the first `2 * votes - 1` answers. So at least one honest node
-    /// measured this time or a shorter one, and one measured this time or a longer one.
+    /// Asks the nodes for the remaining time of a lease, and returns the median of the first `2 * votes - 1` answers.
+    ///
+    /// If fewer than `votes` nodes are Byzantine, the median lies within the range of the honest answers.
     pub(crate) async fn remaining_time(&self, renewal: Renewal, votes: usize) -> Result<Duration, Error> {
         let request = pb::LeaseTimeToLiveRequest { id: renewal.lease, keys: false };
         let mut asked = JoinSet::new();
@@ -99,7 +100,7 @@ fn response(header: Option<pb::ResponseHeader>, result: LeaseResult) -> LeaseRes
     LeaseResponse { revision: header.map_or(0, |header| header.revision), result }
 }
 
-/// Keeps leases alive once, on a stream of its own.
+/// Opens a keep-alive stream, and renews each of these leases once.
 async fn keep_alive(connection: Connection, ids: Vec<i64>) -> Result<Response<LeaseResponse>, Status> {
     let count = ids.len();
     let mut header = None;

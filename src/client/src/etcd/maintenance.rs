@@ -37,7 +37,8 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The size limit for the revocations of a node: about 130,000 certificates.
 const MAX_REVOCATION_BYTES: usize = 4 << 20;
 
-/// Asks the nodes of a cluster about themselves. Errors have etcd's form.
+/// A client for etcd's `Maintenance` and `Cluster` services across all nodes of a cluster. Errors are gRPC statuses, as
+/// etcd returns them.
 #[derive(Debug)]
 pub struct Maintenance {
     pub(crate) nodes: AnyNode,
@@ -74,8 +75,10 @@ impl Maintenance {
         (sizes.len() == needed).then(|| [sizes, quotas].map(|mut all| *all.select_nth_unstable(needed / 2).1))
     }
 
-    /// The revocations that f + 1 nodes report, perhaps without the `known` ones. `None` unless 2f + 1 nodes answer. So
-    /// Byzantine replicas can neither revoke a certificate, nor hide a revocation that the honest replicas know.
+    /// Fetches the revoked certificates that at least f + 1 nodes report. Returns `None` unless 2f + 1 nodes answer.
+    ///
+    /// Revocations that are in `known` may be left out. Byzantine replicas can neither revoke a certificate, nor hide a
+    /// revocation that the honest replicas know.
     pub async fn revocations(&self, known: &Revocations) -> Option<Revocations> {
         let request = &GetRevocationsRequest { known: known.report().digest };
         self.agreed_revocations(|node| async move {
@@ -142,8 +145,10 @@ impl Maintenance {
         Err(Status::unknown("etcdserver: request timed out, leader transfer took too long"))
     }
 
-    /// Asks the leader of `epoch` to transfer its leadership, and returns a later epoch with its leader. A node that lags
-    /// behind names another leader, too.
+    /// Asks the leader of `epoch` to transfer its leadership. Returns the new epoch and its leader's id.
+    ///
+    /// Waits for a later epoch, not just for a different leader, because a lagging node may still report an earlier
+    /// leader.
     async fn transfer(&self, epoch: u64, target: NodeId) -> Result<(u64, NodeId), Status> {
         self.agreed(|node| async move {
             match maintenance(node.clone()).move_leader(pb::MoveLeaderRequest { target_id: target.0 }).await {
@@ -185,7 +190,8 @@ impl Maintenance {
         answer.map_err(|error| Status::unavailable(error.to_string()))?
     }
 
-    /// At most one answer or final refusal of each node, as they arrive within the timeout.
+    /// Calls `ask` on all nodes concurrently, and retries temporary errors. Yields each node's answer or final refusal
+    /// as it arrives, until the timeout.
     fn ask_all<T, F>(&self, ask: &impl Fn(Connection) -> F) -> impl Stream<Item = Result<T, Status>> + Unpin
     where
         F: Future<Output = Result<T, Status>>,
@@ -221,7 +227,7 @@ impl Maintenance {
 }
 
 impl AnyNode {
-    /// Asks one node for the members, and also calls these members from now on.
+    /// Fetches the list of members from one node, and adds them to the nodes that this client uses.
     pub(crate) async fn follow_members(&self) -> Result<(), Error> {
         let ask =
             |node| async { cluster(node).member_list(pb::MemberListRequest { linearizable: true }).await };

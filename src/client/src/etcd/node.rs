@@ -84,7 +84,8 @@ impl NodeClient {
         self.once(maintenance.status(pb::StatusRequest {})).await
     }
 
-    /// Creates a watch without fragments, on a stream of its own: when this returns, the watch exists.
+    /// Creates a watch on a new stream, and waits until the node has confirmed it. The watch does not use etcd's
+    /// `fragment` option.
     pub async fn watch(&self, request: &WatchRequest) -> Result<NodeWatch, Error> {
         let WatchRequest {
             keys: KeyRange { key, range_end }, start_revision, prev_kv, progress_notify, ..

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 /// How many sequence numbers can be in use at a time.
 pub(crate) const MAX_IN_USE: u64 = SequenceNumbers::span(SESSION_WINDOW);
 
-/// A session and its sequence numbers. Clones share them.
+/// A client's session, which numbers writes so that the cluster can detect retries. Clones share the sequence numbers.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientSession {
     id: u64,
@@ -45,7 +45,7 @@ impl ClientSession {
         self.id
     }
 
-    /// Returns the next sequence number. Waits while the oldest number in use is too far behind it.
+    /// Returns the next sequence number. Waits if the numbers in use would otherwise span more than [`MAX_IN_USE`].
     pub(crate) async fn next_number(&self) -> SequenceNumber {
         self.next_numbers(1).await.swap_remove(0)
     }
@@ -80,7 +80,7 @@ impl Allocator {
 }
 
 impl SequenceNumber {
-    /// The command's tag, which is the same for all its attempts.
+    /// The session id and sequence number to send with the command. All retries of the command use the same tag.
     pub(crate) fn tag(&self) -> SessionTag {
         self.tag
     }

@@ -30,7 +30,8 @@ impl Maintenance {
         Ok(true)
     }
 
-    /// The operations that create etcd's roles and users, without passwords, which etcd does not disclose.
+    /// Reads the users and roles of an etcd cluster, and returns the operations that would recreate them. Passwords are
+    /// left out, because etcd does not disclose them.
     pub async fn users_and_roles(&self) -> Result<Vec<AuthOp>, Error> {
         let mut ops = Vec::new();
         for role in &self

@@ -20,19 +20,24 @@ use tonic_prost::{ProstDecoder, ProstEncoder};
 use super::pb::DESCRIPTORS;
 use super::{Execution, set_outcome, set_reason};
 
-/// How many items any message may have. A message with no more bytes than this number needs no check.
+/// The number of items in repeated fields that every message may have. A message of at most this many bytes cannot
+/// exceed the limit, and is not checked.
 const FEW_ITEMS: usize = 1024;
 
-/// The size of the smallest item that has a key, in bytes.
+/// The smallest encoded size of an item of a repeated field that contains a key, in bytes.
 const MIN_ITEM_BYTES: usize = 5;
 
 /// An upper bound on the number of keys in a reply of the store.
 const MAX_KEYS: usize = 1 << 20;
 
-/// The minimum number of bytes that a key adds to the size of a reply. Only etcd sends more than [`MAX_KEYS`].
+/// The minimum number of bytes that a key adds to the size of a reply.
+///
+/// A message may have more than [`MAX_KEYS`] keys only if it has this many bytes for each. Only real etcd servers send
+/// such messages.
 const KEY_BYTES: usize = 64;
 
-/// The limit on the items in a response with events: twice the number of events that a node sends at once.
+/// The limit on the items of repeated fields in a `GetEventsResponse`: twice the number of events that a node sends at
+/// once.
 const MAX_EVENT_ITEMS: usize = 8192;
 
 /// The nesting depth at which the protobuf library gives up by itself.
@@ -73,7 +78,8 @@ fn max_items(name: &str, length: usize) -> usize {
     }
 }
 
-/// Refuses an encoded message that has too many items. Otherwise returns their number, or 0 for a short message.
+/// Counts the items in the repeated fields of an encoded message, and fails if there are too many. Returns the count,
+/// or 0 if the message is too short to need the check.
 pub(crate) fn check_items<M: Name>(encoded: &[u8]) -> Result<usize, Status> {
     if encoded.len() <= FEW_ITEMS {
         return Ok(0);
@@ -109,7 +115,8 @@ impl From<prost::DecodeError> for Refusal {
     }
 }
 
-/// Subtracts the items of a message, and of the messages in it, from `room`.
+/// Counts the items in the repeated fields of a message, including nested messages, and subtracts them from the
+/// allowance `room`.
 fn count(
     message: &MessageDescriptor,
     mut encoded: &[u8],
@@ -142,7 +149,8 @@ fn count(
     Ok(())
 }
 
-/// The codec of all generated clients and servers.
+/// The protobuf codec of all generated clients and servers. It refuses messages with so many repeated items that
+/// decoding them would take too much memory.
 pub(crate) struct BoundedCodec<T, U>(ProstCodec<T, U>);
 
 impl<T, U> Default for BoundedCodec<T, U> {

@@ -26,7 +26,7 @@ impl Execution {
     }
 }
 
-/// Marks a write as a session's command.
+/// Adds a write's session id and sequence number to its metadata, so that the cluster executes the write only once.
 pub(crate) fn set_session(metadata: &mut MetadataMap, tag: SessionTag) {
     metadata.insert(SESSION, ascii(&format!("{}-{}", tag.session, tag.sequence)));
 }
@@ -34,7 +34,8 @@ pub(crate) fn set_session(metadata: &mut MetadataMap, tag: SessionTag) {
 /// The largest result that a read asks for. Nodes refuse a larger one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResultLimit {
-    /// The result must fit into one reply of the store. This client could not receive more.
+    /// The result must fit into one reply of the store. The node must not assemble a larger result from pages, because
+    /// this client could not receive it.
     OnePage,
     /// The result must be smaller than [`LARGE_RESULT`](super::LARGE_RESULT).
     Small,
@@ -57,12 +58,12 @@ pub fn session_of(metadata: &MetadataMap) -> Result<Option<SessionTag>, Malforme
     Ok(Some(tag))
 }
 
-/// Asks for the state with this digest.
+/// Adds metadata to a snapshot request that selects the state with this digest.
 pub fn set_state(metadata: &mut MetadataMap, digest: &Digest) {
     metadata.insert(STATE, ascii(&digest.to_string()));
 }
 
-/// The digest of the wanted state, if there is one.
+/// Reads the digest of the state that a snapshot request selects; `None` if the request selects no state.
 pub fn state_of(metadata: &MetadataMap) -> Result<Option<Digest>, Malformed> {
     let Some(value) = metadata.get(STATE) else { return Ok(None) };
     let digest = value.to_str().ok().and_then(|text| unhex(text).ok()).ok_or(Malformed::State)?;

@@ -7,7 +7,8 @@ pub const SESSION: &str = "consensusctl-session";
 /// call.
 pub const CLUSTER: &str = "consensusctl-cluster";
 
-/// Metadata on downloads: the digest of the wanted state, in hexadecimal. The state must have been pinned before.
+/// Metadata on snapshot downloads: the digest of the wanted state, in hexadecimal. An earlier command must have made
+/// the nodes retain (pin) that state.
 pub const STATE: &str = "consensusctl-state";
 
 /// Metadata on reads: refuse a result that is too large for one reply of the store, instead of reading it in pages. The
@@ -17,7 +18,8 @@ pub const ONE_PAGE: &str = "consensusctl-one-page";
 /// Metadata on reads of a range: refuse a result of [`LARGE_RESULT`] bytes or more as too large.
 pub const ONLY_SMALL: &str = "consensusctl-only-small";
 
-/// The size in bytes from which a result waits for memory in nodes and gateways.
+/// The size in bytes from which a read's result counts as large. Nodes and gateways reserve memory for a large result,
+/// and may have to wait for that memory.
 pub const LARGE_RESULT: usize = 64 << 10;
 
 /// Metadata on watches: end the stream if the node has no leader. The name is etcd's.

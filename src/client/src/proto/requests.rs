@@ -26,7 +26,7 @@ pub enum Malformed {
         SESSION
     )]
     Session,
-    /// The metadata does not name a state.
+    /// The metadata that selects a snapshot's state is not a valid digest.
     #[error("metadata {} must be a digest of 64 hexadecimal digits", STATE)]
     State,
 }
@@ -53,7 +53,8 @@ same_variants! { sort_target_to_pb, sort_target_of, pb::range_request::SortTarge
 same_variants! { compare_result_to_pb, compare_result_of, pb::compare::CompareResult { Equal, Greater, Less, NotEqual } }
 
 impl From<RangeRequest> for pb::RangeRequest {
-    /// Gives a linearizable read. `serializable` does not concern the store; the sender sets it.
+    /// Converts a range request to etcd's message, as a linearizable read. For a serializable read, set `serializable`
+    /// afterwards.
     fn from(range: RangeRequest) -> Self {
         Self {
             key: range.key,

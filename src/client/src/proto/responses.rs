@@ -8,14 +8,14 @@ use consensusctl_kv::{
 
 use super::pb::{etcdserverpb as pb, mvccpb};
 
-/// What a node adds to the store's response.
+/// The fields of etcd's response header that the responding server supplies. The store supplies the revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The id of the responding node's cluster; 0 if a gateway does not know it.
     pub cluster_id: u64,
     /// The node that responds.
     pub member_id: NodeId,
-    /// The epoch, as far as the node knows.
+    /// The current Raft term or PBFT view, as far as the node knows.
     pub epoch: u64,
 }
 

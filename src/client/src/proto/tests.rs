@@ -152,14 +152,14 @@ const HEADER: Header = Header { cluster_id: 1, member_id: NodeId(2), epoch: 3 };
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Invariant 2, for requests. A transaction contains all kinds of them.
+    /// Converting a request to a message and back gives the same request. A transaction contains all kinds of requests.
     #[test]
     fn a_request_survives_conversion(txn in txn_request()) {
         let message = through_bytes(&pb::TxnRequest::from(txn.clone()));
         prop_assert_eq!(TxnRequest::try_from(message), Ok(txn));
     }
 
-    /// Invariant 2, for responses.
+    /// Converting a response to a message and back gives the same response.
     #[test]
     fn a_response_survives_conversion(txn in txn_response()) {
         let message = through_bytes(&HEADER.txn(txn.clone()));

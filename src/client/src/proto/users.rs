@@ -47,7 +47,10 @@ impl Bearer {
         })
     }
 
-    /// Reads the token that a client has sent. The delegations in a log are not secret, so they are not accepted.
+    /// Parses the token that a client has sent; `None` if the text is not acceptable.
+    ///
+    /// The delegated credentials that commands carry are refused, because anyone who can read a node's log could copy
+    /// them.
     pub fn from_text(text: &[u8]) -> Option<Self> {
         if text.len() > MAX_TOKEN_BYTES {
             return None;

@@ -19,7 +19,10 @@ use crate::proto::Reason;
 /// The answer on which enough replicas agree, or why there is none.
 pub(super) type CallResult = Result<Bytes, Error>;
 
-/// A call: a command, and the caller who waits for its answer. On its way to the driver, the deadline is an `Instant`.
+/// A command to execute, and the channel to the caller who waits for its answer.
+///
+/// `T` is the type of the deadline: an `Instant` until the call reaches the driver task, which converts it to its own
+/// clock.
 pub(super) struct QuorumCall<T = Time> {
     /// An encoded command of the store.
     pub(super) command: Bytes,
@@ -30,7 +33,7 @@ pub(super) struct QuorumCall<T = Time> {
     pub(super) caller: oneshot::Sender<CallResult>,
 }
 
-/// This process, as the host of its clients.
+/// Supplies the sans-I/O client logic with the real wall-clock time, and with new incarnation numbers.
 pub(super) struct ThisProcess;
 
 impl ClientHost for ThisProcess {
@@ -50,7 +53,8 @@ pub(super) struct Calls<P: Protocol> {
     pub(super) quorum: QuorumCalls<P>,
     callers: BTreeMap<u64, oneshot::Sender<CallResult>>,
     checkpoints: Option<Arc<dyn CheckpointStore>>,
-    /// The version of the operator's checkpoint that was read last.
+    /// The result of `CheckpointStore::version` when the operator's trusted checkpoint was last read. It is used to
+    /// detect changes.
     version: Option<(u64, u64, SystemTime)>,
     has_stopped: bool,
 }
@@ -69,7 +73,8 @@ impl<P: Protocol> Calls<P> {
         self.callers.insert(self.quorum.on_call(command, reads, deadline), caller);
     }
 
-    /// Passes on the operator's checkpoint, if it may have changed.
+    /// Rereads the trusted checkpoint (the membership that the operator vouches for) if it may have changed, and passes
+    /// it to the protocol's client.
     pub(super) fn read_checkpoint(&mut self, now: Time) {
         if let Some(store) = &self.checkpoints
             && let current = store.version()
@@ -80,8 +85,10 @@ impl<P: Protocol> Calls<P> {
         }
     }
 
-    /// Does everything that is due while `connected` replicas are connected, and returns the messages to send. Before
-    /// any caller is answered, `follow` gets the members to connect to, if they have changed, and the witnesses.
+    /// Processes all pending work, and returns the messages to send. `connected` is the number of connected replicas.
+    ///
+    /// `follow` is called before any caller is answered. It gets the members to connect to, if they have changed, and
+    /// the verified members that reads and watches may ask.
     pub(super) fn advance(
         &mut self,
         now: Time,

@@ -18,7 +18,8 @@ use crate::options::Options;
 use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, follow};
 use crate::watch_budget::WatchBudget;
 
-/// The current members. The driver updates them, and calls and watches that ask single replicas use them.
+/// The endpoints of the cluster's current members, for reads and watches that contact replicas individually. The driver
+/// task updates them after a membership change.
 #[derive(Debug)]
 pub(super) struct MemberEndpoints {
     options: Options,
@@ -37,10 +38,12 @@ pub(super) struct MemberSet {
     pub(super) any_node: Arc<AnyNode>,
     /// How many replicas must agree.
     pub(super) votes: usize,
-    /// The index of the members' configuration, if the members are
-    /// [witnesses](consensusctl_coordination::QuorumCalls::witnesses).
+    /// The log index of this configuration, once the client has [verified
+    /// it](consensusctl_coordination::QuorumCalls::witnesses).
+    ///
+    /// `Ok(None)` until then, and an error if the client distrusts the configuration.
     proven: Result<Option<Index>, Distrust>,
-    /// The key of each endpoint; empty unless the members are witnesses.
+    /// The public key of the replica at each endpoint; empty unless the client has verified this configuration.
     pub(super) keys: Vec<Option<PublicKey>>,
     /// The positions of the replicas, in the order in which reads ask them.
     preferred: Mutex<Vec<usize>>,
@@ -77,8 +80,10 @@ impl MemberEndpoints {
         Arc::clone(&self.now.borrow())
     }
 
-    /// Switches to these witnesses, if they have changed. Without witnesses, the endpoints stay, but watches wait or
-    /// fail.
+    /// Switches to the voters in `witnesses`, the membership that the client has verified, if it has changed.
+    ///
+    /// With `Ok(None)`, nothing is verified yet, and watches wait. With an error, watches fail. In both cases, the
+    /// endpoints stay the same.
     pub(super) fn follow(&self, witnesses: Result<Option<Witnesses<'_>>, Distrust>) {
         let before = self.now();
         let proven = witnesses.map(|it| it.map(|(members, _)| members.index));

@@ -36,10 +36,12 @@ pub(super) trait Replicas<P: Protocol>: Send + Sync + 'static {
     fn drained(&self) -> impl Future<Output = ()> + Send;
 }
 
-/// How long to wait at the end for reports about wrong answers to be sent.
+/// How long a closing client waits for its last messages to be sent. These messages report replicas that gave wrong
+/// answers.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Runs until no more calls can come.
+/// Runs the driver task, which sends calls to the replicas and returns the agreed answers to the callers. Ends when no
+/// more calls can arrive.
 pub(super) async fn drive<P: Protocol>(
     mut calls: Calls<P>,
     mut replicas: impl Replicas<P>,

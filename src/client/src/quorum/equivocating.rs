@@ -1,4 +1,4 @@
-//! [`EquivocatingClient`]: a client that breaks the one rule that no replica can check alone.
+//! [`EquivocatingClient`]: a Byzantine client that sends different requests with the same id to different replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,9 +23,9 @@ pub const VARIANT_B: &str = "variant-b";
 pub struct EquivocatingClient<C> {
     client_a: C,
     client_b: C,
-    /// The actual receiver of `client_a`'s messages to each replica.
+    /// Redirects `client_a`'s messages to its half of the replicas: maps the intended receiver to the actual receiver.
     targets_a: BTreeMap<NodeId, NodeId>,
-    /// The actual receiver of `client_b`'s messages to each replica.
+    /// Redirects `client_b`'s messages to its half of the replicas: maps the intended receiver to the actual receiver.
     targets_b: BTreeMap<NodeId, NodeId>,
 }
 
@@ -95,8 +95,8 @@ impl<C: VotingClient> VotingClient for EquivocatingClient<C> {
 }
 
 impl<C: VotingClient> EquivocatingClient<C> {
-    /// Runs both clients and merges their output. A message to a replica of the other half goes to that replica's
-    /// partner in the client's own half.
+    /// Runs both inner clients, and merges their output. Each client's messages are redirected so that they reach only
+    /// its own half of the replicas.
     fn run_both(
         &mut self,
         out: &mut ClientOutput<MessageOf<C>>,

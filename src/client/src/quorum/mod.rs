@@ -69,21 +69,23 @@ const INBOX_CAPACITY: usize = 1024;
 /// as long as ordering takes, and short compared to the time after which replicas replace an idle primary.
 pub const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The cluster and the identity of a client that compares the replicas' answers.
+/// The settings of a BFT client, which signs its requests and compares the replicas' answers: the cluster's members,
+/// and the client's own identity.
 #[derive(Clone, Debug)]
 pub struct QuorumConfig {
     /// The id of the cluster, as in its configuration.
     pub cluster_id: u64,
     /// The cluster's members and their addresses (`host:port`), in ascending order of ids.
     pub members: Vec<(NodeId, String)>,
-    /// The members that the cluster started with. They prove all later membership changes.
+    /// The members that the cluster started with. They are the root of trust for verifying later membership changes.
     pub bootstrap: Configuration,
     /// The client's id, which is above all members' ids.
     pub id: NodeId,
     /// The client's secret key, the public keys of the members that the cluster started with, and the client's trusted
     /// checkpoint. The replicas must know the client's public key.
     pub keys: Keys,
-    /// Where the client keeps later checkpoints. With `None`, checkpoints are lost when the client ends.
+    /// Where the client saves the newest membership configuration that it has verified. With `None`, that knowledge is
+    /// lost when the client ends.
     pub checkpoints: Option<Arc<dyn CheckpointStore>>,
     /// How many replicas must give the same answer: f + 1. While fewer are connected, nothing is sent.
     pub votes: usize,
@@ -133,7 +135,8 @@ fn timeout_of(options: &Options) -> Duration {
 #[derive(Debug)]
 pub(crate) struct QuorumClient {
     queue: mpsc::Sender<QuorumCall<Instant>>,
-    /// The driver's task; `None` if the driver belongs to another client.
+    /// The background task that exchanges messages with the replicas; `None` if this client shares the task of another
+    /// client.
     driver: Option<JoinHandle<()>>,
     timeout: Duration,
     max_command_bytes: usize,
@@ -257,13 +260,15 @@ impl QuorumClient {
         self.send(&Payload::Client(self.login.credential(), command), deadline).await
     }
 
-    /// See [`Client::get_if_small`](crate::Client::get_if_small).
+    /// Reads a range linearizably, unless its result may be large. See
+    /// [`Client::get_if_small`](crate::Client::get_if_small).
     pub(crate) async fn get_if_small(&self, range: RangeRequest) -> Result<Option<RangeResponse>, Error> {
         let reply = self.read(range, ResultLimit::Small, Instant::now() + self.timeout).await?;
         Ok(reply.and_then(Result::ok).and_then(RangeResponse::of))
     }
 
-    /// Reads a range without ordering the read. Returns `None` if the read has to be ordered.
+    /// Reads a range by comparing the answers of several replicas, without putting the range request through consensus.
+    /// Returns `None` if the caller has to fall back to consensus.
     async fn read(
         &self,
         range: RangeRequest,

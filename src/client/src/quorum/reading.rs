@@ -18,25 +18,27 @@ use crate::proto::pb::session::{SummarizeRequest, SummarizeResponse};
 /// How long to wait for an answer before more replicas are asked.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The expected transfer rate of a result, in bytes per second. Once f + 1 replicas have announced a result, the client
-/// allows time for its transfer at this rate. To ask for another copy, or to order the read, would only add to the
-/// load.
+/// The expected transfer rate of a result, in bytes per second.
+///
+/// Once f + 1 replicas agree on a result's size, the client waits long enough for a transfer at this rate. Retrying
+/// earlier would only add to the load.
 const EXPECTED_RATE: u32 = 16 << 20;
 
 /// The transfer rate below which a read is given up, in bytes per second. It is low enough to leave time for asking
 /// other replicas.
 const SLOWEST_RATE: u32 = EXPECTED_RATE / 4;
 
-/// How rarely a read asks all replicas at once: on average, one read in this number does. Otherwise, a replica that is
-/// slow, but not late, would be preferred forever.
+/// On average, one in this many reads asks all replicas instead of only the preferred ones. Otherwise, a slow replica
+/// that never quite times out would stay preferred forever.
 const ASK_ALL_EVERY: u32 = 32;
 
 /// The most bytes that an answer has besides the result.
 const FRAMING_BYTES: usize = 128;
 
 impl MemberEndpoints {
-    /// The reply to `range` at the moment when the store had `revision`; `None` if the read has to be ordered, for
-    /// example because `deadline` has passed.
+    /// Reads `range` as of `revision` directly from the replicas, and returns the reply on which enough of them agree.
+    ///
+    /// Returns `None` if the read has to go through consensus instead, for example because `deadline` has passed.
     pub(super) async fn read(
         &self,
         login: &Login,

@@ -5,7 +5,7 @@ use consensusctl_kv::{
     PinSnapshotResponse, PutResponse, RangeResponse, Response, TxnResponse,
 };
 
-/// The answer to one kind of call.
+/// A response type that can be extracted from the store's general [`Response`].
 pub(crate) trait FromResponse: Sized {
     /// The answer, if the store's response is of this kind.
     fn of(response: Response) -> Option<Self>;

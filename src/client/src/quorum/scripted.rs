@@ -16,11 +16,11 @@ use super::driver::Replicas;
 
 /// How many replicas must give the same answer.
 pub(super) const VOTES: usize = 2;
-/// The number from which an answer is not a valid reply.
+/// Scripted answers from this number on stand for bytes that are not a valid reply.
 pub(super) const GARBLED: u64 = 1_000;
-/// The number from which an answer is an error of the store.
+/// Scripted answers from this number on stand for an error of the store.
 pub(super) const STORE_ERROR: u64 = 2_000;
-/// The number from which an answer is for another kind of request.
+/// Scripted answers from this number on stand for a response to another kind of request.
 pub(super) const MISMATCHED: u64 = 3_000;
 /// An answer with this number reports that the replicas have dropped the client's incarnation.
 pub(super) const INCARNATION_ENDED: u64 = 4_000;

@@ -11,8 +11,10 @@ use tokio::sync::mpsc;
 use crate::Error;
 use crate::watch::{Watch, WatchEnd, WatchReport};
 
-/// Sends what `votes` of the replicas report from revision `from` on, until the receiver is dropped. `start` starts the
-/// watch of a replica at a revision.
+/// Watches all replicas from revision `from` on, and forwards the changes on which at least `votes` replicas agree.
+/// Runs until the receiver is dropped.
+///
+/// `start` opens the watch of one replica at a given revision.
 pub(super) async fn agree(
     start: impl Fn(usize, i64) -> Watch,
     replicas: usize,
@@ -70,7 +72,8 @@ pub(super) async fn agree(
     }
 }
 
-/// A refusal for which `votes` replicas have the same reason and the same words.
+/// Returns the error that at least `votes` replicas have given with the same reason and text. If there is none, returns
+/// an error that says that the replicas disagree.
 fn agreed_refusal(refusals: &BTreeMap<usize, Error>, votes: usize) -> Error {
     let said = |error: &Error| {
         (if let Error::Refused { reason, .. } = error { *reason } else { None }, error.to_string())

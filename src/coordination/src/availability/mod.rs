@@ -13,7 +13,7 @@
 //! - It *trails* a quorum of the voters. Such a quorum has f + 1 honest replicas, which can serve its clients. So liars
 //!   cannot turn the slower half of the honest replicas away from their clients.
 //!
-//! A gateway believes only what its client accepts.
+//! A gateway relies only on the answers that its own cluster client has accepted.
 
 #[cfg(test)]
 mod tests;
@@ -26,15 +26,16 @@ use std::time::Duration;
 use consensusctl_core::{FaultModel, NodeId, Time};
 use consensusctl_telemetry::{NodeStatus, ProblemKind};
 
-/// How long an obstacle may last before streams end. An election takes less time.
+/// How long a server may be unable to keep up (see [`Obstacle`]) before it closes open streams. An election takes less
+/// time.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// How far a node may lag behind the cluster before it counts as behind. With more lag, its calls would come close to
 /// their timeout.
 const MAX_LAG: Duration = Duration::from_secs(4);
 
-/// How long a gateway's feed of changes may stand still. The gateway's client needs some seconds to leave a silent
-/// node.
+/// How long a gateway may wait for outstanding watch events before it counts as stalled. The gateway needs several
+/// seconds to switch away from a silent node.
 const MAX_FEED_LAG: Duration = Duration::from_secs(12);
 
 /// A reason why a server does not keep up. The most serious reasons come first.
@@ -157,7 +158,7 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// Whether there is no obstacle.
+    /// Whether the server keeps up with the cluster, which means that no [`Obstacle`] applies.
     pub fn keeps_up(&self) -> bool {
         self.obstacles.is_empty()
     }
@@ -196,14 +197,14 @@ pub struct GatewayObservation {
 /// Turns the regular observations of one server into its [`Availability`].
 #[derive(Debug, Default)]
 pub struct AvailabilityJudge {
-    /// Since when there have been obstacles without a break.
+    /// The time since which the server has continuously failed to keep up; `None` while it keeps up.
     obstructed_since: Option<Time>,
     standstill: Lag,
     trail: Lag,
 }
 
 impl AvailabilityJudge {
-    /// Judges a node by its status, which must include the measurements.
+    /// Determines a node's availability from its `status`, which must include the node's health measurements.
     pub fn node(
         &mut self,
         now: Time,
@@ -227,7 +228,7 @@ impl AvailabilityJudge {
         self.conclude(now, now, obstacles)
     }
 
-    /// Judges a gateway.
+    /// Determines a gateway's availability from its latest read of the cluster.
     pub fn gateway(&mut self, now: Time, observation: GatewayObservation) -> Availability {
         let GatewayObservation { asked, revision, received } = observation;
         let mut obstacles = Vec::new();
@@ -251,12 +252,14 @@ impl AvailabilityJudge {
     }
 }
 
-/// The positions that a server has yet to reach, each with the time when it became due.
+/// Tracks for how long a server has lagged. Each entry is a time, and an index or revision that the server should have
+/// reached by then but still has not.
 #[derive(Debug, Default)]
 struct Lag(VecDeque<(Time, u64)>);
 
 impl Lag {
-    /// Notes that the server is at `own`, and should be at `due`. Returns whether a position has been due for `limit`.
+    /// Records that the server has reached the index or revision `own`, and should have reached `due`. Returns whether
+    /// the server lags by `limit` or longer.
     fn exceeds(&mut self, limit: Duration, now: Time, own: u64, due: u64) -> bool {
         self.0.push_back((now, due));
         self.0.retain(|(_, position)| own < *position && *position <= due);
@@ -267,7 +270,8 @@ impl Lag {
     }
 }
 
-/// How far the voters that a node hears have executed the log. An index is 0 if the node hears too few voters.
+/// How far the other voters have executed the log, according to their heartbeats. An index is 0 if too few voters have
+/// reported.
 struct ClusterProgress {
     /// The highest index that a trustworthy node has reached.
     certain: u64,

@@ -47,9 +47,10 @@ impl AddressBook {
         self.removed.extend(removed);
     }
 
-    /// Prepares to send a message on `lane`, and returns whether the receiver becomes a peer. A request needs a link to
-    /// its receiver, which may be a new member that has called this node. Such a member becomes a peer until the
-    /// configuration changes, at the address that it has `named` in its handshake.
+    /// Adds `to` as a peer if that is necessary to send it a request on `lane`. Returns whether the peer was added.
+    ///
+    /// The receiver may be a new member that has connected to this node, but is not yet in this node's configuration.
+    /// `named` returns the address from its handshake. It stays a peer until the configuration changes.
     pub fn call_back(&mut self, to: NodeId, lane: Lane, named: impl FnOnce() -> Option<String>) -> bool {
         if self.peers.contains_key(&to) || matches!(lane, Lane::Response(_)) {
             return false;

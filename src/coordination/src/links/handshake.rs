@@ -1,6 +1,6 @@
 //! [`Handshake`]: decides whether two nodes can work together.
 //!
-//! Nodes exchange handshake messages before they open streams, and again with each probe. Both ends check:
+//! Nodes exchange handshake messages before they open streams, and periodically after that. Both ends check:
 //!
 //! 1. **Versions.** The nodes must have a wire version in common.
 //! 2. **Older copies.** Each node reports its durable position, and its peers store this rollback marker on disk. A
@@ -29,17 +29,19 @@ use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker};
 
-/// How long a handshake counts as recent: the time of a few probes. A process that is silent for longer has probably
-/// ended.
+/// How long a handshake counts as recent. Peers repeat the handshake several times within this period, so a process
+/// that is silent for longer has probably ended.
 pub(super) const PROCESS_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The domain separator for signatures of rollback markers.
+///
+/// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be detected.
 const DOMAIN: &[u8] = b"consensusctl anchor 1";
 
-/// Why a node with an older copy refuses links.
+/// The error with which a node refuses links after learning that its data directory is an older copy.
 pub(super) const OLD_COPY: &str = "a peer remembers more about this replica than its data directory does";
 
-/// Why a node refuses links until it has a higher incarnation.
+/// The error with which a node refuses links when it must restart with a higher incarnation number.
 const SUPERSEDED: &str = "a peer remembers a higher incarnation of this replica";
 
 /// A handshake message.
@@ -51,9 +53,11 @@ pub struct Greeting {
     pub instance: u64,
     /// The sender's pid.
     pub process_id: u32,
-    /// The sender's current durable position.
+    /// How far the sender's log is durable. The receiver stores this position, to detect a later rollback of the
+    /// sender's data.
     pub reached: Option<SignedMarker>,
-    /// The last `reached` that the sender has got from the receiver.
+    /// The last durable position that the receiver has reported to the sender. The receiver uses it to detect that its
+    /// own data was rolled back.
     pub remembered: Option<SignedMarker>,
     /// Whether the sender got `remembered` during the last few seconds.
     pub is_recent: bool,
@@ -61,7 +65,8 @@ pub struct Greeting {
     pub address: String,
     /// The sender's initial state: see [`HandshakeSetup::first_state`].
     pub first_state: Option<String>,
-    /// Whether the message only asks what the receiver remembers, and does not replace the remembered marker.
+    /// Whether this is the first greeting on a connection. A first greeting only asks what the receiver remembers about
+    /// the sender, and does not update that record.
     pub is_first: bool,
     /// The options on which both nodes must agree: see [`HandshakeSetup::shared_options`].
     pub shared_options: BTreeMap<String, u64>,
@@ -70,13 +75,13 @@ pub struct Greeting {
 /// What a [`Handshake`] needs to know about its node.
 #[derive(Clone, Debug, Default)]
 pub struct HandshakeSetup {
-    /// The cluster id, which signatures of markers cover.
+    /// The cluster id, which is included in the signatures of the handshake.
     pub cluster_id: u64,
     /// The node's private key, if the protocol signs.
     pub key: Option<SecretKey>,
     /// Whether the node knows that it has forgotten what it signed with its private key.
     pub key_is_spent: bool,
-    /// What the node found when it started.
+    /// The node's incarnation number, and what it found in its data directory at startup.
     pub run: IncarnationStart,
     /// For a bootstrap member: the digest of the backup that it started with, or an empty string.
     pub first_state: Option<String>,
@@ -86,8 +91,11 @@ pub struct HandshakeSetup {
     pub process_id: u32,
     /// The address that the node advertises, as `host:port`.
     pub address: String,
-    /// The peers that must say what they remember before the node opens a link. These are all peers if the node
-    /// bootstraps whenever its directory is empty. The set is empty if an operator decides when to bootstrap.
+    /// The peers that must confirm that a newly bootstrapped node has not lost earlier data, before the node opens any
+    /// link.
+    ///
+    /// If the node bootstraps automatically whenever its directory is empty, these are all peers. If an operator
+    /// decides when to bootstrap, the set is empty.
     pub witnesses: BTreeSet<NodeId>,
     /// See [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
@@ -102,9 +110,12 @@ pub struct Handshake {
     /// The process that sent the last handshake of each peer.
     processes: BTreeMap<NodeId, PeerProcess>,
     witness: Option<NodeId>,
-    /// The witnesses that have yet to say what they remember.
+    /// The peers in [`HandshakeSetup::witnesses`] that have not yet reported what they remember about this node.
     awaited: BTreeSet<NodeId>,
     /// The peers whose rollback marker this node has stored durably.
+    ///
+    /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be
+    /// detected.
     stored: BTreeSet<NodeId>,
 }
 
@@ -142,7 +153,8 @@ impl fmt::Display for HandshakeError {
 }
 
 impl Handshake {
-    /// Starts with the peers' stored rollback markers, and with the lineage that ends with this incarnation.
+    /// Creates the handshake state from the stored [`PeerMarkers`]. Their list of incarnations, `runs`, must already
+    /// end with the current incarnation.
     pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
         let is_unproven = of.is_empty() && setup.run.found.data_id == DataId::BOOTSTRAP;
         let awaited = if is_unproven { setup.witnesses.clone() } else { BTreeSet::new() };
@@ -164,23 +176,28 @@ impl Handshake {
         self.durable = durable;
     }
 
-    /// Notes that these [markers](Self::remembered) are durable.
+    /// Records that `markers`, an earlier result of [`remembered`](Self::remembered), have been saved to disk.
     pub fn on_stored(&mut self, markers: &PeerMarkers) {
         self.stored = markers.of.keys().copied().collect();
     }
 
-    /// The node's durable position; `None` while the node awaits a witness or has a spent key. With a spent key, a node
-    /// promises nothing and leaves no trace, because its newest data may yet be put back.
+    /// The durable position that the node reports to its peers.
+    ///
+    /// `None` while the node waits for its [witnesses](HandshakeSetup::witnesses), or if it has forgotten what it
+    /// signed with its key. In the second case, peers must not record a new position, because the node's newest data
+    /// may yet be restored.
     pub fn marker(&self) -> Option<RollbackMarker> {
         (!self.setup.key_is_spent && self.awaited.is_empty()).then(|| self.setup.run.marker(self.durable))
     }
 
-    /// What the node should keep on disk.
+    /// What the node has learned from handshakes and must save to disk: its peers' durable positions, and whether its
+    /// own data is outdated.
     pub fn remembered(&self) -> &PeerMarkers {
         &self.markers
     }
 
-    /// The peer that has shown that the node must start again. [`remembered`](Self::remembered) says why.
+    /// The peer that has revealed that this node's data or incarnation number is outdated, if any. The node must then
+    /// restart. [`remembered`](Self::remembered) has the details.
     pub fn witness(&self) -> Option<NodeId> {
         self.witness
     }
@@ -224,6 +241,9 @@ impl Handshake {
     }
 
     /// Verifies the message of a peer on `host`, and remembers the peer's rollback marker.
+    ///
+    /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be
+    /// detected.
     pub fn verify(
         &mut self,
         peer: NodeId,
@@ -334,7 +354,8 @@ impl Handshake {
         }
     }
 
-    /// Compares this incarnation with a rollback marker of another incarnation of the node.
+    /// Checks this node against `last`, a durable position that a peer remembers from another start of the node.
+    /// Returns why the node must restart, or `None` if it can continue.
     fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
         let HandshakeSetup { key, run, .. } = &self.setup;
         let is_old_copy = if !self.awaited.is_empty() && !self.markers.runs.has(last.incarnation) {
@@ -358,12 +379,13 @@ impl Handshake {
     }
 }
 
-/// Why an incarnation must not continue.
+/// Why a node must restart after a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outdated {
-    /// The node needs a new data id: it lacks promises of another incarnation, or an earlier directory had a higher id.
+    /// The data directory is an older copy, and needs a new id. Either it lacks records that the node once had, or an
+    /// earlier directory had a higher id.
     OldCopy,
-    /// The node needs a higher incarnation.
+    /// The node's incarnation number is not above the number that a peer remembers from an earlier start.
     Superseded,
 }
 

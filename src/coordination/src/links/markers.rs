@@ -16,23 +16,28 @@ use consensusctl_wal::{PeerMarkers, RollbackMarker};
 
 use super::handshake::{Handshake, HandshakeSetup};
 
-/// The minimum distance between a [floor](PeerMarkers::floor) and the new incarnation of a node whose clock is behind
-/// that floor. The maximum is twice as far. Such a node's incarnations then count up by one, and the cluster may not
-/// have seen the last ones before its host was lost. While the clock has always been right, an incarnation is the time
-/// of the start. The comparison of two processes relies on that.
+/// The safety margin by which a new incarnation number exceeds the [floor](PeerMarkers::floor), if the node's clock is
+/// behind that floor. The actual margin is random, up to twice this value.
+///
+/// An incarnation number is normally the node's start time, which lets peers tell the younger of two processes. With a
+/// clock that is behind, the number grows by one for each start instead. The margin skips numbers that the node may
+/// have used without the cluster seeing them.
 const UNSEEN_INCARNATIONS: u64 = 30_000;
 
-/// What the core knows about committed slots, for the next incarnation.
+/// Tracks what a node has committed, to be saved across restarts. If the node's data directory turns out to be an older
+/// copy, this shows whether writes may have been lost.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Commits {
     point: Option<CommitPoint>,
-    /// Whether the node has taken part in a decision in this incarnation.
+    /// Whether the node has taken part in committing a slot since it started.
     has_decided: bool,
-    /// Whether the node was the only voter in a decision in this incarnation.
+    /// Whether the node has committed a slot as the only voter since it started.
     was_alone: bool,
-    /// As in [`PeerMarkers::answered`].
+    /// The incarnation and the index of the last command that the node committed for its own clients: see
+    /// [`PeerMarkers::answered`].
     answered: Option<(u64, Index)>,
-    /// As in [`PeerMarkers::lost`].
+    /// The index of the last client command that the node committed while it ran on an older copy of its data: see
+    /// [`PeerMarkers::lost`].
     pub lost: Option<Index>,
 }
 
@@ -62,7 +67,8 @@ impl Commits {
         }
     }
 
-    /// The content of the file `peers`, given what the handshake of `incarnation` knows.
+    /// Adds this commit information to `known`, which comes from the node's handshakes. Returns the content to save in
+    /// the file `peers`. `incarnation` is the node's current incarnation.
     pub fn add_to(self, known: PeerMarkers, incarnation: u64) -> PeerMarkers {
         let markers =
             PeerMarkers { committed: self.point, answered: self.answered, lost: self.lost, ..known };
@@ -84,17 +90,22 @@ impl Commits {
 }
 
 /// The rollback markers that a node finds when it starts.
+///
+/// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be detected.
 #[derive(Clone, Debug, Default)]
 pub struct Markers {
-    /// The node's own marker, from outside its data directory.
+    /// The node's own last recorded durable position. It is stored outside the data directory, so that it can reveal a
+    /// rollback of that directory.
     pub own: Option<RollbackMarker>,
     /// The markers in the file `peers` in the node's data directory.
     pub of_peers: PeerMarkers,
 }
 
 impl Markers {
-    /// Adds what the markers say to the settings of a start. The directory gets the id `new_id`, or a higher one, if it
-    /// turns out to be an older copy.
+    /// Returns `config` with what the markers record about earlier starts, so that the engine can detect a rollback and
+    /// choose a higher incarnation number.
+    ///
+    /// If the data directory turns out to be an older copy, it gets the id `new_id` or a higher id.
     pub fn inform<P: Protocol>(&self, config: EngineConfig<P>, new_id: DataId) -> EngineConfig<P> {
         let PeerMarkers { old_copy, floor, set_aside, committed, .. } = self.of_peers;
         let unseen = if Some(config.started.0) < floor {
@@ -120,8 +131,10 @@ impl Markers {
         }
     }
 
-    /// Begins an incarnation whose replica has this commit point. [`of_peers`](Self::of_peers) must be durable before
-    /// the handshake is used.
+    /// Records a new start of the node, and returns its handshake state and its commit tracker. `point` is the
+    /// recovered replica's commit point.
+    ///
+    /// [`of_peers`](Self::of_peers) must be saved to disk before the handshake is used.
     pub fn begin(&mut self, setup: HandshakeSetup, point: Option<CommitPoint>) -> (Handshake, Commits) {
         self.of_peers.runs.begin(&setup.run);
         let PeerMarkers { answered, lost, .. } = self.of_peers;
@@ -131,8 +144,11 @@ impl Markers {
         )
     }
 
-    /// The [floor](PeerMarkers::floor) with which the node must start again, if the cluster no longer executes the
-    /// commands of this incarnation. The peers that knew the higher incarnation may all be gone.
+    /// Checks whether the client table refuses this node's commands because it has seen a higher incarnation.
+    ///
+    /// If so, returns the [number](PeerMarkers::floor) that the node must exceed when it restarts.
+    ///
+    /// Handshakes alone cannot detect this, because all peers that knew the higher incarnation may be gone.
     pub fn superseded(clients: &ClientTable, (me, incarnation): (NodeId, u64)) -> Option<u64> {
         clients.superseding(me, incarnation).filter(|floor| *floor < DataId::MAX_INCARNATION)
     }
@@ -142,7 +158,8 @@ impl Markers {
 mod tests {
     use super::*;
 
-    /// What incarnation 9 writes when a peer that remembers incarnation 5 has exposed it.
+    /// Returns the `(set_aside, lost)` that a node in incarnation 9 saves when its data turns out to be an older copy.
+    /// The peer that reveals this remembers incarnation 5.
     fn exposed(commits: Commits) -> (bool, Option<Index>) {
         let known =
             PeerMarkers { old_copy: Some(DataId::BOOTSTRAP), floor: Some(5), ..PeerMarkers::default() };

@@ -21,9 +21,9 @@ const MAX_SAMPLES: usize = 128;
 const RECENT_WINDOW: Duration = Duration::from_secs(4);
 /// The minimum number of separate losses that indicates a lossy link.
 const MIN_LOSSES: usize = 3;
-/// How long the backlog of an outage may take to arrive.
+/// How long the heartbeats that were queued during an outage may take to arrive once the link works again.
 const BACKLOG_TIME: Duration = Duration::from_millis(500);
-/// The length of a silence after which a peer that gets no acknowledgements has begun to retransmit.
+/// How long a peer must be silent before it is assumed to be retransmitting unacknowledged TCP segments.
 const RETRANSMISSION_DELAY: Duration = Duration::from_millis(600);
 
 /// What a node sends to each peer several times a second.
@@ -35,7 +35,8 @@ pub struct Heartbeat {
     pub sent: Time,
     /// The sender's wall clock.
     pub wall: WallTime,
-    /// The field `sent` of the receiver's last heartbeat, plus the time since that heartbeat arrived.
+    /// The `sent` time of the last heartbeat in the opposite direction, plus the time since that heartbeat arrived. The
+    /// receiver subtracts this value from its clock to get the round-trip time.
     pub echo: Option<Time>,
     /// How many TCP segments the sender has sent on the connection, if its system says so.
     pub segments: u64,
@@ -64,7 +65,7 @@ pub struct LinkMonitor {
     heard: Time,
     /// When heartbeats began to arrive again.
     returned: Time,
-    /// The packets and bytes from the peer so far, at the last look during the current silence.
+    /// The total `(packets, bytes)` received from the peer, as last sampled since its heartbeats stopped.
     packets: Option<(u64, u64)>,
     packets_arrive: bool,
 }
@@ -116,7 +117,8 @@ impl LinkMonitor {
         }
     }
 
-    /// The measurements, without what the caller knows about the peer.
+    /// Reports the link's measurements, such as round-trip time and loss. Fields that the monitor does not measure have
+    /// their defaults, for the caller to fill in.
     pub fn report(&self, now: Time) -> LinkReport {
         let recent = self.samples.iter().filter(|sample| now.since(sample.arrived) < RECENT_WINDOW);
         let fastest =
@@ -137,7 +139,8 @@ impl LinkMonitor {
         }
     }
 
-    /// The loss per mille. `totals` returns what was sent and lost so far, given a heartbeat and the number of samples before it.
+    /// The link's loss rate in thousandths; 0 unless losses are repeated and recent. `totals` returns the cumulative
+    /// `(sent, lost)` counts, given a heartbeat and the number of earlier samples.
     fn loss(&self, now: Time, totals: fn(&Heartbeat, u64) -> (u64, u64)) -> u64 {
         let totals: Vec<_> =
             self.samples.iter().zip(0..).map(|(it, n)| (totals(&it.heartbeat, n), it.arrived)).collect();

@@ -59,7 +59,8 @@ impl Removals {
         Some(due)
     }
 
-    /// Whether one of these peers is certain to be honest.
+    /// Whether to believe `peers`, who say that this node was removed. At least one of them must be certain to be
+    /// honest.
     fn is_credible(&self, decided: &Configuration, peers: &BTreeSet<NodeId>) -> bool {
         if self.fault_model == FaultModel::Crash {
             return !peers.is_empty();

@@ -11,7 +11,8 @@ use super::handshake::{
 const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);
 
-/// A node that found this incarnation and this last record in a directory, and has got to record 50.
+/// Creates the handshake state of a node in `incarnation`, whose log is durable up to record 50. At startup, its
+/// directory had the incarnation `previous` and ended with the record `last`.
 fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Handshake {
     let setup = HandshakeSetup {
         cluster_id: 7,
@@ -30,12 +31,12 @@ fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnati
     handshake
 }
 
-/// The node calls the witness, whose answer is lost.
+/// Lets `node` greet the peer `witness`, and drops the answer.
 fn greet_in_vain(node: &Handshake, witness: &mut Handshake, now: Time) {
     witness.verify(NODE, "a", &node.greeting(WITNESS, now, true), now).unwrap();
 }
 
-/// The node calls the witness.
+/// Runs a complete handshake from `node` to the peer `witness`.
 fn greet(node: &mut Handshake, witness: &mut Handshake, now: Time) -> Result<(), HandshakeError> {
     [true, false].into_iter().try_for_each(|is_first| {
         let answer = witness.answer(NODE, "a", &node.greeting(WITNESS, now, is_first), now)?;
@@ -194,8 +195,8 @@ fn nodes_need_a_common_version() {
     );
 }
 
-/// The handshake of incarnation 31 of a node that began with an empty directory in incarnation 30, and whose peers are
-/// 2 and 3.
+/// Creates the handshake state of a node that still needs peers 2 and 3 to confirm its bootstrap. The node started
+/// empty in incarnation 30, and is now in incarnation 31.
 fn unproven() -> Handshake {
     let mut known = run(None, DataId::BOOTSTRAP, (0, 0), 30).remembered().clone();
     let setup = HandshakeSetup {

@@ -32,7 +32,8 @@ use consensusctl_kv::{
 
 use super::wait_queue::{WaitQueue, Wakeup};
 
-/// A call that concerns the caller's key in a [`WaitQueue`].
+/// The state machine of one lock or election call, such as `Lock` or `Resign`. It manages the caller's key in a
+/// [`WaitQueue`].
 ///
 /// A driver carries out one [step](Self::step) after another. If the caller leaves or a request fails, the driver
 /// [abandons](Self::abandon) the call.
@@ -41,7 +42,8 @@ pub struct QueueCall {
     key: Bytes,
     goal: Goal,
     stage: QueueStage,
-    /// The revision that created the key, once the call knows which key it means.
+    /// The creation revision of the caller's key, once it is known. It distinguishes the key from earlier and later
+    /// keys of the same name.
     create_revision: Option<i64>,
     /// The revision at which this call itself created the key.
     created_here: Option<i64>,
@@ -69,7 +71,7 @@ enum QueueStage {
     Sleeping(WaitQueue, Wakeup),
     /// All older keys are gone. Reads whether the caller's key is still there.
     Confirming,
-    /// The deletion has met a key that was written in the meantime.
+    /// The key was not deleted, because another call has written it in the meantime.
     Overtaken,
     Done(QueueReply),
 }
@@ -218,7 +220,7 @@ impl QueueCall {
         };
     }
 
-    /// Ends a [`QueueStep::Wait`] if the latest changes give a reason, and returns whether the wait has ended. Must be
+    /// Ends a [`QueueStep::Wait`] if the awaited keys may have changed, and returns whether the wait has ended. Must be
     /// called when the wait begins, and whenever there are new changes.
     pub fn on_changes(&mut self, events: &EventBuffer) -> bool {
         let QueueStage::Sleeping(_, wakeup) = &mut self.stage else { return false };
@@ -265,7 +267,8 @@ impl QueueCall {
         TxnOp::DeleteRange(DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() })
     }
 
-    /// A write with the condition of invariant 2. A key that does not exist has the revision 0.
+    /// Wraps `write` in a transaction that executes it only if the key was last modified at `mod_revision`. Pass 0 to
+    /// require that the key does not exist.
     fn if_unchanged(&self, mod_revision: i64, write: TxnOp) -> TxnRequest {
         let unchanged = Compare {
             result: CompareResult::Equal,
@@ -289,8 +292,8 @@ impl Withdrawal {
     /// The pause after an attempt that has failed.
     pub const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-    /// The maximum number of attempts to delete the key. The attempts outlast the lease that a caller without a lease
-    /// is given.
+    /// The maximum number of attempts to delete the key. Together, the attempts take longer than the TTL of the default
+    /// lease, which is granted to callers that bring no lease.
     const MAX_ATTEMPTS: usize = 60;
 }
 

@@ -39,7 +39,8 @@ impl WaitQueue {
         self.by_age(SortOrder::Ascend)
     }
 
-    /// Waits until another key than `first` may be the oldest one, or its value may have changed since `revision`.
+    /// Returns a wait that ends when the head of the queue may have changed since `revision`. `first` is the oldest key
+    /// at that revision, or `None` if the queue was empty.
     pub fn after_first(&self, first: Option<&KeyValue>, revision: i64) -> Wakeup {
         Wakeup::new(
             first.map_or_else(|| self.0.clone(), |kv| KeyRange::new(&kv.key, &Bytes::new())),
@@ -71,7 +72,7 @@ pub struct Wakeup {
     keys: KeyRange,
     /// The revision up to which the awaited keys are known not to have been written.
     seen: i64,
-    /// The revision of the changes at the last call.
+    /// The event buffer's revision at the last call of [`is_due`](Self::is_due).
     through: i64,
 }
 

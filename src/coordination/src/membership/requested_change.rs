@@ -15,16 +15,16 @@ pub enum RequestStep {
     Wait,
     /// The change is complete.
     Done,
-    /// The change had begun, but a later change has brought about other members.
+    /// The change had begun, but a later membership change has overridden it.
     Superseded,
 }
 
-/// One command's membership change.
+/// Tracks a membership change under crash faults, from the operator's request until it is complete.
 #[derive(Clone, Debug)]
 pub struct RequestedChange {
     desired: DesiredMembers,
     if_index: Option<Index>,
-    /// The index of a configuration with which the change had begun.
+    /// The index of a configuration that shows that the change has begun; `None` until then.
     begun: Option<u64>,
 }
 
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
     use crate::membership::desired::tests::members;
 
-    /// A change that gives node 1 a companion, and the members before it.
+    /// Returns a change that adds a second node to a cluster of node 1, and the configuration before the change.
     fn adding() -> (RequestedChange, ConfigurationReport) {
         let before = members(7, &[(1, MemberRole::Voter)]);
         let mut desired = DesiredMembers::from(&before);

@@ -48,8 +48,10 @@ pub struct NodeClaim {
     pub adopted: Index,
     /// The last slot that the node has executed.
     pub applied: Index,
-    /// Whether the node could vote: its key is not spent, and its disk is not full. Other reasons for not being healthy
-    /// do not count, because they include the cluster's alarms and the node's links to an adversary.
+    /// Whether the node is able to vote: it can still sign with its key, and its disk is not full.
+    ///
+    /// Other health problems are ignored, because they need not be the node's fault. Examples are cluster-wide alarms,
+    /// and bad links to a Byzantine peer.
     pub can_vote: bool,
 }
 
@@ -61,7 +63,7 @@ pub fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) ->
     values.into_iter().take(adversaries + 1).next_back()
 }
 
-/// Finds the current members among the proofs that nodes send.
+/// Determines the current members of a BFT cluster from the signed proofs of configurations that its nodes send.
 #[derive(Debug)]
 pub struct MemberSearch {
     trusted: TrustedCheckpoint,
@@ -140,8 +142,8 @@ pub enum ChangeStep {
     Take(BTreeMap<NodeId, bool>),
     /// Wait until these members have caught up.
     CatchUp(BTreeSet<NodeId>),
-    /// The members are as desired, but the cluster tolerates more faults only once the listed members have the
-    /// configuration.
+    /// Wait until the listed members have adopted the new configuration. The membership is already as desired, but only
+    /// then does the cluster tolerate more faults.
     Spread(BTreeSet<NodeId>),
     /// The change is complete.
     Done,
@@ -164,8 +166,10 @@ impl CurrentMembers {
         self.configuration.members().map(|(id, member)| (id, member.votes())).collect()
     }
 
-    /// The members, including learners, that have yet to adopt a configuration that raises f. The configuration file
-    /// may demand the higher f only once no such member is left.
+    /// The members, including learners, that have not yet adopted the current configuration. Always empty unless that
+    /// configuration raises f, the number of tolerated faults.
+    ///
+    /// The configuration file may demand the higher f only once this set is empty.
     fn uninformed(&self) -> BTreeSet<NodeId> {
         let raises = self.checkpoint.min_faults > self.trusted.min_faults;
         let claimed = |id: &NodeId| self.claims.get(id).map(|claim| claim.adopted);
@@ -175,16 +179,20 @@ impl CurrentMembers {
             .collect()
     }
 
-    /// The checkpoint that the configuration file must get now; `None` if the checkpoint stays. The file has `in_file`,
-    /// which another command may have advanced since the search began.
+    /// Returns the trusted checkpoint to write to the configuration file; `None` if the file needs no update.
+    ///
+    /// `in_file` is the file's current checkpoint, which another command may have advanced since the members were
+    /// looked up.
     pub fn new_checkpoint(&self, in_file: TrustedCheckpoint) -> Option<TrustedCheckpoint> {
         let limit = if self.uninformed().is_empty() { self.checkpoint } else { self.trusted };
         let next = TrustedCheckpoint { min_faults: limit.min_faults, ..self.checkpoint };
         (next != self.trusted && next.index >= in_file.index).then_some(next)
     }
 
-    /// The change to these members. Members with `true` vote. Current members keep their keys, and their addresses
-    /// unless `desired` has others, whatever an old copy of the file says.
+    /// Builds the membership change that leads to `members`, which maps each id to whether the member votes.
+    ///
+    /// New members get their keys and addresses from `file`. Current members keep theirs, because the file may be
+    /// outdated. An address in `desired` takes precedence in both cases.
     ///
     /// # Errors
     /// The id of a member that is not in the file.
@@ -208,7 +216,8 @@ impl CurrentMembers {
         ))
     }
 
-    /// The change that replaces the key of a member, a client or the operator, or revokes it; `None` if that was done.
+    /// Builds the change that sets the public key of a member, a client or the operator. A `key` of `None` revokes the
+    /// key. Returns `None` if the configuration already has this change.
     ///
     /// # Errors
     /// As for [`change_to`](Self::change_to).
@@ -229,8 +238,10 @@ impl CurrentMembers {
         Ok(Some(change))
     }
 
-    /// The checkpoint that a configuration file with `trusted` must get before a change is sent; `None` if the
-    /// checkpoint stays.
+    /// If `change` leaves the cluster tolerating fewer faults than `trusted` demands, returns `trusted` with the lower
+    /// `min_faults`.
+    ///
+    /// The result must be written to the configuration file before the change is sent.
     pub fn checkpoint_before(
         change: &MembershipChange,
         trusted: TrustedCheckpoint,
@@ -240,8 +251,8 @@ impl CurrentMembers {
         (min_faults < trusted.min_faults).then_some(TrustedCheckpoint { min_faults, ..trusted })
     }
 
-    /// Whether a node has caught up, as far as it matters for its vote: its own progress is compared with what f + 1
-    /// voters report.
+    /// Whether the node `id` is ready to vote. It must have the current configuration, be able to vote, and be close to
+    /// the applied index that f + 1 voters report.
     pub fn is_caught_up(&self, id: NodeId) -> bool {
         let members = &self.configuration;
         let applied = voters(members).filter_map(|id| Some(self.claims.get(&id)?.applied));

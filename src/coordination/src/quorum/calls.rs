@@ -25,7 +25,8 @@ use consensusctl_kv::{Command, Op, RangeRequest};
 /// How often to poll for membership changes. Otherwise, a process that only watches would not notice them.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The error of a write that was in progress when the replicas dropped this client's incarnation.
+/// The error message for a write that was in progress when the replicas evicted this client's incarnation from their
+/// client tables.
 const FORGOTTEN: &str =
     "the replicas have forgotten this client: too many other processes have used its key since";
 
@@ -36,7 +37,7 @@ pub trait ClientHost {
     /// The wall clock, for people who read the log.
     fn wall_time(&self) -> WallTime;
 
-    /// The next of the process's [`Incarnations`](crate::Incarnations).
+    /// Returns a new incarnation number that is greater than `above`: see [`Incarnations`](crate::Incarnations).
     fn new_incarnation(&mut self, above: u64) -> u64;
 }
 
@@ -57,13 +58,14 @@ pub enum QuorumError {
     Distrusted(Distrust),
 }
 
-/// A configuration whose voters may be asked one by one, and how many of them must agree.
+/// The configuration whose voters a client may query directly, and the number of matching answers that the client needs
+/// (f + 1).
 pub type Witnesses<'a> = (&'a Configuration, usize);
 
 /// What the caller of [`QuorumCalls::advance`] must do, in this order. `M` is [`Protocol::Message`].
 #[derive(Debug)]
 pub struct QuorumOutput<M> {
-    /// Remember this checkpoint for later processes.
+    /// A newly verified checkpoint to save, so that the client still trusts it after a restart.
     pub verified: Option<TrustedCheckpoint>,
     /// Connect to the voters of this configuration and to no others.
     pub members: Option<Arc<Configuration>>,
@@ -71,7 +73,7 @@ pub struct QuorumOutput<M> {
     pub proposed: Vec<Proposal>,
     /// Send these messages.
     pub messages: Vec<(NodeId, M)>,
-    /// End the calls with these numbers.
+    /// The calls that have finished: each call's number, and the encoded reply or the error to return to its caller.
     pub ended: Vec<(u64, Result<Bytes, QuorumError>)>,
     /// Report these replicas, whose answer has differed from the accepted one for the first time.
     pub dissenters: Vec<NodeId>,
@@ -99,23 +101,27 @@ struct Pending {
     proposed: Option<Time>,
 }
 
-/// One incarnation of the client. The replicas remember under its number what they have executed.
+/// The state of the client's current incarnation: the number under which the replicas deduplicate its requests.
 #[derive(Default)]
 struct Incarnation {
     number: u64,
-    /// Whether the replicas have answered anything in this incarnation. Until then, only reads are sent. So nothing was
-    /// written if the replicas refuse the incarnation, which they do after dropping a higher incarnation.
+    /// Whether the replicas have accepted this incarnation by answering one of its requests.
+    ///
+    /// Until then, only reads are sent. So no write has an unknown outcome if the replicas refuse the incarnation
+    /// because its number is too low.
     open: bool,
-    /// The read that opens the incarnation for waiting writes, and when it was sent. No caller waits for this read.
+    /// The number and the send time of an internal read that tests whether the replicas accept this incarnation. Writes
+    /// wait until the read is answered.
     opening: Option<(u64, Time)>,
 }
 
-/// All calls in progress, by their numbers, and the protocol's client that gets their answers.
+/// Manages the calls of a BFT client, which accepts an answer only if enough replicas agree. Wraps the protocol's
+/// [`VotingClient`], and identifies each call by a number.
 pub struct QuorumCalls<P: Protocol> {
     id: NodeId,
     client: Box<dyn VotingClient<Protocol = P>>,
     current: Incarnation,
-    /// The members that were last passed on.
+    /// The configuration that was last reported in [`QuorumOutput::members`].
     members: Arc<Configuration>,
     /// The number of replicas.
     replicas: usize,
@@ -139,8 +145,10 @@ pub struct QuorumCalls<P: Protocol> {
 }
 
 impl<P: Protocol> QuorumCalls<P> {
-    /// Starts the incarnation of `setup`, for which `create` makes the protocol's client. Until the members change,
-    /// nothing is sent unless `votes` of the contacts are connected.
+    /// Creates a client without calls. `create` builds the protocol's [`VotingClient`] from `setup`.
+    ///
+    /// Until the members change, nothing is sent unless at least `votes` of the replicas in `setup.contacts` are
+    /// connected.
     pub fn new(
         now: Time,
         setup: ClientSetup,
@@ -186,7 +194,8 @@ impl<P: Protocol> QuorumCalls<P> {
         self.votes
     }
 
-    /// The replicas that a watch may ask; `None` until the client has a proof of its trusted checkpoint.
+    /// The configuration whose voters a watch may query, and how many of them must agree. `None` until the client has
+    /// verified a configuration that is at least as new as its trusted checkpoint.
     ///
     /// # Errors
     /// The client believes none of the members that it knows.
@@ -223,9 +232,10 @@ impl<P: Protocol> QuorumCalls<P> {
         counter
     }
 
-    /// Takes the operator's checkpoint, and the members that may be able to prove it. If the checkpoint has changed,
-    /// this method must be called before any further reply is handled: the members that the client knows may be hiding
-    /// their successors.
+    /// Adopts a trusted checkpoint from the operator. `listed` has the members to ask for its proof.
+    ///
+    /// If the checkpoint has changed, call this method before handling any further reply. The members that the client
+    /// knows may have been replaced, and may be concealing that.
     pub fn on_checkpoint(&mut self, now: Time, given: TrustedCheckpoint, listed: Configuration) {
         let contacts: Vec<NodeId> = listed.ids().collect();
         if given.index > self.client.checkpoint().index {
@@ -288,7 +298,7 @@ impl<P: Protocol> QuorumCalls<P> {
         self.out.verified = Some(self.client.checkpoint());
     }
 
-    /// Ends all calls, because no answer would count.
+    /// Fails all calls, because the client no longer trusts the members that would answer them.
     fn give_up(&mut self, why: Distrust) {
         while let Some(&counter) = self.pending.keys().next() {
             let was_sent = !self.waiting.remove(&counter);
@@ -342,7 +352,8 @@ impl<P: Protocol> QuorumCalls<P> {
         self.from_client = ClientOutput::default();
     }
 
-    /// Hands the waiting calls to the protocol's client. Writes keep waiting until the incarnation is open.
+    /// Hands the waiting calls to the protocol's client. Writes keep waiting until the replicas have answered a request
+    /// of the current incarnation.
     fn propose_waiting(&mut self, now: Time, time: WallTime) {
         let origin = self.id;
         let incarnation = self.current.number;

@@ -28,7 +28,7 @@ impl Incarnations {
         Self { process: u64::from(process) & ((1 << PROCESS_BITS) - 1), last: 0 }
     }
 
-    /// The number of a new incarnation, if the wall clock shows `since_epoch`.
+    /// Returns a new incarnation number. `since_epoch` is the current wall-clock time since the Unix epoch.
     ///
     /// Replicas refuse incarnations up to the highest one that they have dropped: `above`, or 0 if they have not
     /// refused any. If the clock is behind `above`, `random` selects a number within the hour after `above`, so that no

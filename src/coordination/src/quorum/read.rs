@@ -17,13 +17,13 @@ use consensusctl_core::machine::Hasher;
 use consensusctl_core::{Decode, Digest, Encode, probe};
 use consensusctl_kv::{Command, KvError, Op, RangeRequest, RangeResponse, Reply, Response};
 
-/// The domain separator for signatures of summaries.
+/// The domain separator for a replica's signature of a [`Summary`].
 const DOMAIN: &[u8] = b"consensusctl summary 1";
 
-/// The domain of the digests of results.
+/// The domain separator for hashing the result of a read.
 const RESULT_DOMAIN: u8 = 253;
 
-/// What a replica says about its result.
+/// A replica's answer to a range read: either the whole result, or its length and digest.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ReadSummary {
     /// The encoded reply, if it is small.
@@ -46,7 +46,8 @@ impl ReadSummary {
         if bytes.len() <= limit { Self::Whole(bytes) } else { Self::digest_of(&bytes) }
     }
 
-    /// What a replica signs about the encoded summary of an encoded range. The client chooses a new `nonce` for each read.
+    /// The bytes that a replica signs when it answers a read. `range` is the encoded request, and `summary` is the
+    /// encoded answer. The client chooses a new `nonce` for each read.
     pub fn statement(cluster_id: u64, nonce: u64, range: &Bytes, summary: &Bytes) -> Vec<u8> {
         let numbers = [cluster_id, nonce, range.len() as u64].map(u64::to_le_bytes);
         [DOMAIN, numbers.as_flattened(), range, summary].concat()
@@ -60,11 +61,12 @@ impl ReadSummary {
 /// What the client does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadStep {
-    /// Ask these replicas, if any, for a summary with this limit, and wait.
+    /// Ask the listed replicas for a [`Summary`], and wait for answers. The list may be empty. The second field is the
+    /// largest result to return whole, in bytes.
     Ask(Vec<usize>, usize),
     /// Return this reply to the caller.
     Done(Reply),
-    /// Order the read like a write.
+    /// Fall back to sending the read through consensus, like a write.
     Order,
 }
 
@@ -73,13 +75,13 @@ pub enum ReadStep {
 #[derive(Clone, Debug)]
 pub struct ReadAgreement {
     request: RangeRequest,
-    /// The revision that the barrier has returned.
+    /// The store's revision when the read began, obtained through consensus.
     revision: i64,
     votes: usize,
     small: usize,
     /// The replicas to ask next: for a summary, or once a summary is agreed, for the result.
     unasked: VecDeque<usize>,
-    /// The size limit of each question that is not answered yet.
+    /// For each replica that has yet to answer, the size limit that it was given, in bytes.
     asked: BTreeMap<usize, usize>,
     /// The replicas' summaries, in the order of their arrival.
     summaries: Vec<(usize, ReadSummary)>,
@@ -87,7 +89,8 @@ pub struct ReadAgreement {
 }
 
 impl ReadAgreement {
-    /// The range that a command reads, if it is worth a second round trip.
+    /// Returns the command's range request if it should be served by a [`ReadAgreement`]. That costs a second round
+    /// trip, so only reads of a key range qualify, and only outside a session.
     pub fn range_of(command: &Command) -> Option<&RangeRequest> {
         match command {
             Command { session: None, op: Op::Range(range) } if !range.range_end.is_empty() => Some(range),
@@ -95,8 +98,10 @@ impl ReadAgreement {
         }
     }
 
-    /// Begins to read after a barrier that has returned `revision`. Asks `replicas` in this order, `votes` of which
-    /// must agree. Expects results of up to `small` bytes at once.
+    /// Begins a read, and returns it with its first step.
+    ///
+    /// `revision` is the store's current revision, obtained through consensus. `replicas` are asked in the given order,
+    /// and `votes` of them must agree. Replicas return a result of up to `small` bytes whole, and otherwise its digest.
     pub fn start(
         mut request: RangeRequest,
         revision: i64,
@@ -126,7 +131,8 @@ impl ReadAgreement {
         &self.request
     }
 
-    /// Handles the answer to a question with this limit; `None` if the call has failed, or a summary lacks its signature.
+    /// Handles a replica's answer to a [`ReadStep::Ask`] with the size limit `limit`. `answer` is `None` if the call
+    /// has failed, or if a summary lacks its signature.
     pub fn on_answer(&mut self, replica: usize, limit: usize, answer: Option<ReadSummary>) -> ReadStep {
         if self.asked.get(&replica) != Some(&limit) {
             return self.ask(0);

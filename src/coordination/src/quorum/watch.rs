@@ -20,7 +20,8 @@ pub enum ReportEnd {
     Refused,
 }
 
-/// What follows from a replica's report of changes.
+/// The result of [`WatchAgreement::on_report`]: the changes that the replicas now agree on, and the watches to restart
+/// or end.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WatchProgress {
     /// The changes that have been accepted.
@@ -31,7 +32,8 @@ pub struct WatchProgress {
     pub end: Option<ReportEnd>,
 }
 
-/// Compares the reports of several replicas.
+/// Merges the watch streams of several replicas under BFT. A change is accepted only once enough replicas have reported
+/// it.
 #[derive(Debug)]
 pub struct WatchAgreement {
     /// How many replicas must report the same changes.
@@ -87,17 +89,21 @@ impl Reports {
 }
 
 impl WatchAgreement {
-    /// The limit that real clients set for one replica's reports that are not accepted yet, in bytes.
+    /// The usual `max_bytes` for [`new`](Self::new): how many bytes of unconfirmed changes a client buffers for each
+    /// replica.
     pub const MAX_BYTES: usize = 4 << 20;
 
-    /// Accepts what `votes` of `replicas` replicas report from revision `from` on. A replica is not read while its
-    /// unaccepted reports take `max_bytes`. Either the other replicas lag behind, or that replica is Byzantine.
+    /// Starts a watch at the revision `from`, on which `votes` out of `replicas` replicas must agree.
+    ///
+    /// Reading from a replica pauses while `max_bytes` of its changes are unconfirmed. That happens if the other
+    /// replicas lag behind, or if the replica is Byzantine.
     pub fn new(replicas: usize, votes: usize, from: i64, max_bytes: usize) -> Self {
         let replicas = vec![Reports { from, ..Reports::default() }; replicas];
         Self { votes, max_bytes, accepted: from - 1, replicas }
     }
 
-    /// Whether another report of a replica can be taken.
+    /// Whether to read more from this replica: its watch has not ended, and its buffer of unconfirmed changes is not
+    /// full.
     pub fn listens_to(&self, replica: usize) -> bool {
         self.replicas[replica].end.is_none() && self.replicas[replica].bytes < self.max_bytes
     }

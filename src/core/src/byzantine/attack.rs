@@ -4,19 +4,22 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Whether an attack leaves proof with the honest replicas. Assumes that the replica attacks on every occasion, that
-/// clients send requests, and that its messages arrive.
+/// Whether honest replicas can obtain signed evidence of an attack.
+///
+/// The classification assumes that the attacker misbehaves at every opportunity, that its messages arrive, and that
+/// clients send requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Proof {
-    /// The replica soon signs messages that contradict each other, and an honest replica notices: while it leads or, at
-    /// the latest, while it follows. So an honest replica ends up with evidence against the attacker.
+    /// Evidence is certain. The attacker soon signs messages that contradict each other, as the leader or as a
+    /// follower, and an honest replica notices.
     Due,
     /// The replica may or may not contradict itself, depending on chance and on what others do.
     Possible,
-    /// The replica signs only messages that an honest replica might sign as well, or nothing that counts. At most,
-    /// others can suspect the attacker. Evidence against the attacker would be a bug in the replica that holds the
-    /// evidence.
+    /// The attack leaves no evidence, because an honest replica could have made each of the attacker's valid
+    /// signatures.
+    ///
+    /// Others can at most suspect the attacker. A replica that claims to have evidence has a bug.
     Never,
 }
 
@@ -53,7 +56,7 @@ impl AttackKind {
         "follows the protocol, but tells the operator that it is far ahead, leads a later view and has convicted the others",
     );
 
-    /// An attack that cannot be aimed.
+    /// Creates a kind of attack that takes no target.
     pub const fn new(name: &'static str, proof: Proof, summary: &'static str) -> Self {
         Self { name, proof, summary, aim: None }
     }

@@ -17,12 +17,13 @@ pub struct TrustedCluster {
     pub keys: Keys,
 }
 
-/// The last configuration of a chain that was verified.
+/// The newest configuration in a verified chain, in which each configuration is certified by the members of the
+/// previous configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProvenMembers {
     /// The configuration. The bootstrap configuration has neither addresses nor keys.
     pub configuration: Configuration,
-    /// The checkpoint that names the configuration, and accepts no weaker configuration.
+    /// A checkpoint that identifies this configuration, and rejects configurations that tolerate fewer faults.
     pub checkpoint: TrustedCheckpoint,
 }
 
@@ -31,7 +32,8 @@ pub struct ProvenMembers {
 pub struct Proofs {
     /// The pieces of evidence, by the id of the accused.
     pub pieces: Vec<Bytes>,
-    /// The proof of the later configurations, for evidence from their time. Empty if there was no membership change.
+    /// The encoded proof of all configurations since the bootstrap, which is needed to verify evidence that was signed
+    /// after a membership change. Empty if the members never changed.
     pub members: Bytes,
 }
 

@@ -135,11 +135,11 @@ pub enum DecodeError {
 pub struct Reader {
     rest: Bytes,
     total: usize,
-    /// The number of open calls of [`container`](Self::container).
+    /// The current nesting depth of lists, maps and pointers: see [`container`](Self::container).
     containers: usize,
-    /// The number of open calls of [`recursive`](Self::recursive).
+    /// The current nesting depth of calls to [`recursive`](Self::recursive).
     recursions: usize,
-    /// How many bytes further lists and maps may take.
+    /// The remaining memory budget for decoded lists and maps, in bytes.
     memory_left: usize,
 }
 
@@ -155,8 +155,8 @@ impl Reader {
         Self { rest: bytes, total, containers: 0, recursions: 0, memory_left: max_memory }
     }
 
-    /// Counts the memory of a collection with room for `count` items. A collection that is not empty has room for at
-    /// least `min_count`.
+    /// Deducts a collection of `count` items from the memory budget, and fails if the budget is exceeded. A collection
+    /// that is not empty is charged for at least `min_count` items.
     fn charge<T>(&mut self, count: usize, min_count: usize) -> Result<(), DecodeError> {
         let capacity = if count == 0 { 0 } else { count.max(min_count) };
         let left = self.memory_left.checked_sub(capacity.saturating_mul(size_of::<T>()));
@@ -263,7 +263,7 @@ impl Reader {
         })
     }
 
-    /// Takes the content of a list, map or pointer.
+    /// Calls `decode` to read the content of a list, map or pointer. Fails if the nesting exceeds [`MAX_DEPTH`].
     fn container<T>(
         &mut self,
         decode: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
@@ -277,8 +277,10 @@ impl Reader {
         value
     }
 
-    /// Takes one level of a recursive type that has a limit of its own: at most `max_depth` calls may be open at once,
-    /// including this one. `what` names the depth in the error.
+    /// Calls `decode` to read one level of a recursive type.
+    ///
+    /// Fails if calls to this method, including this call, are nested more than `max_depth` deep. `what` is the name of
+    /// the depth in the error message.
     pub fn recursive<T>(
         &mut self,
         what: &'static str,

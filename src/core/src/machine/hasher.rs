@@ -7,11 +7,11 @@ use crate::Digest;
 /// The kinds of data that this module hashes. A state machine's own domains must be other numbers.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Domain {
-    /// The window of request ids of an origin.
+    /// The recently executed request ids of one node.
     Requests = 9,
-    /// The requests executed for one incarnation of an origin.
+    /// The executed requests of one incarnation (process) of a client.
     Incarnation = 11,
-    /// All incarnations of an origin.
+    /// The executed requests of all processes that share a client key.
     Origin = 12,
     /// Some consecutive numbers of a reply cache, with their replies.
     ReplyBlock = 14,

@@ -58,8 +58,10 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// The version of the snapshot format, which nodes report in their status.
     const SNAPSHOT_FORMAT: u32;
 
-    /// The bytes that [`apply`](Self::apply) gets for a command. They must not begin with
-    /// [`MembershipChange::COMMAND`](crate::MembershipChange::COMMAND), which marks a membership change.
+    /// Encodes a command into the bytes that [`apply`](Self::apply) receives.
+    ///
+    /// They must not begin with [`MembershipChange::COMMAND`](crate::MembershipChange::COMMAND), which marks a
+    /// membership change.
     fn encode_command(command: &Self::Command) -> Bytes;
 
     /// Checks that this program understands the bytes that [`apply`](Self::apply) is about to get.
@@ -82,7 +84,7 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// A collision-resistant hash of the whole state, including its index and its client table.
     fn digest(state: &mut State<Self>) -> Digest;
 
-    /// The state in pieces of about `piece_bytes`. Equal states must have equal pieces.
+    /// Takes a snapshot of the state, split into pieces of about `piece_bytes`. Equal states must produce equal pieces.
     fn snapshot(state: &mut State<Self>, piece_bytes: usize) -> Arc<dyn Snapshot>;
 
     /// Begins to restore the state at `index` that has this digest. `empty` has the settings and the members for the
@@ -117,7 +119,8 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// time.
     fn do_background_work(&mut self) {}
 
-    /// A clone whose digest will be needed. A state machine that caches hashes can update them first, for both copies.
+    /// Clones the state machine in order to compute the clone's digest. A state machine that caches hashes can update
+    /// them before cloning, so that both copies benefit.
     #[must_use]
     fn clone_for_digest(&mut self) -> Self {
         self.clone()
@@ -147,7 +150,8 @@ pub struct UnknownCommand;
 /// What the engine knows while a command is applied.
 #[derive(Debug)]
 pub struct Context<'a> {
-    /// The requests that were applied before this one, for a command that takes a snapshot.
+    /// The table of the requests that were applied before this command. A command that takes a snapshot must include
+    /// this table.
     pub clients: &'a mut ClientTable,
     /// The size of the earlier replies in this slot, in bytes, if replicas keep replies; otherwise zero.
     pub reply_bytes: usize,
@@ -178,7 +182,7 @@ impl<M: StateMachine> State<M> {
         M::digest(self)
     }
 
-    /// The state in pieces: see [`StateMachine::snapshot`]. The pieces have the usual size.
+    /// Takes a snapshot with the default piece size: see [`StateMachine::snapshot`].
     pub fn snapshot(&mut self) -> Arc<dyn Snapshot> {
         M::snapshot(self, PIECE_BYTES)
     }
@@ -201,7 +205,8 @@ impl<M> DerefMut for State<M> {
 /// Follows the state machine of one replica, for example to feed watches. An observer is not replicated, and runs on
 /// the thread that applies commands, so it must not block.
 pub trait Observer<M: StateMachine> {
-    /// The replica has started. Its log ends at `_last`, and an earlier incarnation may have applied the slots up to there.
+    /// Called when the replica has started. `_last` is the last index in its log. Slots up to that index may already
+    /// have been applied before the restart.
     fn on_recovered(&mut self, _last: Index) {}
 
     /// A command in the slot `_index` has got this reply.

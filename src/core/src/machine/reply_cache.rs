@@ -16,7 +16,8 @@ const REPLIES_PER_BLOCK: u64 = 32;
 /// The limits on how much a reply cache keeps.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyLimits {
-    /// The size of the window, which ends at the newest executed number. Nothing is known about older numbers.
+    /// How many request numbers the cache tracks, counting back from the highest executed number. Nothing is known
+    /// about older requests.
     pub window: u64,
     /// The maximum size of a kept reply. If a reply is larger, only the fact of its execution is kept.
     pub reply_bytes: usize,
@@ -62,7 +63,7 @@ impl ReplyCache {
         number.checked_add(limits.window).is_some_and(|edge| edge <= newest)
     }
 
-    /// Marks a number as executed, with its reply.
+    /// Records that the request with this number was executed, and caches its reply within `limits`.
     pub fn executed(&mut self, number: u64, reply: Bytes, limits: ReplyLimits) {
         let reply = Some(reply).filter(|reply| reply.len() <= limits.reply_bytes);
         self.bytes += reply.as_ref().map_or(0, Bytes::len);

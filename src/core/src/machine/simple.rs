@@ -55,7 +55,8 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
     type Command: Encode + Decode + Debug + Sync;
     /// A request that only reads.
     type Query: Debug + Send + 'static;
-    /// The result of a command or a query. The default value is the reply to a membership change, and to a barrier.
+    /// The result of a command or a query. The default value is the reply to a membership change, and to a barrier (an
+    /// empty command that is proposed for the sake of reads).
     type Reply: Encode + Decode + Clone + Debug + Default + Send + 'static;
 
     /// Applies a command. This method must not panic: every replica would panic, and again after each restart.

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use super::State;
 use crate::{DecodeError, Digest, Index};
 
-/// The approximate size of a piece: large enough to transfer a large state in few round trips, and small enough for a
-/// message.
+/// The approximate size of a snapshot piece, in bytes: large enough to transfer a large state in few round trips, and
+/// small enough for a message.
 pub const PIECE_BYTES: usize = 1024 * 1024;
 
-/// The maximum size of a piece. Something that cannot be split may exceed [`PIECE_BYTES`], such as the
-/// value of the largest request.
+/// The maximum size of a snapshot piece, in bytes. A piece can exceed [`PIECE_BYTES`] if it holds an item that cannot
+/// be split, such as a very large value.
 pub const MAX_PIECE_BYTES: usize = 12 * 1024 * 1024;
 
 /// The maximum size of what [`Snapshot::shared_with`] returns.
@@ -33,18 +33,22 @@ pub trait Snapshot: Debug + Send + Sync {
     /// Returns a piece of at most [`MAX_PIECE_BYTES`]; `None` if it does not exist.
     fn piece(&self, number: u32) -> Option<Bytes>;
 
-    /// Which parts this state shares with the state whose piece 0 is `manifest`, in at most [`MAX_SHARED_BYTES`]. A
-    /// replica that has this state need not fetch the shared parts (TOCS §5.3.2).
+    /// Compares this snapshot with another snapshot, given that snapshot's `manifest` (its piece 0).
+    ///
+    /// Returns an encoding of the parts that both have in common, in at most [`MAX_SHARED_BYTES`]. A replica need not
+    /// fetch these parts (TOCS §5.3.2).
     fn shared_with(&self, _manifest: Bytes) -> Bytes {
         Bytes::new()
     }
 
-    /// A piece for a peer that claims to have the `shared` parts, which may be left out.
+    /// Like [`piece`](Self::piece), but may omit the parts that the receiving peer already has. `shared` is the peer's
+    /// result of [`shared_with`](Self::shared_with).
     fn piece_without(&self, number: u32, _shared: &[u8]) -> Option<Bytes> {
         self.piece(number)
     }
 
-    /// Fills in from this state what a peer has left out of a piece. The result is as untrusted as the piece.
+    /// Restores the parts that a peer's [`piece_without`](Self::piece_without) has omitted, by copying them from this
+    /// snapshot. The result must still be verified.
     fn complete(&self, piece: Bytes) -> Bytes {
         piece
     }
@@ -106,15 +110,18 @@ pub enum RestoreError {
     /// Pieces are missing: at least this number of `parts`.
     #[error("the snapshot is incomplete (missing parts: {parts})")]
     Incomplete { parts: usize },
-    /// All parts match the manifest, but they form the state `found`. Whoever made up the manifest chose the digest, too.
+    /// All parts match the manifest, but the restored state has the wrong digest, `found`. This means that the manifest
+    /// and the expected digest were both forged.
     #[error(
         "the parts of the snapshot form state {found}, not {expected}: they are not where the manifest says"
     )]
     Inconsistent { found: Digest, expected: Digest },
 }
 
-/// Refuses a number that does not follow the `last` one. If a later entry of a list could replace an earlier one, the
-/// digest of the decoded value would differ from the digest of its bytes.
+/// Checks that the numbers in a decoded list strictly ascend: fails unless `value` is greater than `last`.
+///
+/// If a later entry of a list could replace an earlier one, the digest of the decoded value would differ from the
+/// digest of its bytes.
 pub(super) fn ascending(what: &'static str, value: u64, last: Option<u64>) -> Result<(), DecodeError> {
     if last.is_some_and(|last| value <= last) { Err(DecodeError::Invalid { what, value }) } else { Ok(()) }
 }

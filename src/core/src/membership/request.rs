@@ -19,7 +19,7 @@ pub struct MembershipRequest {
     pub if_index: Option<Index>,
 }
 
-/// A member as it should be.
+/// The requested settings of a member that is added or changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMember {
     /// The id of an existing member, or an id that was never used.

@@ -27,8 +27,8 @@ pub trait VotingClient: Send + 'static {
     where
         Self: Sized;
 
-    /// Starts the client's next incarnation. The new incarnation has no commands, but trusts exactly what the client
-    /// trusted before, and has the same checker.
+    /// Restarts the client under a new incarnation number. Pending commands are discarded. The trusted configurations
+    /// and the message checker are kept.
     fn start_incarnation(&mut self, incarnation: u64);
 
     /// The newest configuration that the client has verified or was given.
@@ -118,9 +118,10 @@ pub struct ClientOutput<M> {
     pub answers: Vec<(RequestId, Bytes)>,
     /// Proposals that the client gave up.
     pub rejected: Vec<(RequestId, Rejection)>,
-    /// Set if enough replicas report that they have dropped this client's incarnation, and all other incarnations up to
-    /// this number. The replicas reject everything that is proposed in a dropped incarnation. A new incarnation needs a
-    /// higher number.
+    /// Set if enough replicas report that they have evicted this client's incarnation from their client tables.
+    ///
+    /// The replicas reject all further proposals of that incarnation. The client must start a new incarnation with a
+    /// number above this value.
     pub ended: Option<u64>,
     /// Replicas whose answer differs from the accepted one. Honest replicas never dissent, but dissent proves nothing
     /// to others.

@@ -1,4 +1,4 @@
-//! [`Inspection`]: the state that the figures in a protocol's paper draw.
+//! [`Inspection`]: a replica's latest log slots and its timer, for display in the web UI.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub struct InspectedSlot {
     pub digest: Option<Digest>,
     /// Whether the slot is known not to be on the replica's disk yet.
     pub is_unsynced: bool,
-    /// For each round of votes, its name and the replicas whose matching vote is here.
+    /// For each round of voting, its name and the replicas from which this replica holds a matching vote.
     pub votes: Vec<(&'static str, Vec<NodeId>)>,
 }
 

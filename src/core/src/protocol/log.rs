@@ -19,18 +19,23 @@ use crate::{Lsn, NodeId};
 pub struct SnapshotSize(pub usize);
 
 impl SnapshotSize {
-    /// The value that is reported instead of the size while the disk may lack space, until the next snapshot is
-    /// durable. The log then keeps as little as with a small state, for peers and for recycling.
+    /// A placeholder that is reported instead of the real size while disk space is short, until the next snapshot is
+    /// durable.
+    ///
+    /// The limits of the log are proportional to the reported size, so this value keeps the log as short as possible.
     pub const NO_ROOM: Self = Self(0);
 
-    /// Whether this size follows a lack of room. A snapshot that has failed is then not waited for: the state may have
-    /// shrunk so much that a newer one fits.
+    /// Whether a shortage of disk space has just ended: `before` is [`NO_ROOM`](Self::NO_ROOM), and this size is not.
+    ///
+    /// The protocol should then stop waiting for a failed snapshot, because the state may have shrunk enough for a
+    /// newer snapshot to fit.
     pub fn ends_shortage(self, before: Self) -> bool {
         before == Self::NO_ROOM && self != Self::NO_ROOM
     }
 
-    /// The bytes of log after which the next snapshot is due. While the state keeps its size, a byte of log costs 1.5
-    /// bytes of snapshot. A longer log would cost fewer, but a restart would take longer.
+    /// How many bytes may be appended to the log before the next snapshot is due: two thirds of the snapshot's size.
+    ///
+    /// A higher threshold would write fewer snapshots, but make restarts slower.
     pub const fn next_snapshot_after(self) -> usize {
         self.0 / 3 * 2
     }

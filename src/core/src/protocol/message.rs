@@ -27,7 +27,7 @@ pub trait Message: Clone + Debug + Send + 'static {
     }
 }
 
-/// A kind of message, as the web UI and the pictures of runs need to know it.
+/// Describes a kind of message, so that the web UI and the simulator's diagrams can draw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct MessageKind {
     /// The name of the kind, as in [`Message::kind`].
@@ -71,8 +71,8 @@ pub enum Heartbeat {
     Never,
     /// The message is a heartbeat if it is about no slots.
     IfNoSlots,
-    /// The message is a heartbeat if it is about slots, but only about slots that earlier messages of its kind have
-    /// covered on its link.
+    /// The message is a heartbeat if it only repeats slots: it names at least one slot, and earlier messages of the
+    /// same kind on the same link have covered them all.
     IfOldSlots,
 }
 
@@ -101,14 +101,15 @@ impl MessageKind {
     }
 }
 
-/// What a message says, in a few numbers: cheap enough to record for every message.
+/// A compact summary of a message for traces and the web UI, cheap enough to record for every message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outline {
     /// The epoch that the message belongs to, if any.
     pub epoch: Option<u64>,
-    /// The positions in the order that the message is about.
+    /// The log slots that the message is about.
     pub scope: Scope,
-    /// What the message says in words, such as `granted`; with [`number`](Self::number), what that number means.
+    /// A short description of the message, such as `granted`. If [`number`](Self::number) is set, this text is the
+    /// number's label.
     pub what: &'static str,
     /// A number that follows `what`.
     pub number: Option<u64>,
@@ -120,7 +121,7 @@ pub struct Outline {
     pub disputes: bool,
 }
 
-/// The positions in the order that a message is about.
+/// The log slots that a message is about.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
     /// The message is not about any slot.
@@ -168,7 +169,7 @@ impl Outline {
         Self { number: Some(number), ..self }
     }
 
-    /// Adds the positions in the order that the message is about.
+    /// Sets the log slots that the message is about.
     #[must_use]
     pub const fn about(self, scope: Scope) -> Self {
         Self { scope, ..self }

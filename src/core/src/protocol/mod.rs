@@ -63,8 +63,10 @@ pub trait Protocol: Sized + Send + 'static {
     /// The checker for [`check`](Self::check). It remains valid across membership changes.
     fn checker(&self) -> Self::Checker;
 
-    /// Checks a message from `from`, and returns what [`handle`](Self::handle) gets: a pure function, callable from any
-    /// thread. The default accepts everything, so `handle` must then cope with any message that can be decoded.
+    /// Validates a message from `from`, and returns the message to pass to [`handle`](Self::handle).
+    ///
+    /// This is a pure function that may be called from any thread. The default accepts everything, so `handle` must
+    /// then cope with any message that can be decoded.
     fn check(
         _checker: &Self::Checker,
         _from: NodeId,
@@ -88,7 +90,7 @@ pub trait Protocol: Sized + Send + 'static {
     /// configuration changes.
     fn configuration(&self) -> &Arc<Configuration>;
 
-    /// How the replica sees itself and the cluster, in neutral terms.
+    /// How the replica sees itself and the cluster, in terms that are the same for all protocols.
     fn status(&self) -> Status;
 }
 
@@ -155,7 +157,7 @@ pub struct BootstrapMember {
     pub keys: Keys,
 }
 
-/// The slots that follow the snapshot of a stopped node.
+/// The slots that disaster recovery has salvaged for a stopped node, starting after that node's snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Salvaged {
     /// The slots, in order and without a gap, exactly as a running replica would hand them to its state machine.
@@ -223,7 +225,8 @@ pub enum Input<M> {
     /// Clients of this node propose these commands: everything that was waiting, as one batch. Each command ends with
     /// its execution or with a rejection.
     Propose(Vec<Proposal>),
-    /// Clients of this node request a linearizable read point, one for all of these ids.
+    /// Clients of this node have begun these linearizable reads. The protocol answers in [`Output::reads`] with the
+    /// index that must be applied before the reads are served.
     Read(Vec<ReadId>),
     /// The deadline may have passed.
     Timeout,
@@ -237,7 +240,7 @@ pub enum Input<M> {
     RequestStatuses(Vec<(RequestId, RequestStatus)>),
     /// The digest of the requested checkpoint at `index` is ready, and its state is kept in memory.
     Checkpointed { index: Index, digest: Digest },
-    /// A kept state has been saved to disk as a snapshot, as requested by [`Output::save`].
+    /// The state of a checkpoint has been saved to disk as a snapshot, as requested by [`Output::save`].
     Saved(SnapshotMeta),
     /// The size of a snapshot that has become durable. This input precedes the report of that snapshot.
     SnapshotSize(SnapshotSize),
@@ -261,7 +264,7 @@ pub struct Output<M, R> {
     pub records: Vec<(Lsn, R)>,
     /// The log may delete records below this number, once `records` are durable.
     pub retain_from: Option<Lsn>,
-    /// Nothing was written for a while: check whether the disk still responds, and answer with [`Input::Durable`]. This
+    /// Asks the engine to check that an idle disk still responds, and to answer with [`Input::Durable`]. The check
     /// takes no disk space.
     pub probe: bool,
     /// Records to read back. Each request is answered with one [`Input::Records`].
@@ -272,7 +275,8 @@ pub struct Output<M, R> {
     pub committed: Vec<Committed>,
     /// Answers to [`Input::Read`]: serve each from the state machine once it has executed up to the index.
     pub reads: Vec<(ReadId, Result<Index, Rejection>)>,
-    /// Reads need a barrier: propose an empty command of this node, for which no caller waits.
+    /// Asks the engine to propose a barrier: an empty command that pending reads need to have ordered. No client waits
+    /// for its reply.
     pub barrier: bool,
     /// Proposals of this node that end without an answer from the state machine.
     pub rejected: Vec<(RequestId, Rejection)>,
@@ -284,15 +288,15 @@ pub struct Output<M, R> {
     /// it is released, so that pieces of it can be read and it can be saved. Keeping the state takes memory in
     /// proportion to the writes that follow.
     pub checkpoint: Option<Index>,
-    /// Save the kept state of this index to disk.
+    /// Save the state at this index to disk as a snapshot. An earlier `checkpoint` must have kept the state in memory.
     pub save: Option<Index>,
-    /// Kept states that may be dropped.
+    /// The checkpoint states that no longer need to be kept in memory.
     pub release: Option<Release>,
-    /// Pieces to read, of kept states or of the newest durable snapshot.
+    /// Snapshot pieces to read for peers, from a checkpoint state in memory or from the newest durable snapshot.
     pub pieces: Vec<PieceRequest>,
     /// Pieces of a peer's snapshot to store. After the last one, the snapshot replaces the state.
     pub install: Vec<Install>,
-    /// What to do with the pieces that were stored before this output.
+    /// What to do with a partly received snapshot. Applies to the pieces that were stored before this output.
     pub stored: Option<StoredAction>,
     /// Events for traces: quorums, and rare ones such as role changes and refusals.
     pub trace: Vec<TraceEvent>,
@@ -330,11 +334,12 @@ pub struct Outgoing<M> {
     pub to: NodeId,
     /// The message, which may be lost, repeated or reordered on its way.
     pub message: M,
-    /// Send the message once the log is durable up to this record; [`Lsn::ZERO`] if it promises nothing.
+    /// Send the message once the log is durable up to this record; [`Lsn::ZERO`] if the message need not wait for the
+    /// disk.
     pub after: Lsn,
 }
 
-/// One slot of the order that the cluster agreed on.
+/// A committed slot: one position in the replicated log, with its commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// The slot's position in the order: one more than the index of the previous slot.
@@ -363,9 +368,10 @@ pub enum Outcome {
     /// The request was executed before, but its answer is no longer kept; or it is too old to tell.
     #[codec(tag = 0)]
     Forgotten,
-    /// The client table has dropped the incarnation of the client that sent the request, or its number is below that of
-    /// a dropped one. The replica executes nothing more from that incarnation, and cannot tell whether it executed this
-    /// request earlier.
+    /// The request comes from an incarnation (client process) that the client table has evicted, or may have evicted.
+    ///
+    /// The replica executes nothing more from that incarnation, and cannot tell whether it executed this request
+    /// earlier.
     #[codec(tag = 2)]
     IncarnationEnded {
         /// The highest dropped incarnation of the request's client. A new incarnation needs a higher number.
@@ -404,7 +410,8 @@ pub struct Rejection {
     pub leader: Option<NodeId>,
 }
 
-/// The most bytes of commands that the options of a protocol may allow in one message. Every link carries such a message.
+/// The upper limit for protocol options that set how many bytes of commands fit into one message. The transport can
+/// always carry a message with this much payload.
 pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
 /// A setting with which a protocol cannot work.
@@ -448,8 +455,8 @@ impl InvalidOption {
 pub struct RemovedOption {
     /// The setting's key in the protocol's section of `cluster.toml`.
     pub name: &'static str,
-    /// The values that ask for what the protocol now always does. Earlier versions wrote the default value into every
-    /// file that they generated.
+    /// The values that are still accepted, because they match the protocol's current behaviour. Earlier versions wrote
+    /// the default value into every file that they generated.
     pub harmless_values: &'static [&'static str],
     /// What an operator who has chosen another value must do.
     pub remedy: &'static str,

@@ -71,7 +71,8 @@ pub trait FailureDetection: Protocol {
         Duration::from_secs(1)
     }
 
-    /// One and a half times as long as a replica can take to notice that the quorum is lost. No lease is shorter.
+    /// The minimum duration of a lease. It should be 1.5 times the longest time that a replica takes to notice the loss
+    /// of its quorum.
     fn grace_period(options: &Self::Options) -> Duration {
         4 * Self::leader_timeout(options)
     }
@@ -132,14 +133,15 @@ pub trait DisasterRecovery: Protocol {
     /// The epoch of the state with which a new cluster starts, if it does not start empty.
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
 
-    /// The records with which the log of a bootstrap member begins, if all of them start with this snapshot.
+    /// The initial log records of a member, in a new cluster whose members all start from this snapshot.
     fn bootstrap_records(_member: &BootstrapMember, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
         Vec::new()
     }
 
-    /// For each of these nodes, the slots that follow its snapshot, as far as all their logs tell. The result may
-    /// include slots that were never committed. So this is only for saving the data of a cluster that has lost its
-    /// quorum.
+    /// Reconstructs the slots after each stopped node's snapshot, using the logs of all the given nodes.
+    ///
+    /// The result may include slots that were never committed, so use it only to rescue the data of a cluster that has
+    /// lost its quorum.
     fn salvage(
         _trusted: &TrustedCluster,
         _remains: Vec<Remains<Self::Record>>,
@@ -147,14 +149,17 @@ pub trait DisasterRecovery: Protocol {
         Vec::new()
     }
 
-    /// What the replica knows to be committed, in protocols that trust a leader and do not keep this in their log. The
-    /// node keeps the commit point for its next incarnation.
+    /// The latest slot that the replica knows to be committed. The node saves this point across restarts, to detect
+    /// lost writes.
+    ///
+    /// Only for protocols that trust their leader and do not log their commit index. Other protocols return `None`.
     fn commit_point(&self) -> Option<CommitPoint> {
         None
     }
 
-    /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier incarnation. The
-    /// replica decides nothing by the commit point, but reports a leader that contradicts it: see
+    /// Gives a restarted replica the [`commit_point`](Self::commit_point) that was saved before the restart.
+    ///
+    /// The replica uses the point only to report a leader that contradicts it: see
     /// [`Status::lost`](crate::Status::lost).
     fn remember(&mut self, _committed: CommitPoint) {}
 }
@@ -191,8 +196,10 @@ pub trait ByzantineFaults: Protocol {
         Proofs::default()
     }
 
-    /// The last configuration that the `members` of [`Proofs`] prove. That configuration may be older or weaker than
-    /// the trusted checkpoint [admits](crate::TrustedCheckpoint::admits).
+    /// Verifies the chain of configurations in [`Proofs::members`], and returns the last configuration.
+    ///
+    /// That configuration may be older, or tolerate fewer faults, than the trusted checkpoint
+    /// [admits](crate::TrustedCheckpoint::admits).
     fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Result<ProvenMembers, String> {
         Err(format!("{} does not prove its members", Self::NAME))
     }

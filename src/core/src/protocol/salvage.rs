@@ -1,4 +1,4 @@
-//! Disaster recovery: what the logs of a stopped cluster say about its order.
+//! Disaster recovery: the types for salvaging slots from the logs of a stopped cluster.
 
 use super::snapshot::SnapshotMeta;
 use crate::{DataId, Index, Lsn, NodeId, PublicKey, Tally};
@@ -11,7 +11,7 @@ pub struct Remains<R> {
     /// The id of the node's data directory, unless the directory is known to have lost records. Only intact directories
     /// count towards a quorum.
     pub intact: Option<DataId>,
-    /// The key whose promises the log records, if the protocol signs.
+    /// The public key under which the node signed the messages in its log; `None` in protocols without signatures.
     pub key: Option<PublicKey>,
     /// The newest snapshot.
     pub snapshot: Option<SnapshotMeta>,
@@ -26,6 +26,7 @@ pub enum Incomplete {
     NoQuorum(Tally),
     /// There is proof that the cluster got beyond this slot, but what follows it is missing.
     After(Index),
-    /// No log proves a last configuration that the trusted checkpoint admits, so it is not known what a quorum is.
+    /// The current members are unknown, so no quorum can be counted. No log proves a final configuration that the
+    /// trusted checkpoint accepts.
     UnprovenMembers,
 }

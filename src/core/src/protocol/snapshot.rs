@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{Configuration, Decode, Digest, Encode, Epoch, Index, NodeId};
 
-/// The states in memory that are no longer needed: all below an index, with exceptions.
+/// Selects the checkpoint states that can be dropped from memory: all states below an index, with some exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Release {
     /// The first index whose state stays.
@@ -45,7 +45,8 @@ pub struct SnapshotMeta {
 pub struct PieceRequest {
     /// The peer that the piece is for. Returned with the piece.
     pub to: NodeId,
-    /// The index of the state: one that is kept, or one that was reported as saved and has not been replaced since.
+    /// The index of the snapshot to read. This must be a checkpoint state that is still in memory, or the snapshot that
+    /// is currently saved on disk.
     pub index: Index,
     /// The number of the piece. Piece 0 is the manifest.
     pub number: u32,
@@ -71,7 +72,8 @@ pub struct SnapshotPiece {
 pub struct Install {
     /// The piece, which is not yet verified against the digest.
     pub piece: SnapshotPiece,
-    /// Whether the snapshot replaces the state even if the state is newer, because that state is wrong.
+    /// Whether to install the snapshot even if the local state is newer. Set when the local state is known to be
+    /// corrupt.
     pub repair: bool,
 }
 

@@ -10,7 +10,7 @@ use super::message::MessagePhase;
 use crate::text::joined;
 use crate::types::{Epoch, Index, NodeId};
 
-/// How a replica sees itself and the cluster, in neutral terms.
+/// How a replica sees itself and the cluster, in terms that are the same for all protocols.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The replica's role. [`Vocabulary::role`](crate::Vocabulary::role) gives the protocol's own term for the role.
@@ -55,8 +55,9 @@ pub struct Status {
     /// The snapshot that the replica is receiving.
     #[serde(default)]
     pub receiving: Option<Receiving>,
-    /// Set once the replica has found that the cluster has lost committed slots, and until the next restart. Such a
-    /// loss takes a fault outside the fault model, such as an older copy of a data directory that nobody has noticed.
+    /// Set if the replica has found that the cluster has lost committed slots. Stays set until the next restart.
+    ///
+    /// Only a fault outside the fault model can cause such a loss, such as an unnoticed rollback of a data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<LostCommit>,
 }
@@ -163,7 +164,7 @@ pub enum TraceEvent {
     Became { role: Role, epoch: Epoch, why: &'static str },
     /// The replica learned who the leader is.
     Follows { leader: NodeId, epoch: Epoch },
-    /// The replica has counted the last vote that it needed. The only event that is not rare.
+    /// The replica has collected a quorum of votes. Unlike the other events, this event is frequent.
     Quorum(QuorumReached),
     /// A message of this `kind` had no effect.
     Ignored { from: NodeId, kind: &'static str, why: &'static str },
@@ -187,7 +188,8 @@ pub struct QuorumReached {
     pub voters: Vec<NodeId>,
     /// The number of all voters.
     pub of: usize,
-    /// What the replica does with the index, or else with the epoch, such as `commits` or `becomes leader of`.
+    /// The verb that describes the quorum's result, such as `commits` or `becomes leader of`. Its object is `index` if
+    /// that is set, and otherwise `epoch`.
     pub effect: &'static str,
     /// Whether the quorum makes the replica the leader of the epoch.
     pub elects: bool,

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::status::Role;
 
-/// A protocol's own terms for what the shared code has neutral terms for.
+/// The words that a protocol uses for common concepts, such as PBFT's "primary" for the leader and "view" for an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Vocabulary {
     /// The term for the node that orders the commands.
@@ -22,7 +22,7 @@ pub struct Vocabulary {
 }
 
 impl Vocabulary {
-    /// The terms of the shared code.
+    /// The protocol-independent words, such as "leader" and "epoch".
     pub const NEUTRAL: Self = Self {
         leader: Role::Leader.name(),
         follower: Role::Follower.name(),

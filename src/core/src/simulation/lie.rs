@@ -16,7 +16,8 @@ pub struct Lie<M> {
     pub message: M,
 }
 
-/// The keys and settings that a protocol needs to make lies.
+/// The keys and settings that a protocol needs to build a [`Lie`]: a deliberately invalid message that tests its
+/// checks.
 #[derive(Debug)]
 pub struct LieSetup<'a, P: Protocol> {
     /// The id of the cluster, which is part of everything that is signed.

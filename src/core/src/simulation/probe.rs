@@ -1,5 +1,7 @@
 //! Code probes: named counters on rare branches, as in FoundationDB.
 //!
+//! A *sweep* is a series of simulations with different seeds.
+//!
 //! A sweep that passes says nothing about a branch that it never took. So [`probe!`](crate::probe) marks the branches
 //! that matter, and a sweep reports those that it missed. Outside the simulator, a probe reads one thread-local flag.
 //! The marked code cannot read the counters. But faults wait for [triggers](ProbeKind::Trigger), so a new trigger
@@ -7,7 +9,8 @@
 
 use std::cell::{Cell, RefCell};
 
-/// A marked branch.
+/// A coverage point: a branch that is marked with [`probe!`](crate::probe), so that the simulator can report whether it
+/// was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Probe {
     /// The crate that contains the probe, spelt as in Rust paths.
@@ -22,17 +25,25 @@ pub struct Probe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeKind {
     /// A sweep of the usual length must reach the probe.
+    ///
+    /// A sweep is a series of simulations with different seeds.
     Expected,
     /// A sweep must reach the probe if the protocol tolerates only crashes. Sweeps of other protocols do not list the
     /// probe.
+    ///
+    /// A sweep is a series of simulations with different seeds.
     Cft,
     /// A sweep must reach the probe if the protocol is Byzantine fault tolerant. Sweeps of other protocols do not list
     /// the probe.
+    ///
+    /// A sweep is a series of simulations with different seeds.
     Bft,
-    /// A sweep must reach the probe, and faults may wait for it, because they are dangerous just then. Only a protocol
-    /// may have such probes.
+    /// The probe marks a vulnerable moment, at which the simulator may inject a fault. Only protocols may have such
+    /// probes.
+    ///
+    /// A sweep (a series of simulations with different seeds) must reach the probe.
     Trigger,
-    /// Only a long sweep, or only one protocol, reaches the probe.
+    /// The simulator is not required to reach the probe, because that takes very many seeds or a particular protocol.
     Rare,
 }
 

@@ -3,8 +3,8 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
-/// A stream of random numbers. Each part of a run has its own stream, so that an additional draw in one part does not
-/// change the others.
+/// A stream of random numbers. Each part of a simulation has its own stream, so that an additional draw in one part
+/// does not change the others.
 #[derive(Clone, Debug)]
 pub struct Rng(ChaCha8Rng);
 

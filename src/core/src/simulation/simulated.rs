@@ -17,7 +17,7 @@ pub struct Violation {
     pub invariant: &'static str,
     /// What was observed, and where.
     pub detail: String,
-    /// The slot that the violation is about, if any. The picture of the run follows this slot.
+    /// The slot that the violation is about, if any. The diagram of the failed simulation focuses on this slot.
     pub index: Option<Index>,
 }
 
@@ -55,7 +55,7 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         FaultModel::Byzantine => &[4, 4, 4, 5, 7],
     };
 
-    /// Settings with small limits, so that runs often take snapshots, refuse requests and fill windows.
+    /// Settings with small limits, so that simulations often take snapshots, refuse requests and fill windows.
     fn small_options(_rng: &mut Rng) -> Self::Options {
         Self::Options::default()
     }
@@ -66,8 +66,10 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         &[256, 1024]
     }
 
-    /// The clients' rate in a cluster of `nodes`, given the `usual` rate. The rate should be lower where a slot costs
-    /// many more messages, so that large clusters do not take up most of the time of a sweep.
+    /// Adjusts the `usual` request rate of the simulated clients for a cluster of `nodes`.
+    ///
+    /// Lower the rate if a slot costs many more messages in a large cluster, so that such clusters do not dominate the
+    /// simulator's running time.
     fn rate(usual: u64, _nodes: usize) -> u64 {
         usual
     }
@@ -89,7 +91,7 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         self.status().role == Role::Leader
     }
 
-    /// Whether a node that lacks something can get it only from the leader, and not from any other node.
+    /// Whether a lagging node can fetch missing data only from the leader, and not from other nodes.
     const ONLY_LEADER_HELPS: bool = true;
 
     /// Whether a leader must resign if it does not hear from a quorum.
@@ -107,8 +109,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         format!("{record:?}")
     }
 
-    /// The subject of a record that no snapshot covers, such as a vote. The log must retain the newest record of each
-    /// subject.
+    /// Names the kind of state in a record if snapshots do not include that state, as with a vote. `None` for other
+    /// records. The log must retain the newest record for each name.
     fn lasting_subject(_record: &Self::Record) -> Option<&'static str> {
         None
     }
@@ -136,13 +138,17 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         None
     }
 
-    /// The maximum number of messages of `nodes` nodes during `time_us` microseconds if nothing fails. `calls` is the
-    /// number of calls of clients, or of slots if there are more, because adversaries send requests, too.
+    /// The maximum number of messages that a fault-free cluster of `nodes` may send in `time_us` microseconds; `None`
+    /// for no limit.
+    ///
+    /// `calls` is the number of client calls or of slots, whichever is higher. Slots count because Byzantine nodes send
+    /// requests, too.
     fn most_messages(_nodes: u64, _calls: u64, _time_us: u64) -> Option<u64> {
         None
     }
 
-    /// The number of links in a cluster that carry most of the messages.
+    /// How many links carry the bulk of the traffic in a cluster of `nodes`. The simulator multiplies its per-link byte
+    /// limits by this number.
     fn most_links(nodes: u64) -> u64 {
         nodes * (nodes - 1)
     }
@@ -163,15 +169,16 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
 
     // Optional: checks of incoming messages.
 
-    /// The invalid variants of a message from `from` that [`Protocol::check`] has accepted: one variant for each check.
+    /// Derives invalid messages from a valid `message` that `from` has sent. Returns one [`Lie`] for each rule that
+    /// [`Protocol::check`] must enforce.
     fn lies(_setup: &LieSetup<'_, Self>, _from: NodeId, _message: &Self::Message) -> Vec<Lie<Self::Message>> {
         Vec::new()
     }
 
     // Optional: Byzantine faults.
 
-    /// What a message tells a [voting client](Self::voting_client): the index of the configuration in which its sender
-    /// answers, and the outcomes of commands.
+    /// Extracts the content of a reply to a [voting client](Self::voting_client): the index of the sender's
+    /// configuration, and the outcome of each request. `None` for other messages.
     fn outcomes(_message: &Self::Message) -> Option<(Index, Vec<(RequestId, Outcome)>)> {
         None
     }
@@ -184,11 +191,14 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
     /// The [attacks](crate::ByzantineFaults::ATTACKS) of adversaries: those that the protocol tolerates.
     const TOLERATED_ATTACKS: &'static [&'static str] = &[];
 
-    /// The attacks that abuse a time when the cluster tolerated no faults. A run with such an attack begins with a
-    /// cluster that small, and the adversary is honest until the cluster has grown.
+    /// The attacks that exploit an earlier configuration which was too small to tolerate any fault.
+    ///
+    /// A simulation with such an attack starts with a cluster that small, and the attacker stays honest until the
+    /// cluster has grown.
     const ATTACKS_ON_HISTORY: &'static [&'static str] = &[];
 
-    /// An attack that helps whichever other adversary there is.
+    /// The name of the attack with which one Byzantine node supports another attacker, if the protocol has such an
+    /// attack.
     const ACCOMPLICE: Option<&'static str> = None;
 
     /// A client with a key of its own, for replicas with these settings.
@@ -230,8 +240,8 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// The node gets an empty data directory with this id, because it has none yet, or has lost everything.
     fn emptied(&mut self, _node: NodeId, _data: DataId) {}
 
-    /// The node has restarted with an older copy of its disk, and has given the copy this id. `replica` shows what is
-    /// on the copy.
+    /// Called when the node has restarted from an older copy of its disk. `data` is the new id of its data directory,
+    /// and `replica` is the state that it has recovered.
     fn replaced(&mut self, _node: NodeId, _data: DataId, _replica: &P, _snapshot: Option<&SnapshotMeta>) {}
 
     /// In its next step, the node is asked to hand over its leadership.
@@ -259,7 +269,7 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// A client of the node begins a linearizable read.
     fn read_arrived(&mut self, _node: NodeId, _read: ReadId) {}
 
-    /// The node's protocol has given a linearizable read a read point.
+    /// The node's protocol has chosen the index at which this linearizable read may be served.
     fn read_granted(&mut self, _node: NodeId, _read: ReadId) -> CheckResult {
         Ok(())
     }
@@ -272,10 +282,12 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// The node was honest so far, and is an adversary from now on.
     fn corrupted(&mut self, _node: NodeId) {}
 
-    /// Faults may last for any time in this run, so the work that they cause has no bound. Called before all events.
+    /// Tells the checker that faults may last indefinitely in this simulation, so it must not limit the work that they
+    /// cause. Called before any other event.
     fn allow_lasting_faults(&mut self) {}
 
-    /// One digest of the node's own state is about to be wrong. From now on, the node counts as faulty.
+    /// Called before a simulated memory error makes the node compute a wrong state digest. From now on, the node counts
+    /// as faulty.
     fn memory_error(&mut self, _node: NodeId) {}
 
     /// The node's protocol has handled an input. `replica` is its state after that.

@@ -30,7 +30,7 @@ impl Wire for Toy {
         }
     }
 
-    /// Uses the thousands of the message's number as its incarnation, if there are any.
+    /// Uses the message's number divided by 1000 as its incarnation; `None` for numbers below 1000.
     fn incarnation(message: &ToyMessage) -> Option<u64> {
         Some(message.number() / 1000).filter(|thousands| *thousands > 0)
     }

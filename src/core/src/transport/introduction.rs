@@ -15,7 +15,7 @@ use crate::{Keys, NodeId, Signature};
 /// The prefix that separates the signatures of introductions from all others that are made with the same keys.
 const DOMAIN: &[u8] = b"consensusctl stream 2";
 
-/// What identifies this end of the links.
+/// The identity of the local replica or client, used to open streams to peers and to check incoming streams.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// The id of the cluster. Callers from other clusters are refused.

@@ -7,9 +7,9 @@ use crate::{Decode, DecodeError, Encode, FullProtocol};
 /// The stream on which a message is sent. The number is a position in [`Wire::LANES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// The stream of this RPC that the sender opened.
+    /// The message is a request, sent on a stream that its sender has opened. The number selects the RPC.
     Request(usize),
-    /// The stream of this RPC that the receiver opened.
+    /// The message is a response, sent on a stream that its receiver has opened. The number selects the RPC.
     Response(usize),
 }
 

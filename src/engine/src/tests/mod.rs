@@ -175,7 +175,7 @@ impl Replica {
     }
 }
 
-/// Bug 18: a single leader must not count its own entry before it is durable.
+/// The leader of a one-node cluster must not count its own entry before it is durable (bug 18).
 #[test]
 fn a_write_is_answered_only_after_its_sync() {
     let disk = FaultyDisk::new();

@@ -206,7 +206,7 @@ fn a_snapshot_that_failed_on_a_full_disk_is_retried_even_after_its_state_was_rel
     assert_eq!(saved(&replica.settle()), [3]);
 }
 
-/// Three slots as the other replicas executed them.
+/// The snapshot pieces of the correct state after three slots, as a healthy peer would send them.
 fn right() -> Vec<SnapshotPiece> {
     let mut other = Replica::open(&FaultyDisk::new());
     other.commit(1..=3, "right");

@@ -17,7 +17,7 @@ use crate::{
     SortOrder, SortTarget, StoreConfig,
 };
 
-/// Reads while the store is at revision `current`.
+/// Executes a range request. `current` is the store's current revision.
 pub(crate) fn range(
     mvcc: &Mvcc,
     request: &RangeRequest,
@@ -164,7 +164,8 @@ pub(crate) fn lease(
     Ok(Response::Lease(LeaseResponse { revision: mvcc.revision, result }))
 }
 
-/// Records the expiry votes of the member at this position, and ends the leases that enough members have voted for.
+/// Records a member's votes that leases have expired, and revokes each lease that now has enough votes. `place` is the
+/// member's position in `config.members`.
 pub(crate) fn expire(
     mvcc: &mut Mvcc,
     config: &StoreConfig,

@@ -117,7 +117,8 @@ struct Permissions<'a> {
     readable: KeySet<'a>,
     writable: KeySet<'a>,
     leases: &'a Leases,
-    /// The leases that were found to be usable. A request may name a lease with many keys many times.
+    /// A cache of the leases that the user was found to have permission for. Checking a lease examines all its keys,
+    /// and one request may name the same lease many times.
     usable_leases: RefCell<BTreeSet<i64>>,
 }
 

@@ -74,7 +74,8 @@ impl Auth {
         Hasher::new(Domain::Owner).bytes(&salt).bytes(name.as_bytes()).finish()
     }
 
-    /// The share of the leases that a user has. The role `root` needs no share, because it may revoke every lease.
+    /// Returns the [`Grantee`] that limits how many leases the user may hold. `None` for an unknown user, and for a
+    /// user with the role `root`, who has no individual limit.
     pub(crate) fn grantee(&self, name: &str) -> Option<Grantee> {
         let roles = self.roles_of(name).filter(|roles| !roles.contains(ROOT))?;
         let mut permissions = roles.iter().filter_map(|role| self.roles.get(role)).flatten();

@@ -14,7 +14,7 @@ use crate::{Alarm, AlarmKind, AlarmOp, KvError, LeaseOp, Op, StoreConfig};
 pub(crate) struct Alarms(pub(crate) BTreeSet<Alarm>);
 
 impl Alarms {
-    /// Executes an operation, and returns the alarms that it concerned.
+    /// Executes an alarm operation, and returns the alarms that it has raised, disarmed or listed.
     pub(crate) fn execute(&mut self, config: &StoreConfig, op: AlarmOp) -> Result<Vec<Alarm>, KvError> {
         match op {
             AlarmOp::Raise(alarm) => {

@@ -30,8 +30,8 @@ impl HistoryLimits {
     }
 }
 
-/// The divisor that turns a history limit into its slack. A compaction waits until a tenth more than the limit has
-/// accumulated, so that each compaction discards many revisions.
+/// Sets by how much the history may exceed its limit before it is compacted: by the limit divided by this number. The
+/// slack lets each compaction discard many revisions.
 const SLACK_DIVISOR: u32 = 10;
 
 /// Decides when to compact, and remembers when the latest revisions were reached.

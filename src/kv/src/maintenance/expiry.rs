@@ -7,23 +7,24 @@ use consensusctl_core::Time;
 
 use crate::{ExpiryVote, Leases, Renewal};
 
-/// How long to wait before an expiry vote is returned again, if its lease still exists: other replicas may not agree
-/// yet, or the report may be lost.
+/// How long to wait before voting again that a lease has expired, if the lease still exists. The first vote may have
+/// been lost, or other replicas may not agree yet.
 const VOTE_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A replica's measure of the time since each renewal.
+/// Tracks on a replica's own clock when each lease expires. Each grant or keep-alive of a lease is a *renewal*, which
+/// restarts its timer.
 ///
 /// The time of a renewal starts when the replica first [sees](Self::check) it, which is after it was executed. So a
-/// finding may be late, but never early. After a restart of the node, all leases get their full time again. After the
+/// lease may end late, but never early. After a restart of the node, all leases get their full time again. After the
 /// replica has fetched a state, leases with renewals that the replica had not seen also get their full time.
 #[derive(Clone, Debug)]
 pub struct Expiry {
     max_votes: usize,
     /// The least time that any lease gets.
     minimum: Duration,
-    /// The number up to which all renewals have been seen.
+    /// The number of the latest lease renewal (grant or keep-alive) that this tracker has processed.
     seen: u64,
-    /// The latest renewal seen of each lease, and when it expires.
+    /// For each lease id, the number of the latest renewal seen, and the time at which the lease expires.
     timers: BTreeMap<i64, (u64, Time)>,
     /// The leases in `timers`, ordered by when they expire.
     due: BTreeSet<(Time, i64)>,
@@ -41,8 +42,10 @@ impl Expiry {
         Self { max_votes, minimum: Duration::ZERO, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
     }
 
-    /// Lets every lease outlast the time that it takes to notice a failed leader. Until then,
-    /// the time counts although no renewal succeeds. etcd raises short TTLs for the same reason.
+    /// Makes every lease last at least `minimum`, which should cover the time to detect a failed leader.
+    ///
+    /// During that time, leases keep running out although clients cannot renew them. etcd raises short TTLs for the
+    /// same reason.
     #[must_use]
     pub fn outlasting(self, minimum: Duration) -> Self {
         Self { minimum, ..self }
@@ -81,7 +84,7 @@ impl Expiry {
         expiry_votes
     }
 
-    /// How much of a renewal's time is left.
+    /// How long a lease has left until it expires, given its latest renewal.
     pub fn remaining(&self, renewal: Renewal, now: Time) -> Duration {
         let full = time_of(renewal).max(self.minimum);
         match self.timers.get(&renewal.lease) {
@@ -98,9 +101,10 @@ impl Expiry {
         self.due.insert((due, renewal.lease));
     }
 
-    /// Forgets leases that have ended, and starts timers for unknown leases with old renewals, which appear when the
-    /// state is replaced. If the number of leases happens to be the same, this is noticed when one of the old leases is
-    /// due.
+    /// Brings the timers in line with `leases`: drops outdated timers, and starts a timer for each lease that has none.
+    ///
+    /// Timers can be missing after a snapshot has replaced the state. `check` calls this method when the numbers of
+    /// timers and leases differ, or when an outdated timer fires.
     fn reconcile(&mut self, now: Time, leases: &Leases) {
         let due = &mut self.due;
         self.timers.retain(|lease, (renewal, at)| {

@@ -14,16 +14,18 @@ use crate::{Op, PutRequest, TxnOp, TxnRequest};
 pub(crate) struct Quota {
     /// The quota in effect; `None` until enough members have voted. The quota stays when those members leave.
     pub(crate) bytes: Option<u64>,
-    /// The last quota for which enough members also voted that size or more. So a correct member's vote is on each side
-    /// of this quota.
+    /// The most recent quota that was confirmed from both sides: enough members voted for at most this size, and enough
+    /// for at least this size.
+    ///
+    /// So the value lies between the votes of correct members.
     pub(crate) agreed: Option<u64>,
     pub(crate) votes: BTreeMap<NodeId, u64>,
 }
 
 impl Quota {
-    /// Counts the votes after they have changed. The quota becomes the lowest size that `needed` members do not want to
-    /// exceed. So fewer members can neither lower the quota below what the others want, nor keep the others from
-    /// raising it.
+    /// Recomputes the quota after the votes have changed. The quota becomes the `needed`-th lowest vote.
+    ///
+    /// So fewer than `needed` members can neither lower the quota, nor keep the other members from raising it.
     pub(crate) fn count(&mut self, needed: usize) {
         let mut votes: Vec<u64> = self.votes.values().copied().collect();
         votes.sort_unstable();
@@ -49,7 +51,7 @@ fn cost_of_put(put: &PutRequest, mvcc: &Mvcc) -> u64 {
     put.key.len() as u64 + Size::of_value(kept.map_or(put.value.len(), |kv| kv.value.len())).memory()
 }
 
-/// The cost of a transaction's more expensive branch.
+/// The most memory that a transaction's puts can add to the store, whichever branch is taken, in bytes.
 fn cost_of_txn(txn: &TxnRequest, mvcc: &Mvcc) -> u64 {
     let cost = |op: &TxnOp| match op {
         TxnOp::Put(put) => cost_of_put(put, mvcc),

@@ -26,12 +26,13 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Whether the node should take snapshots early, and keep no log for peers or for recycling.
+    /// Whether disk space is running low for a store of `store_bytes`. The node should then take snapshots early, and
+    /// keep its log as short as possible.
     pub fn is_tight(self, store_bytes: u64) -> bool {
         self.available < store_bytes.saturating_add(store_bytes / 4 + 2 * self.reserve())
     }
 
-    /// Whether another snapshot would reach into the reserve.
+    /// Whether writing another snapshot of a store of `store_bytes` would leave less free space than the reserve.
     pub(crate) fn is_exhausted(self, store_bytes: u64) -> bool {
         self.available < store_bytes + self.reserve()
     }

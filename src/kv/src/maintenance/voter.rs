@@ -76,8 +76,11 @@ impl MaintenanceVoter {
         may_vote && self.space.is_some_and(|space| space.is_exhausted(store.memory()))
     }
 
-    /// The quota to vote for, unless the member has done so or can wait. Without a setting, the member keeps its vote.
-    /// If the vote followed the quota, a single other member could move the quota step by step.
+    /// The quota to vote for now; `None` if the member has already voted for it, or if the store is still too small to
+    /// need a quota.
+    ///
+    /// A member without a configured quota keeps its earlier vote. If it adopted the current quota instead, a single
+    /// other member could move the quota step by step.
     fn quota_to_vote_for(&self, store: &Store) -> Option<u64> {
         let voted = store.quota_of(self.member);
         let known = voted.or(store.quota.agreed);
@@ -126,8 +129,8 @@ mod tests {
     use super::*;
     use crate::{Op, PutRequest, StoreConfig, Vote};
 
-    /// A store at revision 21 after members with these numbers of revisions to keep and these quotas have done their
-    /// maintenance.
+    /// Builds a store at revision 21, and runs each member's maintenance on it. `settings` has one `(revisions to keep,
+    /// quota)` pair for each member.
     fn after_maintenance(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
         let members = (1..=settings.len() as u64).map(NodeId).collect();
         let mut store = Store::with_config(StoreConfig {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Decode, Encode, NodeId};
 
-/// The latest votes of one member.
+/// One member's latest votes on maintenance: compaction, disk space and the current time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Vote {
     /// The history before this revision may be compacted.
@@ -25,8 +25,8 @@ pub struct Vote {
 pub(crate) struct Votes(pub(crate) BTreeMap<NodeId, Vote>);
 
 impl Votes {
-    /// Records a member's vote for `value` in one `field`. Returns the highest value that `needed` members have voted
-    /// for.
+    /// Records a member's vote for `value` in one `field`. Returns the `needed`-th highest vote in that field, or the
+    /// default value if there are too few votes.
     pub(crate) fn cast<T: Ord + Copy + Default>(
         &mut self,
         member: NodeId,

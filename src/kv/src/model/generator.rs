@@ -20,8 +20,8 @@ const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"b", b"ba", b"c", b"\xff"];
 /// The maximum number of keys in most ranges, so that a large store is not deleted all the time.
 const NARROW_RANGE_KEYS: u64 = 8;
 
-/// Draws requests with all options, on so few keys, revisions and names that they often conflict. Some requests are
-/// invalid.
+/// Generates random requests for tests. The requests use all options, but few keys, revisions and names, so they often
+/// conflict. Some requests are invalid.
 #[derive(Clone, Debug)]
 pub struct Generator {
     /// The keys in use, in ascending order. No write touches a key below `a`.
@@ -45,7 +45,7 @@ impl Default for Generator {
     }
 }
 
-/// Keys.
+/// Generating operations on keys.
 impl Generator {
     /// The usual keys and the keys in `more`, in ascending order.
     pub fn keys_with(more: impl IntoIterator<Item = Bytes>) -> Arc<[Bytes]> {
@@ -54,8 +54,8 @@ impl Generator {
         keys.into()
     }
 
-    /// Keys whose hashes collide in one bucket, enough for several blocks. Without collisions, such a bucket takes a
-    /// million keys.
+    /// Keys that all hash to the same bucket of the Merkle tree, enough to fill several of its blocks. With random
+    /// keys, so large a bucket would need a store of a million keys.
     pub fn colliding_keys() -> &'static [Bytes] {
         static KEYS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
             let keys = (0..u32::MAX).map(|number| format!("h{number:x}"));
@@ -183,7 +183,7 @@ impl Generator {
         }
     }
 
-    /// A compaction near the revision.
+    /// Generates a compaction at a revision near `self.revision`.
     pub fn compaction(&self, rng: &mut Rng) -> Op {
         Op::Compact(CompactionRequest { revision: self.near_revision(rng) })
     }
@@ -211,7 +211,8 @@ impl Generator {
         }
     }
 
-    /// An operation on alarms. Most operations must not be refused, so alarms do not last.
+    /// Generates an operation on alarms. Alarms are soon disarmed again, so that they do not block most other generated
+    /// operations.
     pub fn alarm_op(rng: &mut Rng) -> AlarmOp {
         let kind = *rng.pick(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
         let alarm = Alarm { kind, member: NodeId(*rng.pick(&[0, 0, 1, 99])) };
@@ -296,7 +297,7 @@ fn or_empty(key: Bytes, rng: &mut Rng) -> Bytes {
     if rng.chance(5) { Bytes::new() } else { key }
 }
 
-/// Up to `most` items.
+/// Generates a list of up to `most` items by calling `draw`.
 fn several<T>(rng: &mut Rng, most: u64, draw: impl Fn(&mut Rng) -> T) -> Vec<T> {
     (0..rng.below(most + 1)).map(|_| draw(rng)).collect()
 }

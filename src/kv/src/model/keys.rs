@@ -16,7 +16,7 @@ use crate::{
     SortOrder, SortTarget, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
 };
 
-/// Why an operation of a transaction cannot fail.
+/// The panic message for an operation that fails in a transaction which has already passed its checks.
 const CHECKED: &str = "a transaction is checked before it is executed";
 
 pub(super) type KeySpace = OrdMap<Bytes, KeyValue>;
@@ -25,7 +25,7 @@ pub(super) type KeySpace = OrdMap<Bytes, KeyValue>;
 pub(super) struct ModelLease {
     ttl: i64,
     renewal: u64,
-    /// The user towards whose share the lease counts.
+    /// The user towards whose lease limit this lease counts, if any.
     owner: Option<String>,
     pub(super) voters: BTreeSet<NodeId>,
 }
@@ -54,8 +54,9 @@ pub(super) fn writes(txn: &TxnRequest) -> (bool, bool) {
     })
 }
 
-/// The memory that a value takes in addition to its content: 256 bytes, and what is missing to the next length that has
-/// only three significant bits, or consists of whole pages.
+/// The memory that a value takes beyond its content: 256 bytes, plus the padding up to the allocator's next size class.
+///
+/// A size class is a multiple of 4096, or a number with at most three significant bits.
 fn overhead(value: &[u8]) -> u64 {
     let is_class = |length: &usize| length.is_multiple_of(4096) || length >> length.trailing_zeros() < 8;
     256 + (value.len()..usize::MAX).take_while(|length| !is_class(length)).count() as u64

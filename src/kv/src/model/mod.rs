@@ -35,7 +35,8 @@ use crate::{
 /// By how many bytes a result may exceed its limit: a read does not count the fields around its keys.
 const RESULT_TOLERANCE: usize = 256;
 
-/// The complete state of every revision.
+/// A simple, slow reference implementation of the store, against which tests check the store's replies. It keeps a full
+/// copy of the keys for every readable revision.
 #[derive(Clone, Debug)]
 pub struct Model {
     config: StoreConfig,
@@ -58,8 +59,8 @@ pub struct Model {
     quota: Option<u64>,
     quota_setting: Option<u64>,
     quota_votes: BTreeMap<NodeId, u64>,
-    /// The memory that compactions have freed since a compaction was last seen to end. The store may still count this
-    /// memory.
+    /// The bytes that the model has freed by compactions which may still be in progress in the real store. The store
+    /// compacts in steps, so it may still count this memory.
     unswept: u64,
 }
 
@@ -166,7 +167,9 @@ impl Model {
         self.apply(NodeId::ZERO, &command.into(), &Err(KvError::Malformed))
     }
 
-    /// Executes a proposal of `origin`, which a store has answered with `actual`. Returns the right answer.
+    /// Executes a proposal from the node or client `origin`, and returns the correct reply.
+    ///
+    /// `actual` is the real store's reply, from which the model copies the details that the store is free to choose.
     pub fn apply(&mut self, origin: NodeId, payload: &Payload, actual: &Reply) -> Reply {
         self.last_changes = self.changes.len();
         let reply = self.apply_payload(origin, payload, actual);
@@ -194,7 +197,8 @@ impl Model {
         }
     }
 
-    /// The right answer to a read between two slots, which a store has answered with `actual`.
+    /// Returns the correct reply to a read between two slots. `actual` is the real store's reply, from which the model
+    /// copies the details that the store is free to choose.
     pub fn read(&mut self, Read { credential, op }: &Read, actual: &Reply) -> Reply {
         self.last_changes = self.changes.len();
         self.slot_bytes = 0;
@@ -361,8 +365,10 @@ impl Model {
         self.config.members.len().saturating_sub(1) / if self.config.trusts_nodes { 2 } else { 3 }
     }
 
-    /// Refuses puts that could exceed the quota, and raises the alarm. While a compaction is in progress, that is the
-    /// store's choice, within limits.
+    /// Refuses puts that could exceed the quota, and raises the alarm `NOSPACE`.
+    ///
+    /// The real store may still count memory that a pending compaction will free. If that memory decides the outcome,
+    /// the model follows the store's reply, `actual`.
     fn check_quota(&mut self, op: &Op, actual: &Reply) -> Result<(), KvError> {
         let (Some(quota), cost @ 1..) =
             (self.quota_setting.or(self.quota).filter(|quota| *quota < u64::MAX), self.cost(op))

@@ -27,7 +27,7 @@ pub(super) struct Users {
     pub(super) signers: BTreeMap<Bytes, [u8; 32]>,
 }
 
-/// What an operation needs.
+/// A permission that an operation requires.
 enum Need {
     Keys(Access, KeyRange),
     /// The access to all keys of a lease.
@@ -94,7 +94,8 @@ impl Users {
 }
 
 impl Model {
-    /// Authenticates and authorizes. Returns the user, if there has to be one. `origin` has proposed the operation.
+    /// Authenticates and authorizes an operation that the node or client `origin` has proposed. Returns the user's
+    /// name, or `None` if auth is disabled or the operation is public.
     pub(super) fn admit<'a>(
         &self,
         credential: &'a Credential,

@@ -48,7 +48,7 @@ impl HashPrefix {
     }
 }
 
-/// What was done to compact a bucket.
+/// The result of compacting one bucket: the work done, and the data freed.
 #[derive(Debug)]
 pub(crate) struct Reclaimed {
     /// The units of work: one for the bucket, one for each key in it, and one for each version of the keys that were
@@ -60,18 +60,19 @@ pub(crate) struct Reclaimed {
     pub(crate) freed: Size,
 }
 
-/// A history and its place in the bucket. The hash prefix (`name`) and the chain are copies that avoid reading the key
-/// and the history, which are elsewhere in memory.
+/// A bucket's entry for one key: the key's history, its hash prefix (`name`), and the hash of its versions (`chain`).
+///
+/// The hashes are cached here to avoid following pointers to the key and the history.
 #[derive(Clone, Debug)]
 pub(crate) struct BucketSlot {
     name: HashPrefix,
-    /// The history's [chain](History::chain).
+    /// The hash of all the key's versions: see [`History::chain`].
     pub(crate) chain: Digest,
     pub(crate) history: History,
 }
 
 impl BucketSlot {
-    /// A history from a snapshot.
+    /// Creates the entry for a history that was read from a snapshot, and computes its hashes.
     pub(crate) fn new(history: History) -> Self {
         let hash = HashPrefix::hash(history.key());
         let name = HashPrefix::from_hash(&hash);
@@ -79,7 +80,7 @@ impl BucketSlot {
         Self { name, chain, history }
     }
 
-    /// A history whose chain is known.
+    /// Creates the entry for a history whose hash, `chain`, is already known.
     pub(crate) fn with_chain(history: History, chain: Digest) -> Self {
         Self { name: HashPrefix::of(history.key()), chain, history }
     }
@@ -90,7 +91,8 @@ impl BucketSlot {
     }
 }
 
-/// A part of the histories, sorted by hash prefix, or by key if prefixes collide.
+/// A leaf of the Merkle tree: the histories of all keys whose hashes begin with the same bits. The histories are sorted
+/// by hash prefix, then by key.
 #[derive(Clone, Debug)]
 pub(crate) struct Bucket {
     /// The bucket's digest. Computed when it is needed, by whichever clone of the store needs it first.
@@ -108,7 +110,7 @@ impl Bucket {
         &self.slots
     }
 
-    /// The digest of everything that precedes each block.
+    /// For each block of [`BLOCK`] histories, the digest of all earlier blocks in the bucket.
     pub(crate) fn before_blocks(&self) -> Vec<Digest> {
         // The digest after the last block is that of the bucket, and is not needed.
         let blocks = self.slots.len().div_ceil(HISTORIES_PER_BLOCK);
@@ -220,7 +222,7 @@ impl Bucket {
         self.slots[found].push(&Content { at, create: 0, count: 0, value: None, lease: 0 });
     }
 
-    /// Whether there is anything that is not needed to read the keys at `revision` or later.
+    /// Whether a compaction at `revision` would drop any version from this bucket.
     pub(crate) fn can_compact(&self, revision: i64) -> bool {
         self.slots.iter().any(|slot| slot.history.compaction(revision) != Compaction::Nothing)
     }
@@ -276,7 +278,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// With `bits` near their limit, names are spread evenly. With few, they are crowded and collide.
+        /// `bits` controls the spread of the hash prefixes: many bits spread them evenly, and few bits make them
+        /// cluster and collide.
         #[test]
         fn keys_are_found_however_their_names_are_spread(
             numbers in proptest::collection::vec(any::<u64>(), 0..300),

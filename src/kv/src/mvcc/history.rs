@@ -76,7 +76,8 @@ impl History {
         Some(history)
     }
 
-    /// The hash of all versions, chained to the key's hash. A write costs one hash, however long the history is.
+    /// Computes the hash chain over all versions, oldest first, starting from the key's hash, `start`. Extending the
+    /// chain by a new version costs one hash, however long the history is.
     pub(crate) fn chain(&self, start: &Digest) -> Digest {
         self.versions().fold(*start, |chain, version| version.content().link(&chain))
     }
@@ -213,8 +214,10 @@ impl Size {
         version.value().map_or_else(Self::default, |value| Self::of_value(value.len()))
     }
 
-    /// The size of a value of this length. Allocators have four size classes for each power of two, and touch no page
-    /// that is not used. The quota is checked against this size, so the formula is as fixed as a format.
+    /// The size of a value of this length, including an estimate of the allocator's overhead.
+    ///
+    /// The estimate assumes four size classes for each power of two, and that unused pages cost nothing. The formula
+    /// must not change, because all replicas must reach the same decisions about the quota.
     pub(crate) fn of_value(length: usize) -> Self {
         let class = (length.next_power_of_two() / 8).clamp(1, 4096);
         Self {

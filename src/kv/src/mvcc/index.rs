@@ -15,8 +15,8 @@ use crate::types::key::Key;
 /// Keys in order: all keys that have a history, or the keys of a lease.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyIndex {
-    /// The leaves by name. A leaf has the keys from its name on, up to the name of the next leaf. The first leaf may
-    /// have a name that is lower than all keys.
+    /// The leaves, by their lower bounds. A leaf holds the keys from its bound up to the next leaf's bound. The first
+    /// bound may be lower than all keys.
     leaves: OrdMap<Key, Leaf>,
 }
 

@@ -61,16 +61,18 @@ impl Grantee {
 /// All leases. A clone shares its data with the original.
 #[derive(Clone, Debug, Default)]
 pub struct Leases {
-    /// The number of the latest renewal.
+    /// The number of the latest renewal of any lease. Each grant and each keep-alive is a renewal, and gets the next
+    /// number.
     pub(crate) renewals: u64,
     table: OrdMap<i64, Lease>,
-    /// The leases by their latest renewal.
+    /// Maps the number of each lease's latest renewal to the lease's id.
     by_renewal: OrdMap<u64, i64>,
     /// The number of leases of each owner that has any.
     held: OrdMap<u64, usize>,
     /// The digests of sections that have not changed since they were computed.
     digests: OrdMap<u64, Digest>,
-    /// Keys that were detached together. Dropping a million at once would hold up other commands.
+    /// Keys that were detached from their leases in bulk, and whose memory is yet to be freed. Freeing a million keys
+    /// at once would hold up other commands.
     detached: Vector<Leaf>,
 }
 
@@ -94,7 +96,7 @@ struct LeaseState {
     owner: Option<u64>,
 }
 
-/// The latest renewal of a lease.
+/// The latest renewal of a lease: its grant, or its most recent keep-alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Renewal {
     /// The number of the renewal, which is higher than all earlier ones.
@@ -116,7 +118,7 @@ impl Leases {
         })
     }
 
-    /// Whether this renewal is still the latest of its lease.
+    /// Whether `vote` still applies: its lease exists, and has not been renewed since.
     pub fn is_current(&self, vote: ExpiryVote) -> bool {
         self.by_renewal.get(&vote.renewal) == Some(&vote.lease)
     }
@@ -266,12 +268,12 @@ impl Leases {
         }
     }
 
-    /// Whether all keys that were detached have been dropped.
+    /// Whether the memory of all keys that were detached in bulk has been freed.
     pub(crate) fn is_settled(&self) -> bool {
         self.detached.is_empty()
     }
 
-    /// Drops about `keys` detached keys.
+    /// Frees the memory of about `keys` keys that were detached from their leases in bulk.
     pub(crate) fn settle(&mut self, mut keys: usize) {
         while keys > 0
             && let Some(leaf) = self.detached.pop_back()
@@ -281,6 +283,8 @@ impl Leases {
     }
 
     /// The digests of the sections that are not empty, by section number.
+    ///
+    /// A section is a group of entries that is hashed and transferred as a unit.
     pub(crate) fn section_digests(&mut self) -> BTreeMap<u64, Digest> {
         let mut stale: BTreeMap<u64, Hasher> = BTreeMap::new();
         for (id, lease) in &self.table {
@@ -353,8 +357,10 @@ fn section_of(id: i64) -> u64 {
 }
 
 impl LeaseState {
-    /// Hashes a lease. A lease without an owner has the same hash as in earlier formats. An owner follows a 0, which is
-    /// no lease's id.
+    /// Adds the lease to `hasher`.
+    ///
+    /// If the lease has an owner, a 0 and the owner are hashed first. This is unambiguous, because 0 is never a lease
+    /// id. A lease without an owner keeps the hash that it had in earlier formats.
     fn hash(&self, id: i64, mut hasher: Hasher) -> Hasher {
         if let Some(owner) = self.owner {
             hasher = hasher.u64(0).u64(owner);

@@ -39,7 +39,8 @@ struct LazyBucket {
 
 #[derive(Clone, Debug, Default)]
 struct PendingDeletions {
-    /// The bucket's part of each command's deletions.
+    /// For each command with pending deletions, all its deleted keys and the range of those keys that belongs to this
+    /// bucket.
     deletions: Vec<(Arc<Deletions>, Range<usize>)>,
     /// The bucket after the deletions, once somebody has read it.
     after: OnceLock<Arc<Bucket>>,
@@ -129,7 +130,7 @@ impl LazyBucket {
         pending.count()
     }
 
-    /// Computes the bucket's digest. Returns how much work that was, counted in deletions.
+    /// Computes the bucket's digest. Returns the cost, in units of the time that deleting one key takes.
     fn hash(&self) -> usize {
         let bucket = self.bucket();
         if bucket.is_hashed() {
@@ -177,7 +178,7 @@ pub(crate) fn digest_from_buckets(buckets: &[Digest]) -> Digest {
     root_digest(buckets.chunks(FANOUT).map(|group| group_digest(group.iter().copied())))
 }
 
-/// All histories.
+/// The Merkle tree that holds the version histories of all keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
     groups: Vec<Arc<Group>>,
@@ -213,7 +214,7 @@ impl Tree {
         buckets.filter(|(_, bucket)| !bucket.slots().is_empty())
     }
 
-    /// Returns a bucket's place for writing, and marks the digests above it as outdated.
+    /// Returns the bucket with this number for writing, and invalidates the cached digest of its group.
     fn place_mut(&mut self, number: usize) -> &mut LazyBucket {
         let group = Arc::make_mut(&mut self.groups[number / FANOUT]);
         group.digest.take();
@@ -273,12 +274,12 @@ impl Tree {
         }
     }
 
-    /// Whether deletions have left no work.
+    /// Whether the tombstones of all deleted keys have been written.
     pub(crate) fn is_settled(&self) -> bool {
         self.unsettled.is_empty()
     }
 
-    /// Does the work that deletions have left, for about `keys` keys.
+    /// Writes the pending tombstones of about `keys` deleted keys.
     pub(crate) fn settle(&mut self, mut keys: usize) {
         while keys > 0
             && let Some(number) = self.unsettled.pop()
@@ -287,7 +288,8 @@ impl Tree {
         }
     }
 
-    /// Computes missing digests, for about as long as `work` deletions take. Returns whether none is missing any more.
+    /// Computes some of the digests that are not cached, for about as long as deleting `work` keys would take. Returns
+    /// `true` once all are computed.
     pub(crate) fn hash_some(&self, mut work: usize) -> bool {
         for group in self.groups.iter().filter(|group| group.digest.get().is_none()) {
             for place in &group.places {

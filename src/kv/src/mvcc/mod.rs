@@ -171,7 +171,8 @@ impl Mvcc {
         }
     }
 
-    /// Does a part of the work that deletions have left, for about `keys` keys.
+    /// Does the deferred cleanup for about `keys` deleted keys: writes their tombstones, and frees their entries in
+    /// leases.
     pub(crate) fn settle(&mut self, keys: usize) {
         self.tree.settle(keys);
         self.leases.settle(keys);
@@ -258,12 +259,13 @@ impl Writer<'_> {
         self.mvcc
     }
 
-    /// The revision that the writer sees, which is one higher from the first write on.
+    /// The revision that reads through this writer see: the store's revision, plus one once anything was written.
     pub(crate) fn current(&self) -> i64 {
         self.mvcc.revision + i64::from(self.changes > 0)
     }
 
-    /// Numbers the next writes, and returns the moment of the first.
+    /// Reserves positions within the new revision for the next `writes` writes, and returns the [`Moment`] of the
+    /// first.
     fn moment(&mut self, writes: usize) -> Moment {
         let moment = Moment { revision: self.mvcc.revision + 1, sub: self.changes };
         self.changes += writes as u32;

@@ -39,8 +39,8 @@ const LARGE_VALUE: usize = 1024;
 #[derive(Clone, Debug)]
 pub(crate) struct Version(ThinArc<VersionHeader, u8>);
 
-/// The fields that precede the value in a version's allocation. The moment is taken apart, so that the flag fits into
-/// its padding.
+/// The fields that precede the value in a version's allocation. The two parts of the [`Moment`] are separate fields, so
+/// that no space is lost to that struct's padding.
 #[derive(Debug)]
 struct VersionHeader {
     key: Key,
@@ -60,7 +60,7 @@ struct Extra {
     value: Box<[u8]>,
 }
 
-/// Lends a version's value to a reply.
+/// Exposes a version's value as bytes, so that a reply can share the value without copying it.
 struct Value(Version);
 
 impl AsRef<[u8]> for Value {
@@ -133,7 +133,7 @@ impl<V: AsRef<[u8]>> Content<V> {
         self.value.as_ref().map_or(&[], V::as_ref)
     }
 
-    /// Links the version to the chain of the earlier versions.
+    /// Extends a key's hash chain by this version. `chain` is the hash of the earlier versions.
     pub(crate) fn link(&self, chain: &Digest) -> Digest {
         let mut fixed = [0; 37];
         fixed[..8].copy_from_slice(&self.at.revision.to_le_bytes());

@@ -20,7 +20,8 @@ enum Write {
     Deletions(Arc<Deleted>),
 }
 
-/// Writes that follow each other directly, so that a bit for each is enough to know its moment.
+/// A compact list of consecutive writes. Instead of a full [`Moment`], each write has one bit that says whether it
+/// begins a new revision.
 #[derive(Clone, Debug)]
 struct WriteRun {
     first: Moment,

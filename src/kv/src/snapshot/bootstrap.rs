@@ -26,7 +26,8 @@ impl Store {
         }
     }
 
-    /// Skips to a later revision. If the history is marked as compacted, no client can resume from an earlier revision.
+    /// Advances the store's revision to `revision` without changing any key. With `mark_compacted`, also compacts the
+    /// history, so that no client can resume from an earlier revision.
     pub fn skip_to(&mut self, revision: i64, mark_compacted: bool) {
         self.mvcc.revision = self.mvcc.revision.max(revision);
         if mark_compacted {

@@ -15,7 +15,7 @@ use crate::mvcc::history::History;
 use crate::mvcc::version::Version;
 use crate::store::Store;
 
-/// The kinds of nodes in a piece. 0 and 1 are parts of the client table.
+/// The tags that identify each part of a snapshot piece. Tags 0 and 1 belong to the client table.
 pub(crate) mod kind {
     pub(crate) const SESSIONS_WITHOUT_OWNERS: u8 = 2;
     pub(crate) const BLOCK: u8 = 3;
@@ -35,12 +35,13 @@ enum PieceNode {
     Sessions(u64),
     /// A section of leases.
     Leases(u64),
-    /// A block of a bucket with its histories, and the digest of what precedes it.
+    /// A block of consecutive key histories in a bucket, and the digest of the bucket's earlier blocks.
     Block(SlotRange, Digest),
-    /// A block of a bucket, and the digest of what precedes the block, but with only the chains of the histories. The
-    /// histories follow as nodes of their own.
+    /// Like `Block`, but for a block that is too large to send whole. It holds only the hash of each key's history. The
+    /// histories follow as separate nodes.
     Outline(SlotRange, Digest),
-    /// Versions of one key, with the chain of the versions before them; `None` if there are none.
+    /// Consecutive versions of one key, and the hash of the key's earlier versions (`None` if there are no earlier
+    /// versions).
     Run {
         place: SlotRange,
         versions: Range<usize>,
@@ -48,14 +49,14 @@ enum PieceNode {
     },
 }
 
-/// Some slots of a bucket.
+/// A range of consecutive key histories in one bucket.
 #[derive(Clone, Debug)]
 struct SlotRange {
     bucket: u32,
     slots: Range<usize>,
 }
 
-/// The nodes of each piece after the manifest.
+/// Describes which parts of the state go into each piece of a snapshot, apart from the manifest (piece 0).
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
     /// The nodes of the piece. The nodes of buckets come last, in the order of the buckets.
@@ -70,16 +71,16 @@ struct Piece {
     bytes: usize,
 }
 
-/// A part of an abridged piece.
+/// A part of an abridged piece: a snapshot piece that omits the data which its receiver already has.
 #[derive(Debug, Encode, Decode)]
 enum Fragment {
     /// Bytes of the piece.
     Literal(Bytes),
-    /// A node of a bucket that the receiver has, too. `position` counts among the nodes of that bucket.
+    /// A reference to data that the receiver already has: the node at `position` among the nodes of `bucket`.
     Shared { bucket: u32, position: u32 },
 }
 
-/// What an abridged piece begins with, in place of the number of its nodes.
+/// The sentinel that replaces the node count at the start of a piece which omits data that the receiver already has.
 const ABRIDGED_MARKER: u32 = 0;
 
 impl Layout {
@@ -207,7 +208,7 @@ impl LayoutBuilder {
         }
     }
 
-    /// Adds a key's versions in runs, the newest first.
+    /// Adds a key's history as groups of consecutive versions, the newest group first.
     fn add_history(&mut self, place: &SlotRange, history: &History) {
         let starts = starts_of_runs(history, self.limit);
         let chains = chains_at(history, &starts);
@@ -222,8 +223,9 @@ impl LayoutBuilder {
     }
 }
 
-/// Returns the first version of each run, the oldest run first. Runs are filled from the newest version on, up to
-/// `limit` bytes.
+/// Splits a history into runs of consecutive versions, and returns the position at which each run starts, oldest first.
+///
+/// Runs are filled from the newest version backward, up to `limit` bytes each.
 fn starts_of_runs(history: &History, limit: usize) -> Vec<usize> {
     let mut starts = Vec::new();
     let mut bytes = 0;
@@ -240,7 +242,7 @@ fn starts_of_runs(history: &History, limit: usize) -> Vec<usize> {
     starts
 }
 
-/// Returns the chain of the versions before each of these; `None` for the first.
+/// For each position in `starts`, returns the hash chain of the versions before that position; `None` for position 0.
 fn chains_at(history: &History, starts: &[usize]) -> Vec<Option<Digest>> {
     let mut chain = HashPrefix::hash(history.key());
     let mut done = 0;

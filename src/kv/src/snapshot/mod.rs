@@ -71,7 +71,7 @@ pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
 
 const _: () = assert!(BUCKETS / 8 <= MAX_SHARED_BYTES);
 
-/// A state that no longer changes.
+/// An immutable copy of the store and its client table, which can be read piece by piece.
 #[derive(Debug)]
 pub(crate) struct StoreSnapshot {
     store: State<Store>,
@@ -82,8 +82,7 @@ pub(crate) struct StoreSnapshot {
 }
 
 impl StoreSnapshot {
-    /// The current state, to be written to disk or sent while the store continues. Takes the time of a digest and a
-    /// clone.
+    /// Takes a snapshot that can be saved or sent while the store keeps changing. Costs one digest and one clone.
     pub(crate) fn of(store: &mut Store, clients: &mut ClientTable, piece_bytes: usize) -> Self {
         let digest = store.digest_with(clients);
         let store = State { applied: store.applied, clients: clients.clone(), machine: store.clone() };
@@ -148,7 +147,8 @@ impl Snapshot for StoreSnapshot {
     }
 }
 
-/// The content of piece 0.
+/// The first piece of a snapshot. It holds the small parts of the state, and the digests against which all other pieces
+/// are verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) summary: StateSummary,

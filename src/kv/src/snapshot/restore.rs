@@ -24,19 +24,20 @@ pub struct Restore {
     state: State<Store>,
     /// The missing parts with their digests, the next one last; `None` before the manifest.
     missing: Option<Vec<(MissingPart, Digest)>>,
-    /// The runs of a key's versions received so far, while older ones are missing. The newest run comes first.
+    /// The groups of versions received so far for a key whose history is split across several parts, the newest group
+    /// first.
     runs: Vec<Vec<Content<Bytes>>>,
 }
 
-/// A missing part whose digest is known.
+/// A part of the snapshot that has yet to arrive, and whose expected digest is already known.
 #[derive(Clone, Copy, Debug)]
 enum MissingPart {
     Clients(TablePlace),
     Sessions,
     Leases,
-    /// The part of a bucket that precedes the parts received so far.
+    /// The remaining blocks of the bucket with this number. A bucket's blocks arrive last to first.
     Bucket(u32),
-    /// The versions of a key that precede the ones received so far. The chain of the whole history is known.
+    /// The remaining versions of a key, which arrive newest first. `chain` is the hash of the key's whole history.
     History {
         bucket: u32,
         chain: Digest,
@@ -209,7 +210,8 @@ impl Part {
         )
     }
 
-    /// Adds the parts whose digests this part contains, the next one last.
+    /// Pushes the parts that this part refers to by digest onto the stack `missing`. The part that must arrive next
+    /// ends up on top.
     fn add_missing(&self, place: MissingPart, missing: &mut Vec<(MissingPart, Digest)>) {
         let before = match self {
             Self::Block { before, .. } | Self::Outline { before, .. } => {

@@ -324,7 +324,7 @@ fn a_peek_changes_nothing() {
     assert_eq!(store.digest(), digest);
 }
 
-/// No message could carry such a result, so no client would ever receive it.
+/// A result above the limit would not fit into a message, so no client could receive it.
 #[test]
 fn a_result_above_the_limit_is_refused_and_changes_nothing() {
     const VALUE: usize = 1 << 20;

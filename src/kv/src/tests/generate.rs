@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use crate::*;
 
-/// The expiry votes of a replica, which may be no member.
+/// Generates a node id and that node's votes on expired leases. The node is not always a member.
 pub(super) fn report() -> impl Strategy<Value = (NodeId, Vec<ExpiryVote>)> {
     let vote = (-1..3_i64, 0..12_u64).prop_map(|(lease, renewal)| ExpiryVote { lease, renewal });
     ((1..6_u64).prop_map(NodeId), vec(vote, 0..9))

@@ -96,7 +96,7 @@ pub enum AuthOp {
     RevokePermission { role: String, keys: KeyRange },
     /// Reads what a user needs to log in. There is an answer for every name, so that this does not show who exists.
     Challenge(String),
-    /// Checks that the caller may do something that a server does by itself.
+    /// Checks that the caller is authorized for an [`Action`], which a server performs without a command in the log.
     Check(Action),
 }
 
@@ -201,7 +201,8 @@ pub struct AuthStatus {
 }
 
 impl AuthStatus {
-    /// A number that grows with each change of the permissions. As in etcd, enabling auth does not count as a revision.
+    /// A number that grows with each change to users, roles or permissions. Unlike `revision`, it also grows when auth
+    /// is enabled.
     pub fn version(&self) -> u64 {
         2 * self.revision + u64::from(self.enabled)
     }

@@ -89,7 +89,7 @@ impl Op {
         }
     }
 
-    /// Whether the operation reads the key that programs read only to get an answer.
+    /// Whether the operation reads only the key `\0`, which programs do to test that the cluster responds.
     fn is_probe(&self) -> bool {
         matches!(self, Self::Range(range) if range.range_end.is_empty() && *range.key == [0])
     }

@@ -85,7 +85,8 @@ pub enum KvError {
     )]
     #[codec(tag = 11)]
     ResultTooLarge,
-    /// Under BFT: the result exceeds what earlier commands of its slot have left of the size limit.
+    /// The result does not fit into the remaining space. Under BFT, the results of all commands in a slot share one
+    /// size limit.
     #[error("too many large results at the same time, so nothing was changed; try again")]
     #[codec(tag = 36)]
     SlotResultsTooLarge,

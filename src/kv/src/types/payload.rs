@@ -22,18 +22,18 @@ use super::request::{Alarm, Command, ExpiryVote, Op, SessionTag};
 use super::token::Delegation;
 use crate::codec::invalid;
 
-/// What is proposed, ordered and logged.
+/// The content of a proposal to the store: a client's command, a maintenance request, or a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
     /// The command of a client, with its credential.
     Client(Credential, Command),
-    /// A request of the member that proposes it.
+    /// A maintenance request from the member that has proposed this payload.
     Maintenance(Maintenance),
     /// A membership change. The protocol carries it out, and the store only answers.
     MembershipChange(MembershipChange),
 }
 
-/// The proof of a request's principal.
+/// The proof of who has sent a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Credential {
     /// Unauthenticated.
@@ -66,8 +66,10 @@ pub struct Read {
     pub op: Op,
 }
 
-/// All that a member may ask of the store. No member decides alone what its own settings or its own clock suggest: most
-/// of these requests are votes, which take effect once [enough members](crate::StoreConfig::votes) agree.
+/// A housekeeping request that a cluster member sends to the store.
+///
+/// Most requests are votes, which take effect once [enough members](crate::StoreConfig::votes) agree. So the settings
+/// or the clock of one faulty member cannot decide for the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Maintenance {
     /// Reports that leases have expired. If [enough members](crate::StoreConfig::expiry_votes) agree, the leases end as
@@ -85,7 +87,7 @@ pub enum Maintenance {
     Time(u64),
     /// Withdraws all of the member's votes, except the vote on the quota.
     Withdraw,
-    /// Votes that the store may need this much [memory](crate::Store::memory), in bytes.
+    /// Votes for a quota: the most [memory](crate::Store::memory) that the store may use, in bytes.
     Quota(u64),
 }
 
@@ -156,7 +158,8 @@ mod tests {
     use super::*;
     use crate::{AlarmKind, AuthOp, Op};
 
-    /// The attack `usurp` cannot use this module, and would be harmless if its commands could not be decoded.
+    /// The attack `usurp` encodes its commands without this module. If the encoding changed, the attack would silently
+    /// stop testing anything.
     #[test]
     fn the_commands_of_the_adversary_usurp_keep_their_encoding() {
         let disable = Command { session: None, op: Op::Auth(AuthOp::Disable) };

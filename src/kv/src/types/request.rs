@@ -38,7 +38,7 @@ pub struct SessionTag {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Op {
-    /// Reads at its place in the order of writes.
+    /// Reads a key or a range of keys. As a command, the read sees exactly the writes that precede it in the log.
     Range(RangeRequest),
     /// Writes one key.
     Put(PutRequest),
@@ -139,8 +139,8 @@ pub enum AlarmKind {
     /// The store has reached its quota, or a node's disk is full. If the alarm concerns the whole cluster, everything
     /// that adds data is refused.
     NoSpace,
-    /// A state is not the one that the log leads to. If the alarm concerns the whole cluster, all writes are refused,
-    /// so that nothing more is lost.
+    /// A node's state differs from the result of applying the log. If the alarm concerns the whole cluster, all writes
+    /// are refused, so that nothing more is lost.
     Corrupt,
 }
 
@@ -155,7 +155,7 @@ pub enum AlarmOp {
     List,
 }
 
-/// The maximum number of leases. A section of a snapshot could hold that many leases.
+/// The maximum number of leases. It is low enough that all leases would fit into a single section of a snapshot.
 pub const MAX_LEASES: usize = 50_000;
 
 /// What a command does with leases.
@@ -247,7 +247,8 @@ impl RangeRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SortOrder {
-    /// Smallest first, but without a filter, the limit is applied before the sort.
+    /// No explicit order. The result is sorted in ascending order. But unless the request has a revision filter, the
+    /// limit is applied before sorting, as in etcd.
     #[default]
     None,
     /// Smallest first.

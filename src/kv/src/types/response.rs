@@ -113,8 +113,8 @@ impl KeyValue {
     }
 }
 
-/// What a command may still cost, so that a result that is too large is never built, and no command scans the store
-/// many times.
+/// The remaining limits of a command: the size of its result, and the number of keys that it may examine. The limits
+/// stop a command before it builds a huge result or scans the store many times.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     /// What is left of [`MAX_RESULT_BYTES`].
@@ -144,14 +144,15 @@ impl Budget {
         self.count(&kv, true).map(|()| kv)
     }
 
-    /// Counts a key, with or without its value.
+    /// Deducts a key from the remaining result size, and also its value if `with_value` is set. Fails if the result
+    /// becomes too large.
     pub(crate) fn count(&mut self, kv: &KeyValue, with_value: bool) -> Result<(), KvError> {
         let bytes = kv.bytes() - if with_value { 0 } else { kv.value.len() };
         self.bytes = self.bytes.checked_sub(bytes).ok_or(KvError::ResultTooLarge)?;
         Ok(())
     }
 
-    /// The number of key-value pairs that can no longer fit, however small they are.
+    /// The smallest number of key-value pairs that is certain to exceed the remaining result size.
     pub(crate) fn too_many(self) -> usize {
         self.bytes / FIXED_BYTES + 1
     }

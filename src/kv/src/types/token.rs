@@ -41,8 +41,8 @@ const CERTIFICATE_DOMAIN: &[u8] = b"consensusctl token 2\0";
 /// The domain separator for the signatures of delegations.
 const DELEGATION_DOMAIN: &[u8] = b"consensusctl delegation\0";
 
-/// The bit that marks the origin of a read-only proof. The other bits are the replica's id. No node or client has such
-/// an id.
+/// The bit that is set in a delegation's `origin` to make the delegation read-only. The other bits are the id of the
+/// replica that may use it. No real node or client id has this bit.
 const READ_ONLY: u64 = 1 << 63;
 
 /// How many verified delegations are remembered, with 32 bytes each.
@@ -115,15 +115,16 @@ impl Token {
         Self { certificate, seed }
     }
 
-    /// Lets `origin`, a node or a client with a key, order commands for the user.
+    /// Creates a delegation that lets the node or client `origin` propose commands on behalf of the token's user.
     pub fn delegate_to(&self, origin: NodeId) -> Delegation {
         let key = SecretKey::from_seed(Scheme::Ed25519, self.seed);
         let signature = key.sign(&self.certificate.delegated_bytes(origin));
         Delegation { certificate: self.certificate.clone(), origin, signature }
     }
 
-    /// A proof for reads at one replica under BFT. The proof orders no command, and never enters the log. The proof
-    /// lets that replica read its own state, which the replica can do anyway.
+    /// Creates a delegation that is valid only for reads of this replica's own state, under BFT.
+    ///
+    /// The delegation authorizes no command, and never enters the log. So a Byzantine replica gains nothing from it.
     pub fn read_only_at(&self, replica: NodeId) -> Delegation {
         self.delegate_to(NodeId(READ_ONLY | replica.0))
     }
@@ -136,8 +137,8 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The proof that an origin may act for a user. A delegation is no secret, unless it is
-/// [read-only](Token::read_only_at).
+/// A signed proof that one particular node or client, the *origin*, may act for a user. A delegation is no secret,
+/// unless it is [read-only](Token::read_only_at).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Delegation {
     certificate: Certificate,

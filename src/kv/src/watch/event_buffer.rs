@@ -48,7 +48,7 @@ impl EventBuffer {
         Self { after: 0, through: 0, changes: Arc::default(), bytes: 0, max_bytes, permissions: 0 }
     }
 
-    /// Adds what the store has reported. A jump drops everything before it.
+    /// Adds an update from the store. An [`Update::Jump`] discards all buffered changes.
     pub fn push(&mut self, update: Update) {
         let Changes { through, changes } = match update {
             Update::Changes(changes) => changes,
@@ -82,7 +82,7 @@ impl EventBuffer {
         self.through
     }
 
-    /// How often permissions may have changed so far.
+    /// The number of [`Update::Permissions`] received so far. When it grows, watches must be authorized again.
     pub fn permissions(&self) -> u64 {
         self.permissions
     }

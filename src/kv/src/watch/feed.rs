@@ -15,7 +15,7 @@ pub struct ChangeFeed {
 }
 
 impl ChangeFeed {
-    /// Starts or stops collecting. At the start, reports the revision that the changes follow.
+    /// Starts or stops collecting changes. On starting, the first update reports the store's current revision.
     pub fn set_watched(&mut self, is_watched: bool, store: &Store) {
         if is_watched && self.seen.is_none() {
             self.updates.push(Update::Jump(store.revision()));

@@ -23,7 +23,7 @@ const LAST_EXPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an export may take, unless the environment says otherwise. This is OTLP's default.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where systems keep their trusted CAs: Debian, Fedora, and macOS, each with its relatives.
+/// The paths of the system's CA bundle on Debian, Fedora, macOS and related systems.
 const SYSTEM_CA_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
@@ -76,7 +76,8 @@ fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// A setting of the exporter: the one for traces, or else the general one.
+/// Reads an OTLP exporter setting from the environment. The variable that is specific to traces takes precedence over
+/// the general variable.
 fn setting(variable: impl Fn(&str) -> Option<String>, name: &str) -> Option<String> {
     variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
         .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))

@@ -14,8 +14,10 @@ use tonic::{Code, Status};
 
 use super::export::TRACER;
 
-/// The size limit for trace headers, in bytes. Longer headers are ignored, because they would stay in the queue with
-/// their spans. The W3C asks for at least this much of `tracestate`.
+/// The size limit for trace context headers, in bytes.
+///
+/// Longer headers are ignored, because they would take memory until their spans are exported. The W3C standard asks for
+/// support of at least this length.
 const MAX_HEADER_BYTES: usize = 512;
 
 /// The span of a request. It ends when it is dropped, which also covers callers that give up.
@@ -104,7 +106,7 @@ fn now() -> SystemTime {
     SystemTime::now()
 }
 
-/// The metadata of a call, as the library reads and writes it.
+/// An adapter through which OpenTelemetry reads and writes the trace context in a call's gRPC metadata.
 struct Headers<M>(M);
 
 impl Extractor for Headers<&MetadataMap> {

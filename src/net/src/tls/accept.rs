@@ -46,7 +46,7 @@ pub struct PeerIdentity {
     pub addresses: TcpConnectInfo,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// The caller's certificate, if the certificate has a role.
+    /// The holder of the caller's certificate, if the certificate identifies a member, an operator or a client.
     certificate: Option<Arc<Certified>>,
     /// The statistics of the connection's socket, which are kept only for members.
     pub(crate) socket: SocketStatistics,
@@ -131,9 +131,10 @@ impl ServerStream {
         socket.peer_addr().map(drop)
     }
 
-    /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime
-    /// that accepted the connection, only to wake a thread of `runtime`. After an error, the connection works as
-    /// before.
+    /// Registers the socket with another tokio runtime. After an error, the connection works as before.
+    ///
+    /// Without the move, incoming data would wake a thread of the accepting runtime, only for that thread to wake
+    /// `runtime`.
     pub fn move_to(&mut self, runtime: &Handle) -> io::Result<()> {
         let socket = match &mut self.stream {
             Either::Left(socket) => socket,

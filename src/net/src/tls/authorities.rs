@@ -24,7 +24,8 @@ use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate, X509V
 
 use super::{InvalidCredentials, Issued, Revocations};
 
-/// The longest time between two checks of an open connection's certificate. The wall clock can jump.
+/// The longest time between two checks of an open connection's certificate. A timer for the expiry date alone would not
+/// be enough, because the wall clock can jump.
 pub(super) const MAX_RECHECK_INTERVAL: Duration = Duration::from_mins(10);
 
 /// What a certificate is used for.
@@ -99,7 +100,7 @@ impl Authorities {
         .map_err(tls_error)
     }
 
-    /// Checks the issuers on a path. After an error, the library tries other paths.
+    /// Checks each issuer on a candidate certification path. If this fails, webpki tries other paths.
     fn check_path(
         &self,
         path: &VerifiedPath<'_>,
@@ -125,7 +126,9 @@ impl Authorities {
     }
 }
 
-/// Applies the rules in the module's documentation.
+/// Checks that the certificate `der` may act as an issuer for `purpose`, with `cas_below` intermediate CAs below it.
+///
+/// It must be a currently valid CA certificate that may sign certificates, and must have no unknown critical extension.
 fn check_issuer(der: &[u8], purpose: Purpose, cas_below: u32) -> Result<(), webpki::Error> {
     let (_, issuer) = X509Certificate::from_der(der).map_err(|_| webpki::Error::BadDer)?;
     if !issuer.validity().is_valid() {

@@ -22,11 +22,12 @@ pub const DEFAULT_VALIDITY: Duration = Duration::from_hours(5 * 365 * 24);
 /// How the common name of a CA begins.
 const NAME: &str = "consensusctl authority";
 
-/// The names of this machine, for certificates of nodes that only it can reach.
+/// The loopback names and addresses, for the certificates of nodes that are reachable only from this machine.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Generates a key. A node signs with its key whenever someone begins a handshake, which anyone can do again and again.
-/// With the chosen algorithm, a signature costs forty times less processor time than with the library's default, P-384.
+/// Generates a key pair with an algorithm that signs forty times faster than the library's default, P-384.
+///
+/// The speed matters because anyone can make a node sign, by beginning a TLS handshake.
 fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
@@ -35,7 +36,8 @@ fn new_key() -> Result<KeyPair, Error> {
 pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
-    /// The CA certificates that holders of this CA's certificates should trust, with this CA's own first.
+    /// The CA certificates that are included in each issued file for its holder to trust. This CA's own certificate
+    /// comes first.
     trusted: String,
     validity: Duration,
 }
@@ -67,8 +69,8 @@ impl CertificateAuthority {
         })
     }
 
-    /// Whether all certificates in a PEM file are named like a cluster's own CA. This check prevents accidents, and
-    /// proves nothing.
+    /// Whether all certificates in a PEM file have the kind of name that this type gives to its CAs. This only guards
+    /// against accidents, because anyone can choose such a name.
     pub fn has_made(file: &[u8]) -> bool {
         let name = |der| Issued::parse(&der)?.common_name;
         CertificateDer::pem_slice_iter(file)
@@ -159,7 +161,8 @@ impl CertificateAuthority {
     }
 }
 
-/// Whether a host is named like a member or the operator. Such a host must not get their rights.
+/// Whether `host` has the form of the names that identify members and the operator. A certificate with such a host name
+/// would give its holder their rights.
 fn is_subject(host: &str) -> bool {
     host.to_ascii_lowercase().trim_end_matches('.').ends_with(SUBJECT_DOMAIN)
 }

@@ -43,7 +43,8 @@ pub struct ClientFiles {
 }
 
 impl ClientFiles {
-    /// Takes PEM files: the certificate of a CA, and a private key with its certificate.
+    /// Creates the set of files from PEM text. `ca` is the trusted CA's certificate, and `own` is the client's private
+    /// key with its certificate, if it has one.
     pub fn new(ca: &str, own: Option<&str>) -> Self {
         Self {
             ca: ca.to_owned(),
@@ -105,14 +106,15 @@ impl ClientTls {
         Self::of(ClientFiles::issued(text)?)
     }
 
-    /// Checks the files, and uses them.
+    /// Creates a client's TLS settings from the contents of its files. Fails if the files are not valid.
     pub fn of(files: ClientFiles) -> Result<Self, InvalidCredentials> {
         let settings = Arc::new(ClientSettings::new(&files, Revocations::default())?);
         let state = LoadedFiles { files, read_at: Instant::now(), problem: None, settings };
         Ok(Self { state: Arc::new(Mutex::new(state)), read_files: None })
     }
 
-    /// Follows changes of the files. While the new files cannot be used, the previous files stay in use.
+    /// Makes the client reload its TLS files periodically with `read_files`. If the new files cannot be used, the
+    /// previous files stay in use.
     #[must_use]
     pub fn following(
         self,
@@ -121,7 +123,7 @@ impl ClientTls {
         Self { read_files: Some(Arc::new(read_files)), ..self }
     }
 
-    /// Distrusts these certificates, too.
+    /// Adds these certificates to the set that the client treats as revoked.
     pub fn revoke(&self, revocations: &Revocations) {
         let mut state = self.lock();
         let mut settings = ClientSettings::clone(&state.settings);
@@ -135,8 +137,8 @@ impl ClientTls {
         self.current().await.revocations.clone()
     }
 
-    /// The time until the first certificate that is due for renewal expires. Covers the client's and the CA's
-    /// certificates.
+    /// Returns the time until expiry if the client's or the CA's certificate is due for renewal, and `None` otherwise.
+    /// If several certificates are due, returns the shortest time.
     pub fn due_in(&self) -> Option<Duration> {
         let settings = Arc::clone(&self.lock().settings);
         let own = settings.own.iter().flat_map(|own| &own.cert).filter_map(Issued::parse);
@@ -179,7 +181,7 @@ impl ClientTls {
         }
     }
 
-    /// The settings, after the files were read again if that is due.
+    /// Returns the current TLS settings, and first reloads the files if a reload is due.
     async fn current(&self) -> Arc<ClientSettings> {
         if let Some(read_files) = self.read_files.clone().filter(|_| self.lock().begin_reload()) {
             let this = self.clone();
@@ -199,7 +201,7 @@ impl ClientTls {
 }
 
 impl LoadedFiles {
-    /// Whether the caller should read the files now.
+    /// Returns whether it is time to reload the TLS files. If so, restarts the reload interval.
     fn begin_reload(&mut self) -> bool {
         let is_due = self.read_at.elapsed() >= RELOAD_INTERVAL;
         if is_due {
@@ -302,10 +304,12 @@ impl ServerCertVerifier for ClientSettings {
     }
 }
 
-/// A client's connection. Reads fail once the server is no longer trusted, and HTTP/2 always waits for a read.
+/// A client's TLS connection, whose reads fail once the server's certificate is no longer trusted. This also closes an
+/// idle connection, because HTTP/2 always has a read pending.
 pub(crate) struct ClientStream<S> {
     stream: TlsStream<S>,
-    /// Waits for the end of the trust, or says why the trust has ended.
+    /// While the server is trusted, a future that completes when its certificate is no longer accepted. Afterwards, the
+    /// reason as an `Err`.
     trusted: Result<BoxFuture<'static, rustls::Error>, rustls::Error>,
 }
 

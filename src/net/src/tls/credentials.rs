@@ -35,7 +35,8 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The beginning of a certificate in a PEM file.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 
-/// A node's private keys with their certificates, and whom it trusts. All clones change together.
+/// A node's TLS identity and trust settings: its private keys, their certificates, and the certificates that it
+/// accepts. Clones share their state, so a replacement affects all of them.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     subject: Subject,
@@ -69,7 +70,7 @@ impl CredentialFiles {
     }
 }
 
-/// What a port uses for TLS.
+/// The TLS settings of a listening port: its keys and certificates, and which callers it trusts.
 #[derive(Clone)]
 pub struct ServerTls(watch::Sender<AcceptSettings>);
 
@@ -145,7 +146,7 @@ impl ServerTls {
         Ok(())
     }
 
-    /// Waits while the policy [is incomplete](TrustPolicy::is_incomplete).
+    /// Waits until a gateway has learned the cluster's revoked certificates; see [`TrustPolicy::is_incomplete`].
     pub(super) async fn wait_for_policy(&self) {
         let is_complete = |settings: &AcceptSettings| {
             settings.trust.as_ref().is_none_or(|trust| !trust.policy.is_incomplete)
@@ -167,7 +168,7 @@ impl ServerTls {
         Arc::clone(&self.0.borrow().config)
     }
 
-    /// See [`Trust::identify`].
+    /// Verifies a certificate chain with the current trust policy, and returns its holder. See [`Trust::identify`].
     pub(super) fn identify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -176,7 +177,8 @@ impl ServerTls {
         self.trust().map_or(Ok(None), |trust| trust.identify(chain, roles))
     }
 
-    /// Identifies the holder of a chain.
+    /// Verifies the certificate chain of a new connection, and identifies its holder. Also fails while the revocation
+    /// list for the holder's role is invalid.
     pub(super) fn admit(
         &self,
         chain: Vec<CertificateDer<'static>>,
@@ -193,7 +195,8 @@ impl ServerTls {
     }
 }
 
-/// The certificate at the other end of a connection.
+/// The accepted certificate chain of a connection's remote end. It is kept so that it can be checked again while the
+/// connection is open.
 #[derive(Clone)]
 pub(super) struct Admitted {
     pub(super) holder: Option<Certified>,
@@ -210,7 +213,7 @@ impl fmt::Debug for Admitted {
 }
 
 impl Admitted {
-    /// Checks that the holder, who is a member, may also be called.
+    /// Checks that this member's certificate is also valid for TLS server authentication.
     pub(super) fn check_server(&self) -> Result<(), rustls::Error> {
         self.tls.trust().map_or(Ok(()), |trust| trust.check_server(&self.chain))
     }
@@ -233,8 +236,8 @@ impl Admitted {
         false
     }
 
-    /// Completes when the certificate has expired, was revoked, or has another role. Otherwise, the holder of a stolen
-    /// key could simply stay connected.
+    /// Completes when the certificate has expired, was revoked, or maps to another role. The connection must then be
+    /// closed, so that the holder of a stolen key cannot simply stay connected.
     pub(super) async fn distrusted(mut self) {
         loop {
             let next =
@@ -274,10 +277,11 @@ impl Credentials {
         self.file.as_deref()
     }
 
-    /// Uses other files from now on. Connections stay open, unless the other end is no longer trusted.
+    /// Replaces the keys, certificates and trust policy. Connections stay open, unless the other end is no longer
+    /// trusted.
     ///
-    /// If the keys cannot be used, the old ones stay. The policy of an external PKI applies nevertheless, even if it
-    /// cuts this node off.
+    /// If the new keys cannot be used, the old keys stay and an error is returned. With an external PKI, the new trust
+    /// policy still takes effect, even if it cuts this node off.
     pub fn replace(&self, files: &CredentialFiles) -> Result<(), InvalidCredentials> {
         let replace = |settings| drop(self.server.0.send_replace(settings));
         let Err(unusable) = AcceptSettings::of(self.subject, files).map(replace) else { return Ok(()) };
@@ -288,8 +292,8 @@ impl Credentials {
         Err(unusable)
     }
 
-    /// The time until the first of the node's certificates and CAs expires, and that certificate's whole period of
-    /// validity.
+    /// Returns the remaining time and the total validity period of the certificate that expires first, among the node's
+    /// own certificates and its CAs.
     pub fn time_left(&self) -> (Duration, Duration) {
         let settings = self.server.0.borrow();
         settings
@@ -312,7 +316,7 @@ impl Credentials {
         self.server.trust().map(|trust| trust.report.clone()).unwrap_or_default()
     }
 
-    /// What the operator should know about the node's revocation lists.
+    /// Returns the first problem with the node's certificate revocation lists, if there is one.
     pub fn list_problem(&self) -> Option<ListProblem> {
         let settings = self.server.0.borrow();
         settings.trust.as_ref()?.list_problem(&settings.presented)
@@ -323,8 +327,9 @@ impl Credentials {
         self.server.clone()
     }
 
-    /// Makes an endpoint with the scheme `https` connect to a node, and refuse any other. The future completes when the node
-    /// that it has reached is no longer trusted.
+    /// Configures an `https` endpoint for mutual TLS, so that it accepts only the certificate of node `id`.
+    ///
+    /// Also returns a future that completes when the connected node's certificate is no longer trusted.
     pub fn to_node(
         &self,
         id: NodeId,
@@ -373,8 +378,10 @@ impl AcceptSettings {
     }
 }
 
-/// The certificates that a port presents. Members ask for a name in [`SUBJECT_DOMAIN`], whatever names the certificates
-/// have.
+/// Selects the certificate that a port presents: one for members, and one for clients.
+///
+/// A member is recognised by a requested server name (SNI) in [`SUBJECT_DOMAIN`], even if the certificates have other
+/// names.
 #[derive(Debug)]
 struct OwnKeys {
     member: Arc<CertifiedKey>,
@@ -397,8 +404,8 @@ pub(super) fn certified_key(text: &str) -> Result<Arc<CertifiedKey>, InvalidCred
     Ok(Arc::new(CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())?))
 }
 
-/// The `new` file of a node, with the revocations of its `old` file. An old copy of the CA's directory must not undo a
-/// revocation.
+/// Returns a node's `new` credentials file, with the revocations from its `old` file added. This keeps a file that was
+/// issued from an outdated copy of the CA from undoing a revocation.
 pub fn keeping_revocations(new: &str, old: &str) -> Zeroizing<String> {
     let kept = old.split_inclusive('\n').filter(|line| line.starts_with(REVOKED) && !new.contains(line));
     Zeroizing::new(kept.collect::<String>() + new)

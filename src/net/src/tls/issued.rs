@@ -8,8 +8,10 @@ use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name};
 
-/// How long before its expiry a certificate is due for renewal. A certificate is due for at most the last quarter of
-/// its validity, because cert-manager renews before that.
+/// How long before its expiry a certificate counts as due for renewal.
+///
+/// For short-lived certificates, the period is capped at a quarter of their validity. cert-manager renews earlier than
+/// that, so its certificates never become due.
 const RENEWAL_TIME: Duration = Duration::from_hours(180 * 24);
 
 /// Whether a certificate should have been renewed, given the time that it has left, and its whole validity.
@@ -17,7 +19,7 @@ pub fn is_due((left, validity): (Duration, Duration)) -> bool {
     left < RENEWAL_TIME.min(validity / 4)
 }
 
-/// What a certificate says, whoever has issued it.
+/// The parsed fields of an X.509 certificate from any issuer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
     /// The names and addresses for which the certificate is valid.
@@ -28,7 +30,7 @@ pub struct Issued {
     pub(super) dns_names: Vec<String>,
     pub(super) uris: Vec<String>,
     pub(super) issuer: CaName,
-    /// The certificate's subject: the name under which its holder issues certificates.
+    /// The certificate's subject name. For a CA, this is the issuer name in the certificates that it signs.
     pub(super) subject: CaName,
     /// The common name; `None` unless the certificate has exactly one.
     pub(super) common_name: Option<String>,

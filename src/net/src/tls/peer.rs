@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use super::Roles;
 use super::credentials::{Admitted, ServerTls};
 
-/// Accepts only one member, by the rules that apply when that member calls this node. The library's own verifier would
-/// accept wildcards.
+/// Verifies that a dialled server is one specific member, by the same rules as for incoming connections. The default
+/// verifier of rustls is not used, because it accepts wildcard certificates.
 #[derive(Debug)]
 pub(super) struct PeerVerifier {
     id: NodeId,
@@ -67,7 +67,7 @@ impl ServerCertVerifier for PeerVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    /// TLS 1.2 is only for clients.
+    /// Not supported: members use only TLS 1.3 with each other.
     fn verify_tls12_signature(
         &self,
         _: &[u8],

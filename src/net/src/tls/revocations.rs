@@ -25,13 +25,13 @@ pub fn revoked_in(text: &str) -> impl Iterator<Item = String> {
 /// signatures nor its dates are checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CrlFile {
-    /// Names the file in errors.
+    /// The file's path, which is used in error messages.
     pub path: PathBuf,
     /// The bytes that were read.
     pub contents: Vec<u8>,
 }
 
-/// What a revocation list says.
+/// A parsed certificate revocation list.
 pub(super) struct Crl {
     pub(super) issuer: CaName,
     pub(super) serials: Vec<String>,
@@ -76,12 +76,14 @@ impl Crl {
     }
 }
 
-/// A set of revoked certificates. Each entry is a hash of a serial number and its scope. So a report of a node
-/// shows no names, and all entries have the same size.
+/// A set of revoked certificates.
+///
+/// Each entry is a hash of a serial number and of the issuer or role that the revocation applies to. Hashing gives all
+/// entries the same size, and lets a node share the set without revealing names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocations(BTreeSet<[u8; 32]>);
 
-/// Which of the certificates with a serial number are revoked.
+/// Which certificates a revoked serial number applies to. Different CAs can use the same serial number.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Scope<'a> {
     All,

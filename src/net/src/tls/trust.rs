@@ -18,7 +18,7 @@ use super::authorities::{Authorities, Purpose};
 use super::revocations::Scope;
 use super::{CrlFile, InvalidCredentials, Issued, RevocationReport, Revocations};
 
-/// What stands for a member's id in a pattern.
+/// The placeholder for a member's id in [`Subjects::member_pattern`].
 pub const ID: &str = "{id}";
 
 /// The issuers and subjects that a port accepts. CAs are the contents of PEM files.
@@ -30,7 +30,8 @@ pub struct TrustPolicy {
     pub operator_ca: String,
     /// The issuers of clients' certificates, if clients can have any.
     pub client_ca: Option<String>,
-    /// The subjects of each role; `None` if the CA is the cluster's own, whose certificates are all accepted.
+    /// The certificate names that are accepted for members, operators and clients. `None` if the cluster has its own
+    /// CA, whose certificates are all accepted.
     pub subjects: Option<Subjects>,
     /// Certificate revocation lists.
     pub crls: Vec<CrlFile>,
@@ -49,7 +50,7 @@ pub struct TrustPolicy {
     pub is_incomplete: bool,
 }
 
-/// The subjects of each role.
+/// The certificate names that identify members, operators and clients when an external PKI issues the certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subjects {
     /// The DNS name of a member, with [`ID`] in it.
@@ -58,17 +59,20 @@ pub struct Subjects {
     pub members: BTreeMap<NodeId, String>,
     /// The subjects of operators. Each is `dns:NAME`, `uri:URI`, or a common name.
     pub operators: BTreeSet<String>,
-    /// The subjects of clients. Each is `dns:NAME`, `uri:URI`, or a common name. `*` also admits all other clients, but
-    /// as no user. `cn:*` admits each other client as the user with its common name.
+    /// The certificate names that are accepted for clients. Each is `dns:NAME`, `uri:URI`, or a common name.
+    ///
+    /// Two wildcards admit all other certificates as well. With `*`, their holders are not logged in as any user. With
+    /// `cn:*`, the certificate's common name is the user name.
     pub clients: BTreeSet<String>,
 }
 
-/// The roles that a port recognises.
+/// Which kinds of certificate holders a port recognises: members, operators or clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Roles {
     /// Members, operators and clients.
     All,
-    /// A member's certificate counts only if it is also that of an operator or a client, as at etcd's client URLs.
+    /// Only operators and clients, as at etcd's client URLs. A member's certificate counts only if it also qualifies
+    /// for one of these roles.
     WithoutMembers,
 }
 
@@ -81,7 +85,7 @@ pub(super) struct Certified {
     pub(super) name: Option<String>,
 }
 
-/// A policy that is ready for use.
+/// A parsed [`TrustPolicy`], which verifies certificate chains and identifies their holders.
 #[derive(Debug)]
 pub(super) struct Trust {
     pub(super) policy: TrustPolicy,
@@ -96,16 +100,16 @@ pub(super) struct Trust {
     clients: RoleIssuers,
     /// The issuers of all roles.
     pub(super) all: Authorities,
-    /// Checks that a caller has the key of its certificate, and refuses foreign certificates early. [`Trust::identify`]
-    /// decides.
+    /// The verifier for the TLS handshake. It checks that a caller owns its certificate's key, and refuses unknown
+    /// issuers early. [`Trust::identify`] makes the final decision afterwards.
     pub(super) handshake: Arc<dyn ClientCertVerifier>,
 }
 
-/// The issuers of a role, and the role's own revocation list.
+/// The trusted CAs and the revocation list for one kind of caller: members, operators or clients.
 #[derive(Debug)]
 struct RoleIssuers {
     authorities: Authorities,
-    /// The scope of the entries in the role's list.
+    /// Which certificates the serial numbers in this role's revocation list apply to.
     scope: Scope<'static>,
     invalid_list: Option<PathBuf>,
 }
@@ -201,7 +205,8 @@ impl Trust {
         }
     }
 
-    /// For each role, the CA that expires last, unless it has expired. A node still serves the other roles then.
+    /// Returns the CA that expires last for each role (member, operator, client). Skips a role whose CAs have all
+    /// expired, because the node can still serve the other roles.
     pub(super) fn newest_cas(&self) -> impl Iterator<Item = &Issued> {
         self.roles().filter_map(|role| role.authorities.newest()).filter(|ca| !ca.time_left().is_zero())
     }
@@ -218,8 +223,8 @@ impl Trust {
         Some(ListProblem::Unmatched { path, issuer })
     }
 
-    /// Whether new connections of this holder are refused, because the list of its role is invalid. Open connections
-    /// stay: the file may just be half written.
+    /// Whether new connections of this certificate holder are refused, because the revocation list for its role is
+    /// invalid. Open connections are kept, because the file may just be half written.
     pub(super) fn is_suspended(&self, holder: &Certified) -> bool {
         self.role_of(holder).invalid_list.is_some()
     }
@@ -241,7 +246,7 @@ impl Trust {
         chain.iter().filter_map(Issued::parse).any(|issued| self.revocations.has_entry(&issued, role.scope))
     }
 
-    /// Checks that a member's certificate also allows the member to be called.
+    /// Checks that a member's certificate is also valid for TLS server authentication.
     pub(super) fn check_server(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         self.members.authorities.verify(chain, Purpose::Server, &self.revocations)
     }
@@ -293,7 +298,7 @@ impl Trust {
     }
 }
 
-/// The name of the first of these subjects that a certificate has.
+/// Finds the first entry of `subjects` that matches the certificate, and returns the matching name.
 fn name_among(subjects: &BTreeSet<String>, issued: &Issued) -> Option<String> {
     let name = |subject: &String| match subject.split_once(':') {
         Some(("dns", name)) => issued.dns_names.iter().find(|it| it.eq_ignore_ascii_case(name)),

@@ -40,7 +40,7 @@ pub struct ClientLinkSetup<P: Wire> {
 /// Messages may be lost when a connection is. The protocol's client resends requests that got no reply.
 pub struct ClientLinks<P: Wire> {
     replicas: BTreeMap<NodeId, ReplicaLink<P>>,
-    /// The addresses with which the client has started.
+    /// The replicas' addresses from the client's initial configuration, which remain as fallbacks.
     hints: BTreeMap<NodeId, String>,
     identity: Identity,
     /// What the links share.
@@ -77,8 +77,10 @@ impl<P: Wire> ClientLinks<P> {
         Ok(links)
     }
 
-    /// Dials a replica at this address, unless the client already does. The address with which the client has started
-    /// remains a second address to try, for a cluster that has moved. Must be called within a tokio runtime.
+    /// Starts connecting to a replica at `address`, unless the client already uses that address. Must be called within
+    /// a tokio runtime.
+    ///
+    /// The replica's initially configured address remains a fallback, in case the cluster has moved.
     pub fn connect(&mut self, id: NodeId, address: &str) -> Result<(), BadAddress> {
         if self.replicas.get(&id).is_some_and(|replica| replica.address == address) {
             return Ok(());

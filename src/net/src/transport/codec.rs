@@ -18,7 +18,8 @@ const COALESCED_BYTES: usize = 64 * 1024;
 /// The steps in which a buffer grows, in bytes.
 const BUFFER_BYTES: usize = 16 * 1024;
 
-/// How many bytes a message may have beyond twice its size before it counts as padded.
+/// The slack in the test for padded messages, in bytes. A message is padded if its encoding is longer than twice its
+/// decoded size plus this slack.
 const PADDING_BYTES: usize = 256;
 
 /// The codec of one stream.
@@ -34,7 +35,10 @@ impl<P: Wire> LaneCodec<P> {
         Self { incoming, counters, protocol: PhantomData }
     }
 
-    /// Decodes a message, so that its size says how much memory it keeps.
+    /// Decodes a message. If the encoding is much larger than the message, copies the message out of it.
+    ///
+    /// A decoded message shares the buffer of `encoded`. Without the copy, a tiny message could keep megabytes of
+    /// padding in memory, which no queue limit would count.
     pub(super) fn decode_message(&self, encoded: Bytes) -> Result<P::Message, Status> {
         let length = encoded.len();
         let message = self.decode_shared(encoded)?;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use consensusctl_telemetry::LinkCounters;
 
-/// The live counters.
+/// Atomic counters of the messages that links have sent, received and dropped.
 #[derive(Debug, Default)]
 pub(crate) struct TransportCounters {
     messages_sent: AtomicU64,

@@ -8,7 +8,8 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 /// much memory a forged length can make a replica reserve.
 pub const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// How many calls a member may have in progress on a connection. A link needs one call for each lane, and two more.
+/// How many calls a member may have in progress on a connection. A link needs one call for each of the protocol's
+/// streaming RPCs, one for handshakes, and one for heartbeats.
 pub const MAX_MEMBER_CALLS: u32 = 128;
 
 /// How many bytes a peer may send on one stream before they are read.

@@ -137,7 +137,10 @@ impl<P: Wire> Links<P> {
             .start())
     }
 
-    /// See [`AddressBook::call_back`]. Must be called within a tokio runtime.
+    /// Connects to `to` if `message` is a request and `to` is not a peer yet. Must be called within a tokio runtime.
+    ///
+    /// This reaches a new member that has called this node, at the address from its handshake. See
+    /// [`AddressBook::call_back`].
     pub fn call_back(&mut self, to: NodeId, message: &P::Message) {
         let named = || self.shared.peers.get(to)?.replace_address(None);
         if self.addresses.call_back(to, P::lane(message), named) {
@@ -196,7 +199,8 @@ impl<P: Wire> Links<P> {
         self.shared.peers.refusals.descriptions()
     }
 
-    /// The peers to which all of this replica's streams are open, in ascending order. A partition does not affect this.
+    /// The peers to which all of this replica's streams are open, in ascending order. An injected partition does not
+    /// affect the result, because it leaves streams open.
     pub fn connected(&self) -> Vec<NodeId> {
         self.shared.peers.connected()
     }

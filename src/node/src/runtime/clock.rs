@@ -35,7 +35,7 @@ impl Clock {
     }
 }
 
-/// The wall-clock time, for display and for votes on the time.
+/// The current wall-clock time. It is used for display, and for the votes with which replicas agree on the time.
 pub fn wall_time() -> WallTime {
     WallTime(since_epoch().as_millis() as u64)
 }

@@ -13,13 +13,13 @@ use consensusctl_wal as wal;
 /// The counters of a node, shared by the node's tasks and threads. Each counter has only one writer.
 #[derive(Debug, Default)]
 pub(crate) struct NodeCounters {
-    /// The keys, which count their own use.
+    /// The node's signing keys, which count the signature operations that they perform.
     keys: Keys,
     pub(crate) fsyncs: AtomicU64,
     pub(crate) wal_batches: AtomicU64,
     pub(crate) wal_records: AtomicU64,
     pub(crate) wal_bytes: AtomicU64,
-    /// The last record that this incarnation has made durable.
+    /// The sequence number of the last log record that the node has made durable since it started.
     pub(crate) durable: AtomicU64,
     pub(crate) proposals: AtomicU64,
     pub(crate) applied_commands: AtomicU64,
@@ -62,7 +62,7 @@ pub(crate) fn total_bytes(dir: &Path) -> Option<u64> {
     bytes.try_into().ok().filter(|bytes| *bytes > 0)
 }
 
-/// Latency histograms of a node's stages.
+/// A node's latency histograms: for log syncs, commits, execution and whole requests.
 #[derive(Debug, Default)]
 pub struct Timings {
     /// The duration of each sync of the log.
@@ -101,7 +101,8 @@ impl NodeCounters {
         self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps the duration of a sync, in place of the oldest one, and the free space.
+    /// Records the disk's free space, and adds the duration of a sync to the recent samples, replacing the oldest
+    /// sample.
     pub(crate) fn sample_disk(&self, took: Duration, free_bytes: Option<u64>) {
         let mut samples = self.samples();
         samples.syncs.push_front(took);

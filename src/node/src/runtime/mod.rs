@@ -11,9 +11,10 @@ use std::thread::available_parallelism;
 
 use tokio::runtime::{self, Runtime};
 
-/// The threads that serve clients. The protocol and its links run on the caller's runtime instead. On shared threads,
-/// each step of the protocol would wait until every call of a client had had a turn. There can be hundreds of thousands
-/// of calls, which take longer than an election timeout.
+/// The tokio runtime that serves clients.
+///
+/// The protocol and its links run on a different runtime: the one that started the node. On a shared runtime, each
+/// protocol step could queue behind hundreds of thousands of client calls, for longer than an election timeout.
 pub static CLIENT_THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(worker_threads())
@@ -23,8 +24,9 @@ pub static CLIENT_THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     runtime.expect("the system can start a few threads")
 });
 
-/// How many threads a process should have for the protocol and its links, and again as many for clients. Together, both
-/// groups have as many threads as the machine has cores. More threads would spend much of their time waking each other.
+/// The number of worker threads for each of a process's two runtimes: one for the protocol, and one for clients.
+///
+/// Together, the runtimes have one thread per core. More threads would spend much of their time waking each other.
 pub fn worker_threads() -> usize {
     available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
 }

@@ -26,7 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How many bytes each check rereads: 4 MiB a second, so that the log hardly has to share the disk.
 const SCRUB_BYTES: u64 = 2 << 20;
 
-/// Whether a node is in quarantine, and why.
+/// Records whether a storage fault has put the node into quarantine. A quarantined node takes no part in the protocol,
+/// but its state can still be read.
 #[derive(Debug)]
 pub(crate) struct Quarantine {
     disk: GuardedDisk,
@@ -47,7 +48,8 @@ impl Quarantine {
         self.fault().is_some()
     }
 
-    /// Puts the node into quarantine. An error that is no fault of a file is returned instead, and ends the node.
+    /// Puts the node into quarantine because of a storage error. If the error is not about a faulty file, returns it as
+    /// a failure that ends the node instead.
     pub(crate) fn begin(&self, error: &WalError) -> Result<(), NodeFailure> {
         // A failed operation is often only the symptom of a lost file.
         let cause = self.disk.check_names().err().filter(|cause| cause.shortage().is_none());
@@ -63,7 +65,7 @@ impl Quarantine {
         Ok(())
     }
 
-    /// Checks the files until `stop` gets a message.
+    /// Periodically checks that the files in the data directory are present and intact, until `stop` gets a message.
     pub(crate) fn check_files(
         &self,
         mut scrubber: Scrubber,

@@ -16,7 +16,7 @@ use crate::core::Work;
 use crate::failure::NodeFailure;
 use crate::messages::ApplyProgress;
 
-/// The stages that the threads own.
+/// The parts of the engine that move to the worker threads, such as the logger and the executor.
 pub(crate) struct Stages<M: StateMachine> {
     pub(crate) logger: Logger,
     pub(crate) executor: Executor<M>,

@@ -51,8 +51,10 @@ const REST_PER_STEP: u32 = 3;
 /// The longest rest of the snapshot thread after a step. A step that took longer has mostly waited for other work.
 const LONGEST_REST: Duration = Duration::from_millis(30);
 
-/// Whether a snapshot has to go on without a rest, given its bytes so far and those of the log since it began. Until
-/// the snapshot is saved, memory holds the values that are overwritten, and the disk holds their log.
+/// Whether the log grows so fast that a snapshot must be written without pauses.
+///
+/// `saved` is the number of snapshot bytes written so far, and `logged` the number of log bytes written since the
+/// snapshot began. Until the snapshot is finished, overwritten values stay in memory, and the log cannot be truncated.
 const fn is_urgent(saved: u64, logged: u64) -> bool {
     logged > (16 << 20) + saved / 16
 }

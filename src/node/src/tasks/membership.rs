@@ -62,7 +62,8 @@ impl<M: StateMachine> Handle<M> {
         }
     }
 
-    /// Returns whether the other members know the address.
+    /// Returns `true` if the cluster's configuration already has `address` for this node. Otherwise, tries once to
+    /// change the address, and returns `false`.
     async fn try_to_publish(&self, address: &str) -> bool {
         let configuration = self.configuration();
         // A node that has not joined yet is not among the members.

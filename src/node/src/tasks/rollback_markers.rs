@@ -21,20 +21,24 @@ use crate::handle::Handle;
 use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::{Quarantine, storage_fault};
 
-/// How often to write the rollback markers. An older copy is noticed if it lacks records from before the last write.
+/// How often the node writes its rollback markers, which record how far its log is durable. A restored copy of the data
+/// directory is detected only if it is behind the last marker written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Ends the thread that writes the rollback markers.
+/// A message that ends the thread that writes the rollback markers, and says why.
 #[derive(Debug)]
 pub(crate) enum ToMarkers {
-    /// This peer has shown that the node must start again. The handshake knows why.
+    /// The given peer has shown that this node's data directory or incarnation number is outdated, so the node must
+    /// restart.
     Outdated(NodeId),
-    /// The client table has this incarnation of the node, so no command of the current incarnation is executed.
+    /// The replicated client table has this higher incarnation number for the node. The cluster ignores the node's
+    /// commands until the node restarts with a number above it.
     Superseded(u64),
     Stop,
 }
 
-/// [`Commits`], shared by the core and the thread that writes the rollback markers.
+/// What the node knows to be committed. The core task updates this value, and the thread that writes the rollback
+/// markers saves it for the next start.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedCommits(Arc<Mutex<Commits>>);
 
@@ -44,7 +48,8 @@ impl SharedCommits {
     }
 }
 
-/// Reports when this incarnation is [superseded](Markers::superseded).
+/// Periodically checks whether the cluster knows a [higher incarnation](Markers::superseded) of this node. If so,
+/// notifies `markers`, which ends the node.
 pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers: Sender<ToMarkers>) {
     let origin = (node.id(), node.incarnation());
     while let Ok(floor) = node.inspect(move |state| Markers::superseded(&state.clients, origin)).await {
@@ -57,7 +62,8 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
     }
 }
 
-/// The rollback markers on disk.
+/// The files with the rollback markers of this node and of its peers. A marker records how far a log was durable, to
+/// detect a data directory that was replaced by an older copy.
 pub(crate) struct MarkerFiles {
     own_file: Option<PathBuf>,
     /// Why the last attempt to write `own_file` has failed.
@@ -80,8 +86,10 @@ impl MarkerFiles {
         })
     }
 
-    /// Records that an incarnation of `replica` begins. The incarnation's handshake tells the thread through `alarm` if
-    /// the node must restart.
+    /// Records this start of the node on disk, and creates the state for handshakes with peers and for tracking
+    /// commits.
+    ///
+    /// If a later handshake shows that the node must restart, a message is sent to `alarm`.
     pub(crate) fn begin<P: FullProtocol>(
         &mut self,
         config: &NodeConfig,

@@ -11,9 +11,10 @@ use crate::message::{Message, Sequence, View};
 /// window.
 const MAX_SLOTS: usize = 2048;
 
-/// Sends each replica votes for the same digests for which that replica has voted. On its own it does no harm, because
-/// it never contradicts the receiver. Together with an equivocating primary, it gives both sides a quorum: four
-/// replicas do not tolerate two Byzantine replicas.
+/// The attack that agrees with everyone: each replica is sent votes for the digests that it has voted for itself.
+///
+/// On its own it does no harm, because it never contradicts the receiver. Together with an equivocating primary, it
+/// gives both sides a quorum: four replicas do not tolerate two Byzantine replicas.
 #[derive(Debug, Default)]
 pub(super) struct Accomplice {
     /// By sequence number and view (`None` for checkpoints): the digest that each replica has voted for.

@@ -5,8 +5,8 @@ use consensusctl_core::{Attack, NodeId, Outgoing, Time};
 use super::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::Message;
 
-/// The duration of each attack, in request timers: short enough to show all attacks within minutes, and long enough for
-/// each to cause a view change if it can.
+/// How long each attack lasts, in multiples of the request timeout. This is short enough to show all attacks within
+/// minutes, and long enough for an attack to cause a view change.
 const TIMERS_PER_ATTACK: u32 = 8;
 
 /// A domain separator for [`FaultyReplica::choose`].

@@ -18,13 +18,14 @@ pub(super) type Outbox = Vec<Outgoing<Message>>;
 /// The implementation of an attack. A strategy stands between an honest replica and the network, and never affects the
 /// replica's own state.
 pub(super) trait AttackStrategy: Debug + Send {
-    /// The replica wants to send `outgoing`. Adds what is sent instead to `out`: by default, the same message.
+    /// Intercepts a message that the replica wants to send, and adds the messages to send in its place to `out`. By
+    /// default, the message is passed on unchanged.
     fn tamper(&mut self, _me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         out.push(outgoing);
     }
 
-    /// A message arrived. Adds answers that the replica itself would not send to `out`. The caller may drop them, if
-    /// the replica is meant to be honest on this occasion.
+    /// Shows the attack an incoming message, so that it can add responses of its own to `out`. If the attack is
+    /// configured to act only part of the time, the caller may drop these responses.
     fn observe(&mut self, _me: &FaultyReplica, _from: NodeId, _message: &Message, _out: &mut Outbox) {}
 
     /// Whether the replica receives a message that arrived. If not, it is as if the message had been lost.
@@ -32,7 +33,7 @@ pub(super) trait AttackStrategy: Debug + Send {
         true
     }
 
-    /// The configuration chain that the adversary shows to the operator, if not the true one.
+    /// The false history of membership changes that the attack shows to the operator; `None` to show the true history.
     fn history(&self, _me: &FaultyReplica) -> Option<Vec<ConfigurationCertificate>> {
         None
     }
@@ -98,7 +99,7 @@ impl FaultyReplica {
         word % bound
     }
 
-    /// Derives another digest, which does not belong to any batch or state.
+    /// Derives a bogus digest from `digest`. The result is not the digest of any batch or state.
     pub(super) fn other(&self, digest: Digest) -> Digest {
         let hash = Sha256::new().chain_update(b"another").chain_update(digest.0);
         Digest(hash.chain_update(self.id().0.to_le_bytes()).finalize().into())

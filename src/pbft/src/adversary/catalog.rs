@@ -48,7 +48,7 @@ const CONSTRUCTORS: [Constructor; ATTACKS.len()] = [
     |_| Ok(Box::new(Accomplice::default())),
 ];
 
-/// Creates an attack from its aim, which is `None` if it has none. Refuses an invalid aim.
+/// A function that creates an attack from its optional target, such as `client=ID`. Fails if the target is invalid.
 type Constructor = fn(Option<&str>) -> Result<Box<dyn AttackStrategy>, String>;
 
 /// The supported attacks, and whether each leaves proof. `docs/reference/faults.md` has the same summaries.
@@ -162,10 +162,11 @@ pub(crate) const ATTACKS: &[AttackKind] = &[
     ),
 ];
 
-/// The attacks that a cluster tolerates from f replicas. A run of the simulator uses one of them, and `any` switches
-/// between them. `accomplice` is tolerated, too, but does nothing without another Byzantine replica. Also tolerated but
-/// not listed are the attacks on the membership, which need a history, as well as `false-status` and `usurp`, which the
-/// simulator plays itself.
+/// The attacks from which the simulator and the `any` attack choose. A cluster tolerates each of them on up to f
+/// replicas.
+///
+/// Some tolerated attacks are not listed. `accomplice` does nothing without another Byzantine replica. The attacks on
+/// the membership need earlier membership changes. The simulator performs `false-status` and `usurp` itself.
 pub(crate) const TOLERATED: &[&str] = &[
     "wrong-digest",
     "equivocate",

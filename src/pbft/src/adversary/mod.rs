@@ -75,7 +75,8 @@ impl Adversary {
         self
     }
 
-    /// The configuration chain that the adversary shows to the operator, if not the true one.
+    /// The false history of membership changes that the adversary shows to the operator; `None` to show the true
+    /// history.
     pub(crate) fn history(&self) -> Option<Vec<ConfigurationCertificate>> {
         self.strategy.history(&self.me).filter(|_| self.me.view >= self.from_view)
     }
@@ -91,7 +92,7 @@ impl Adversary {
         self.me.quorum = voters.clone();
     }
 
-    /// A message arrived. Adds answers that the replica itself would not send to `out`.
+    /// Shows the attack an incoming message, and adds the attack's own responses to `out`.
     pub(crate) fn observe(&mut self, from: NodeId, message: &Message, out: &mut Outbox) {
         let before = out.len();
         self.strategy.observe(&self.me, from, message, out);
@@ -133,8 +134,8 @@ impl Adversary {
         }
     }
 
-    /// Whether a message is an occasion to attack. The answer is the same for all messages about one slot, and after a
-    /// restart.
+    /// Whether to apply the attack to this message, or to behave honestly. The answer is the same for all messages
+    /// about one slot, and after a restart.
     fn lies_about(&self, message: &Message) -> bool {
         let always = self.per_mille == Attack::ALWAYS;
         let drawn = || occasion::draw(&self.me, message) < self.per_mille;

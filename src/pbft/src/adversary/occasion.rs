@@ -1,4 +1,4 @@
-//! Occasions to attack: messages about the same subject form one occasion.
+//! Chooses which messages a part-time attack affects. Messages about the same subject share one choice.
 
 use consensusctl_core::Attack;
 
@@ -8,7 +8,7 @@ use crate::message::{Message, ReadReport, Signed};
 /// A domain separator that keeps these choices apart from those of the attacks, see [`FaultyReplica::choose`].
 const OCCASION: u64 = 0x0CCA_5104;
 
-/// The kinds of subjects.
+/// Tags for what a message is about, such as a slot. They are mixed into the pseudorandom choice in [`draw`].
 const SLOT: u64 = 1;
 const CHECKPOINT: u64 = 2;
 const VIEW: u64 = 3;
@@ -18,8 +18,10 @@ const STATE: u64 = 6;
 const EVIDENCE: u64 = 7;
 const MEMBERS: u64 = 8;
 
-/// Draws a number below [`Attack::ALWAYS`], which is the same for all messages about one subject. All messages about
-/// one slot in one view are one occasion, because half of an equivocation would be no equivocation.
+/// Draws the pseudorandom number below [`Attack::ALWAYS`] that decides whether to attack a message.
+///
+/// Messages about the same subject, such as one slot in one view, get the same number. So an equivocation affects
+/// either all messages about a slot or none.
 pub(super) fn draw(me: &FaultyReplica, message: &Message) -> u16 {
     let [kind, one, two, three] = subject(message);
     let drawn = me.choose(Attack::ALWAYS.into(), &[OCCASION, kind, one, two, three]);

@@ -28,8 +28,8 @@ pub struct Checker {
     options: Options,
 }
 
-/// The maximum number of results in one REPLY: those of one slot, which may execute commands from several windows of a
-/// client.
+/// The maximum number of results in one REPLY. It allows for a slot that executes several times as many commands as a
+/// client may have outstanding at once.
 const MAX_RESULTS: usize = 16_384;
 
 const FORGED: &str = "a signature is invalid";
@@ -58,9 +58,11 @@ impl Checker {
         &self.configurations
     }
 
-    /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A
-    /// message from members that are not known here yet arrives as an empty list of successors, so that the receiver
-    /// asks its sender for them.
+    /// Validates a message from the replica or client `from`, and returns the message to handle.
+    ///
+    /// A message that may belong to a configuration not yet known here is replaced by an empty `Message::Successors`,
+    /// which makes the receiver ask the sender for newer configurations. An invalid message that proves its signer
+    /// faulty is replaced by `Message::Evidence`.
     pub(crate) fn check(&self, from: NodeId, message: Message) -> Result<Message, Refused> {
         match self.check_sender(from, &message).and_then(|()| self.check_content(from, &message)) {
             Ok(()) => Ok(message),
@@ -181,8 +183,10 @@ impl Checker {
         Ok(())
     }
 
-    /// Passes on the `verdict` about a checkpoint, unless the checkpoint may be from later members. That is so if the
-    /// checkpoint is invalid for the latest known configuration, and names another configuration.
+    /// Returns `verdict`, the result of validating a CHECKPOINT, but turns a failure into [`Unaccepted::Later`] if the
+    /// CHECKPOINT may belong to a configuration that is not known here yet.
+    ///
+    /// That is the case if `members` is the newest known configuration and the CHECKPOINT names a different one.
     fn unless_later(
         &self,
         verdict: Validated,
@@ -222,8 +226,8 @@ impl Checker {
         batch.0.iter().try_for_each(|request| self.check_request(request, members))
     }
 
-    /// Checks a batch that was requested. If the membership has changed since, the batch may be void, but its sender is
-    /// not to blame.
+    /// Validates a batch that was fetched from a peer. A batch that was valid only before a membership change is not
+    /// accepted, but is not held against its sender.
     fn check_fetched(&self, sequence: Sequence, batch: &Batch) -> Result<(), Unaccepted> {
         let members = self.configurations.of_slot(sequence);
         self.check_batch(batch, &members).map_err(|why| {
@@ -310,8 +314,8 @@ fn check_state(state: &State) -> Validated {
     require(state.data.is_none() || state.number < state.pieces, "there is no such piece")
 }
 
-/// The possible evidence in a message that was refused: the message itself, if it can prove something against its
-/// signer.
+/// Wraps a refused VIEW-CHANGE or NEW-VIEW as possible evidence that its signer is Byzantine. Returns `None` for all
+/// other messages.
 fn evidence_in(message: &Message) -> Option<Evidence> {
     let statement = match message {
         Message::ViewChange(signed) => SignedStatement::ViewChange(Box::new(signed.clone())),

@@ -19,7 +19,7 @@ fn verdict(from: u64, message: Message) -> Result<(), &'static str> {
     if is_later { Err(LATER) } else { Ok(()) }
 }
 
-/// The outcome for a message that is replaced by a reason to ask for later members.
+/// The outcome that these tests report for a message that may belong to a configuration the receiver does not know yet.
 const LATER: &str = "it may be from later members";
 
 fn digest() -> Digest {

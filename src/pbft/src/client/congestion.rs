@@ -16,13 +16,13 @@ use crate::message::REQUEST_BYTES;
 /// The longest retry interval of a request, as a multiple of the shortest.
 const MAX_RETRY_FACTOR: u32 = 8;
 
-/// The number of latencies whose median the retry timer follows.
+/// The number of recent request latencies that are kept. The retry timeout is derived from their median.
 const LATENCY_SAMPLES: usize = 5;
 
-/// The largest window, in bytes. The smallest has room for one request.
+/// The upper limit of the congestion window: the bytes of requests that may be unanswered at once.
 const MAX_WINDOW: usize = 16 * REQUEST_BYTES;
 
-/// What a client has measured, and what it has sent.
+/// A client's congestion control: adapts the retry timeout and the bytes in flight to the measured latency.
 #[derive(Debug)]
 pub(super) struct Congestion {
     /// The shortest retry interval.
@@ -32,7 +32,7 @@ pub(super) struct Congestion {
     /// The limit for the outstanding requests, in bytes. While the limit is reached, no other request is sent.
     window: usize,
     outstanding: usize,
-    /// When the current interval of the budget began, and the bytes of the retries since then.
+    /// The state of the rate limit for retries: when its current interval began, and how many bytes were resent since.
     retried: (Time, usize),
 }
 
@@ -54,9 +54,10 @@ impl Congestion {
         self.outstanding += bytes;
     }
 
-    /// A request is no longer outstanding. The request has a `latency` if it was sent to all replicas at once, and
-    /// answered in the same view. The window shrinks while the latency is more than half the shortest retry interval,
-    /// and grows otherwise.
+    /// Records that a request of size `bytes` has ended, and adapts the congestion window to its `latency`.
+    ///
+    /// The window halves if the latency exceeds half the shortest retry interval, and grows otherwise. `latency` is
+    /// `None` unless the request was first sent to all replicas and was answered in the same view.
     pub(super) fn on_ended(&mut self, bytes: usize, latency: Option<Duration>) {
         self.outstanding -= bytes;
         let Some(latency) = latency else { return };
@@ -74,7 +75,8 @@ impl Congestion {
         Backoff { first, limit: self.retry.saturating_mul(MAX_RETRY_FACTOR) }.delay(retries)
     }
 
-    /// Whether a retry fits into the budget, which is one large request in each interval. If so, the retry is counted.
+    /// Returns whether the rate limit allows resending `bytes` now, and counts them if so. The limit is about one large
+    /// request per retry interval. The oldest request may always be resent.
     pub(super) fn admit_retry(&mut self, now: Time, bytes: usize, is_oldest: bool) -> bool {
         if now.since(self.retried.0) >= self.retry {
             self.retried = (now, 0);

@@ -45,8 +45,11 @@ impl Queue {
         Some(deadline)
     }
 
-    /// Takes the commands that fit into one request, in ascending order and with their deadlines. `oldest` is the
-    /// oldest outstanding counter, if any. Commands beyond its span stay in the queue.
+    /// Removes and returns as many commands as fit into one request, each with its deadline, in the order of their
+    /// counters.
+    ///
+    /// `oldest` is the lowest counter that was sent and is still unanswered. Commands that are `REQUEST_SPAN` or more
+    /// above it stay queued.
     pub(super) fn take(&mut self, oldest: Option<u64>) -> Vec<(Time, Proposal)> {
         let first = self.waiting.keys().next().copied();
         let oldest = oldest.into_iter().chain(first).min().unwrap_or_default();

@@ -43,7 +43,7 @@ impl Process {
         Self { signers, links: client.checker(), client, id }
     }
 
-    /// Returns whether the message completes an answer.
+    /// Delivers a message to the client. Returns whether the client accepts an answer as a result.
     fn receive(&mut self, from: u64, message: Message) -> bool {
         let mut out = ClientOutput::default();
         if let Ok(checked) = Checked::new::<Pbft>(&self.links, NodeId(from), message) {

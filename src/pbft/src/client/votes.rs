@@ -42,8 +42,9 @@ struct ReplyVote {
 }
 
 impl Votes {
-    /// Counts a replica's result instead of its previous one, and returns the number of replicas with this result. An
-    /// answer stays, even if the replica has forgotten it since.
+    /// Records a replica's result, and returns how many replicas have reported the same result.
+    ///
+    /// The result replaces that replica's previous one, except that `Outcome::Forgotten` never replaces an answer.
     pub(super) fn insert(&mut self, reply: &Arc<Signed<Reply>>, result: &Outcome) -> usize {
         let result = ResultSummary::from(result);
         let before = self.0.get(&reply.body.replica).map(|vote| vote.result);

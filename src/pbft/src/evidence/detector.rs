@@ -14,7 +14,7 @@ use crate::state::context::{Context, Handled, Out};
 use crate::state::record::Record;
 use crate::state::views::Views;
 
-/// Statements of other replicas, to notice when they contradict themselves, and the evidence against those that did.
+/// Detects replicas that sign contradictory messages, and keeps the evidence against them.
 #[derive(Debug)]
 pub(crate) struct Detector {
     memory: Memory,
@@ -44,12 +44,13 @@ impl Detector {
         &self.pool
     }
 
-    /// Forgets the statements about slots up to `horizon`, because messages no longer decide anything there.
+    /// Forgets the signed messages about slots up to `horizon`, which are too old to affect any decision.
     pub(crate) fn forget(&mut self, horizon: Sequence) {
         self.memory.forget(horizon);
     }
 
-    /// A configuration begins after this slot. Earlier statements about later slots contradict nothing.
+    /// Handles a membership change at slot `after`. Forgets what was signed about later slots, because the new
+    /// configuration orders those slots afresh.
     pub(crate) fn reconfigure(&mut self, after: Sequence) {
         self.memory.forget_above(after);
     }

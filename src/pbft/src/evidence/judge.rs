@@ -11,7 +11,7 @@ use crate::proof::{
     ConfigurationChain, Validated, VerifiedConfiguration, Verifier, are_distinct_members, require,
 };
 
-/// Why evidence cannot be judged yet.
+/// The error for evidence from a configuration that is not known here yet, so that its signatures cannot be checked.
 pub(crate) const UNKNOWN_MEMBERS: &str = "the members at that time are not known";
 
 /// What a piece of evidence proves.
@@ -173,7 +173,8 @@ fn votes(one: &SignedStatement, other: &SignedStatement) -> Validated<Verdict> {
     Ok(Verdict { accused, kind: Kind::Votes, view, sequence, charge })
 }
 
-/// Whether a VIEW-CHANGE leaves out the certificate that its signer must have had to send this COMMIT.
+/// Whether a VIEW-CHANGE omits a prepared certificate that it must contain. The signer's earlier `commit` shows that
+/// the signer had the certificate.
 pub(super) fn hides(commit: &Commit, view_change: &ViewChange) -> bool {
     let includes =
         |prepared: &Prepared| prepared.sequence() == commit.sequence && prepared.view() >= commit.view;
@@ -207,7 +208,8 @@ fn uncertified(
     Ok(Verdict { accused, kind: Kind::Uncertified, view, sequence, charge })
 }
 
-/// Checks for a VIEW-CHANGE that an honest replica would not have sent. Ignores the window, because that is a setting.
+/// Returns a verdict against the signer of a VIEW-CHANGE whose proofs are invalid, and an error otherwise. The window
+/// limit is not checked, because a verdict must not depend on settings.
 fn invalid_proofs(signed: &Signed<ViewChange>, members: &VerifiedConfiguration) -> Validated<Verdict> {
     let body = &signed.body;
     let valid = body.check(members, NUMBERS_END).is_ok() && body.verify_proofs(members);

@@ -9,12 +9,13 @@ use crate::message::{
     Checkpoint, Commit, Evidence, Prepared, Sequence, Signed, SignedStatement, View, ViewChange,
 };
 
-/// For each sequence number, the maximum number of views from which a replica's votes are remembered, and the maximum
-/// number of certificates: for the current view, for a few view changes in a row, and for one replica that is ahead. A
-/// replica that votes in more views pushes out only its own votes.
+/// The maximum number of views for which votes and certificates are remembered, per sequence number.
+///
+/// This covers the current view, a few view changes in a row, and a replica that is ahead. Votes are limited per
+/// replica, so a replica that votes in many views displaces only its own votes.
 pub(crate) const MAX_VIEWS: usize = 4;
 
-/// The statements about the sequence numbers above a floor. The caller raises the floor.
+/// The signed messages of other replicas about recent sequence numbers, kept to detect contradictions.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     slots: BTreeMap<Sequence, SlotStatements>,
@@ -101,14 +102,16 @@ impl Memory {
     }
 }
 
-/// The evidence that a COMMIT and a later VIEW-CHANGE form if the VIEW-CHANGE hides the COMMIT's certificate.
+/// Returns evidence if `vote` is a COMMIT and its signer's later VIEW-CHANGE omits the prepared certificate for that
+/// COMMIT.
 pub(super) fn hidden(vote: &SignedStatement, view_change: &Signed<ViewChange>) -> Option<Evidence> {
     let SignedStatement::Commit(Signed { body, .. }) = vote else { return None };
     let pair = || Evidence::pair(vote.clone(), SignedStatement::ViewChange(Box::new(view_change.clone())));
     hides(body, &view_change.body).then(pair)
 }
 
-/// The evidence that a COMMIT and a certificate for its view and sequence number form if their digests differ.
+/// Returns evidence if `vote` is a COMMIT whose digest differs from that of `certificate`, the prepared certificate for
+/// the same view and sequence number.
 fn uncertified(vote: &SignedStatement, certificate: &Prepared) -> Option<Evidence> {
     let SignedStatement::Commit(Signed { body: Commit { digest, .. }, .. }) = vote else { return None };
     let pair = || Evidence::pair(vote.clone(), SignedStatement::Certificate(certificate.clone()));

@@ -8,8 +8,8 @@ use super::judge::{Kind, Verdict};
 use crate::message::Evidence;
 use crate::proof::ConfigurationChain;
 
-/// The maximum number of pieces of one kind that are kept against one culprit. One is enough as proof; a second one
-/// shows that the replica did it again. Together with the number of members, this limits memory and the log.
+/// The maximum number of pieces of evidence that are kept per faulty replica and kind of contradiction. One is enough
+/// as proof, and a second shows that the fault was repeated.
 pub(crate) const MAX_PIECES_PER_KIND: usize = 2;
 
 /// Evidence against other replicas, limited for each culprit.
@@ -29,14 +29,14 @@ struct Piece {
     verdict: Verdict,
 }
 
-/// What happened to a valid piece that was added.
+/// The result of adding valid evidence to an [`EvidencePool`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Added {
-    /// The piece is the first against its culprit, and is kept.
+    /// The evidence is kept, and is the first against the accused replica.
     First(Verdict),
-    /// The piece is kept in addition to others.
+    /// The evidence is kept, in addition to earlier evidence against the same replica.
     Another(Verdict),
-    /// The piece is not kept: there are enough pieces like it.
+    /// The evidence is dropped, because the pool has enough similar evidence against the same replica.
     Redundant,
 }
 
@@ -73,7 +73,8 @@ impl EvidencePool {
         Ok(if pieces.len() == 1 { Added::First(verdict) } else { Added::Another(verdict) })
     }
 
-    /// Whether there are too few pieces of this kind, and none for the same view and sequence number.
+    /// Whether evidence with this verdict would be kept: the limit for its kind is not reached, and no evidence of that
+    /// kind covers the same view and sequence number.
     fn has_room_for(&self, culprit: Culprit, verdict: &Verdict) -> bool {
         let subject = |verdict: &Verdict| (verdict.kind, verdict.view, verdict.sequence);
         let pieces = self.pieces.get(&culprit).map_or(&[][..], Vec::as_slice);

@@ -19,7 +19,8 @@ pub struct Sequence(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Signed<T> {
     pub body: T,
-    /// The signature of the domain, the cluster's id, the kind of message and the body's canonical encoding.
+    /// The signature. It covers a fixed protocol prefix, the cluster's id, the kind of message and the canonical
+    /// encoding of `body`.
     pub signature: Signature,
 }
 
@@ -104,8 +105,8 @@ pub struct Checkpoint {
     pub replica: NodeId,
 }
 
-/// A PRE-PREPARE and matching PREPAREs from Q - 1 different backups: proof that nothing else can prepare in that view
-/// under that number.
+/// A prepared certificate: a PRE-PREPARE and matching PREPAREs from Q - 1 backups, where Q is the quorum size. It
+/// proves that no other batch can prepare for that view and sequence number.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Prepared {
     /// The PRE-PREPARE, without its batch.
@@ -114,16 +115,16 @@ pub struct Prepared {
     pub prepares: Vec<Signed<Prepare>>,
 }
 
-/// CHECKPOINTs from Q different replicas with the same sequence number and digest: proof that this checkpoint is
-/// stable. Empty for the state before the first request, which needs no proof.
+/// The proof that a checkpoint is stable: CHECKPOINTs with the same sequence number and digest from a quorum of
+/// replicas. Empty for the state before the first request, which needs no proof.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Stable {
     /// The matching CHECKPOINTs, in ascending order of replicas.
     pub checkpoints: Vec<Signed<Checkpoint>>,
 }
 
-/// A configuration, certified by its predecessor: the stable checkpoint at which the predecessor ended names the new
-/// configuration.
+/// A new cluster configuration, with proof that the previous members agreed to it. The proof is their last stable
+/// checkpoint, which contains the digest of the new configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ConfigurationCertificate {
     /// The new configuration. Its index is the sequence number of the checkpoint.
@@ -139,8 +140,8 @@ pub struct ViewChange {
     pub view: View,
     /// n and C: the replica's last stable checkpoint, with the proof.
     pub stable: Stable,
-    /// P: for each sequence number above n that prepared at the replica, the certificate from the highest view. In
-    /// ascending order of sequence numbers.
+    /// P in the paper: the newest prepared certificate for each sequence number above the replica's stable checkpoint.
+    /// In ascending order of sequence numbers.
     pub prepared: Vec<Prepared>,
     pub replica: NodeId,
 }
@@ -151,7 +152,8 @@ pub struct NewView {
     pub view: View,
     /// V: VIEW-CHANGEs for v from Q different replicas, in ascending order of replicas.
     pub view_changes: Vec<Signed<ViewChange>>,
-    /// O: a PRE-PREPARE for each sequence number after V's latest stable checkpoint, up to the highest prepared one.
+    /// O in the paper: the PRE-PREPAREs that the new view starts with. They cover each sequence number after the latest
+    /// stable checkpoint in `view_changes`, up to the highest prepared one.
     pub pre_prepares: Vec<Signed<PrePrepare>>,
     /// The primary of the new view, which signs the NEW-VIEW.
     pub replica: NodeId,
@@ -164,11 +166,11 @@ pub struct Reply {
     pub view: View,
     pub client: NodeId,
     pub incarnation: u64,
-    /// t and r: the counters and the outcomes, in ascending order.
+    /// The counter and the outcome of each command (t and r in the paper), sorted by counter.
     pub results: Vec<(u64, Outcome)>,
     pub replica: NodeId,
-    /// The digest of the configuration chain up to the configuration of the view. With this digest, an honest replica
-    /// that was shown a forged configuration does not count.
+    /// The digest of the membership history up to this reply's configuration. It lets a client reject replies from an
+    /// honest replica that was tricked into following a forged history.
     pub history: Digest,
 }
 
@@ -192,7 +194,8 @@ pub struct Status {
     pub replica: NodeId,
 }
 
-/// READ: asks a voter how far it has got, for linearizable reads that have arrived at the sender.
+/// READ: asks a voter for its highest prepared slot. The sender uses the answers to tell when its own state is recent
+/// enough to serve linearizable reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ReadRound {
     /// The sender's incarnation.
@@ -207,14 +210,14 @@ pub struct ReadReport {
     pub round: ReadRound,
     /// The slot after which the sender's configuration begins.
     pub configuration: Sequence,
-    /// A slot above which the sender has sent no COMMIT in its configuration.
+    /// An upper bound on the slots for which the sender has sent a COMMIT in its current configuration.
     pub prepared: Sequence,
 }
 
 /// Requests the configurations that are newer than the sender's newest configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchMembers {
-    /// The slot after which the newest configuration that the sender knows begins.
+    /// The index of the sender's newest configuration: the slot after which that configuration begins.
     pub after: Sequence,
 }
 
@@ -230,14 +233,15 @@ pub struct FetchBatch {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchState {
     pub sequence: Sequence,
-    /// The number of the piece, from 0, which is the manifest.
+    /// The number of the requested piece. Piece 0 is the manifest, against which the other pieces are verified.
     pub number: u32,
     /// The parts of the requested state which the sender
     /// [has already](consensusctl_core::machine::Snapshot::shared_with).
     pub shared: Bytes,
 }
 
-/// A piece of the state. It is not signed, because its digest proves it.
+/// A piece of a snapshot, in answer to [`FetchState`]. It needs no signature, because the receiver verifies it against
+/// the digest of the stable checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct State {
     pub sequence: Sequence,

@@ -5,7 +5,7 @@ use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader};
 
 use super::{Checkpoint, Commit, NewView, PrePrepare, Prepare, Prepared, Sequence, Signed, View, ViewChange};
 
-/// A signed statement that can prove something, alone or together with another one.
+/// A signed message or certificate that can be part of the [`Evidence`] against a Byzantine replica.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[expect(missing_docs, reason = "the variants are named after their messages")]
 pub enum SignedStatement {
@@ -36,7 +36,7 @@ pub(crate) struct SlotVote {
 }
 
 impl Evidence {
-    /// A statement that is invalid in itself.
+    /// Creates evidence from one signed message whose invalid content proves that its signer is faulty.
     pub(crate) fn single(statement: SignedStatement) -> Self {
         Self { statements: vec![statement] }
     }

@@ -24,7 +24,7 @@ pub enum Message {
     Commit(Signed<Commit>),
     /// A replica's reply to a client.
     Reply(Signed<Reply>),
-    /// From a client: a REPLY that it got from another replica, and that f + 1 others contradict.
+    /// A client's report of a wrong REPLY: f + 1 other replicas gave the client a different result.
     #[codec(tag = 16)]
     Disputed(Signed<Reply>),
     #[codec(tag = 6)]
@@ -35,7 +35,8 @@ pub enum Message {
     NewView(Signed<NewView>),
     Status(Signed<Status>),
     FetchBatch(FetchBatch),
-    /// The answer to [`FetchBatch`]. It is proved only by its digest, which is in some certificate.
+    /// The answer to [`FetchBatch`]. It is not signed, because the receiver already knows the digest that the batch
+    /// must have.
     Batch {
         /// The sequence number under which the batch is ordered.
         sequence: Sequence,
@@ -43,7 +44,7 @@ pub enum Message {
     },
     FetchState(FetchState),
     State(State),
-    /// Proof that a replica is Byzantine. It needs no other proof.
+    /// Proof that a replica is Byzantine. The receiver can verify it without trusting the sender.
     Evidence(Evidence),
     #[codec(tag = 17)]
     FetchMembers(FetchMembers),

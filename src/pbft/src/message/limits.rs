@@ -5,5 +5,5 @@ pub(crate) const MAX_COMMANDS: usize = 256;
 /// The maximum size of all commands in one request, in bytes. Only a single command may be larger. Several such
 /// requests fit into a batch.
 pub(crate) const REQUEST_BYTES: usize = 256 * 1024;
-/// The span of the counters that one incarnation of a client may have outstanding at the same time.
+/// The limit on how far a client may run ahead: the counters of its unanswered commands differ by less than this.
 pub(crate) const REQUEST_SPAN: u64 = 1024;

@@ -1,4 +1,4 @@
-//! What each message says, in a few numbers.
+//! A short numeric summary of each message.
 
 use consensusctl_core::{Digest, Outline, Scope};
 

@@ -54,7 +54,7 @@ impl Quorum {
         (self.n() + self.f() + 1).div_ceil(2)
     }
 
-    /// f + 1: the number of replicas of which at least one is honest.
+    /// The size of a weak quorum, f + 1. Any set of this many replicas includes an honest one.
     pub(crate) fn weak(&self) -> usize {
         self.f() + 1
     }

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The number of signatures in one generation; two generations are kept. A NEW-VIEW of seven replicas with the default
-/// window has at most 6,500 signatures. The remaining room is for requests, which arrive from the client, from each
-/// relaying backup and in a batch.
+/// The number of signatures in each of the two generations of the signature cache.
+///
+/// A NEW-VIEW of seven replicas with the default window has at most 6,500 signatures. The remaining room is for
+/// requests, which arrive from the client, from each relaying backup and in a batch.
 const GENERATION_SIZE: usize = 32_768;
 
-/// A set of SHA-256 hashes that forgets the oldest ones. It has at most twice [`GENERATION_SIZE`] entries, and contains
-/// every hash that was used in this generation or the previous one. Only valid signatures are added. So an attacker who
-/// fills the set only causes others to be checked again.
+/// A bounded cache of the signatures that were found valid, identified by SHA-256 hashes.
+///
+/// The cache keeps two generations of up to [`GENERATION_SIZE`] recently used hashes. An attacker who fills the cache
+/// only causes other signatures to be verified again.
 #[derive(Clone, Default)]
 pub(crate) struct Verified(Arc<Mutex<Entries>>);
 
@@ -21,7 +23,7 @@ struct Entries {
     old: BTreeSet<[u8; 32]>,
 }
 
-/// A cache is no part of a replica's state.
+/// Omits the cached entries, because they are not part of a replica's state.
 impl fmt::Debug for Verified {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")

@@ -29,8 +29,10 @@ impl Replica {
         }
     }
 
-    /// Handles the proof of a stable checkpoint. While the disk is behind, the window does not move, which bounds
-    /// everything that is kept. The others send the proof again, and the only voter counts its own CHECKPOINT again.
+    /// Adopts a stable checkpoint, unless too many writes are waiting for the disk.
+    ///
+    /// Ignoring the checkpoint keeps the water marks in place, which bounds memory use. The checkpoint is not lost:
+    /// peers resend its proof, and a sole voter recounts its own CHECKPOINT.
     pub(super) fn follow_stable(&mut self, stable: Stable, out: &mut Out) {
         if !self.ctx.disk.is_behind() {
             self.become_stable(stable, out);
@@ -67,7 +69,8 @@ impl Replica {
         }
     }
 
-    /// A stable state is on disk: the log needs nothing below it, except for what is written again here.
+    /// Handles a snapshot that has become durable: lets the log be truncated, and starts the next snapshot if one is
+    /// due.
     pub(super) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) {
         if self.checkpoints.on_saved(meta, out) {
             self.retain_needed(out);
@@ -76,9 +79,10 @@ impl Replica {
         self.compare_with_stable(out);
     }
 
-    /// Lets the log delete everything that is needed neither for a slot nor to keep this replica from contradicting
-    /// itself. The view and the proofs are written again at the end of the log, so that they never hold back old
-    /// segments. All of this together may be large, so the work waits while the disk is behind.
+    /// Lets the log delete the records that are no longer needed after a snapshot.
+    ///
+    /// The records of the view, the checkpoints and the evidence must survive, so they are first appended to the log
+    /// again. They may be large, so the whole step is postponed while the disk has a backlog.
     pub(super) fn retain_needed(&mut self, out: &mut Out) {
         self.ctx.disk.retention_due = self.ctx.disk.is_behind();
         if self.ctx.disk.retention_due {
@@ -103,8 +107,8 @@ impl Replica {
         }
     }
 
-    /// The last slot that the log need not keep: the saved state covers it, it is before the tail, and no other replica
-    /// needs it.
+    /// The last slot that may be deleted from the log. The snapshot on disk must cover the slot, no peer may still need
+    /// it, and at least `keep_bytes` of log before the snapshot are retained.
     fn last_unneeded(&self) -> Sequence {
         let disk = &self.ctx.disk;
         let tail = self.ctx.options.keep_bytes.max(disk.snapshot_size.tail());

@@ -29,7 +29,8 @@ impl Replica {
             && self.convicted().count() <= self.ctx.quorum.f()
     }
 
-    /// Whether this replica convicts the primary of the view that it is in or waits for. Also used by the simulator.
+    /// Whether this replica holds proof that the primary of its current or pending view is Byzantine. Also used by the
+    /// simulator.
     pub(crate) fn has_convicted_primary(&self) -> bool {
         self.rejects_primary_of(self.view()) && !self.ctx.disk.is_behind() && self.ctx.is_voter()
     }
@@ -46,7 +47,7 @@ impl Replica {
         self.start_view_change(view, "the primary is convicted", out);
     }
 
-    /// Sends the evidence to a replica that is still in the view of a convicted primary: it lacks the proof.
+    /// Sends the peer `from` the proof that the primary of its `view` is Byzantine, if this replica has such proof.
     pub(super) fn help_with_evidence(&self, from: NodeId, view: View, out: &mut Out) {
         let primary = self.ctx.quorum.primary(view);
         if primary != from

@@ -1,4 +1,4 @@
-//! How a replica judges the others: when it leaves the primary, and what clients report about answers.
+//! Detects a primary that is slow or ignores requests, and handles clients' reports of wrong replies.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use crate::message::Reply;
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
 
-/// For how many request timers a replica that is behind catches up before it blames the primary.
+/// How long a lagging replica may spend catching up before it blames the primary for a delay, in multiples of the
+/// request timeout.
 const CATCH_UP_TIMEOUTS: u32 = 2;
 
 /// The request timer.
 impl Replica {
-    /// Updates whether this replica can judge the primary.
+    /// Updates whether this replica can judge the primary, that is, hold it responsible for delayed requests.
     ///
-    /// A replica that does not hear a quorum, or is catching up, cannot know whether the primary does its work. Such a
-    /// replica would leave the view on its own for nothing, and its requests may already be executed. A replica whose
-    /// disk is far behind can neither judge nor vote. A replica whose window is full of decided but unexecuted slots
-    /// waits for its store, and not for the primary.
+    /// The replica cannot judge if the delay may have a local cause: it does not hear from a quorum, it is fetching a
+    /// state, its disk has a backlog, or its window is full of slots that wait for its own store.
     ///
-    /// A replica that merely lacks messages does judge: a Byzantine primary may be withholding the messages, and the
-    /// view change needs the replica's vote. The replica first catches up, but only once, because the others may have
-    /// executed the request that it is waiting for. A replica also judges after the last slot of its configuration:
-    /// some members may need a view change to get there and certify the next configuration.
+    /// A replica that only lacks messages does judge, because a Byzantine primary may be withholding them. It first
+    /// pauses once to catch up, in case the others have already executed the request.
+    ///
+    /// A replica also judges after the last slot of its configuration. Other members may need a view change to reach
+    /// that slot and certify the next configuration.
     pub(super) fn update_judgement(&mut self) {
         let executed = self.ordering.executed();
         let can = self.views.is_active()
@@ -38,7 +38,7 @@ impl Replica {
         self.pace.judge(can, executed, self.ctx.now);
     }
 
-    /// When this backup became able to judge the primary of its view.
+    /// Since when this backup has been able to hold the primary responsible for delays; `None` if it currently cannot.
     fn judges_since(&self) -> Option<Time> {
         self.pace.judges_since().filter(|_| self.views.is_active() && !self.is_primary())
     }
@@ -49,21 +49,23 @@ impl Replica {
         Some(since + self.request_timeout())
     }
 
-    /// Measures how long requests wait. The primary does so too, because it will be a backup in the next view.
+    /// Records how long the oldest request has waited, to adapt the timeouts. The primary does so too, because it will
+    /// be a backup in the next view.
     pub(super) fn note_wait(&mut self) {
         if let Some(oldest) = self.pool.oldest().filter(|_| self.views.is_active()) {
             self.views.note_wait(oldest, &self.ctx);
         }
     }
 
-    /// The ticket of the oldest request, and how long it may wait, if this replica judges the primary. Used by the
-    /// simulator.
+    /// The queue number and the timeout of the oldest waiting request; `None` if no request timer is running. Used by
+    /// the simulator.
     pub(crate) fn timed_request(&self) -> Option<(u64, Duration)> {
         self.judges_since()?;
         Some((self.pool.oldest_ticket()?, self.request_timeout()))
     }
 
-    /// How long a request may wait. This grows with each view change, and shrinks to what requests need.
+    /// How long a request may wait before this replica asks for a view change. The timeout grows with view changes, and
+    /// shrinks again when requests are served quickly.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.views.request_timeout(&self.ctx.options)
     }
@@ -94,8 +96,8 @@ impl Replica {
         }
     }
 
-    /// What the primary seems to have done to the oldest request. Only replicas that were heard late in the request's
-    /// wait count as reachable: a partition that began just after the request arrived is nobody's fault.
+    /// Diagnoses why the primary has not ordered the request that timed out. Returns `None` if no quorum was heard from
+    /// recently, because a network partition is not the primary's fault.
     fn why_not_ordered(&self) -> Option<Symptom> {
         let late = (self.request_timeout() / 2).max(self.ctx.options.status_interval() * 2);
         let is_heard = |id: NodeId| self.peers.heard_within(id, late, &self.ctx);
@@ -111,9 +113,10 @@ impl Replica {
     }
 }
 
-/// The pace of the primary.
+/// Detection of a slow primary.
 impl Replica {
-    /// Counts the time during which the primary had room for another slot and could be judged.
+    /// Updates the total time during which the primary was free to propose another batch. Only this time counts when
+    /// the primary's speed is judged.
     pub(super) fn count_room(&mut self) {
         let room = self.pace.count_room(self.ordering.executed(), &self.position(), &self.ctx);
         self.pool.add_room(room);
@@ -136,7 +139,8 @@ impl Replica {
 
 /// Disputed answers.
 impl Replica {
-    /// A client disputes a REPLY from another replica: asks the store about the results.
+    /// Handles a client's report that another replica's REPLY is wrong: looks up the true results in this replica's
+    /// store.
     pub(super) fn on_disputed(&mut self, reply: &Reply, out: &mut Out) -> Handled {
         let asked = if reply.replica == self.ctx.id { Vec::new() } else { self.disputes.insert(reply) };
         if asked.is_empty() {
@@ -146,7 +150,8 @@ impl Replica {
         Ok(())
     }
 
-    /// The store reports the result of a command.
+    /// Compares the store's result for command `id` with the replies that clients reported as wrong, and suspects each
+    /// replica whose reply differs.
     pub(super) fn settle_disputes(&mut self, id: RequestId, executed: Option<&Bytes>) {
         for replica in self.disputes.settle(id, executed) {
             self.suspicions.suspect(replica, Symptom::WrongReply, &self.ctx);

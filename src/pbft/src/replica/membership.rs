@@ -35,7 +35,7 @@ use crate::state::context::{Handled, Out};
 const CHANGES_BYTES: usize = crate::options::MAX_DECODED_BYTES / 12;
 
 impl Replica {
-    /// The current members have ended with a stable checkpoint: the next ones take over.
+    /// Switches to the next configuration, if `stable` is the checkpoint that ends the current one.
     pub(super) fn follow_successor(&mut self, stable: &Stable, out: &mut Out) {
         let ends = |next: &Configuration| stable.sequence() == next.index.into();
         if let Some(next) = self.ctx.successor.as_deref().filter(|next| ends(next)) {

@@ -43,7 +43,7 @@ pub(crate) struct Replica {
     checkpoints: Checkpoints,
     transfer: StateTransfer,
     pool: Pool,
-    /// The client that acts for the callers of this node.
+    /// The built-in PBFT client, which submits the commands that are proposed at this node.
     client: Client,
     reads: Reads,
     peers: Peers,
@@ -51,7 +51,7 @@ pub(crate) struct Replica {
     suspicions: Suspicions,
     disputes: Disputes,
     detector: Detector,
-    /// When this replica last asked for later members.
+    /// When this replica last asked a peer for newer cluster configurations.
     asked_members: Option<Time>,
 }
 
@@ -156,7 +156,8 @@ impl Replica {
         }
     }
 
-    /// One of this replica's own votes is durable. It must not count earlier (contract invariant 1).
+    /// Counts one of this replica's own votes, now that its log record is durable. A vote must not count earlier,
+    /// because a crash could erase it.
     fn count_own_vote(&mut self, vote: &OwnVote, out: &mut Out) {
         match vote {
             OwnVote::PrePrepare(sequence) => self.try_prepare(*sequence, out),
@@ -219,7 +220,7 @@ impl Replica {
     }
 }
 
-/// Where the replica stands.
+/// Accessors for the replica's view and progress.
 impl Replica {
     pub(crate) fn context(&self) -> &Context {
         &self.ctx
@@ -230,7 +231,7 @@ impl Replica {
         self.views.view()
     }
 
-    /// Whether the replica's view is installed.
+    /// Whether the replica has entered its view, as opposed to waiting for the NEW-VIEW.
     pub(crate) fn is_active(&self) -> bool {
         self.views.is_active()
     }
@@ -258,7 +259,7 @@ impl Replica {
         self.ctx.quorum.primary(self.views.view())
     }
 
-    /// Whether this replica is the primary of a view that is installed.
+    /// Whether this replica is the primary of its view. Returns `false` during a view change.
     pub(crate) fn is_primary(&self) -> bool {
         self.views.is_active() && self.primary() == self.ctx.id && !self.ctx.is_recovering()
     }
@@ -273,17 +274,18 @@ impl Replica {
         Sequence(self.checkpoints.low_water_mark().0 + self.ctx.options.window)
     }
 
-    /// The slot up to which the replica keeps nothing.
+    /// The sequence number up to which all slots have been dropped from memory.
     pub(crate) fn floor(&self) -> Sequence {
         self.ordering.executed().min(self.checkpoints.kept())
     }
 
-    /// The slot up to which no evidence is collected, because messages no longer decide anything there.
+    /// The sequence number up to which messages are too old to affect a decision, and so are not checked for
+    /// contradictions.
     pub(crate) fn horizon(&self) -> Sequence {
         self.floor().max(self.position().lost())
     }
 
-    /// The sequence numbers about which statements are remembered.
+    /// The sequence numbers for which the signed messages of peers are kept, to detect contradictions.
     fn remembered(&self) -> std::ops::RangeInclusive<Sequence> {
         self.horizon().next()..=self.high_water_mark()
     }

@@ -63,8 +63,8 @@ impl Replica {
         })
     }
 
-    /// Notes that the requests in the slot `accepted`, if any, no longer wait for the primary. The slot was accepted in
-    /// this view, and is still to be executed.
+    /// Marks the requests in a newly accepted slot as ordered, so that they no longer count as waiting for the primary.
+    /// Does nothing if `accepted` is `None`.
     pub(super) fn note_accepted(&mut self, accepted: Option<Sequence>) {
         let Some(sequence) = accepted else { return };
         let Some(batch) = self.ordering.accepted_batch(sequence) else { return };

@@ -15,7 +15,8 @@ impl Replica {
         }
     }
 
-    /// Answers a READ. The report promises nothing, so it does not wait for the disk.
+    /// Answers a peer's READ with this replica's highest prepared slot. The answer is not a vote, so it does not wait
+    /// for the disk.
     pub(super) fn report_for_reads(&self, to: NodeId, round: ReadRound, out: &mut Out) -> Handled {
         if !self.ctx.is_voter() {
             return Err("this replica does not vote");
@@ -40,7 +41,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Does what is due for the waiting reads.
+    /// Advances the waiting linearizable reads: queries the voters, serves the reads that are confirmed, and rejects
+    /// those that have timed out.
     pub(super) fn advance_reads(&mut self, out: &mut Out) {
         if self.reads.is_empty() {
             return;
@@ -68,7 +70,8 @@ impl Replica {
         }
     }
 
-    /// Makes the last executed slot the read point of these reads. A state that is known to be wrong serves no reads.
+    /// Lets the engine serve these reads once the store has executed all slots that it was given so far. A state that
+    /// is known to be wrong serves no reads.
     pub(super) fn serve_reads(&self, ids: Vec<ReadId>, out: &mut Out) {
         if self.checkpoints.diverged().is_some() {
             return self.reject_reads(ids, RejectReason::TimedOut, out);

@@ -29,7 +29,7 @@ use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
 use crate::state::views::Views;
 
-/// The state that the records add up to.
+/// The replica's state as rebuilt from the log records read so far.
 #[derive(Default)]
 pub(super) struct LogReplay {
     view: View,
@@ -41,12 +41,13 @@ pub(super) struct LogReplay {
     pub(super) slots: BTreeMap<Sequence, Slot>,
     /// The slots that have a [`Record::Decision`], each with the configuration that begins after it.
     decisions: BTreeMap<Sequence, Option<Configuration>>,
-    /// The last slot that the state includes.
+    /// The last slot that has been applied to the state machine, through the snapshot or during the replay.
     executed: Sequence,
     /// The last slot that an earlier incarnation has executed.
     last_decided: Sequence,
     evidence: Vec<Evidence>,
-    /// The first statement of a piece of evidence whose second is in the next record, unless the crash came in between.
+    /// The first half of a two-record piece of evidence, while the second record is still to be read. A crash may have
+    /// lost the second record.
     half: Option<SignedStatement>,
     /// The configuration certificates, with their records.
     pub(super) certificates: Vec<(ConfigurationCertificate, Lsn)>,
@@ -111,7 +112,7 @@ impl LogReplay {
         Ok(())
     }
 
-    /// Executes the next slots below the last stable checkpoint so far, and drops those that the state includes.
+    /// Executes the decided slots below the newest stable checkpoint read so far, and drops them from memory.
     fn execute_settled(&mut self, execute: &mut dyn FnMut(Committed)) {
         let stable = self.stable.sequence();
         while self.executed.next() < stable
@@ -136,7 +137,8 @@ impl LogReplay {
         Some(Committed { configuration: configuration.clone().map(Arc::new), ..committed(sequence, batch) })
     }
 
-    /// Drops the slots in which the replica has voted while it was far behind, as [`Ordering::forget`] did then.
+    /// Drops the slots that are more than a window ahead of execution and at least two windows below the stable
+    /// checkpoint. [`Ordering::forget`] does the same in a running replica.
     fn forget_lost(&mut self, window: u64) {
         let due_soon = Sequence(self.executed.max(self.last_decided).0.saturating_add(window));
         let lost = Sequence(self.stable.sequence().0.saturating_sub(2 * window));
@@ -157,8 +159,8 @@ impl LogReplay {
         self.evidence.push(piece);
     }
 
-    /// The configuration chain, and the record with which the current configuration began. What former members have
-    /// ordered or signed above their last slot is void.
+    /// Rebuilds the chain of configurations, and returns it with the number of the log record that began the current
+    /// configuration. Discards the votes of former configurations for slots after their end.
     fn members(&mut self, bootstrap: ConfigurationChain) -> (ConfigurationChain, Lsn) {
         let mut began = Lsn::ZERO;
         // The records are written again before the log is truncated, so it may begin with a later change than the

@@ -33,14 +33,14 @@ const REPLY_RESULTS: usize = 4096;
 /// themselves.
 const RELAYED_AT_ONCE: usize = 256;
 
-/// The time within which a message is handled after it was checked.
+/// The assumed upper bound on the delay between validating a message and handling it.
 const MAX_HANDLING_DELAY: Duration = Duration::from_secs(10);
 
 /// The maximum number of requests that are relayed to the primary again in a status interval. These are the oldest,
 /// whose timers expire first.
 const NEGLECTED_AT_ONCE: usize = 32;
 
-/// This node's own callers, and the client that acts for them.
+/// The built-in PBFT client, which submits the commands that are proposed at this node.
 impl Replica {
     /// Callers of this node propose commands: its client sends requests for them.
     pub(super) fn on_propose(&mut self, proposals: Vec<Proposal>, out: &mut Out) {
@@ -78,7 +78,8 @@ impl Replica {
         self.carry_out(wanted, out);
     }
 
-    /// Carries out what this node's client requests. Messages to this replica are handled directly.
+    /// Performs the actions that this node's built-in PBFT client has requested. Messages to this replica are handled
+    /// directly.
     pub(super) fn carry_out(&mut self, wanted: ClientOutput<Message>, out: &mut Out) {
         out.answers.extend(wanted.answers);
         out.rejected.extend(wanted.rejected);

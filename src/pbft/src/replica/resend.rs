@@ -36,9 +36,10 @@ impl Replica {
         }
     }
 
-    /// Takes the steps that follow from this replica's own records, but that a crash or a slow disk has interrupted.
-    /// Usually, a repeated message prompts these steps. But the only voter gets no messages, and all replicas may have
-    /// crashed at the same point.
+    /// Completes a checkpoint, view change or membership change that a crash or a slow disk has interrupted.
+    ///
+    /// Usually a retransmitted message triggers this work. That is not enough, because a sole voter receives no votes,
+    /// and all replicas may have crashed at the same point.
     fn recount(&mut self, out: &mut Out) {
         if !self.ctx.is_voter() || self.ctx.disk.is_behind() {
             return;
@@ -114,8 +115,10 @@ impl Replica {
 
 /// Slots that are only on disk.
 impl Replica {
-    /// Reads the COMMITs of the next slots that a replica lacks, unless the slots are in memory or that replica is
-    /// fetching a state. Returns the number of slots.
+    /// Starts reading the COMMITs of up to `slots` slots from disk for the lagging sender of `status`, and returns the
+    /// number of slots.
+    ///
+    /// Reads nothing if the slots are in memory or the peer is fetching a snapshot.
     fn help_from_log(&mut self, status: &Status, slots: usize, out: &mut Out) -> usize {
         let disk = &self.ctx.disk;
         let lacking = (status.committed.0 + 1..).map(Sequence).take(slots);

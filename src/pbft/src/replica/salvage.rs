@@ -157,8 +157,9 @@ impl<'a> Logs<'a> {
         logged.chain([Batch::default()]).find(|batch| batch.digest() == *digest)
     }
 
-    /// Returns the shortfall if the intact logs are not a quorum of `members`. A replica whose key differs from its key
-    /// in that configuration does not count: the replica has lost its promises.
+    /// Returns why the recovery may be incomplete, if the intact logs do not come from a quorum of `members`.
+    ///
+    /// A replica that has changed its key since does not count, because it has lost its earlier votes.
     fn lacks_quorum(&self, members: &VerifiedConfiguration) -> Option<Incomplete> {
         let counts = |Remains { id, intact, key, .. }: &Remains<Record>| {
             intact.is_some() && members.quorum.contains(*id) && key.as_ref() == members.verifier.key(*id)

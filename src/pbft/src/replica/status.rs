@@ -1,4 +1,4 @@
-//! How the replica sees itself and the cluster, in neutral terms.
+//! How the replica sees itself and the cluster, in protocol-independent terms.
 
 use consensusctl_core::{Index, InspectedTimer, Inspection, NodeId, PeerStatus, Pressure, Status, Time};
 
@@ -55,8 +55,10 @@ impl Replica {
         Inspection { slots, timer, ..Inspection::default() }
     }
 
-    /// The primary, while this replica hears a quorum in an active view. A silent primary is replaced only once there
-    /// is a request, which may have to be the vote to end a lease.
+    /// The current primary; `None` during a view change or while this replica does not hear from a quorum.
+    ///
+    /// A silent primary is still returned, because it is replaced only once a request times out. That request may have
+    /// to come from this node, for example its vote to expire a lease.
     pub(crate) fn working_primary(&self) -> Option<NodeId> {
         (self.views.is_active() && self.peers.hears_a_quorum(&self.ctx)).then(|| self.primary())
     }

@@ -62,7 +62,7 @@ impl Replica {
         Err(refusal.why())
     }
 
-    /// Handles the store's progress with the pieces.
+    /// Handles the engine's progress report about the snapshot that is being installed.
     pub(super) fn on_install(&mut self, progress: InstallProgress, out: &mut Out) {
         match progress {
             InstallProgress::Stored { index, next } => {
@@ -101,7 +101,7 @@ impl Replica {
     }
 }
 
-/// The pieces of this replica's own state.
+/// Serving pieces of this replica's snapshots to peers.
 impl Replica {
     pub(super) fn on_fetch_state(&mut self, from: NodeId, fetch: FetchState, out: &mut Out) -> Handled {
         let FetchState { sequence, number, shared } = fetch;

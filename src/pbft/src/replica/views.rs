@@ -26,8 +26,8 @@ impl Replica {
         self.settle_view_change(out);
     }
 
-    /// The operator wants another primary. A primary cannot choose its successor, or two Byzantine replicas could take
-    /// turns forever.
+    /// Handles an operator's request to transfer leadership. A primary cannot choose its successor, because two
+    /// Byzantine replicas could then pass the role back and forth forever.
     pub(super) fn resign(&mut self, successor: Option<NodeId>, out: &mut Out) {
         let next = self.view().next();
         if self.is_primary() && successor.is_none_or(|id| id == self.ctx.quorum.primary(next)) {

@@ -10,7 +10,8 @@ use crate::message::{Message, Sequence, Signed, View};
 use crate::replica::Replica;
 use crate::state::record::Record;
 
-/// How many views before its own a replica certainly remembers. It remembers four views, and one may be the next view.
+/// How many views back a replica is required to remember the votes of others. A replica keeps the votes of four views,
+/// which include its current view and possibly the next.
 const VIEWS_BACK: u64 = 2;
 
 /// How many pieces of evidence a replica keeps against another one: two of each of the eight kinds.
@@ -88,7 +89,8 @@ impl Accusations {
         }
     }
 
-    /// After a step, no honest replica is accused, and every replica that was seen to contradict itself is accused.
+    /// Checks after a simulation step that the replica accuses no honest replica, and accuses every replica from which
+    /// it has received contradictory votes.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if let Some(accused) = replica.accused().find(|accused| !self.adversaries.contains(accused)) {
             let detail = format!("node {node} holds evidence against node {accused}, which is honest");
@@ -132,7 +134,8 @@ impl Accusations {
         self.nodes.remove(&node);
     }
 
-    /// After a restart, the replica has forgotten the votes, but not the evidence on its disk.
+    /// Checks that a restarted replica still has the evidence that was on its disk. It may have forgotten the votes it
+    /// received.
     pub(super) fn restarted(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let state = self.nodes.entry(node).or_default();
         *state =

@@ -9,7 +9,7 @@ use super::promises::{Fact, Promises};
 use super::voter_sets::VoterSets;
 use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
 
-/// The certificates so far, and the batches that must survive view changes.
+/// Checks the certificates seen in a simulation, and tracks which batches must survive view changes.
 #[derive(Debug)]
 pub(super) struct Certificates {
     voter_sets: VoterSets,
@@ -18,8 +18,8 @@ pub(super) struct Certificates {
     prepared: BTreeMap<(View, Sequence), Digest>,
     /// For each certificate, the honest replicas that have it on disk.
     holders: BTreeMap<(Sequence, Digest), BTreeMap<View, BTreeSet<NodeId>>>,
-    /// The batches that every later view must keep, with their view: every quorum contains an honest replica that has
-    /// the certificate on disk.
+    /// By slot, the view and digest of the batch that all later views must keep. A batch is locked once every possible
+    /// quorum includes an honest replica with its prepared certificate on disk.
     locked: BTreeMap<Sequence, (View, Digest)>,
 }
 
@@ -34,14 +34,15 @@ impl Certificates {
         }
     }
 
-    /// A configuration begins. Nothing that the former members have ordered above its index has to survive.
+    /// Records a membership change. Batches that the former members ordered after the change no longer have to survive.
     pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
         if self.voter_sets.begin(configuration) {
             drop(self.locked.split_off(&Sequence::from(configuration.index).next()));
         }
     }
 
-    /// A replica becomes an adversary. It may deny its certificates from now on, so they lock no batch any more.
+    /// Records that a replica has turned Byzantine. It may now hide its prepared certificates, so they no longer
+    /// guarantee that a batch survives a view change.
     pub(super) fn corrupted(&mut self, node: NodeId) {
         self.adversaries.insert(node);
         for holders in self.holders.values_mut().flat_map(BTreeMap::values_mut) {
@@ -126,7 +127,7 @@ impl Certificates {
         Err(Violation::new("generations-survive", detail))
     }
 
-    /// The certificate is durable at an honest replica.
+    /// Records that a prepared certificate has become durable at an honest replica.
     pub(super) fn durable(
         &mut self,
         node: NodeId,
@@ -230,8 +231,8 @@ impl Certificates {
         Err(Violation::new("committed-survives", detail))
     }
 
-    /// An honest replica enters a view. For each slot, the view keeps the batch with the newest certificate, and so
-    /// every batch that may have been committed before.
+    /// Checks the NEW-VIEW with which an honest replica enters a view. For each slot, it must keep the batch with the
+    /// newest prepared certificate, so that no committed batch is lost.
     pub(super) fn new_view(&mut self, node: NodeId, new_view: &NewView, promises: &Promises) -> CheckResult {
         let kept: BTreeMap<Sequence, Digest> =
             new_view.pre_prepares.iter().map(|signed| (signed.body.sequence, signed.body.digest)).collect();

@@ -16,12 +16,11 @@ const MOST_CHECKPOINTS_AHEAD: usize = 2;
 /// How many VIEW-CHANGEs of a replica may be kept.
 const MOST_VIEW_CHANGES: usize = 3;
 
-/// After how many request timers of good service the timers must return to their initial values. A replica resets them
-/// a little earlier.
+/// How long a view must serve requests promptly before a replica's timeouts must be back at their initial values, in
+/// multiples of the request timeout.
 const GOOD_SERVICE: u32 = 6;
 
-/// The request for which each replica has waited longest, timed independently of the replica, and the views that serve
-/// requests in time.
+/// Checks that replicas bound their memory, leave faulty primaries in time, and reset their timeouts afterwards.
 #[derive(Debug, Default)]
 pub(super) struct Defences {
     waits: BTreeMap<NodeId, Wait>,
@@ -44,13 +43,13 @@ struct Wait {
     view: View,
     ticket: u64,
     since: Time,
-    /// The longest timeout that the replica has used in the meantime.
+    /// The longest request timeout that the replica has used while this request was waiting.
     patience: Duration,
 }
 
 impl Defences {
-    /// After a step, the queues are within their limits. No replica stays with a primary that it knows to be slow or
-    /// convicts, or that ignores a request until its timer expires, whatever else the primary orders in the meantime.
+    /// Checks after a simulation step that the replica's queues are within their limits. Also checks that it has left
+    /// any primary that is too slow, is proven Byzantine, or has let a request time out.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if replica.is_overfull() {
             return Err(Violation::new("queues-bounded", format!("node {node} keeps too many requests")));
@@ -72,8 +71,8 @@ impl Defences {
         self.time(node, replica)
     }
 
-    /// Once a view has served requests in time for a while, the next view change must not take long because of earlier
-    /// view changes.
+    /// Checks that the request timeout, which grows with view changes, returns to its initial value once a view has
+    /// served requests promptly for a while.
     fn timers_reset(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if !replica.serves_in_time() {
             self.services.remove(&node);
@@ -129,14 +128,14 @@ impl Defences {
         Err(Violation::new("requests-time-out", detail))
     }
 
-    /// After a restart, the replica starts anew.
+    /// Discards the measurements for a replica that has restarted.
     pub(super) fn restarted(&mut self, node: NodeId) {
         self.waits.remove(&node);
         self.services.remove(&node);
     }
 }
 
-/// A replica that signs many votes, for checkpoints or views far ahead, must not fill the memory of others.
+/// Checks that the replica keeps only a bounded number of CHECKPOINTs and VIEW-CHANGEs from each peer.
 fn votes_bounded(node: NodeId, replica: &Replica) -> CheckResult {
     let options = &replica.context().options;
     let in_window = options.window.div_ceil(options.checkpoint_interval) as usize;

@@ -14,22 +14,22 @@ use crate::message::{Batch, Message, Sequence, Status, View};
 use crate::replica::Replica;
 use crate::state::record::Record;
 
-/// The number of slots that a replica may lack and still judge the primary.
+/// The number of slots by which a replica may lag and still blame the primary for a delayed request.
 const SLIGHTLY_BEHIND: u64 = 8;
 
-/// The number of request timers after which a replica that is behind may leave the view: the first timer, two in which
-/// the replica catches up, and one more.
+/// How long after its start a lagging replica may ask for a view change, in request timeouts: one until the first
+/// expiry, two to catch up, and one until the second expiry.
 const CATCHES_UP_FOR: u32 = 4;
 
-/// For how many request timers a replica that left on its own has to wait until the others follow it. This doubles each
-/// time.
+/// How long the others must wait before they join a view change that only one replica asked for, in request timeouts.
+/// The wait doubles each time they join that replica.
 const FOLLOWED_AFTER: u32 = 20;
 
-/// The number of slots with waiting requests that justifies leaving a primary. A primary is slow if the requests of
-/// most of the last eight slots had to wait.
+/// How many slots must have been proposed late before a replica may leave the view because the primary is slow.
+/// Replicas judge by the median of eight slots, so half of them suffice.
 const SLOW_SLOTS: usize = 4;
 
-/// The requests that each honest replica knows, and the views that the others have asked for.
+/// Checks that honest replicas ask for a view change only with a valid reason.
 #[derive(Debug)]
 pub(super) struct Departures {
     voter_sets: VoterSets,
@@ -60,15 +60,17 @@ struct ObservedReplica {
     started: (Time, Sequence),
     /// What each honest replica reports as committed.
     reported: BTreeMap<NodeId, Sequence>,
-    /// When the reports of f + 1 honest replicas first showed that the replica has something to catch up with.
+    /// When the STATUS messages of f + 1 honest peers first told this replica how far the cluster had got at the time
+    /// of its restart.
     informed: Option<Time>,
-    /// When each other replica started to wait for a later view, and how often it was followed.
+    /// For each peer: since when it has been waiting for a later view, if it is, and how often this replica has changed
+    /// views just to join it.
     lone_view_changes: BTreeMap<NodeId, (Option<Time>, u32)>,
     /// The requests that arrived in the current step, whose time is not known yet.
     arrived: Vec<RequestId>,
     statuses: Vec<Status>,
     records: Vec<ViewEvent>,
-    /// Whether the operator has asked the replica to hand over.
+    /// Whether the operator has asked the replica to transfer leadership in the current step.
     is_dismissed: bool,
 }
 
@@ -111,7 +113,7 @@ impl Departures {
             .or_insert_with(|| ObservedReplica { active: true, ..ObservedReplica::default() })
     }
 
-    /// The operator asks the replica to hand over.
+    /// Records that the operator has asked the replica to transfer leadership.
     pub(super) fn dismissed(&mut self, node: NodeId) {
         self.node(node).is_dismissed = true;
     }
@@ -164,7 +166,7 @@ impl Departures {
         }
     }
 
-    /// Checks a step once it has ended, when its time and its reasons are known.
+    /// Checks that the replica had a valid reason for each VIEW-CHANGE in the simulation step that has just ended.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let now = replica.context().now;
         let mut state = std::mem::take(self.node(node));
@@ -310,7 +312,8 @@ impl ObservedReplica {
     }
 }
 
-/// Whether the replica has not caught up since its start, although it knew in time that it was behind.
+/// Whether a recently restarted replica is still behind, and learned so before its first request timeout. Such a
+/// replica must not blame the primary for delays yet.
 fn is_catching_up(state: &ObservedReplica, replica: &Replica) -> bool {
     let (started, others) = state.started;
     let timer = replica.context().options.request_timer();
@@ -319,7 +322,8 @@ fn is_catching_up(state: &ObservedReplica, replica: &Replica) -> bool {
     knew && !is_late && state.executed.0 + SLIGHTLY_BEHIND < others.0
 }
 
-/// Whether a replica that left on its own has waited for long enough, so that this one may follow.
+/// Whether the replica may ask for `view` to join a single peer that has waited long enough for a view change. If so,
+/// doubles that peer's next wait.
 fn may_follow(state: &mut ObservedReplica, view: View, replica: &Replica) -> bool {
     let context = replica.context();
     let first = context.options.request_timer() * FOLLOWED_AFTER;

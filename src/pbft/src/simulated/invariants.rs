@@ -26,7 +26,7 @@ pub struct PbftInvariants {
     f: usize,
     /// Whether there are more Byzantine replicas than are tolerated. Then most invariants are not checked.
     beyond_fault_model: bool,
-    /// Whether faults may last for any time. Then replicas have to repeat their messages for as long.
+    /// Whether injected faults may last indefinitely. If so, the number of retransmissions has no bound either.
     faults_may_last: bool,
     promises: Promises,
     certificates: Certificates,
@@ -254,9 +254,10 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 }
 
-/// The log still has a replica's votes for slots that a membership change has made void. After a restart, the replica
-/// must not stand by any of these votes. Such a vote decides a slot only in the rarest schedules, so this check does
-/// not wait for such a schedule.
+/// Checks that a restarted replica has dropped its votes for slots that a membership change invalidated, although the
+/// votes are still in its log.
+///
+/// Such votes very rarely cause a wrong decision, so the check looks for the votes themselves.
 fn void_votes_are_forgotten(node: NodeId, replica: &Replica) -> CheckResult {
     let changes = replica.membership_changes();
     for (sequence, slot) in replica.slots() {

@@ -107,8 +107,8 @@ impl Simulated for Pbft {
         }
     }
 
-    /// Lowers the rate in large clusters, because the messages of a slot grow with the square of the number of
-    /// replicas.
+    /// Scales down the request rate for large clusters, because the number of messages per slot is quadratic in the
+    /// number of replicas.
     fn rate(usual: u64, nodes: usize) -> u64 {
         const USUAL_UP_TO: usize = 5;
         usual * (USUAL_UP_TO * USUAL_UP_TO) as u64 / nodes.max(USUAL_UP_TO).pow(2) as u64
@@ -127,6 +127,8 @@ impl Simulated for Pbft {
         Some(options.max_pending_requests + REQUEST_SPAN as usize)
     }
 
+    /// An upper bound on the checkpoint states that a replica keeps in memory.
+    ///
     /// Counts the states in the window, the states of the last two stable checkpoints, a state for each replica that is
     /// fetching, and the states that a replica passes at once while it catches up.
     fn most_states(options: &Options, nodes: usize) -> Option<usize> {
@@ -137,15 +139,15 @@ impl Simulated for Pbft {
         )
     }
 
-    /// Counts the records since the last snapshot and during the next snapshot, including records that are written
-    /// again.
+    /// An upper bound on the size of a replica's log, in bytes. Counts the records since the last snapshot and during
+    /// the next snapshot, including records that are written again.
     fn most_logged(options: &Options, nodes: usize) -> Option<usize> {
         // Another part is written while a snapshot is made.
         Some(3 * (options.snapshot_bytes + largest_record(options, nodes)) + options.keep_bytes)
     }
 
-    /// From each replica to each other one: a PREPARE and a COMMIT for each slot, and what the batches and checkpoints
-    /// need in addition.
+    /// An upper bound on the messages sent for `calls` client calls within `time_us`. Each replica may send each peer
+    /// six messages per call, plus its periodic STATUS.
     fn most_messages(nodes: u64, calls: u64, time_us: u64) -> Option<u64> {
         let statuses = time_us / 1000 / Options::default().status_interval_ms;
         Some(nodes * (nodes - 1) * (6 * calls + statuses))
@@ -196,9 +198,10 @@ impl Simulated for Pbft {
         }
     }
 
-    /// Counts the limit of undurable bytes, a record that exceeds the limit, and the records that are written even
-    /// then: small records, and records that depend on durable records, such as certificates. After a snapshot, the
-    /// evidence is written again, but only once before the disk has caught up.
+    /// An upper bound on the bytes of log records that wait for the disk.
+    ///
+    /// The bound is `max_undurable_bytes` plus what a replica may write beyond that limit: two records of the largest
+    /// size, small records such as certificates, and one copy of its evidence.
     fn most_undurable(&self, options: &Options, nodes: usize) -> Option<usize> {
         const SMALL_BYTES: usize = 1024;
         let small = SMALL_BYTES * (options.window as usize + nodes);

@@ -9,7 +9,8 @@ use consensusctl_core::{Digest, Encode, Index, Lsn, NodeId};
 use crate::message::{Message, PrePrepare, Sequence, Signed, View};
 use crate::state::record::Record;
 
-/// A fact that a record establishes permanently once it is durable.
+/// What a log record commits a replica to, such as having accepted a PRE-PREPARE. Once the record is durable, the
+/// replica must never contradict it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fact {
     /// The replica has accepted this PRE-PREPARE, and may send a matching PREPARE.
@@ -55,7 +56,8 @@ impl Fact {
         Self::Accepted(pre_prepare.view, pre_prepare.sequence, pre_prepare.digest)
     }
 
-    /// The subject of the fact. Two different facts with the same subject contradict each other.
+    /// What the fact is about: a tag for its kind, its view and its sequence number. Two different facts with the same
+    /// subject contradict each other.
     fn subject(self) -> (u8, View, Sequence) {
         match self {
             Self::Accepted(view, sequence, _) => (1, view, sequence),
@@ -104,7 +106,7 @@ fn fingerprint(body: &impl Encode) -> u64 {
     fingerprint.value()
 }
 
-/// What the invariant checker knows about a replica. Facts are stored by subject.
+/// What the invariant checker knows about one replica's log records and sent messages.
 #[derive(Debug, Default)]
 struct ReplicaFacts {
     /// The facts that were on disk when the replica started, and those that it has written since.
@@ -129,7 +131,8 @@ struct ReplicaFacts {
     damaged: Option<Sequence>,
 }
 
-/// The promises of all honest replicas.
+/// Checks that honest replicas never contradict their earlier messages, and send no vote before its log record is
+/// durable.
 #[derive(Debug, Default)]
 pub(super) struct Promises {
     nodes: BTreeMap<NodeId, ReplicaFacts>,
@@ -148,7 +151,7 @@ impl Promises {
         self.memory_errors.contains(&node)
     }
 
-    /// A record is written. Returns whether its fact is new.
+    /// Records that `node` has written a log record that states `fact`. Returns whether the fact is new.
     pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, fact: Fact) -> CheckResult<bool> {
         let had_memory_error = self.had_memory_error(node);
         let state = self.nodes.entry(node).or_default();
@@ -166,7 +169,7 @@ impl Promises {
         Ok(true)
     }
 
-    /// A slot is handed to the store. The replica must not know that the store's state is wrong.
+    /// Checks that a replica does not execute a slot while it knows that its state is corrupt.
     pub(super) fn executes(&self, node: NodeId, index: Index) -> CheckResult {
         match self.nodes.get(&node).and_then(|state| state.damaged) {
             None => Ok(()),
@@ -205,7 +208,7 @@ impl Promises {
         state.damaged = None;
     }
 
-    /// The replica's disk is replaced, while this configuration is the newest.
+    /// Records that the replica has lost its disk. `config_index` identifies the newest configuration at that time.
     pub(super) fn lost(&mut self, node: NodeId, config_index: Sequence) {
         let ReplicaFacts { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
         lost.append(&mut durable);
@@ -238,7 +241,8 @@ impl Promises {
         self.nodes.get(&node).map_or(View::ZERO, ReplicaFacts::durable_view)
     }
 
-    /// A message is sent. It must not contradict an earlier one, and its fact must be durable.
+    /// Checks that an outgoing message contradicts no earlier message of `node`, and that the log record behind it is
+    /// durable.
     pub(super) fn sent(&mut self, node: NodeId, message: &Message) -> CheckResult {
         let Some(fact) = promise(message, node) else { return Ok(()) };
         let had_memory_error = self.had_memory_error(node);
@@ -272,8 +276,8 @@ impl Promises {
 }
 
 impl ReplicaFacts {
-    /// A replica that has left a view accepts and prepares nothing more in it, because its VIEW-CHANGE was complete.
-    /// Views never go back.
+    /// Checks that the replica's view never decreases, and that it accepts and prepares nothing in a view that it has
+    /// left.
     fn check_view(&mut self, node: NodeId, fact: Fact) -> CheckResult {
         match fact {
             Fact::Accepted(view, ..) | Fact::Prepared(view, ..) if view < self.view => {

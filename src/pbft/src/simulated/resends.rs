@@ -1,4 +1,4 @@
-//! Checks that replicas are not sent messages again and again that they have or do not use.
+//! Checks that replicas do not keep resending messages that the receiver already has or does not use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +9,14 @@ use super::voter_sets::VoterSets;
 use crate::message::{Message, Sequence, Status, ViewChange};
 use crate::proof::Quorum;
 
-/// How many STATUS messages with the same progress may be answered with COMMITs that were sent before. A replica that
-/// does not use what it gets is helped about every 16 status intervals, which is 40 times in a minute, or twice as
-/// often if it floods.
+/// The limit on how often a replica may resend COMMITs to a peer whose STATUS shows no progress.
+///
+/// A correct replica resends about every 16 status intervals. That is 40 times a minute, or twice as often if the peer
+/// floods it.
 const MOST_REPEATS: u32 = 100;
 
-/// How many VIEW-CHANGEs one replica may send to a replica that has reported that it has them. This happens only if
-/// messages cross.
+/// The limit on redundant VIEW-CHANGEs: those sent to a peer whose STATUS says that it already has them. A few are
+/// expected, because messages can cross in transit.
 const MOST_KNOWN: u32 = 20;
 
 /// What each replica has sent to each other one.

@@ -6,7 +6,7 @@ use consensusctl_core::{Configuration, NodeId};
 
 use crate::message::{Sequence, View};
 
-/// The thresholds, computed independently of the replicas.
+/// The fault tolerance and quorum size of a configuration, computed independently of the code under test.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Thresholds {
     /// The number of replicas that may be faulty.

@@ -11,24 +11,25 @@ use consensusctl_core::{Digest, Lsn};
 use super::record::Record;
 use crate::message::Sequence;
 
-/// The executed slots that the log still has, without a gap. The archive learns about the slots from the records that
-/// are written, or read after a restart.
+/// An index of where the executed slots are in the log on disk, used to serve lagging peers. The archive learns about
+/// the slots from the records that are written, or read after a restart.
 #[derive(Debug, Default)]
 pub(crate) struct Archive {
     /// The slot before the first archived slot.
     base: Sequence,
-    /// The size of all records up to the slot `base`, in bytes, since this replica started.
+    /// The running total of record bytes (`end`) as of the slot `base`.
     base_end: usize,
     slots: VecDeque<ArchivedSlot>,
     /// The size of all records so far.
     end: usize,
-    /// The records with the batches of the slots after the archived slots.
+    /// For slots that are not executed yet: the log record that contains each batch, by sequence number and digest.
     batches: BTreeMap<(Sequence, Digest), Lsn>,
     /// The last [`Record::Decision`].
     decision: Option<(Sequence, Lsn)>,
 }
 
-/// The records of a slot. The log may have been cut between them, or written by a version that kept no COMMITs.
+/// The positions of an executed slot's records in the log. A record may be missing, because the log was truncated or
+/// was written by a version that stored no COMMITs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ArchivedSlot {
     pub(crate) decision: Option<Lsn>,
@@ -82,7 +83,7 @@ impl Archive {
         (sequence >= self.base).then_some(self.end - end)
     }
 
-    /// The last slot that can be forgotten while at least `keep` bytes of records up to `saved` stay.
+    /// The last slot that can be deleted while retaining at least `keep` bytes of records up to the slot `saved`.
     pub(crate) fn before_tail(&self, saved: Sequence, keep: usize) -> Sequence {
         let Some(last) = self.get(saved) else { return saved };
         Sequence(

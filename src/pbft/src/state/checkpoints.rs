@@ -13,8 +13,8 @@ use super::context::{Context, Out, OwnVote};
 use super::record::Record;
 use crate::message::{Checkpoint, Message, Sequence, Signed, Stable, Status};
 
-/// How many checkpoints are kept for each replica, in addition to those that fit into the window: others may be far
-/// ahead.
+/// How many CHECKPOINT messages are kept per sender, in addition to one for each checkpoint in the window. The extra
+/// messages allow for senders that are far ahead.
 const KEPT_PER_REPLICA: usize = 2;
 
 /// What a replica knows about checkpoints.
@@ -24,8 +24,8 @@ pub(crate) struct Checkpoints {
     stable: Stable,
     /// The second-to-last stable checkpoint. The slots since then are kept in memory, for replicas that are behind.
     kept: Sequence,
-    /// The states below the last stable checkpoint that are kept: the state of the second-to-last stable checkpoint,
-    /// and the states that replicas need.
+    /// The older checkpoints whose states must stay in memory: the second-to-last stable checkpoint, and those that
+    /// peers are fetching.
     needed: Vec<Index>,
     /// The digests of this replica's own states that are still kept.
     own: BTreeMap<Sequence, Digest>,
@@ -39,9 +39,11 @@ pub(crate) struct Checkpoints {
     saving: Option<Sequence>,
     /// The stable checkpoint at which this replica's own state differs from the digest that Q replicas signed.
     diverged: Option<Sequence>,
-    /// The slot that a stable checkpoint must reach before the kept states stop holding much deleted data.
+    /// The slot that the stable checkpoint must reach so that memory or disk space can be freed, for example after a
+    /// large deletion. Until then, the replica proposes empty commands.
     outdated_until: Sequence,
-    /// The last executed slot when this replica last proposed a barrier to reach `outdated_until`.
+    /// The last executed slot at the time when this replica last proposed an empty command to advance towards
+    /// `outdated_until`.
     hurried: Sequence,
 }
 
@@ -79,7 +81,7 @@ impl Checkpoints {
         self.saved.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into())
     }
 
-    /// The stable checkpoint since which slots are kept in memory.
+    /// The second-to-last stable checkpoint. The slots after it are kept in memory for lagging peers.
     pub(crate) fn kept(&self) -> Sequence {
         self.kept
     }
@@ -167,8 +169,10 @@ impl Checkpoints {
         ctx.count_once_durable(lsn, OwnVote::Checkpoint(sequence));
     }
 
-    /// Returns the proof of a stable checkpoint if the others have confirmed this replica's own state. Learners have no
-    /// CHECKPOINT that would complete the proof.
+    /// Returns the proof that the checkpoint at `sequence` is stable, if a quorum's CHECKPOINTs match this replica's
+    /// state.
+    ///
+    /// Learners need this, because they sign no CHECKPOINT that would trigger the count.
     pub(crate) fn confirmed(&self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
         let digest = *self.own.get(&sequence)?;
         let configuration = ctx.configuration_digest(sequence);
@@ -176,7 +180,7 @@ impl Checkpoints {
         if sequence > self.low_water_mark() { Stable::of(&ctx.quorum, self.matching(own)) } else { None }
     }
 
-    /// A configuration begins after this slot. Earlier CHECKPOINTs for later slots are void.
+    /// Handles a membership change at slot `after`: drops all CHECKPOINTs for later slots.
     pub(crate) fn reconfigure(&mut self, after: Sequence) {
         drop(self.signed.split_off(&after.next()));
         for of in self.votes.values_mut() {
@@ -184,8 +188,8 @@ impl Checkpoints {
         }
     }
 
-    /// This replica's own CHECKPOINT is durable. Returns the proof of a stable checkpoint if the CHECKPOINT completes
-    /// that proof.
+    /// Counts this replica's own CHECKPOINT, now that it is durable. Returns the proof of a stable checkpoint if a
+    /// quorum is reached.
     pub(crate) fn count_own(&mut self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
         let (checkpoint, _) = self.signed.get(&sequence).copied()?;
         self.on_checkpoint(checkpoint, ctx)
@@ -249,7 +253,8 @@ impl Checkpoints {
         }
     }
 
-    /// Whether to propose a barrier, so that a cluster without clients reaches the checkpoints that free its memory.
+    /// Whether to propose an empty command now. In an idle cluster, such commands advance to the next checkpoints, at
+    /// which the space of deleted data is freed.
     pub(crate) fn needs_slot(&mut self, executed: Sequence) -> bool {
         self.low_water_mark() < self.outdated_until
             && std::mem::replace(&mut self.hurried, executed) < executed
@@ -269,8 +274,8 @@ impl Checkpoints {
         true
     }
 
-    /// Writes the proofs again, including those of all membership changes, so that truncating the log does not remove
-    /// them.
+    /// Appends the configuration certificates, the stable checkpoint and this replica's later CHECKPOINTs to the log
+    /// again, so that they survive its truncation.
     pub(crate) fn write_again(&self, ctx: &mut Context, out: &mut Out) {
         for certificate in ctx.configurations.later_than(Sequence::ZERO) {
             ctx.write_again(Record::Members(certificate), out);
@@ -300,9 +305,11 @@ impl Checkpoints {
         if is_known { Stable::of(&ctx.quorum, self.matching(body)) } else { None }
     }
 
-    /// A later checkpoint is stable: moves the low water mark, and discards what is below. Of the states before the last low
-    /// water mark, only those that others are `fetching` are kept. With each state, the data that was overwritten since
-    /// stays in memory. Returns the replicas that signed another digest.
+    /// Advances the low water mark to a new stable checkpoint. Returns the replicas that signed a different digest for
+    /// it.
+    ///
+    /// Older states are released from memory, except for that of the previous stable checkpoint and those that peers
+    /// are `fetching`.
     pub(crate) fn become_stable(
         &mut self,
         stable: Stable,

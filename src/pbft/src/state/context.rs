@@ -31,15 +31,16 @@ pub(crate) struct Context {
     pub(crate) configuration: Arc<Configuration>,
     /// The configuration chain, up to the current configuration.
     pub(crate) configurations: ConfigurationChain,
-    /// Whether the current members know this replica's key. If not, they mistake this replica for the earlier holder of
-    /// its id.
+    /// Whether the current configuration lists this replica's public key under its id. It does not after the replica
+    /// has changed its key, until a membership change registers the new key.
     has_known_key: bool,
-    /// Whether this replica has forgotten some of what it signed with its key.
+    /// Whether this replica must no longer sign with its key, because it has lost data and could contradict what it
+    /// signed before.
     pub(crate) key_is_spent: bool,
     /// When this replica learned about the current members.
     pub(crate) members_since: Time,
-    /// The next configuration, from when this replica has executed the last slot of the current configuration until the
-    /// next configuration is proved.
+    /// The pending next configuration. It is set once this replica has executed a membership change, and cleared when a
+    /// stable checkpoint certifies the change.
     pub(crate) successor: Option<Arc<Configuration>>,
     pub(crate) options: Options,
     pub(crate) signer: Signer,
@@ -68,7 +69,7 @@ pub(crate) enum OwnVote {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position {
     pub(crate) view: View,
-    /// Whether the view is installed.
+    /// Whether the replica has entered `view`, as opposed to waiting for the NEW-VIEW.
     pub(crate) active: bool,
     /// h: the last stable checkpoint.
     pub(crate) low_water_mark: Sequence,
@@ -77,7 +78,7 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// Whether messages about a slot are kept.
+    /// Whether `sequence` is above the low water mark and at most the high water mark.
     pub(crate) fn is_in_window(&self, sequence: Sequence) -> bool {
         self.low_water_mark < sequence && sequence <= self.high_water_mark
     }
@@ -92,7 +93,8 @@ impl Position {
         self.high_water_mark.0 - self.low_water_mark.0
     }
 
-    /// The slot up to which messages can no longer decide a slot that is undecided here.
+    /// The sequence number two windows below the low water mark. The replica gives up on undecided slots up to here,
+    /// unless they are among the next to execute.
     pub(crate) fn lost(&self) -> Sequence {
         Sequence(self.low_water_mark.0.saturating_sub(2 * self.window()))
     }
@@ -126,17 +128,19 @@ impl Context {
         }
     }
 
-    /// Decides whether a starting replica uses the trusted checkpoint from its cluster file. The chain of a joining
-    /// replica must pass through the checkpoint. A member trusts its own log instead, and catches up one configuration
-    /// at a time, because the others may need its vote to complete the last configuration. A replica requires no
-    /// minimum f: it follows whatever the operator has signed.
+    /// Chooses the trusted checkpoint against which a starting replica verifies membership changes.
+    ///
+    /// A joining replica uses the checkpoint from its cluster file. An existing member ignores that checkpoint and
+    /// continues from its own log, because the others may need its vote to complete a membership change. Neither
+    /// requires a minimum fault tolerance: a replica follows any change that the operator has signed.
     pub(crate) fn choose_checkpoint(&self) {
         let given =
             if self.has_known_key { TrustedCheckpoint::default() } else { self.configurations.trusted() };
         self.configurations.trust(TrustedCheckpoint { min_faults: 0, ..given });
     }
 
-    /// Writes a record. Whatever depends on it must wait for the returned number.
+    /// Appends a record to the log, and returns its number. Anything that depends on the record must wait until that
+    /// number is durable.
     pub(crate) fn write(&mut self, record: Record, out: &mut Out) -> Lsn {
         self.disk.write(self.now, record, &mut out.records)
     }
@@ -180,8 +184,8 @@ impl Context {
         self.quorum.contains(self.id) && !self.is_recovering()
     }
 
-    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then the replica does
-    /// nothing but wait for members that know its new key.
+    /// Whether this replica has lost data or changed its key, and so cannot act as the member whose id it has. It then
+    /// only waits for a membership change that registers its new key.
     pub(crate) fn is_recovering(&self) -> bool {
         self.key_is_spent || !self.has_known_key && self.configuration.get(self.id).is_some()
     }
@@ -213,7 +217,7 @@ impl Context {
         later.chain(self.others()).next().unwrap_or(self.id)
     }
 
-    /// The next members are proved: they take over.
+    /// Switches to the configuration in `next`, which must have been verified.
     pub(crate) fn reconfigure(&mut self, next: ConfigurationCertificate) {
         let latest = self.configurations.add(next);
         self.quorum = latest.quorum.clone();

@@ -16,27 +16,30 @@ pub(crate) struct Disk {
     next: Lsn,
     /// The record up to which the log is durable.
     durable: Lsn,
-    /// Each slot that was higher than all slots before it in the log, with its first record. The records about the
-    /// slots after any given slot therefore begin at the next entry.
+    /// An index for truncating the log: pairs of a slot and its first record, both ascending. A slot is listed only if
+    /// it is higher than all slots logged before it.
     first: VecDeque<(Sequence, Lsn)>,
-    /// The first of the records that were written again after the last save. Earlier records are needed only for slots.
+    /// The log position at which the view, checkpoint and evidence records were rewritten after the last snapshot. The
+    /// log must not be truncated beyond it.
     pub(crate) written_again: Lsn,
     pub(crate) archive: Archive,
     pub(crate) snapshot_size: SnapshotSize,
-    /// Bytes written since the last save started, except for what each save writes again.
+    /// The bytes logged since the last snapshot was started, not counting the records that are rewritten after each
+    /// snapshot.
     bytes: usize,
     /// Records that are not durable yet, with their sizes in bytes.
     undurable: VecDeque<(Lsn, usize)>,
-    /// When the oldest undurable record, or a probe, started to wait.
+    /// Since when a write or health check has been waiting without any response from the disk; `None` if nothing is
+    /// pending.
     waits_since: Option<Time>,
     /// When the disk last responded.
     answered: Time,
     undurable_bytes: usize,
-    /// The number of undurable bytes above which the disk is behind.
+    /// The number of unsynced bytes above which [`is_behind`](Self::is_behind) reports a backlog.
     limit: usize,
     /// The state of the disk, as the log reports it.
     pub(crate) reported: Pressure,
-    /// Whether the log may delete more as soon as the disk is no longer behind.
+    /// Whether a log truncation was postponed until the disk has worked off its backlog.
     pub(crate) retention_due: bool,
 }
 
@@ -52,8 +55,10 @@ impl Disk {
         self.write_again(now, record, records)
     }
 
-    /// Like [`write`](Self::write), for a record that is written again after each save. The record does not count
-    /// towards the next save, or large records would cause one save after another.
+    /// Like [`write`](Self::write), for a record that is copied to the end of the log after each snapshot.
+    ///
+    /// Its size does not count towards the next snapshot, because large records would otherwise trigger snapshots
+    /// endlessly.
     pub(crate) fn write_again(&mut self, now: Time, record: Record, records: &mut Vec<(Lsn, Record)>) -> Lsn {
         self.waits_since.get_or_insert(now);
         let lsn = self.next;
@@ -90,8 +95,8 @@ impl Disk {
         self.waits_since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Whether to check that the disk still responds, because nothing has been written for `interval`. If so, a probe
-    /// counts as sent.
+    /// Returns whether a health check of the disk is due, because the disk has been idle for `interval`. If so, marks
+    /// the check as pending, and the caller must request it.
     pub(crate) fn probe(&mut self, now: Time, interval: Duration) -> bool {
         let due = self.waits_since.is_none() && now.since(self.answered) >= interval;
         if due {
@@ -120,22 +125,24 @@ impl Disk {
         self.next.prev()
     }
 
-    /// The record that must be durable before a message that promises the records up to `lsn` can leave.
+    /// The record that a message must wait for if it depends on the log up to `lsn`: `lsn` itself, or zero if that is
+    /// already durable.
     pub(crate) fn after(&self, lsn: Lsn) -> Lsn {
         if self.is_durable(lsn) { Lsn::ZERO } else { lsn }
     }
 
-    /// Bytes written since the last save started.
+    /// The bytes logged since the last snapshot was started.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Starts to save a state: later records count towards the next save.
+    /// Resets the count of logged bytes, because a snapshot is being started.
     pub(crate) fn begin_saving(&mut self) {
         self.bytes = 0;
     }
 
-    /// Notes that the state on disk includes this slot, after a restart or a failed save. Only later records count towards the next save.
+    /// Recomputes the bytes logged since the snapshot at slot `saved`, which decide when the next snapshot is due. Used
+    /// after a restart or a failed snapshot.
     pub(crate) fn count_since(&mut self, saved: Sequence) {
         self.bytes = self.archive.bytes_since(saved).unwrap_or(self.bytes);
     }

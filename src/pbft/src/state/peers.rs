@@ -14,38 +14,37 @@ use crate::message::{Sequence, Status};
 
 /// The maximum number of slots in the answer to a STATUS if its sender has made progress since the last answer.
 pub(crate) const SLOTS_AT_ONCE: usize = 64;
-/// The maximum number of answers without slots between two answers with slots, if the sender of the STATUS makes no
-/// progress.
+/// The maximum number of consecutive STATUS messages for which no slots are resent to a peer that makes no progress.
 const LONGEST_PAUSE: u32 = 15;
 /// The maximum number of batches that are sent to one replica per status interval. A whole window takes a few
 /// intervals, and a flood of requests costs no more than this.
 const BATCHES_AT_ONCE: usize = 128;
 /// The maximum number of reads from the log that are in progress for one replica: its batches, and a few lists of COMMITs.
 const READS_PER_REPLICA: usize = 2 * SLOTS_AT_ONCE;
-/// How many requests of one replica for pieces of discarded states are answered per status interval. After the first
-/// answer, the requester asks another replica, but by then it has requested several pieces.
+/// The maximum number of "snapshot no longer available" answers to one peer per status interval. This matches the
+/// number of pieces that a peer requests at once.
 const REFUSALS_AT_ONCE: usize = PIECES_AT_ONCE as usize;
-/// For how many status intervals after its last message a replica counts as heard.
+/// How many status intervals a peer counts as reachable after its last message.
 const HEARD_INTERVALS: u32 = 5;
 /// The number of slots by which a replica may seem to be behind without lacking anything. About as many slots are
 /// executed under full load while a STATUS is in transit.
 const LAG_THRESHOLD: u64 = 8;
 /// The number of status intervals without a message after which a peer counts as absent.
 const AWAY_INTERVALS: u32 = 3;
-/// How long a peer may be catching up after an absence.
+/// The grace period in which a peer that was unreachable is assumed to be catching up.
 pub(crate) const CATCH_UP_PERIOD: Duration = Duration::from_secs(3);
 
-/// The least number of bytes that may be written, however small the state, before a state that a peer is fetching is
-/// dropped together with the slots after it. The peer then fetches a newer state.
+/// How many bytes the log may grow before this replica stops retaining data for a peer's state transfer. The limit is
+/// higher for large states. Beyond it, the peer has to fetch a newer state.
 const KEPT_BYTES: usize = 64 << 20;
 
-/// The other replicas.
+/// Tracks the progress and reachability of the other replicas, and rate-limits what is sent at their request.
 #[derive(Debug)]
 pub(crate) struct Peers {
     others: BTreeMap<NodeId, PeerState>,
     /// When this replica's next STATUS is due.
     status_due: Time,
-    /// The progress in this replica's last STATUS.
+    /// The last executed slot that this replica has reported in a STATUS.
     reported: Sequence,
     /// The replica that was last asked for more slots.
     asked: NodeId,
@@ -54,7 +53,7 @@ pub(crate) struct Peers {
 /// What to send to a replica in answer to its STATUS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Help {
-    /// The maximum number of slots.
+    /// The maximum number of slots whose messages are resent.
     pub(crate) slots: usize,
     /// Whether the peer also gets everything else that it lacks, such as the NEW-VIEW.
     pub(crate) everything: bool,
@@ -77,7 +76,7 @@ struct PeerState {
     sent: Option<Sequence>,
     /// The number of batches that the peer has been sent in this status interval.
     batches: usize,
-    /// The number of pieces that the peer has been refused in this status interval.
+    /// How often in this status interval the peer was told that a requested snapshot piece is no longer available.
     refusals: usize,
     /// The number of pieces of a state that are being read for the peer.
     pieces: usize,
@@ -88,7 +87,7 @@ struct PeerState {
 }
 
 impl PeerState {
-    /// A replica that has just returned.
+    /// Creates the entry for a peer, treating it as having just become reachable.
     fn new(now: Time) -> Self {
         Self { heard: now, returned: Some(now), ..Self::default() }
     }
@@ -104,13 +103,13 @@ impl PeerState {
 struct SlotLimit {
     /// The highest progress that the peer has reported.
     furthest: Sequence,
-    /// Whether the peer has lacked an executed slot since it last made progress. If not, there may have been no
-    /// progress to make.
+    /// Whether the peer has been behind this replica since it last made progress. If not, its lack of progress may only
+    /// mean that the cluster is idle.
     was_behind: bool,
     slots: usize,
-    /// How many answers without slots follow the next answer with a slot.
+    /// The length of the current backoff: how many STATUS messages are skipped between two retransmissions of a slot.
     pause: u32,
-    /// How many answers without slots are left in the current pause.
+    /// How many more STATUS messages to skip before a slot is resent.
     left: u32,
 }
 
@@ -121,8 +120,8 @@ impl Default for SlotLimit {
 }
 
 impl SlotLimit {
-    /// The limit for a replica that has committed the slots up to `committed`, while this replica has executed up to
-    /// `executed`.
+    /// Updates the limit for a new STATUS, and returns how many slots to resend. `committed` is the peer's last
+    /// committed slot, and `executed` is this replica's last executed slot.
     fn next(&mut self, committed: Sequence, executed: Sequence) -> usize {
         let is_behind = committed < executed;
         if committed > self.furthest || (is_behind && !self.was_behind) {
@@ -147,13 +146,13 @@ fn slots_at_once(ctx: &Context) -> usize {
 }
 
 impl Peers {
-    /// Starts as if all other replicas had just returned.
+    /// Creates an entry for each peer, treating it as having just become reachable.
     pub(crate) fn new(ctx: &Context) -> Self {
         let others = ctx.others().map(|member| (member, PeerState::new(ctx.now))).collect();
         Self { others, status_due: ctx.now, reported: Sequence::ZERO, asked: ctx.id }
     }
 
-    /// A configuration begins. Nothing is known about its `new` members yet.
+    /// Handles a membership change: drops the peers that have left, and creates fresh entries for the `new` members.
     pub(crate) fn reconfigure(&mut self, new: &[NodeId], ctx: &Context) {
         self.others.retain(|id, _| ctx.is_peer(*id));
         self.others.extend(new.iter().map(|member| (*member, PeerState::new(ctx.now))));
@@ -164,7 +163,7 @@ impl Peers {
         self.others.iter().map(|(id, peer)| (*id, peer.status, peer.heard))
     }
 
-    /// How many replicas are heard, including this one.
+    /// The number of voters from which a message has arrived recently. This replica counts too, if it is a voter.
     pub(crate) fn heard(&self, ctx: &Context) -> usize {
         ctx.quorum.members().iter().filter(|id| self.hears(**id, ctx)).count()
     }
@@ -196,7 +195,8 @@ impl Peers {
         }
     }
 
-    /// Whether a replica has returned recently, so that it may send a lot and vote late.
+    /// Whether a peer has recently become reachable again. Heavy traffic and late votes from such a peer are not
+    /// suspicious.
     pub(crate) fn is_catching_up(&self, id: NodeId, now: Time) -> bool {
         let returned = self.others.get(&id).and_then(|peer| peer.returned);
         returned.is_some_and(|returned| now.since(returned) < CATCH_UP_PERIOD)
@@ -222,8 +222,10 @@ impl Peers {
         self.others.keys().copied().filter(|id| self.is_catching_up(*id, now)).collect()
     }
 
-    /// The states that others are fetching, unless too much has been written since. A replica may lie about what it
-    /// fetches, but the data that a state holds in memory is at most what has overwritten it.
+    /// The checkpoints whose states must be kept because peers are fetching them.
+    ///
+    /// A checkpoint is left out once too much has been written since. This bounds the memory that a peer can tie up by
+    /// pretending to fetch.
     pub(crate) fn fetching(&self, ctx: &Context) -> BTreeSet<Sequence> {
         let most = KEPT_BYTES.max(ctx.disk.snapshot_size.0 / 2);
         let heard = self.others.iter().filter(|(id, _)| self.heard_within(**id, CATCH_UP_PERIOD, ctx));
@@ -233,8 +235,8 @@ impl Peers {
         fetching.filter(|state| *state > Sequence::ZERO && is_recent(state)).collect()
     }
 
-    /// The oldest slot after which another replica needs the log, unless it has missed so much that it will fetch a
-    /// state.
+    /// The slot after which the log must be kept for the slowest peer; `None` if no peer needs it. Peers that are so
+    /// far behind that they will fetch a snapshot are ignored.
     pub(crate) fn oldest_needed(&self, ctx: &Context) -> Option<Sequence> {
         let size = ctx.disk.snapshot_size;
         let needed = |(id, peer): (&NodeId, &PeerState)| {
@@ -285,7 +287,7 @@ impl Peers {
         Some(Help { slots, everything })
     }
 
-    /// Notes the progress in a STATUS of this replica.
+    /// Records that this replica has sent a STATUS with `executed` as its last executed slot.
     pub(crate) fn report(&mut self, executed: Sequence) {
         self.reported = executed;
     }
@@ -304,7 +306,7 @@ impl Peers {
         Some(next)
     }
 
-    /// Counts a batch that a replica requests.
+    /// Counts a peer's request for a batch. Fails if the peer has exceeded its limit for this status interval.
     pub(crate) fn count_batch(&mut self, from: NodeId) -> Handled {
         let Some(peer) = self.others.get_mut(&from) else { return Ok(()) };
         peer.batches += 1;
@@ -326,7 +328,8 @@ impl Peers {
         true
     }
 
-    /// Counts a piece of the state that is going to be read for a replica.
+    /// Registers the start of reading a snapshot piece for a peer. Fails if too many such reads are in progress for
+    /// that peer.
     pub(crate) fn begin_piece(&mut self, from: NodeId) -> Handled {
         let Some(peer) = self.others.get_mut(&from) else { return Ok(()) };
         if peer.pieces >= PIECES_PER_REPLICA {
@@ -336,20 +339,21 @@ impl Peers {
         Ok(())
     }
 
-    /// Counts a read from the log for a replica.
+    /// Registers the start of a log read for a peer. Fails if too many such reads are in progress for that peer.
     pub(crate) fn begin_read(&mut self, from: NodeId) -> Handled {
         let peer = self.others.get_mut(&from).filter(|peer| peer.reads < READS_PER_REPLICA);
         peer.map(|peer| peer.reads += 1).ok_or("it requests too many slots from the log")
     }
 
-    /// Records have been read.
+    /// Registers the end of a log read for the peer `to`.
     pub(crate) fn end_read(&mut self, to: NodeId) {
         if let Some(peer) = self.others.get_mut(&to) {
             peer.reads = peer.reads.saturating_sub(1);
         }
     }
 
-    /// Counts a requested piece of a state that is no longer here.
+    /// Counts a peer's request for a snapshot that is no longer available. Fails if the peer has exceeded its limit for
+    /// this status interval.
     pub(crate) fn count_refusal(&mut self, from: NodeId) -> Handled {
         let Some(peer) = self.others.get_mut(&from) else { return Ok(()) };
         peer.refusals += 1;
@@ -360,7 +364,7 @@ impl Peers {
         }
     }
 
-    /// A piece has been read.
+    /// Registers that a snapshot piece has been read for the peer `to`.
     pub(crate) fn end_piece(&mut self, to: NodeId) {
         if let Some(peer) = self.others.get_mut(&to) {
             peer.pieces = peer.pieces.saturating_sub(1);

@@ -16,26 +16,31 @@ use consensusctl_core::{NodeId, ReadId, RequestId, Time};
 
 use crate::message::{ReadRound, Sequence};
 
-/// For how many status intervals a barrier is trusted to arrive. A barrier may be rejected, or be part of a state that
-/// is fetched.
+/// How many status intervals reads wait for a barrier (an empty command) to be executed before another is proposed. A
+/// barrier can get lost: it may be rejected, or skipped by a state transfer.
 const BARRIER_INTERVALS: u32 = 10;
 
-/// The waiting reads, in rounds. One round at a time waits for reports, and later reads wait for the next.
+/// The linearizable reads that wait until this replica's state is known to be recent enough.
+///
+/// Reads are batched in rounds. For each round, a READ message asks the voters for their highest prepared slot. If that
+/// takes too long, the replica proposes a *barrier*: an empty command whose execution releases all earlier reads.
 #[derive(Debug)]
 pub(crate) struct Reads {
     /// The newest round that has begun.
     newest: ReadRound,
     /// The rounds that have begun, the oldest first.
     rounds: VecDeque<Round>,
-    /// The reads for the next round.
+    /// The reads for which no READ message has been sent yet, each with its arrival time.
     next: Vec<(Time, ReadId)>,
-    /// When to ask again, if reads are waiting.
+    /// When to resend the READ message, if reads are still waiting.
     retry_at: Time,
-    /// Whether the next command of this node will be a barrier.
+    /// Whether a barrier (an empty command that reads wait for) was requested from the engine and has not been proposed
+    /// yet.
     wants_barrier: bool,
-    /// The barriers that are not executed yet, the oldest first.
+    /// The empty commands that were proposed to release waiting reads, oldest first.
     barriers: VecDeque<Barrier>,
-    /// The time until which reads get a barrier at once.
+    /// Until this time, a barrier (an empty command that reads wait for) is proposed without first waiting for answers
+    /// to the READ.
     impatient_until: Time,
     /// The status interval.
     interval: Duration,
@@ -47,14 +52,14 @@ struct Round {
     number: u64,
     /// The reads of the round, in the order of their arrival.
     reads: VecDeque<(Time, ReadId)>,
-    /// The lowest slot that each replica of the current configuration has reported.
+    /// The prepared slot that each voter has reported. If a voter has reported several times, the lowest value is kept.
     reports: BTreeMap<NodeId, Sequence>,
 }
 
 #[derive(Debug)]
 struct Barrier {
     id: RequestId,
-    /// The last round that had begun when the barrier was proposed.
+    /// The number of the newest round of reads that may be served once this barrier command is executed.
     last: u64,
     proposed: Time,
 }
@@ -100,7 +105,7 @@ impl Reads {
         Some(self.newest)
     }
 
-    /// Counts a voter's report for its round, and for all earlier ones.
+    /// Records a voter's answer to the READ `asked`. The answer also counts for all earlier rounds of reads.
     pub(crate) fn on_report(&mut self, from: NodeId, asked: ReadRound, prepared: Sequence) {
         if asked.incarnation != self.newest.incarnation {
             return;
@@ -111,13 +116,14 @@ impl Reads {
         }
     }
 
-    /// Another configuration has begun, whose voters have to be asked.
+    /// Handles a membership change: discards the answers collected so far, so that the new voters are asked.
     pub(crate) fn reconfigure(&mut self, now: Time) {
         self.rounds.iter_mut().for_each(|round| round.reports.clear());
         self.retry_at = now;
     }
 
-    /// Removes the reads for which `quorum` voters have reported no slot above `executed`.
+    /// Removes and returns the reads that can be served, because `quorum` voters have reported that they prepared
+    /// nothing above `executed`.
     pub(crate) fn take_confirmed(&mut self, executed: Sequence, quorum: usize) -> Vec<ReadId> {
         self.take_while(|round| round.reports.values().filter(|slot| **slot <= executed).count() >= quorum)
     }
@@ -131,7 +137,8 @@ impl Reads {
         self.rounds.front().and_then(|round| round.reads.front()).map(|(arrived, _)| *arrived)
     }
 
-    /// Whether a barrier has to be proposed, because a read has waited for an interval and has no barrier.
+    /// Whether to propose a barrier now: an empty command whose execution releases the waiting reads. This is the
+    /// fallback for reads that the voters have not confirmed within a status interval.
     pub(crate) fn needs_barrier(&mut self, now: Time) -> bool {
         let (Some(first), Some(arrived)) = (self.rounds.front(), self.oldest()) else { return false };
         self.barriers.retain(|barrier| barrier.last >= first.number);
@@ -142,16 +149,18 @@ impl Reads {
         is_needed
     }
 
-    /// This node proposes a command.
+    /// Records the command `id` as the barrier that reads wait for, if [`needs_barrier`](Self::needs_barrier) has
+    /// requested one.
     pub(crate) fn on_proposed(&mut self, now: Time, id: RequestId) {
         if std::mem::take(&mut self.wants_barrier) {
             self.barriers.push_back(Barrier { id, last: self.newest.number, proposed: now });
         }
     }
 
-    /// A command was executed here. Removes the reads for which the command is the barrier. If there are any, the next
-    /// reads do not wait for their barrier: a primary that leaves a gap below a prepared slot could otherwise delay
-    /// each read by an interval.
+    /// Removes and returns the reads that were waiting for the barrier command `id` to be executed.
+    ///
+    /// If there are any, barriers are proposed without delay for a while. Otherwise, a primary that leaves a gap below
+    /// a prepared slot could delay every read by a status interval.
     pub(crate) fn on_executed(&mut self, now: Time, id: RequestId) -> Vec<ReadId> {
         let Some(&Barrier { last, .. }) = self.barriers.iter().find(|it| it.id == id) else {
             return Vec::new();
@@ -173,7 +182,7 @@ impl Reads {
         expired
     }
 
-    /// When to ask again. Barriers and timeouts need no timer of their own.
+    /// When to resend the READ message; `None` if no reads are waiting.
     pub(crate) fn deadline(&self) -> Option<Time> {
         (!self.is_empty()).then_some(self.retry_at)
     }

@@ -18,7 +18,8 @@ pub enum Record {
     /// batch, unless an earlier record has it.
     #[codec(tag = 1)]
     PrePrepare { pre_prepare: Signed<PrePrepare>, batch: Option<Batch> },
-    /// A certificate. The replica's COMMIT follows from it.
+    /// A slot has prepared, with this certificate. The replica's COMMIT is not logged, because it can be recreated from
+    /// the certificate.
     Prepared(Prepared),
     /// The slot is decided. Includes the batch, unless an earlier record has it.
     Committed { sequence: Sequence, digest: Digest, batch: Option<Batch> },
@@ -34,12 +35,13 @@ pub enum Record {
     /// consecutive.
     Evidence {
         statement: SignedStatement,
-        /// Whether the next record has another statement of the same piece.
+        /// Whether the next record holds the second half of this evidence.
         more: bool,
     },
     /// A new configuration has begun.
     Members(ConfigurationCertificate),
-    /// How a slot was decided. This record precedes [`Committed`](Self::Committed). It promises nothing.
+    /// The COMMITs that decided a slot, and any membership change in it. Written just before
+    /// [`Committed`](Self::Committed). No message waits for this record to be durable.
     Decision {
         sequence: Sequence,
         /// The COMMITs that have decided the slot, for replicas that are behind.

@@ -30,27 +30,29 @@ use crate::message::{FetchState, Message, Sequence, State};
 
 /// The maximum number of pieces that are requested at the same time.
 pub(crate) const PIECES_AT_ONCE: u32 = 4;
-/// The maximum number of pieces that are read for one replica at the same time. This covers the pieces that the replica
-/// is waiting for, and as many from before it turned to another replica and back. This also bounds a flood of requests.
+/// The maximum number of snapshot pieces that are read concurrently for one peer. It is twice what a peer requests at
+/// once, because reads from the peer's previous attempt may still be running.
 pub(crate) const PIECES_PER_REPLICA: usize = 2 * PIECES_AT_ONCE as usize;
 /// The highest number of pieces that is accepted for a state.
 const MAX_PIECES: u32 = 1 << 20;
-/// Status intervals without a piece after which another replica is asked, at first.
+/// The initial timeout for the next snapshot piece, in status intervals. When it expires, another peer is asked.
 const PATIENCE_INTERVALS: u32 = 10;
-/// Status intervals after which another replica is asked in any case, so that a Byzantine replica that sends an
-/// occasional piece cannot delay the transfer for longer.
+/// The longest time for which a snapshot is fetched from one peer before switching to the next, in status intervals.
+/// This keeps a Byzantine peer from stalling the transfer by sending slowly.
 const TURN_INTERVALS: u32 = 50;
-/// The number of status intervals to wait for messages that may fill the gap up to the last stable checkpoint. The wait
-/// starts again if messages have filled enough of the gap.
+/// How many status intervals a lagging replica tries to catch up from resent messages before it fetches a snapshot. The
+/// wait is renewed if the replica makes enough progress.
 const GAP_INTERVALS: u32 = 4;
-/// The bytes of state for which the wait for missing messages grows by one status interval. Fetching these bytes takes
-/// several times as long.
+/// The snapshot size that adds one status interval to [`GAP_INTERVALS`]. The larger the snapshot, the longer it pays to
+/// wait for resent messages instead of fetching it.
 const BYTES_PER_GAP_INTERVAL: usize = 128 << 20;
-/// The divisor that gives the part of the gap that messages must fill during each wait. One full answer to a STATUS is
-/// enough if that is less. If a Byzantine replica sends one slot after another, this replica fetches the state instead.
+/// The progress that justifies waiting for more resent messages instead of fetching a snapshot: `1 / GAP_PART` of the
+/// missing slots per wait, or `SLOTS_AT_ONCE` slots if that is less.
+///
+/// This keeps a Byzantine peer from delaying a replica by sending slots one at a time.
 const GAP_PART: u64 = 8;
-/// How often the wait for missing messages may start again before the gap has shrunk by a quarter. The limit keeps a
-/// Byzantine replica from feeding this replica just fast enough for ever.
+/// How often a lagging replica renews its wait for resent messages without reducing its lag by a quarter. After that it
+/// fetches a snapshot, so that a Byzantine peer cannot keep it behind forever.
 const GAP_WAITS: u32 = 32;
 
 /// What happens to the pieces that the store already has when another replica is asked.
@@ -62,7 +64,7 @@ enum StoredPieces {
     Lost,
 }
 
-/// What a transfer depends on.
+/// The facts about a replica that decide whether it needs a state transfer, and to which checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Situation {
     /// The last slot that this replica has handed to its store.
@@ -81,7 +83,8 @@ impl Situation {
         self.stable.0.saturating_sub(self.executed.0)
     }
 
-    /// Whether the messages since slot `before` was executed have filled enough of the gap to wait for more.
+    /// Whether execution has advanced far enough since slot `before` to keep catching up from messages instead of
+    /// fetching a snapshot.
     fn fills_the_gap(&self, before: Sequence) -> bool {
         let filled = self.executed.0 - before.0;
         let gap = self.stable.0.saturating_sub(before.0);
@@ -105,7 +108,7 @@ pub(crate) enum Refusal {
     NotRequested,
     /// The sender no longer has the state.
     Gone,
-    /// The sender contradicts itself.
+    /// The sender's count of pieces is out of range, or differs from the count reported earlier.
     Invalid,
 }
 
@@ -124,8 +127,10 @@ impl Refusal {
 #[derive(Debug, Default)]
 pub(crate) struct StateTransfer {
     current: Option<IncomingTransfer>,
-    /// The state that was installed last, and the time until which any progress by messages is better than another
-    /// transfer. That period lasts as long as the state's transfer took, but at most one source's turn.
+    /// The slot of the last installed snapshot, and the end of the grace period after it.
+    ///
+    /// In the grace period, no new transfer starts if the replica has executed anything beyond that snapshot. The
+    /// period is as long as the transfer took, but at most [`TURN_INTERVALS`].
     installed: Option<(Sequence, Time)>,
 }
 
@@ -146,24 +151,27 @@ struct IncomingTransfer {
     next: u32,
     /// The number of the first piece that has not been handed to the store.
     handed: u32,
-    /// Pieces that arrived early: fewer than are requested at the same time.
+    /// The pieces that arrived out of order and wait for their predecessors, by piece number.
     arrived: BTreeMap<u32, Bytes>,
     /// How many replicas in a row did not have the state. If none of them has it, a newer one must be fetched.
     refusals: usize,
     /// When to ask another replica; at first, when to stop waiting for messages.
     deadline: Time,
-    /// When to ask another replica in any case.
+    /// When to switch to another peer, even if the current peer is still sending pieces.
     turn: Time,
     /// How many status intervals to wait for a piece.
     patience: u32,
-    /// How many more replicas were too slow than fast enough since `patience` was last set.
+    /// A score that rises when a peer times out, and falls when a peer keeps sending for its whole turn. When it
+    /// reaches the number of peers, `patience` doubles.
     too_slow: usize,
-    /// While the transfer is waiting for messages that may fill the gap: the slot executed so far.
+    /// The last executed slot when the current wait for resent messages began; `None` once the snapshot is being
+    /// fetched.
     waiting: Option<Sequence>,
-    /// How often the wait for missing messages has started again since the gap was `gap` slots.
+    /// How often the wait for resent messages was renewed since the replica's lag was last recorded in `gap`.
     waits: u32,
     gap: u64,
-    /// The parts that this replica has already; `None` until it has compared its state with the manifest.
+    /// Which parts of the snapshot this replica already has, so that peers can omit them; `None` until its state has
+    /// been compared with the snapshot's manifest.
     shared: Option<Bytes>,
 }
 
@@ -176,9 +184,10 @@ impl IncomingTransfer {
         (!self.is_complete()).then_some(self.deadline)
     }
 
-    /// The source's turn is over. If most replicas are too slow, all of them get twice the time, up to a whole turn.
-    /// Otherwise, if the disks are slow or a Byzantine replica keeps them busy, each replica would send its pieces just
-    /// after the next one was asked.
+    /// Adapts the timeout for pieces before switching to another peer.
+    ///
+    /// If most peers time out, the timeout doubles, up to [`TURN_INTERVALS`]. Otherwise, with slow disks, each peer's
+    /// pieces could arrive just after this replica has given up on that peer.
     fn end_turn(&mut self, ctx: &Context) {
         if self.turn <= ctx.now {
             self.too_slow = self.too_slow.saturating_sub(1);
@@ -213,7 +222,7 @@ impl IncomingTransfer {
 }
 
 impl StateTransfer {
-    /// Whether a state is being fetched, or will be if no messages fill the gap.
+    /// Whether a snapshot is being fetched, or will be unless resent messages let the replica catch up first.
     pub(crate) fn is_active(&self) -> bool {
         self.current.is_some()
     }
@@ -223,7 +232,7 @@ impl StateTransfer {
         self.current.as_ref().is_some_and(IncomingTransfer::is_complete)
     }
 
-    /// When the next replica is asked.
+    /// When the transfer times out and turns to the next peer; `None` if no pieces are outstanding.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.current.as_ref().and_then(IncomingTransfer::deadline)
     }
@@ -284,8 +293,9 @@ impl StateTransfer {
         Next::Wait
     }
 
-    /// Starts to fetch the state at the last stable checkpoint, whatever was being fetched before. The first attempt
-    /// waits for messages first.
+    /// Starts a transfer of the state at the last stable checkpoint, replacing any current transfer.
+    ///
+    /// If there was none and this is not a `repair`, the replica first tries to catch up from resent messages.
     fn begin(&mut self, digest: Digest, repair: bool, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
         let waits = !repair && self.current.is_none();
         let source = ctx.next_peer(self.current.as_ref().map_or(ctx.id, |transfer| transfer.source));
@@ -315,7 +325,8 @@ impl StateTransfer {
         self.on_timer(at, ctx, out)
     }
 
-    /// Asks the next replica if the current one is too slow, or if no more messages arrive that could fill the gap.
+    /// Handles the transfer's timeout, if it is due. Keeps waiting if the replica is catching up well from resent
+    /// messages, and otherwise requests the snapshot from the next peer.
     pub(crate) fn on_timer(&mut self, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
         let is_due = |transfer: &&mut IncomingTransfer| transfer.deadline().is_some_and(|due| due <= ctx.now);
         let Some(transfer) = self.current.as_mut().filter(is_due) else { return Next::Wait };
@@ -461,7 +472,7 @@ impl StateTransfer {
         Next::Wait
     }
 
-    /// The state that is being fetched shares these parts with this replica's own.
+    /// Records which `parts` of the snapshot this replica already has, and requests the rest.
     pub(crate) fn on_shared(&mut self, sequence: Sequence, parts: Bytes, ctx: &Context, out: &mut Out) {
         if let Some(transfer) = self.uncompared(sequence) {
             transfer.shared = Some(parts);
@@ -469,7 +480,8 @@ impl StateTransfer {
         }
     }
 
-    /// The transfer of this state, if it has its manifest, and waits for the comparison.
+    /// The transfer of the snapshot at `sequence`, if its manifest has arrived but has not yet been compared with the
+    /// local state.
     fn uncompared(&mut self, sequence: Sequence) -> Option<&mut IncomingTransfer> {
         self.current.as_mut().filter(|it| it.sequence == sequence && it.handed > 0 && it.shared.is_none())
     }
@@ -524,7 +536,8 @@ fn after(intervals: u32, ctx: &Context) -> Time {
     ctx.now + ctx.options.status_interval() * intervals
 }
 
-/// When to stop waiting for messages that may fill the gap.
+/// The deadline of a wait for resent messages that starts now. Without enough progress by then, the replica fetches a
+/// snapshot.
 fn after_gap_wait(ctx: &Context) -> Time {
     after(GAP_INTERVALS + (ctx.disk.snapshot_size.0 / BYTES_PER_GAP_INTERVAL) as u32, ctx)
 }

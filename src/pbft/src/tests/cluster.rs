@@ -69,7 +69,7 @@ pub(super) struct Node {
     unreported: Vec<Input<Message>>,
     /// Whether writes become durable immediately.
     pub(super) disk_on: bool,
-    /// Whether the replica has probed the disk.
+    /// Whether the replica has requested a health check of its disk.
     probed: bool,
     /// The replica sends wrong pieces of states.
     pub(super) lies: bool,

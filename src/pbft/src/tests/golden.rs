@@ -32,7 +32,7 @@ use crate::protocol::Pbft;
 struct Story {
     cluster: Cluster,
     notation: Notation,
-    /// The client's requests by their operations. Under a known name, the client sends the same request again.
+    /// The client's requests, by command text. If a script repeats a command, the identical request is sent again.
     requests: BTreeMap<String, Signed<Request>>,
 }
 

@@ -81,7 +81,8 @@ impl Notation {
         self.0.insert(batch.digest(), format!("D({})", operations(batch)));
     }
 
-    /// The digest of a known batch by its content. Any other digest is that of a state.
+    /// Formats a digest. The digest of a known batch is shown by the batch's content, and any other is taken to be a
+    /// state digest.
     fn digest(&self, digest: &Digest) -> String {
         self.0.get(digest).cloned().unwrap_or_else(|| digest.short())
     }

@@ -66,7 +66,7 @@ fn a_primary_that_is_slow_because_of_the_network_stays() {
     assert!((1..=4).all(|id| cluster.view(id) == 0));
 }
 
-/// Lets each disk take `sync_ms` for each of `syncs` syncs, with a request before every `pause`th one.
+/// Runs `syncs` rounds of disk syncs that take `sync_ms` each, and sends a request once every `pause` rounds.
 fn load_slow_disks(cluster: &mut Cluster, counter: &mut u64, (sync_ms, syncs): (u64, u64), pause: u64) {
     (1..=4).for_each(|id| cluster.node_mut(id).disk_on = false);
     for sync in 0..syncs {

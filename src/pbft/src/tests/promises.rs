@@ -11,7 +11,7 @@ use crate::state::record::Record;
 /// Kind, view and sequence number. A replica may sign only one statement for each subject.
 type Subject = (&'static str, u64, u64);
 
-/// The promises of one replica.
+/// Checks that one replica never contradicts its earlier messages, and sends no vote before its log record is durable.
 #[derive(Default)]
 pub(super) struct Promises {
     sent: BTreeMap<Subject, Vec<u8>>,
@@ -21,7 +21,7 @@ pub(super) struct Promises {
 }
 
 impl Promises {
-    /// A record is durable.
+    /// Notes that `record` has become durable.
     pub(super) fn note(&mut self, record: &Record) {
         let none = Digest::default();
         let mut add = |kind, view, sequence, digest| {
@@ -46,7 +46,7 @@ impl Promises {
         }
     }
 
-    /// Replica `id` sends a message.
+    /// Asserts that a message from replica `id` is backed by a durable record and contradicts no earlier message.
     pub(super) fn check(&mut self, id: u64, message: &Message) {
         let none = Digest::default();
         let (subject, digest, signer, bytes) = match message {

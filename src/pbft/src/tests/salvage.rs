@@ -39,7 +39,7 @@ fn log(id: u64, records: &[Vec<Record>]) -> Remains<Record> {
     }
 }
 
-/// The result for the first of the logs.
+/// Runs disaster recovery on `logs`, and returns the result for the first log.
 fn salvage(logs: Vec<Remains<Record>>) -> Salvaged {
     let keys = Keys::public_only(Signers::new(4).public);
     let trusted = TrustedCluster { cluster_id: CLUSTER, members: (1..=4).map(NodeId).collect(), keys };

@@ -20,7 +20,8 @@ use shape::Shape;
 use crate::message::Message;
 use crate::protocol::Pbft;
 
-/// The required shape of a message on this lane, if such a message can contain others.
+/// The limits on nested protobuf messages for this lane (gRPC stream); `None` if its messages contain no nested
+/// messages.
 fn shape_of(lane: Lane) -> Option<&'static Shape> {
     Some(match lane {
         Lane::Request(REQUEST) => &shape::REQUEST,
@@ -70,7 +71,8 @@ impl Wire for Pbft {
     ];
     const CLIENT_LANES: &'static [usize] = &[REQUEST, REPLY, MEMBERS];
 
-    /// A reply is sent on the stream that its receiver opened, because a node cannot call a client.
+    /// Chooses the gRPC stream that carries a message. A reply is sent on the stream that its receiver opened, because
+    /// a node cannot call a client.
     fn lane(message: &Message) -> Lane {
         match message {
             Message::Request(_) => Lane::Request(REQUEST),

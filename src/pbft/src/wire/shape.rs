@@ -16,23 +16,24 @@ const SIGNED_BYTES: u64 = 64;
 /// The maximum number of statements in a message: more than a replica puts into a message of the maximum size.
 const MAX_STATEMENTS: usize = 1 << 19;
 
-/// How many further messages of each kind are allowed.
+/// The remaining budget of nested protobuf messages while an encoded message is checked.
 struct Room {
     signed: usize,
     small: usize,
 }
 
-/// The fields of a message that contain messages. All other fields are unrestricted.
+/// The fields of a protobuf message that hold nested messages, by field number, each with the rule that limits it.
+/// Other fields are not checked.
 #[derive(Debug)]
 pub(super) struct Shape(&'static [(u32, Inner)]);
 
 #[derive(Debug)]
 enum Inner {
-    /// Each message contains at least one signature.
+    /// A field whose nested messages must each be long enough to contain a signature.
     Signed(&'static Shape),
     /// The field is not repeated: it decodes to one message, even if it occurs several times.
     Single(&'static Shape),
-    /// The messages may be empty, so their number is limited.
+    /// A field whose nested messages may be empty, so that only their number can be limited.
     Small,
 }
 

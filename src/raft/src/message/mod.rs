@@ -40,7 +40,7 @@ pub(crate) enum Body {
     Forward(Forward),
     /// The leader refused some of the forwarded proposals.
     ForwardRejected(ForwardRejected),
-    /// A follower asks for a read point (Diss. §6.4).
+    /// A follower asks the leader for the index that it must apply before serving linearizable reads (Diss. §6.4).
     ReadIndex(Attempt),
     ReadIndexResponse(ReadIndexResponse),
     /// The response to a request from an earlier term (§5.1): the message's own term is the current one. The response
@@ -49,7 +49,7 @@ pub(crate) enum Body {
     TermOver(Rpc),
 }
 
-/// The RPCs that are answered even if their term is over.
+/// The kinds of requests that get a response even if they are from an outdated term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rpc {
     /// [`RequestVote`], including pre-votes.
@@ -77,7 +77,8 @@ pub(crate) struct RequestVoteResponse {
     /// Whether the request was for a pre-vote.
     pub(crate) pre_vote: bool,
     pub(crate) granted: bool,
-    /// The sender's data directory, which holds its vote. `None` from earlier versions.
+    /// The id of the voter's data directory, which shows whether the voter has lost its data. `None` if the voter runs
+    /// an older version.
     pub(crate) data: Option<DataId>,
 }
 
@@ -87,9 +88,10 @@ pub(crate) struct AppendEntries {
     /// The index of the entry before the first of `entries`.
     pub(crate) prev_index: Index,
     pub(crate) prev_term: Term,
-    /// The leader's commit index, limited to the last index that `prev_index` and the entries prove to match.
+    /// The leader's commit index, capped at the last entry in this message, or at `prev_index` if there are no entries.
     pub(crate) commit: Index,
-    /// The leader's newest round of read confirmation at the time of sending; grows within a term.
+    /// The number of the leader's latest leadership check for linearizable reads. The follower echoes it in its
+    /// response. It increases within a term.
     pub(crate) round: u64,
     /// Whether the leader wants a response. A message that only announces a higher commit index needs no response.
     pub(crate) reply: bool,
@@ -100,10 +102,11 @@ pub(crate) struct AppendEntries {
 /// The response to [`AppendEntries`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AppendEntriesResponse {
-    /// The round of read confirmation, copied from the request. The copy proves that the sender still followed this
-    /// leader during that round.
+    /// The request's [`AppendEntries::round`], echoed. It confirms for the leader's waiting reads that the sender still
+    /// followed that leader.
     pub(crate) round: u64,
-    /// The sender's data directory, which holds what it acknowledges.
+    /// The id of the follower's data directory. A new id tells the leader that the follower may have lost acknowledged
+    /// entries.
     pub(crate) data: DataId,
     pub(crate) outcome: AppendOutcome,
 }
@@ -169,8 +172,8 @@ pub(crate) struct ForwardRejected {
     pub(crate) reason: RejectReason,
 }
 
-/// Identifies one attempt of a server to get something from the leader, even across restarts, so that a late answer to
-/// an earlier attempt is not mistaken for an answer to this one.
+/// The id of a follower's request to the leader: a read index request or forwarded proposals. It is unique across
+/// restarts, so a late response is never matched to the wrong request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Attempt {
     /// The server's incarnation, which grows with every start.

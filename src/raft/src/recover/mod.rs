@@ -105,8 +105,10 @@ pub(crate) fn recover(
     Ok(server)
 }
 
-/// Finds the slots that the data of stopped servers still holds. See [`consensusctl_core::DisasterRecovery::salvage`].
-/// A log has every committed entry if it could win an election among the intact logs (§5.4.1).
+/// Extracts the log entries from the data of stopped servers, for disaster recovery.
+///
+/// See [`consensusctl_core::DisasterRecovery::salvage`]. A log has every committed entry if it could win an election
+/// among the intact logs (§5.4.1).
 pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,
@@ -157,13 +159,14 @@ struct ReplayedState {
     hard_state_lsn: Lsn,
     /// The log read so far; `None` before the first entry or reset.
     log: Option<Log>,
-    /// Whether a reset has set the base. Otherwise older records were cut, and the base's term is unknown.
+    /// Whether the log starts at a [`Record::Reset`]. If not, older records may have been deleted, and the term of the
+    /// entry before the first is unknown.
     is_reset: bool,
     /// The configurations in the log.
     configurations: Vec<Arc<Configuration>>,
     /// The last entry of the log that is known to be committed.
     committed: Index,
-    /// The last entry that the state includes.
+    /// The last entry that has been applied to the state machine, through the snapshot or during the replay.
     executed: Index,
 }
 
@@ -233,8 +236,8 @@ impl ReplayedState {
         Ok(())
     }
 
-    /// Replays a reset. A reset follows the installation of a snapshot, so the newest snapshot must be at least as new
-    /// as the reset.
+    /// Replays a [`Record::Reset`], which discards the log after a snapshot was installed. Fails if the newest snapshot
+    /// is older than the reset.
     fn apply_reset(&mut self, index: Index, term: Term) -> Result<(), String> {
         if self.executed > self.snapshot.0.max(index) {
             return Err(format!("the log is reset to {index}, but entry {} was committed", self.executed));
@@ -278,9 +281,10 @@ impl ReplayedState {
         self.log.as_ref().filter(|log| log.last_index() > log.base_index())
     }
 
-    /// Assumes the term of the last entry if the record of that term is missing, and returns whether the record is
-    /// missing. The record can be lost when the end of the log is cut off, which gives the directory a new id. The
-    /// server then promises nothing before it has caught up, so any term will do.
+    /// Takes the current term from the last entry if no record of that term exists. Returns whether it did so.
+    ///
+    /// The record can be lost when the end of the log is cut off. Guessing is safe, because the data directory then
+    /// gets a new id, and the server does not count in quorums until it has caught up.
     fn assume_term(&mut self) -> bool {
         let last = self.entries().map(Log::last_term);
         let missing = last.filter(|last| self.hard_state.is_none_or(|(term, _)| term < *last));

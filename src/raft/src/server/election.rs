@@ -31,7 +31,7 @@ impl Campaign {
     }
 }
 
-/// A server that campaigns. Only this view counts votes.
+/// A borrowed handle to a server that is a candidate or pre-candidate. Votes can be counted only through this type.
 #[derive(Debug)]
 pub(crate) struct Campaigning<'a> {
     pub(crate) server: &'a mut Server,
@@ -75,9 +75,11 @@ impl Campaigning<'_> {
         is_durable.then_some(Won::Election(Elected { handed_over: campaign.transfer }))
     }
 
-    /// §5.2: counts the vote of another server, if the vote is from the data directory that the configuration names
-    /// (invariant 10). The sender cannot judge its own directory: a deposed leader may have told the sender that its
-    /// new directory counts.
+    /// Counts another server's vote (§5.2), and returns what this server has won, if it now has a quorum.
+    ///
+    /// The vote counts only if the id of the voter's data directory matches the configuration (invariant 10), because a
+    /// server that lost its data could vote twice. The voter's own check is not enough: its configuration may come from
+    /// a deposed leader.
     fn count_vote(&mut self, from: NodeId, response: &RequestVoteResponse) -> Option<Won> {
         let is_trusted = response.data.is_none_or(|data| self.server.configuration().trusts(from, data));
         if response.granted && is_trusted {
@@ -125,7 +127,7 @@ impl Server {
         (stalled || !self.disk.is_hard_state_durable()).then_some("no campaign: the disk does not respond")
     }
 
-    /// Whether this server may lead: it votes, and was not removed without knowing it.
+    /// Whether this server may start an election: it is a voter, and no peer has told it that it was removed.
     pub(crate) fn may_campaign(&self) -> bool {
         self.may_lead() && self.election.removed.is_none()
     }
@@ -140,8 +142,8 @@ impl Server {
         }
     }
 
-    /// Asks for votes that this server cannot use, because the answers say whether it was removed. A removed server
-    /// gets no more messages, and may not know why.
+    /// Sends vote requests only to learn from the responses whether this server was removed from the cluster. The
+    /// leader sends nothing to a removed server, so it might never find out otherwise.
     fn ask_whether_removed(&self, out: &mut Out) {
         let believes = self.configuration().get(self.id).is_some() && self.election.removed.is_none();
         if believes && !self.messages_blocked() {
@@ -313,7 +315,7 @@ impl Raft {
         self.follow_up(won, out);
     }
 
-    /// This server's own vote may have become durable.
+    /// Counts a candidate's vote for itself, if that vote has become durable.
     pub(crate) fn on_own_vote(&mut self, out: &mut Out) {
         let won = self.campaigning().and_then(|mut campaigning| campaigning.count_own_vote());
         self.follow_up(won, out);

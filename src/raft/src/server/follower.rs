@@ -28,7 +28,10 @@ impl Raft {
 }
 
 impl Server {
-    /// Returns the response, and the record that it must wait for; `None` if the message contradicts a committed entry.
+    /// Appends the leader's entries if the logs match.
+    ///
+    /// Returns the outcome to report, and the log record that must be durable before it is sent. Returns `None` if the
+    /// message contradicts a committed entry.
     fn try_append(
         &mut self,
         from: NodeId,
@@ -70,9 +73,10 @@ impl Server {
         Some((AppendOutcome::Matched(self.acknowledged(last_new)), self.log.lsn_at(last_new)))
     }
 
-    /// The index to acknowledge when the log matches up to `matched`. A leader can read its log faster than a follower
-    /// executes it, and what waits for the state machine is in memory. So a follower that is too far behind
-    /// acknowledges only what it has executed, which closes the leader's window.
+    /// The index to acknowledge when the log matches the leader's up to `matched`.
+    ///
+    /// If the state machine is far behind, only applied entries are acknowledged. This backpressure slows the leader
+    /// down, so that unapplied entries do not fill the follower's memory.
     fn acknowledged(&self, matched: Index) -> Index {
         let is_behind =
             self.log.bytes_between(self.applied, self.commit_index) > self.options.max_log_bytes / 2;

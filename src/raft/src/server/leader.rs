@@ -24,16 +24,17 @@ pub(crate) struct Leader {
     pub(crate) term_start: Index,
     pub(crate) peers: BTreeMap<NodeId, Progress>,
     pub(crate) heartbeat_deadline: Time,
-    /// The newest round of read confirmation.
+    /// The number of the latest heartbeat round with which the leader confirms its leadership for linearizable reads.
     pub(crate) round: u64,
-    /// The read point that the current round confirms, and the requests that wait for it.
+    /// The reads that wait for a quorum to answer the current heartbeat round, with the commit index at which they will
+    /// be served.
     pub(crate) confirming: Option<(Index, Vec<ReadRequest>)>,
     /// The read requests that wait for the next round of read confirmation.
     pub(crate) reads: Vec<ReadRequest>,
     pub(crate) transfer: Option<LeadershipTransfer>,
-    /// The commands of the uncommitted entries: a repeated proposal is not appended again.
+    /// The request ids in the uncommitted entries, used to avoid appending a retried proposal twice.
     pub(crate) tail: BTreeSet<RequestId>,
-    /// The last forward accepted from each peer.
+    /// The id of the last `Forward` message accepted from each follower, used to ignore duplicates.
     pub(crate) forwards: BTreeMap<NodeId, Attempt>,
 }
 

@@ -16,7 +16,8 @@ use super::{Out, Server};
 use crate::storage::record::Term;
 
 impl Server {
-    /// Notes the commit index, which has just grown.
+    /// Remembers the new commit index if its entry is from the current term, so that a later leader that lacks the
+    /// entry can be detected.
     pub(crate) fn note_commit_point(&mut self) {
         if self.log.term_at(self.commit_index) == Some(self.term) {
             let point = CommitPoint { epoch: self.term, index: self.commit_index };
@@ -24,7 +25,8 @@ impl Server {
         }
     }
 
-    /// Reports a loss if the current leader's entry of `term` at `index` rules out a committed entry.
+    /// Detects lost writes: records a loss if the leader's entry at `index` with `term` shows that its log cannot
+    /// contain an entry known to be committed.
     pub(crate) fn check_for_loss(&mut self, index: Index, term: Term, out: &mut Out) {
         let Some(point) = self.commit_point.filter(|point| point.epoch <= self.term) else { return };
         let fits = match index.cmp(&point.index) {

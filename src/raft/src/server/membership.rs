@@ -20,8 +20,8 @@ use crate::storage::record::{Entry, Payload};
 /// The configurations in the log.
 #[derive(Debug)]
 pub(crate) struct Configurations {
-    /// The configurations, in order of their indices. The first configuration applies at the log's base or at the
-    /// snapshot, or was there from the start.
+    /// The configurations, in log order; never empty. The first is the one in effect where the log begins: it comes
+    /// from a compacted entry, a snapshot, or the initial setup.
     history: VecDeque<Arc<Configuration>>,
 }
 
@@ -90,13 +90,14 @@ impl Configurations {
 }
 
 impl Server {
-    /// The configuration that applies.
+    /// The configuration in effect: the newest in the log, whether or not it is committed.
     pub(crate) fn configuration(&self) -> &Configuration {
         self.configurations.latest()
     }
 
-    /// Whether a configuration that may still apply names this server's data directory. Otherwise, the server may have
-    /// forgotten votes and acknowledgements, so it must not vote.
+    /// Whether the id of this server's data directory is listed in the last committed configuration or a later one.
+    ///
+    /// Otherwise, the server may have forgotten votes and acknowledgements, so it must not vote.
     pub(crate) fn is_trusted(&self) -> bool {
         self.configurations.since(self.commit_index).any(|one| one.trusts(self.id, self.data))
     }
@@ -113,8 +114,9 @@ impl Server {
         self.configuration().is_voter(self.id) && self.configuration().trusts(self.id, self.data)
     }
 
-    /// Whether another server counts towards quorums, judging by its data directory. A server that was not heard in
-    /// this term has confirmed nothing yet, so it counts only as reachable.
+    /// Whether a follower counts towards quorums: the id of its data directory must match the configuration.
+    ///
+    /// Also `true` if it has not responded in this term, which is safe because it has acknowledged nothing.
     pub(crate) fn counts(&self, id: NodeId, peer: &Progress) -> bool {
         peer.data.is_none_or(|data| self.configuration().trusts(id, data))
     }
@@ -169,15 +171,17 @@ impl Leading<'_> {
         }
     }
 
-    /// Whether a server has responded to this leader recently, with the data that the configuration names. A server
-    /// that was not heard in this term may have lost its data, and a quorum that needs it would never agree.
+    /// Whether a server has responded recently, and the id of its data directory matches the configuration.
+    ///
+    /// A server that was not heard in this term may have lost its data, and a quorum that needs it would never agree.
     fn responds(&self, id: NodeId) -> bool {
         let trusted = |data| self.server.configuration().trusts(id, data);
         let responds = |peer: &Progress| self.server.is_active(peer) && peer.data.is_some_and(trusted);
         id == self.server.id || self.leader.peers.get(&id).is_some_and(responds)
     }
 
-    /// What this server knows about another server, or about itself.
+    /// What a membership change needs to know about server `id`: the id of its data directory, and whether it has
+    /// caught up.
     fn observe(&self, id: NodeId) -> Observed {
         if id == self.server.id {
             return Observed { data: Some(self.server.data), caught_up: true };

@@ -65,7 +65,8 @@ pub(crate) enum RoleState {
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) id: NodeId,
-    /// The id of the server's data directory, which holds its promises.
+    /// The id of the server's data directory. It changes if the server loses data, and with it votes or acknowledged
+    /// entries.
     pub(crate) data: DataId,
     pub(crate) configurations: Configurations,
     pub(crate) options: Options,
@@ -79,7 +80,8 @@ pub(crate) struct Server {
     /// The commit index that a restart would find on disk.
     pub(crate) recorded_commit: Index,
     pub(crate) applied: Index,
-    /// The newest commit point known to this incarnation or to an earlier incarnation.
+    /// The newest entry that this server saw committed in the entry's own term, possibly before a restart. Used to
+    /// detect a leader that lacks committed entries.
     pub(crate) commit_point: Option<CommitPoint>,
     pub(crate) lost: Option<LostCommit>,
 
@@ -100,7 +102,7 @@ pub(crate) struct Election {
     pub(crate) deadline: Time,
     /// The index at which this server was removed, if another server has said so.
     pub(crate) removed: Option<Index>,
-    /// Whether recovery had to assume a term whose record is still to be written.
+    /// Whether the current term was inferred during recovery and still has to be written to disk.
     pub(crate) term_pending: bool,
     /// The random number generator for timeouts.
     pub(crate) rng: ChaCha8Rng,
@@ -125,18 +127,19 @@ pub(crate) struct Snapshots {
     pub(crate) size: SnapshotSize,
     /// The entries up to this index are removed as soon as no follower needs them.
     pub(crate) compact_to: Index,
-    /// The checkpoint that was requested and is not durable yet.
+    /// The index of the snapshot that is being taken and is not durable yet, if any.
     pub(crate) requested: Option<Index>,
     pub(crate) receiving: Option<IncomingSnapshot>,
     /// Whether recovery discarded the log, so that the reset must be written to disk before the next entry.
     pub(crate) reset_pending: bool,
-    /// Whether the log on disk still has to be told, for the first time since the start, which records it may drop.
+    /// Whether the server has yet to tell the on-disk log which old records it may delete. This is done once after each
+    /// start.
     pub(crate) retention_pending: bool,
 }
 
 impl Raft {
-    /// The leader's view of this server, if it is the leader. The functions that only a leader may run are on
-    /// [`Leading`].
+    /// Returns a handle for acting as the leader; `None` if this server is not the leader. The functions that only a
+    /// leader may run are on [`Leading`].
     pub(crate) fn leading(&mut self) -> Option<Leading<'_>> {
         match &mut self.state {
             RoleState::Leader(leader) => Some(Leading { server: &mut self.server, leader }),
@@ -144,7 +147,8 @@ impl Raft {
         }
     }
 
-    /// The view of this server while it campaigns. The functions that count votes are on [`Campaigning`].
+    /// Returns a handle for acting as a candidate; `None` if this server is not a candidate or pre-candidate. The
+    /// functions that count votes are on [`Campaigning`].
     pub(crate) fn campaigning(&mut self) -> Option<Campaigning<'_>> {
         match &mut self.state {
             RoleState::Candidate(campaign) => Some(Campaigning { server: &mut self.server, campaign }),
@@ -216,13 +220,13 @@ impl Server {
         self.disk.blocks_messages(self.now, self.options.election_timeout_min())
     }
 
-    /// A message that promises the records up to `promise`.
+    /// Builds a message that the engine holds back until the log is durable up to the record `promise`.
     pub(crate) fn outgoing(&self, to: NodeId, body: Body, promise: Lsn) -> Outgoing<Message> {
         Outgoing { to, message: Message { term: self.term, body }, after: self.disk.after(promise) }
     }
 
-    /// Sends a message that promises the records up to `promise`. Drops the message if messages are blocked, because
-    /// they would pile up while they wait for the disk.
+    /// Sends a message once the log is durable up to the record `promise`. Drops the message if messages are blocked,
+    /// because they would pile up while they wait for the disk.
     pub(crate) fn send(&self, to: NodeId, body: Body, promise: Lsn, out: &mut Out) {
         if !self.messages_blocked() {
             out.messages.push(self.outgoing(to, body, promise));

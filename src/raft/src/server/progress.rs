@@ -10,7 +10,7 @@ use crate::options::Options;
 /// What a leader knows about a follower.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    /// The follower's data directory; `None` until it responds.
+    /// The id of the follower's data directory, which changes if it loses data; `None` until the follower responds.
     pub(crate) data: Option<DataId>,
     /// How far the follower has caught up, if it does not vote yet.
     pub(crate) catch_up: CatchUp,
@@ -30,7 +30,7 @@ pub(crate) struct Progress {
     inflight_bytes: usize,
     /// When the follower last responded to any message.
     pub(crate) last_heard: Time,
-    /// The highest round of read confirmation that the follower confirmed.
+    /// The highest heartbeat round that the follower has echoed, which confirms the leadership for linearizable reads.
     pub(crate) round: u64,
     /// The highest commit index that was sent to the follower.
     pub(crate) commit_sent: Index,
@@ -140,7 +140,8 @@ impl Progress {
         }
     }
 
-    /// Starts probing again from `next_index`.
+    /// Switches to [`Mode::Probe`], to search from `next_index` for the position where the logs match. With `waiting`,
+    /// no entries are sent for now, as if a message were in flight.
     pub(crate) fn become_probe(&mut self, next_index: Index, waiting: bool) {
         self.next_index = next_index.max(self.match_index.next());
         self.clear_inflight();
@@ -183,7 +184,7 @@ impl Progress {
 pub(crate) struct CatchUp {
     /// The index at which the current round of catching up ends, and when the round began.
     round: Option<(Index, Time)>,
-    /// Whether the last round of catching up was short enough for the member not to delay the others.
+    /// Whether the new member has caught up: its last round of replication took less than an election timeout.
     pub(crate) done: bool,
 }
 

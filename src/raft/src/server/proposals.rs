@@ -154,8 +154,8 @@ impl Leading<'_> {
         self.broadcast_append_entries(out);
     }
 
-    /// Takes up all waiting requests of this server's clients. Called when the leader's term begins, or when the leader
-    /// accepts proposals again.
+    /// Processes the proposals and reads of this server's own clients that are still waiting. Called when the leader's
+    /// term begins, or when the leader accepts proposals again.
     pub(crate) fn append_all(&mut self, out: &mut Out) {
         self.append_own(&self.server.clients.proposals.ids(), out);
         self.server.clients.reads.forget_attempts();

@@ -14,7 +14,8 @@ use super::leader::Leading;
 use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{Attempt, Body, ReadIndexResponse};
 
-/// The reads of this server's clients that are waiting for a read point.
+/// The linearizable reads of this server's clients that wait for a read point: the index that must be applied before
+/// they are served.
 #[derive(Debug)]
 pub(crate) struct Reads {
     groups: Vec<ReadGroup>,
@@ -27,11 +28,12 @@ pub(crate) struct Reads {
 struct ReadGroup {
     ids: Vec<ReadId>,
     deadline: Time,
-    /// The current attempt to get a read point for this group of reads, and when the attempt was made.
+    /// The id and the time of the pending read index request for these reads; `None` if a request still has to be made.
     asked: Option<(Attempt, Time)>,
 }
 
-/// A request for a read point, from a peer or from this server itself.
+/// A request to the leader for the index at which linearizable reads may be served. It comes from a follower or from
+/// the leader itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRequest {
     node: NodeId,
@@ -52,19 +54,20 @@ impl Reads {
         self.groups.first().map(|group| group.deadline)
     }
 
-    /// Forgets all attempts, because there is no longer a leader that could answer them.
+    /// Abandons all pending read index requests, because their leader is gone. The reads keep waiting.
     pub(crate) fn forget_attempts(&mut self) {
         self.groups.iter_mut().for_each(|group| group.asked = None);
     }
 
-    /// Forgets attempts made before `limit`: they count as lost.
+    /// Abandons the read index requests made before `limit`, which are presumed lost. The reads keep waiting.
     fn forget_attempts_before(&mut self, limit: Time) {
         for group in &mut self.groups {
             group.asked = group.asked.filter(|(_, at)| *at > limit);
         }
     }
 
-    /// Starts a new attempt for all reads that have none.
+    /// Assigns a new request id to all reads without a pending read index request. Returns the id, or `None` if there
+    /// are no such reads.
     fn new_attempt(&mut self, now: Time) -> Option<Attempt> {
         if self.groups.iter().all(|group| group.asked.is_some()) {
             return None;
@@ -86,7 +89,7 @@ impl Reads {
 }
 
 impl Raft {
-    /// Handles requests for a read point from this server's clients.
+    /// Handles new linearizable reads from this server's clients.
     pub(crate) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Out) {
         let server = &mut self.server;
         if ids.is_empty() {
@@ -110,9 +113,9 @@ impl Raft {
     }
 }
 
-/// Rounds of read confirmation.
+/// The heartbeat rounds with which the leader confirms its leadership for linearizable reads.
 impl Leading<'_> {
-    /// Diss. §6.4: a follower requests a read point on behalf of its clients.
+    /// Handles a follower's request for the index at which it may serve linearizable reads (Diss. §6.4).
     pub(crate) fn on_read_index(&mut self, from: NodeId, attempt: Attempt, out: &mut Out) {
         if self.leader.reads.len() >= self.server.options.max_pending_requests {
             return ignore_kind(out, from, "ReadIndex", "too many reads are waiting");
@@ -120,8 +123,8 @@ impl Leading<'_> {
         self.join_round(ReadRequest { node: from, attempt }, out);
     }
 
-    /// Requests a read point for the reads of this server's own clients. These reads wait for the next round like all
-    /// other reads.
+    /// Queues the reads of the leader's own clients for the next heartbeat round, which confirms that it is still the
+    /// leader.
     pub(crate) fn request_own_reads(&mut self, out: &mut Out) {
         if let Some(attempt) = self.server.new_read_attempt() {
             self.join_round(ReadRequest { node: self.server.id, attempt }, out);
@@ -133,9 +136,11 @@ impl Leading<'_> {
         self.advance_read_round(out);
     }
 
-    /// Ends the current round if a quorum has confirmed it, and starts the next one if reads are waiting. No round
-    /// starts before the term's no-op is committed: until then, the commit index may be behind an earlier leader's
-    /// (Diss. §6.4).
+    /// Completes the heartbeat round for linearizable reads if a quorum has answered it, and starts another if more
+    /// reads are waiting.
+    ///
+    /// No round starts before the term's no-op is committed: until then, the commit index may be behind an earlier
+    /// leader's (Diss. §6.4).
     pub(crate) fn advance_read_round(&mut self, out: &mut Out) {
         while self.has_quorum_confirmed_round() {
             self.finish_read_round(out);
@@ -159,7 +164,7 @@ impl Leading<'_> {
         })
     }
 
-    /// Answers the reads of a confirmed round.
+    /// Answers the waiting read requests, after a quorum has confirmed that this server is still the leader.
     fn finish_read_round(&mut self, out: &mut Out) {
         let Some((index, requests)) = self.leader.confirming.take() else { return };
         for ReadRequest { node, attempt } in requests {
@@ -174,7 +179,7 @@ impl Leading<'_> {
 }
 
 impl Server {
-    /// Asks the leader for a read point.
+    /// Asks the leader for the index at which the waiting linearizable reads may be served.
     pub(crate) fn ask_read_index(&mut self, out: &mut Out) {
         if let Some(leader) = self.election.leader
             && let Some(attempt) = self.new_read_attempt()
@@ -183,19 +188,20 @@ impl Server {
         }
     }
 
-    /// Starts a new attempt for all reads that have none, unless the server's messages would be blocked.
+    /// Assigns a new request id to all reads without a pending read index request. Returns `None` if there are no such
+    /// reads, or if a stalled disk blocks messages.
     fn new_read_attempt(&mut self) -> Option<Attempt> {
         if self.messages_blocked() { None } else { self.clients.reads.new_attempt(self.now) }
     }
 
-    /// Asks again, with a new attempt, for reads that have been unanswered for `patience`.
+    /// Repeats the read index request, with a new id, for reads that have had no answer for `patience`.
     pub(crate) fn retry_reads(&mut self, patience: Duration, out: &mut Out) {
         let limit = Time::from_origin(self.now.since_origin().saturating_sub(patience));
         self.clients.reads.forget_attempts_before(limit);
         self.ask_read_index(out);
     }
 
-    /// Handles the leader's answer to an attempt of this server. If the attempt was given up, no reads match it.
+    /// Handles the leader's response to a read index request. A response to an abandoned request has no effect.
     pub(crate) fn on_read_index_response(&mut self, response: ReadIndexResponse, out: &mut Out) {
         let ReadIndexResponse { attempt, index } = response;
         probe!("a read point arrives for an earlier incarnation", if attempt.incarnation != self.clients.reads.attempt.incarnation);

@@ -13,15 +13,15 @@ use crate::storage::record::{Entry, Record, Term};
 
 /// Sending.
 impl Leading<'_> {
-    /// Sends every follower its missing entries, as far as its window allows.
+    /// Sends every follower its missing entries, within the limits on unacknowledged messages.
     pub(crate) fn broadcast_append_entries(&mut self, out: &mut Out) {
         for peer in self.followers() {
             self.send_append_entries(peer, out);
         }
     }
 
-    /// Sends `to` its missing entries, as far as its window allows. The entries do not wait for this server's own disk
-    /// (Diss. §10.2.1): sending an entry does not promise it.
+    /// Sends `to` its missing entries, within the limits on unacknowledged messages. The entries need not be durable on
+    /// the leader yet (Diss. §10.2.1).
     pub(crate) fn send_append_entries(&mut self, to: NodeId, out: &mut Out) {
         loop {
             let Some(peer) = self.leader.peers.get(&to) else { return };
@@ -169,9 +169,10 @@ impl Leading<'_> {
         self.advance_read_round(out);
     }
 
-    /// §5.3, §5.4.2: commits the entries that a quorum has on disk; this server counts only as far as its own disk.
-    /// Only entries of the current term are committed by counting, and entries of earlier terms together with them
-    /// (Figure 8).
+    /// Advances the commit index to the last entry that a quorum has on disk, if that entry is from the current term
+    /// (§5.3, §5.4.2, Figure 8).
+    ///
+    /// The leader counts itself only for entries that are durable on its own disk.
     pub(crate) fn advance_commit(&mut self, out: &mut Out) {
         let server = &mut *self.server;
         let peers = &self.leader.peers;

@@ -98,7 +98,8 @@ impl Server {
         self.trigger_snapshot_if_due(out);
     }
 
-    /// The log is compacted up to the snapshot, except for a tail for followers that are slightly behind.
+    /// Chooses the index up to which the log will be compacted. Some entries before the snapshot are kept for followers
+    /// that are slightly behind.
     pub(crate) fn plan_compaction(&mut self) {
         let tail = self.options.keep_log_bytes.max(self.snapshots.size.tail());
         self.snapshots.compact_to = self.log.compaction_point(self.snapshot_index(), tail);
@@ -118,14 +119,15 @@ impl Server {
         self.snapshots.newest.as_ref().map_or(Index::ZERO, |meta| meta.index)
     }
 
-    /// Allows the log on disk to drop the records before the first entry, and before those of term and vote.
+    /// Lets the on-disk log delete the records that precede both the first retained entry and the latest record of term
+    /// and vote.
     fn retain_needed(&self, out: &mut Out) {
         let hard_state = self.disk.hard_state();
         out.retain_from = Some(self.log.first_lsn().map_or(hard_state, |first| first.min(hard_state)));
     }
 
-    /// Writes the [`Record::Reset`] that is missing after a crash between the installation of a snapshot and that
-    /// record. The reset must be on disk before the next entry. So must a term that recovery had to assume.
+    /// Writes the records that recovery found missing, which must precede any new entry. These are the
+    /// [`Record::Reset`] after an installed snapshot, and a term that recovery had to infer.
     pub(crate) fn write_pending_records(&mut self, out: &mut Out) {
         if std::mem::take(&mut self.election.term_pending) {
             self.write_hard_state(out);
@@ -150,7 +152,8 @@ impl Server {
 
 /// Sending snapshots.
 impl Leading<'_> {
-    /// The oldest index after which a follower needs the log, unless it has missed so much that it will get a snapshot.
+    /// The index after which the log must be kept for the slowest follower. Followers that are so far behind that they
+    /// will get a snapshot are ignored.
     fn oldest_needed(&self) -> Option<Index> {
         let Server { log, options, snapshots: Snapshots { size, .. }, now, .. } = &*self.server;
         let needed = |peer: &Progress| {
@@ -189,8 +192,9 @@ impl Leading<'_> {
         }
     }
 
-    /// Requests pieces from the engine, up to a limit of pieces that `to` has not confirmed. The same limit applies to
-    /// pieces that are not read yet: late answers can make the transfer begin again and again, faster than the disk
+    /// Asks the engine to read the next snapshot pieces for `to`, up to the limit on unacknowledged pieces.
+    ///
+    /// Pending disk reads have the same limit, because late responses can restart the transfer faster than the disk
     /// reads.
     fn request_pieces(&mut self, to: NodeId, out: &mut Out) {
         let window = self.server.options.max_inflight_pieces;
@@ -271,10 +275,10 @@ impl Leading<'_> {
         self.request_pieces(from, out);
     }
 
-    /// Resends pieces when none was confirmed for a while, unless some have not even been read. Switches to a newer
-    /// snapshot if that has not helped, or if the follower has no pieces of the older snapshot. While the follower is
-    /// not heard, nothing is read for it: that would delay this server's own next snapshot. Heartbeats show when the
-    /// follower is back.
+    /// Resends snapshot pieces if the follower has acknowledged none for a while and no disk read is pending.
+    ///
+    /// Switches to a newer snapshot if retries have not helped, or if the follower has no pieces yet. Nothing is read
+    /// for an unreachable follower, because that would delay the leader's own next snapshot.
     pub(crate) fn retry_snapshot(&mut self, to: NodeId, out: &mut Out) {
         let now = self.server.now;
         let newest = self.server.snapshot_index();

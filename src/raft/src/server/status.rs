@@ -1,4 +1,4 @@
-//! How the server sees itself and the cluster, in neutral terms.
+//! How the server sees itself and the cluster, in protocol-independent terms.
 
 use std::time::Duration;
 
@@ -108,7 +108,8 @@ impl Raft {
 }
 
 impl Server {
-    /// The voters that agree, and the number of all voters; under joint consensus, of both groups together.
+    /// Returns the voters for which `agree` holds, and the total number of voters. Under joint consensus, both include
+    /// the old and the new voters.
     pub(super) fn voters_that(&self, agree: impl Fn(NodeId) -> bool) -> (Vec<NodeId>, usize) {
         let all = || self.configuration().members().filter(|(_, member)| member.votes()).map(|(id, _)| id);
         (all().filter(|id| agree(*id)).collect(), all().count())
@@ -125,7 +126,7 @@ impl Server {
         leader.peers.iter().map(describe).collect()
     }
 
-    /// Why this server does not take part, although it runs.
+    /// Explains for `status` why this server does not count towards quorums, if there is such a reason.
     fn why_not_counted(&self) -> Option<String> {
         if let Some(why) = self.why_diverged() {
             return Some(why);

@@ -26,7 +26,8 @@ impl Leading<'_> {
         }
     }
 
-    /// Transfers leadership for a reason of this server's own, if there is a suitable successor.
+    /// Starts a leadership transfer on the leader's own initiative, if there is a suitable successor. `why` is the
+    /// reason shown in traces.
     pub(crate) fn hand_over_leadership(&mut self, why: &'static str, out: &mut Out) {
         if self.leader.transfer.is_some() {
             return;
@@ -47,7 +48,7 @@ impl Leading<'_> {
         fit.max_by_key(|(_, peer)| peer.match_index).map(|(id, _)| *id)
     }
 
-    /// Whether a server is a voter, and stays one.
+    /// Whether server `id` may take over as leader: it is a voter, and no membership change is taking its vote away.
     fn may_succeed(&self, id: NodeId) -> bool {
         let stays = |member: &Member| member.role() == MemberRole::Voter;
         let trusted = |peer| self.server.counts(id, peer);

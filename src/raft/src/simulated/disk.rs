@@ -7,7 +7,7 @@ use consensusctl_core::{DataId, Index, Lsn, NodeId};
 use crate::server::Raft;
 use crate::storage::record::Term;
 
-/// The state that a log on disk represents: term, vote, and the terms of the entries after a base.
+/// A model of a server's persistent state: its term, its vote, and the term of each log entry that is not compacted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DiskState {
     pub(super) term: Term,
@@ -65,7 +65,7 @@ impl DiskState {
     }
 }
 
-/// A record without its content.
+/// A summary of a log record for the invariant checker, without an entry's payload.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum DiskWrite {
     HardState(Term, Option<NodeId>),
@@ -76,7 +76,7 @@ pub(super) enum DiskWrite {
 /// What the invariant checker knows about a node.
 #[derive(Debug, Default)]
 pub(super) struct NodeView {
-    /// The data directory that this view describes.
+    /// The id of the node's data directory.
     pub(super) data: DataId,
     pub(super) durable: DiskState,
     pub(super) written: DiskState,
@@ -92,7 +92,7 @@ pub(super) struct NodeView {
     pub(super) last: Index,
     /// Whether the replica was the leader after the last step.
     pub(super) leads: bool,
-    /// The last entry, if the replica leads and its entries exceed the limit.
+    /// The last log index, if the replica is a leader whose entries in memory exceed `max_log_bytes`.
     pub(super) full_at: Option<Index>,
 }
 

@@ -51,9 +51,10 @@ impl RaftInvariants {
         &mut self.views[node.prev().0 as usize]
     }
 
-    /// A response has the term of its request. The response must not confirm a round of read confirmation that the
-    /// leader of that term has not started (Diss. §6.4), and must not grant or refuse a vote that was not requested in
-    /// that term (§5.2).
+    /// Checks that a response belongs to a request from the same term.
+    ///
+    /// The response must not confirm a round of read confirmation that the leader of that term has not started (Diss.
+    /// §6.4), and must not grant or refuse a vote that was not requested in that term (§5.2).
     pub(super) fn answers_its_request(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let term = message.term;
         let newest = match &message.body {
@@ -129,7 +130,8 @@ impl RaftInvariants {
         Err(Violation::new("log-matching", detail).at(entry.index))
     }
 
-    /// A server that restarts executes the entries up to a recorded commit index, so they must be the committed ones.
+    /// Checks that the entries up to a commit index that is written to disk are really committed, because a restart
+    /// will execute them.
     pub(super) fn recorded_commit_is_true(&mut self, node: NodeId, index: Index) -> CheckResult {
         let committed = self.committed.get(index.prev().0 as usize).map(|(term, _)| *term);
         let view = self.view(node);
@@ -144,6 +146,8 @@ impl RaftInvariants {
         Err(Violation::new("recorded-commits-are-true", detail).at(index))
     }
 
+    /// Checks the memory limit of the log.
+    ///
     /// A leader whose entries take more memory than allowed adds no commands until it can evict some. Its last
     /// proposals may exceed the limit. All servers evict the entries that are committed and durable, except for a tail.
     pub(super) fn full_log_stays(&mut self, node: NodeId, replica: &Raft, led: bool) -> CheckResult {
@@ -223,8 +227,8 @@ impl RaftInvariants {
         self.elected(node, replica)
     }
 
-    /// A leader has a quorum of durable votes, because votes must not count before they are durable. Only the votes in
-    /// the directories that the configuration names count.
+    /// Checks that a new leader has durable votes from a quorum. A vote counts only if the id of the voter's data
+    /// directory matches the configuration.
     fn elected(&self, node: NodeId, replica: &Raft) -> CheckResult {
         let term = replica.term();
         let configuration = replica.server.configuration();
@@ -244,9 +248,10 @@ impl RaftInvariants {
         Err(Violation::new("durable-before-counted", detail))
     }
 
-    /// Until its removal is committed, a voter may be the only server whose log is up to date (Diss. §4.2.2). The
-    /// cluster stalls only in the rarest schedules if such a voter does not campaign, so this check does not wait for a
-    /// stall.
+    /// Checks that a voter remains willing to campaign until its removal is committed (Diss. §4.2.2).
+    ///
+    /// It may be the only server with an up-to-date log. A violation very rarely stalls a simulated cluster, so the
+    /// rule is checked directly.
     pub(super) fn voters_may_lead(node: NodeId, replica: &Raft) -> CheckResult {
         let server = &replica.server;
         let committed = replica.configuration_at(replica.commit_index());
@@ -307,9 +312,8 @@ impl RaftInvariants {
         Err(Violation::new("durable-before-counted", detail).at(commit))
     }
 
-    /// A leader's match index for a follower covers only entries on the follower's disk (Figure 2: matchIndex starts at
-    /// zero). A follower that knows a later term may have replaced the entries since. The leader never sends these
-    /// entries again.
+    /// Checks that each follower has the entries up to the leader's match index on disk, because the leader never
+    /// resends them. Followers in a later term are exempt: they may have replaced the entries.
     pub(super) fn matched_is_held(&self, node: NodeId, replica: &Raft) -> CheckResult {
         for (peer, data, index, next) in replica.progress() {
             if data.is_some_and(|data| data != self.views[peer.prev().0 as usize].data) {

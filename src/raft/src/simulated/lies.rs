@@ -9,7 +9,8 @@ use crate::options::Options;
 /// A number of entries, proposals or ids that is more than any message may have under the limits of the simulator.
 const TOO_MANY: usize = 4097;
 
-/// The variants of a valid message, each with its flaw.
+/// Derives invalid variants from a valid message, each with a description of its defect, to test the receiver's
+/// validation.
 pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static str, Message)> {
     let too_many = TOO_MANY.max(options.max_append_entries + 1).max(options.max_pending_requests + 1);
     let later = message.term.next();

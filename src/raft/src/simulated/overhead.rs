@@ -13,36 +13,39 @@ use crate::storage::record::{Entry, Term};
 /// is above zero, because an answer may have arrived while messages were waiting for the leader's own disk.
 const MOST_REPEATS: u32 = 10;
 
-/// How many times a leader may go back before it finds where the logs match. Each time, the leader skips at least one
-/// term (§5.3), and few terms begin while a follower is away.
+/// How many times a leader may lower a follower's next index before it must have found where their logs match.
+///
+/// Each time, the leader skips at least one term (§5.3), and few terms begin while a follower is away.
 const MOST_STEPS: u32 = 20;
 
 /// What each leader has sent to each follower, and what the follower has answered.
 #[derive(Debug, Default)]
 pub(super) struct Overhead {
     links: BTreeMap<(NodeId, NodeId), LinkState>,
-    /// The number of steps of leaders so far.
+    /// The number of simulation steps that leaders have taken so far. Used to tell whether two messages were sent in
+    /// the same step.
     leader_steps: u64,
 }
 
-/// A follower, as far as its leader can know in its term.
+/// The replication traffic between one leader and one follower in one term.
 #[derive(Debug, Default)]
 struct LinkState {
     term: Term,
-    /// The follower's data directory. If the directory changes, the leader begins again.
+    /// The id of the follower's data directory. A new id means that the follower has lost data, and resets this state.
     data: Option<DataId>,
     /// The highest index that the follower has confirmed.
     matched: Index,
-    /// The last index and the size of each unanswered message with entries, if each begins where the one before ends.
+    /// The last index and the size in bytes of each unacknowledged message with entries. Cleared when a message does
+    /// not continue the previous one.
     unanswered: VecDeque<(Index, usize)>,
     /// The highest index sent since the follower's last answer.
     sent: Index,
-    /// The position at which the last entries sent began.
+    /// The `prev_index` of the last message that carried entries.
     began: Index,
-    /// How many times the leader has started again at or before `began`.
+    /// How many times the leader has resent entries since the follower last responded.
     repeats: u32,
-    /// The step of the last repeat. Messages that waited for the leader's own disk leave together, with those from
-    /// before and after the leader has changed its mind, so only one repeat counts for each step.
+    /// The simulation step in which `repeats` last grew. It grows at most once per step, because messages that waited
+    /// for the leader's disk are all released together.
     last_repeat: u64,
     /// How many times each piece of a snapshot was sent since the last answer.
     pieces: BTreeMap<(Index, u32), u32>,
@@ -50,9 +53,9 @@ struct LinkState {
     full: bool,
     /// The index at which the leader last assumed the logs to match.
     assumed: Index,
-    /// How many times the leader has gone back since the follower last confirmed that the logs match.
+    /// How many times the leader has lowered `prev_index` since the follower last confirmed that the logs match.
     steps: u32,
-    /// The step in which the leader last went back in the log. Going back counts at most once in each step.
+    /// The simulation step in which the leader last lowered `prev_index`. This is counted at most once per step.
     last_step: u64,
 }
 
@@ -117,7 +120,8 @@ impl Overhead {
         link.map_or(Index::ZERO, |link| link.matched)
     }
 
-    /// Counts a step of a leader. After the step, the unanswered messages to each follower are within its window.
+    /// Checks after a leader's simulation step that its unacknowledged messages to each follower are within the
+    /// in-flight limits.
     pub(super) fn windows(&mut self, node: NodeId, options: &Options) -> CheckResult {
         self.leader_steps += 1;
         for ((_, to), link) in self.links.range((node, NodeId::ZERO)..(node.next(), NodeId::ZERO)) {
@@ -138,7 +142,8 @@ impl Overhead {
 }
 
 impl LinkState {
-    /// The leader sends entries or a heartbeat. Returns the violated invariant, and what is wrong with the message.
+    /// Records an `AppendEntries` from the leader. If it violates an invariant, returns the invariant's name and a
+    /// description.
     fn append(&mut self, append: &AppendEntries, step: u64) -> Option<(&'static str, String)> {
         let prev = append.prev_index;
         if prev < self.assumed && step != self.last_step {
@@ -172,7 +177,8 @@ impl LinkState {
         None
     }
 
-    /// The leader sends a piece of a snapshot.
+    /// Records that the leader sends a snapshot piece. If the piece was repeated too often, returns the violated
+    /// invariant's name and a description.
     fn piece(&mut self, index: Index, number: u32) -> Option<(&'static str, String)> {
         self.unanswered.clear();
         let times = self.pieces.entry((index, number)).or_default();
@@ -183,7 +189,7 @@ impl LinkState {
         })
     }
 
-    /// The follower has answered something.
+    /// Resets the retransmission counts, because the follower has responded.
     fn heard(&mut self) {
         self.sent = Index::ZERO;
         self.repeats = 0;

@@ -14,7 +14,7 @@ use crate::message::{Attempt, Body, Message, RequestVote};
 use crate::server::Raft;
 use crate::storage::record::{Entry, Term};
 
-/// The position of an event among all that were observed.
+/// A logical timestamp: the number of events that the checker has observed so far.
 type Moment = u64;
 
 /// Whether a majority of the outgoing voters agrees, and also a majority of the incoming voters (§6).
@@ -24,7 +24,7 @@ pub(super) fn is_quorum(configuration: &Configuration, agrees: impl Fn(NodeId) -
     configuration.voters()[..2].iter().all(has_majority)
 }
 
-/// The members for which something holds, for the text of a violation.
+/// Formats the members for which `agrees` holds, together with all voters, for an error message.
 pub(super) fn those(configuration: &Configuration, agrees: impl Fn(NodeId) -> bool) -> String {
     let voters = &configuration.voters()[..2];
     let groups =
@@ -40,7 +40,8 @@ pub(super) struct Quorums {
     servers: BTreeMap<NodeId, ObservedServer>,
     /// The requests for a read point that servers sent before their last start.
     earlier_attempts: BTreeSet<(NodeId, Attempt)>,
-    /// The message that is being handled, if it may start or join an election.
+    /// The election message that is being handled, if any: its sender, its term, and the `RequestVote`, or `None` for a
+    /// `TimeoutNow`.
     arrival: Option<(NodeId, Term, Option<RequestVote>)>,
 }
 
@@ -54,9 +55,9 @@ struct ObservedServer {
     term: Term,
     /// Whether the server believes that it was removed.
     is_removed: bool,
-    /// Until when the server knows that a leader is alive.
+    /// The time until which the server assumes that its leader is alive; `None` if it knows no leader.
     led_until: Option<Time>,
-    /// The requests for votes (`false`) and pre-votes (`true`) that the server may grant.
+    /// The vote requests that the server may grant: the term, the candidate, and whether it is a pre-vote.
     may_grant: BTreeSet<(Term, NodeId, bool)>,
     pre_votes: BTreeSet<(Term, NodeId)>,
     /// When each read of the server's clients arrived.
@@ -65,16 +66,17 @@ struct ObservedServer {
     requests: BTreeMap<(NodeId, Attempt), Moment>,
     /// When the server first sent each of its own requests for a read point.
     attempts: BTreeMap<Attempt, Moment>,
-    /// When the server sent its latest request for a read point that was answered.
+    /// The send time of the server's newest read index request that has been answered.
     answered: Moment,
     /// When the server first sent each round of read confirmation.
     rounds: BTreeMap<(Term, u64), Moment>,
-    /// For each follower, when the server first sent the latest round that the follower has confirmed.
+    /// For each follower, the start time of the newest heartbeat round that it has acknowledged.
     confirmed: BTreeMap<(NodeId, DataId), Moment>,
 }
 
 impl ObservedServer {
-    /// Whether a quorum has confirmed a round that began after a moment (Diss. §6.4).
+    /// Whether a quorum has confirmed the leadership of server `id` in a heartbeat round that began after `moment`
+    /// (Diss. §6.4).
     fn has_led_since(&self, id: NodeId, moment: Moment) -> bool {
         self.used.iter().rev().take_while(|(_, until)| *until >= moment).any(|(configuration, _)| {
             let confirmed = |peer| self.confirmed.get(&(peer, configuration.get(peer)?.data?));
@@ -169,7 +171,8 @@ impl Quorums {
         server.reads.insert(read, now);
     }
 
-    /// A read point rests on the leader's answer to a later request, or on a later round of the server itself.
+    /// Checks that a linearizable read may be served. After the read arrived, the server must have asked the leader and
+    /// got an answer, or have had its own leadership confirmed by a quorum.
     pub(super) fn read_granted(&mut self, node: NodeId, read: ReadId) -> CheckResult {
         let (_, server) = self.tick(node);
         let asked = server.reads.remove(&read);

@@ -16,9 +16,9 @@ pub(crate) struct Disk {
     durable: Lsn,
     /// The newest record of term and vote.
     hard_state: Lsn,
-    /// Writes that are not durable yet: the last record written at each point in time, and that time.
+    /// The writes that are not durable yet, grouped by when they were issued: each group's last record, and its time.
     waiting: VecDeque<(Lsn, Time)>,
-    /// When the pending probe of the disk was sent.
+    /// When the pending health check of the disk was requested; `None` if none is pending.
     probed: Option<Time>,
     /// When the disk last responded.
     answered: Time,
@@ -73,7 +73,7 @@ impl Disk {
         self.is_durable(self.hard_state)
     }
 
-    /// The record that must be durable before a message that promises the records up to `lsn` is sent. Every message
+    /// The record that must be durable before sending a message that depends on the log up to `lsn`. Every message
     /// contains the sender's term, so none is sent before the term is durable.
     pub(crate) fn after(&self, lsn: Lsn) -> Lsn {
         let needed = lsn.max(self.hard_state);
@@ -86,14 +86,14 @@ impl Disk {
         !self.is_hard_state_durable() && self.lag(now) >= patience
     }
 
-    /// How long the oldest write or probe has been pending.
+    /// How long the oldest pending write or health check has been waiting for the disk.
     pub(crate) fn lag(&self, now: Time) -> Duration {
         let written = self.waiting.front().map(|(_, since)| *since);
         written.into_iter().chain(self.probed).min().map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Whether a probe of the disk is due, because nothing has been written for `interval`. If so, the probe counts as
-    /// sent.
+    /// Returns whether a health check of the disk is due, because nothing was written for `interval`. If so, marks the
+    /// check as pending, and the caller must request it.
     pub(crate) fn probe(&mut self, now: Time, interval: Duration) -> bool {
         let due = self.waiting.is_empty() && self.probed.is_none() && now.since(self.answered) >= interval;
         if due {

@@ -51,7 +51,7 @@ pub(super) struct Node {
     setup: Setup<Options>,
     /// Whether writes become durable immediately.
     pub(super) disk_on: bool,
-    /// Whether a probe of the disk is pending.
+    /// Whether a health check of the disk is pending.
     probed: bool,
     /// Whether the end of a snapshot's installation is reported immediately.
     pub(super) install_on: bool,
@@ -322,7 +322,7 @@ impl Cluster {
         node.checkpoint = None;
     }
 
-    /// Puts an older copy of a server's disk back: its first records.
+    /// Simulates restoring an old copy of a server's disk, by keeping only its first `records` records.
     pub(super) fn truncate_disk(&mut self, id: u64, records: usize) {
         self.node_mut(id).durable.truncate(records);
     }

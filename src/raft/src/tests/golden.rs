@@ -52,7 +52,7 @@ enum Command {
 
     /// Starts a new server, or one that has lost its data.
     Join(u64),
-    /// The operator asks a server for a change, after which exactly the other servers in the list vote.
+    /// Asks the server in the first argument for a membership change that makes the remaining arguments the voters.
     Voters(u64, #[arg(pos, many)] Vec<u64>),
 
     /// Clients of a server propose a command, or several as one batch.

@@ -26,7 +26,8 @@ const INSTALL_SNAPSHOT: usize = 2;
 const TIMEOUT_NOW: usize = 3;
 const FORWARD: usize = 4;
 const READ_INDEX: usize = 5;
-/// A lane without messages. Earlier builds of wire version 7 open this lane, and drop a link that lacks it.
+/// The number of an obsolete gRPC stream (lane) that carries no messages. It remains because earlier builds of wire
+/// version 7 drop the connection if they cannot open it.
 const RECOVERY: usize = 6;
 
 /// The maximum number of fields in an encoded message: enough for the longest list and all other fields.

@@ -13,10 +13,10 @@ use crate::service::SharedService;
 
 /// How long the read of a health check may take. This is less than health checkers usually wait.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the callers of health checks share one measurement.
+/// How long the result of a health check is cached and shared between callers.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A condition for being live or ready. The first four are etcd's.
+/// One of the conditions that `/livez` and `/readyz` check. The first four variants also exist in etcd.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HealthCheck {
     SerializableRead,
@@ -29,7 +29,7 @@ pub(crate) enum HealthCheck {
 }
 
 impl HealthCheck {
-    /// The check that an obstacle makes fail.
+    /// Returns the health check that fails while `obstacle`, such as a full disk, keeps the server from serving calls.
     fn failed_by(obstacle: Obstacle) -> Self {
         match obstacle {
             Obstacle::Corrupt => Self::DataCorruption,
@@ -47,12 +47,12 @@ pub(super) async fn timely<T, E: ToString>(step: impl Future<Output = Result<T, 
         .map_err(|error| error.to_string())
 }
 
-/// A measurement that the callers of health checks share.
+/// Wraps the result of a health check in a sample that is cached for [`INTERVAL`].
 pub(super) fn shared<T>(value: T) -> Sample<T> {
     Sample { value, valid_for: INTERVAL, continues: false }
 }
 
-/// The text of the first obstacle that makes a check fail.
+/// Describes the first problem in `availability` that makes `check` fail; `None` if there is no such problem.
 pub(super) fn obstacle_to(check: HealthCheck, availability: &Availability) -> Option<String> {
     availability.obstacles().iter().find(|it| HealthCheck::failed_by(**it) == check).map(Obstacle::to_string)
 }

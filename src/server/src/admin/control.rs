@@ -35,7 +35,8 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    /// Refuses a fault unless it comes from the operator, and the node runs in laboratory mode.
+    /// Refuses a request to inject a fault, unless the caller is the operator and the node allows fault injection
+    /// (laboratory mode).
     fn admit_fault<T>(&self, request: &Request<T>) -> Result<(), Status> {
         admit_operator(request)?;
         if self.node.laboratory() {

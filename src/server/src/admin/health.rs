@@ -126,8 +126,10 @@ impl HealthService {
         )
     }
 
-    /// Runs the checks of `/health`. With `serializable`, `/health` is used as a liveness probe, so it leaves out what
-    /// a restart would not cure.
+    /// Runs the checks of `/health`.
+    ///
+    /// The query parameter `serializable` turns `/health` into a liveness probe. Problems that a restart would not fix
+    /// are then ignored.
     async fn check_health(&self, query: &str) -> Result<(), String> {
         let is_local = values(query, "serializable").next() == Some("true");
         let health = self.replica.read_state().await?;
@@ -165,8 +167,9 @@ impl HealthService {
         }
     }
 
-    /// Checks that the server keeps up, and can read linearizably. A replica can often read although it does not keep
-    /// up, for example while it is alone in a view change.
+    /// Checks that the server keeps up with the cluster, and that a linearizable read succeeds.
+    ///
+    /// The read alone would not be enough. For example, a replica that is alone in a view change can often still read.
     async fn read_cluster(&self) -> Result<(), String> {
         if let Some(obstacle) =
             obstacle_to(HealthCheck::LinearizableRead, &self.service.availability.current().await)

@@ -16,13 +16,14 @@ pub(crate) struct ConnectionInfo {
     pub(crate) memory: ConnectionMemory,
     pub(crate) flow: Flow,
     pub(crate) throttle: Arc<Throttle>,
-    /// The connection does not count as idle while this pointer is upgraded.
+    /// A handle for suspending the idle timeout. The connection does not count as idle while someone holds an `Arc`
+    /// upgraded from this pointer.
     pub(crate) kept_open: Weak<()>,
 }
 
 impl ConnectionInfo {
-    /// The connection's flow, unless the caller is the operator. A member that uses the services for clients is a
-    /// client.
+    /// Returns the [`Flow`] under which this connection's calls wait in fair queues; `None` for the operator, whose
+    /// calls do not queue. Members are treated like any other client.
     pub(crate) fn client_flow(&self) -> Option<Flow> {
         (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
     }

@@ -51,14 +51,17 @@ pub fn limit_call_memory(bytes: u64) {
         .store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
 }
 
-/// The number of bytes that a connection can hold without being slowed down. A connection that holds more, and more
-/// than an equal share, is read slowly while less than a quarter of the memory is left.
+/// The memory in bytes that a connection may hold without ever being throttled.
+///
+/// Above this amount, a connection is read slowly if it also holds more than an equal share, and less than a quarter of
+/// the memory for calls is free.
 const MUCH_BYTES: usize = 1 << 20;
 
 /// How long a large result waits for memory that other calls hold.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The connection slots of a process's ports.
+/// Limits the number of open connections, and their memory, across all ports of a process. Each connection occupies one
+/// slot.
 #[derive(Clone)]
 pub(crate) struct ConnectionSlots(Arc<SlotPool>);
 
@@ -100,7 +103,7 @@ pub(super) struct SlotState {
     /// Whether the connection is that of a member, which is never closed to free its slot.
     is_kept: AtomicBool,
     flow: Flow,
-    /// The account that pays for the connection's memory, if the caller is a member.
+    /// The per-member quota that this connection's memory counts towards. Set only if the caller is a cluster member.
     account: OnceLock<Arc<MemberAccount>>,
     is_evicted: AtomicBool,
     evicted: Arc<Notify>,
@@ -194,9 +197,11 @@ impl ConnectionSlots {
 }
 
 impl OpenConnections {
-    /// Tells one connection to close, unless a connection is already closing. Chooses the address with the greatest
-    /// total `weight`, and then its connection with the lowest `key`. A connection without weight is never chosen.
-    /// Returns whether a connection was told to close.
+    /// Tells one connection to close, unless a connection is already closing. Returns whether a connection was told to
+    /// close.
+    ///
+    /// First chooses the client address whose connections have the greatest total `weight`. Among these connections,
+    /// chooses the one with the lowest `key`. A connection with a weight of zero is never chosen.
     fn evict<K: Ord>(&mut self, weight: impl Fn(&SlotState) -> usize, key: impl Fn(&SlotState) -> K) -> bool {
         if self.closing.is_some() {
             return false;
@@ -251,7 +256,8 @@ impl ConnectionSlot {
         self.throttle.on_drained();
     }
 
-    /// See [`MemberAccount::pause_after`].
+    /// Counts new calls towards a member's rate limit. If the limit is exceeded, returns how long to stop reading the
+    /// connection. See [`MemberAccount::pause_after`].
     pub(crate) fn pause_after(&self, calls: usize) -> Option<Duration> {
         self.state.account.get().filter(|_| calls > 0)?.pause_after(calls)
     }
@@ -260,7 +266,8 @@ impl ConnectionSlot {
         self.state.is_kept.load(Ordering::Acquire)
     }
 
-    /// Makes the connection count towards a member's account. The connection must not hold memory yet.
+    /// Counts this connection towards a cluster member's own quota of connections and memory. The connection must not
+    /// hold memory yet.
     pub(crate) fn charge_to(&self, account: Arc<MemberAccount>) {
         self.state.account.get_or_init(|| account).add(&self.state);
     }
@@ -301,7 +308,7 @@ impl Drop for ConnectionSlot {
     }
 }
 
-/// The memory of a connection, as far as it is counted. Cheap to clone.
+/// A handle for counting the memory that one connection's calls use towards the memory limit. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ConnectionMemory {
     state: Arc<SlotState>,
@@ -322,13 +329,17 @@ impl ConnectionMemory {
         held
     }
 
-    /// Counts `bytes` towards a member's account. For clients, this memory has a limit of its own.
+    /// Counts `bytes` towards the member's memory quota if the connection belongs to a cluster member.
+    ///
+    /// Returns `None` for a client's connection. Use this for memory that is limited separately for clients.
     pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
         self.state.account.get().map(|_| self.hold(bytes))
     }
 
-    /// Waits for room for a large result, and holds its memory. If other calls leave too little memory for too long,
-    /// whoever holds the most loses a connection.
+    /// Waits until `bytes` of memory are available for a large read result, and reserves them.
+    ///
+    /// Returns the permit from the result queue, and a guard that counts the memory. If the memory is still in use
+    /// after [`MEMORY_TIMEOUT`], the address that holds the most memory loses a connection.
     pub(crate) async fn reserve(&self, bytes: usize) -> (Room, HeldMemory) {
         let Self { state, slots } = self;
         let all = slots.0.results.get_or_init(|| ResultQueue::new(slots.limit()));
@@ -401,7 +412,9 @@ impl Drop for HeldMemory {
     }
 }
 
-/// How many connections a process may serve with this limit of descriptors: half of a low limit, most of a high one.
+/// Returns how many connections a process may serve if it may open `limit` file descriptors.
+///
+/// The result leaves [`RESERVED_DESCRIPTORS`] free, but never more than half of `limit`.
 fn capacity_of(limit: u64) -> usize {
     limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2).clamp(1, MAX_CONNECTIONS) as usize
 }

@@ -19,11 +19,14 @@ pub(crate) struct FairQueue(Arc<Mutex<QueueState>>);
 /// The free units and the waiters of a fair queue. Invariant: if anyone waits, no unit is free.
 #[derive(Debug)]
 struct QueueState {
-    /// The number of free units; negative if the last permit has taken more than was left. So a large request never
-    /// waits for small requests behind it.
+    /// The number of free units.
+    ///
+    /// A permit is granted as long as any unit is free, so the number can become negative. This keeps small requests
+    /// from starving a large request.
     free: isize,
     next_ticket: u64,
-    /// The waiters, by principal, connection and ticket.
+    /// The waiters, grouped by principal (user or address), then by connection, and keyed by their number in the order
+    /// of arrival.
     waiting: RoundRobin<Principal, RoundRobin<u64, BTreeMap<u64, Waiter>>>,
 }
 
@@ -38,7 +41,8 @@ struct Waiter {
 pub(crate) struct Permit {
     queue: FairQueue,
     units: isize,
-    /// The permit's place in the queue, until [`FairQueue::acquire`] returns.
+    /// The flow and the ticket number that locate the waiter in the queue; `None` once [`FairQueue::acquire`] has
+    /// returned.
     place: Option<(Flow, u64)>,
     /// A permit of another queue, which is held for as long as this permit.
     pub(super) attached: Option<Box<Self>>,

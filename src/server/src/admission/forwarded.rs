@@ -5,8 +5,10 @@ use tonic::Status;
 
 use crate::api::errors::too_many_requests;
 
-/// The limit of concurrent calls, in units of [`UNIT_BYTES`]. A short call takes one unit. The limit is several times
-/// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.
+/// The limit on a gateway's concurrent calls to the cluster, in units of [`UNIT_BYTES`]. A small call takes one unit.
+///
+/// At the limit, commands wait, and other calls are refused. The limit is several times the number of requests that a
+/// replica keeps for one client.
 pub(crate) const MAX_UNITS: usize = 4096;
 
 /// The size of a unit of a gateway's call limit, in bytes. A call takes one unit, and one more for each unit that its

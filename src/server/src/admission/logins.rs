@@ -1,8 +1,8 @@
 //! [`LoginThrottle`]: makes guessing passwords and tokens slow.
 //!
-//! Whatever tests a secret waits in one [`FairQueue`]. A failure keeps its permit for a while, however many callers
-//! guess and whether or not they wait for the answer. Addresses that have failed lately share one flow, and so do
-//! connections, so they delay nobody else for long.
+//! Every check of a password or token needs a permit from one [`FairQueue`]. A failed check keeps its permit for a
+//! while, even if the caller does not wait for the answer. This bounds the rate of guesses, however many callers guess.
+//! All callers with a recent failure count as a single caller in that queue, so they cannot delay the others for long.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,16 +19,18 @@ use crate::api::flow::Flow;
 /// a while.
 const MAX_LOGINS: usize = 2;
 
-/// How long a failed login keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
+/// How long a failed login keeps occupying one of the [`MAX_LOGINS`] permits. This limits a port to ten password
+/// guesses a second.
 const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long a failed login is remembered. At most 600 logins can fail in this time.
 const FAILURE_MEMORY: Duration = Duration::from_mins(1);
 
-/// How long a login challenge keeps its permit. A gateway has to ask the cluster for each challenge.
+/// How long a request for a login challenge keeps occupying a login permit. This limits the rate of such requests,
+/// because a gateway has to ask the cluster for each challenge.
 const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
 
-/// Why work on a secret keeps its permit after the work has ended.
+/// Why a login attempt keeps its permit for a while after it has finished, which slows down further attempts.
 #[derive(Clone, Copy)]
 pub(crate) enum LoginPause {
     /// The secret was wrong.
@@ -42,8 +44,10 @@ pub(crate) struct LoginThrottle {
     logins: FairQueue,
     /// The time and the flow of each recent failed login, oldest first.
     failures: Arc<Mutex<VecDeque<(Instant, Flow)>>>,
-    /// The queues in which callers wait first after a failed login. Queue 1 is for the connections that have failed,
-    /// and queue 0 for the other connections of their addresses.
+    /// Extra queues that callers with a recent failed login must pass before they join the main login queue.
+    ///
+    /// Queue 1 is for connections on which a login has failed. Queue 0 is for other connections from the same
+    /// addresses.
     demoted: [FairQueue; 2],
 }
 
@@ -56,8 +60,10 @@ impl LoginThrottle {
         }
     }
 
-    /// Runs `work` on a secret once the login throttle gives the caller a permit. Work that has begun keeps the permit
-    /// even if the caller gives up. Given the result, `pause` says whether the permit is kept for longer.
+    /// Waits for a login permit, and then runs `work`, which processes a password or a token.
+    ///
+    /// Once started, `work` keeps the permit even if the caller gives up. `pause` inspects the result, and decides
+    /// whether the permit is held for an additional time.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         flow: Option<&Flow>,
@@ -83,8 +89,10 @@ impl LoginThrottle {
         work.await.map_err(|_| stopped())
     }
 
-    /// Waits for a login permit. If a login from the caller's address or connection fails in the meantime, the caller
-    /// waits again, among the demoted callers.
+    /// Waits for a login permit.
+    ///
+    /// If a login from the caller's address has failed recently, the caller must first pass one of the `demoted`
+    /// queues. The permit of that queue is returned as the second value.
     async fn wait_for_permit(&self, flow: &Flow) -> (Permit, Option<Permit>) {
         let mut queue = None::<usize>;
         let shared = Flow::default();

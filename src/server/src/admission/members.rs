@@ -29,22 +29,27 @@ const MAX_BYTES: usize = 32 << 20;
 /// other links.
 const CALL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How far a member may be ahead of its permitted rate of calls: enough to open all lanes a dozen times.
+/// The burst allowance of a member's rate limit: this much time's worth of calls may arrive at once. That is enough to
+/// open all protocol streams a dozen times.
 const BURST_TIME: Duration = Duration::from_secs(2);
 
-/// The longest pause before a member's connection is read again. A flood is thus not held against a member after its
-/// repair.
+/// The longest time for which a member's connection is not read after the member has exceeded its rate limit. The cap
+/// lets a member that stops flooding return to normal quickly.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// The members' accounts at one node. Only the CA can create ids, which bounds the number of accounts. Cheap to clone.
+/// Tracks the connections, memory and call rate of each cluster member that calls this node. Cheap to clone.
+///
+/// The map is bounded, because each id needs a certificate from the CA.
 #[derive(Clone, Default)]
 pub(crate) struct MemberAccounts(Arc<Mutex<BTreeMap<NodeId, Arc<MemberAccount>>>>);
 
-/// The connections and the memory that the callers with one member's certificate hold.
+/// One cluster member's use of this node's connections and memory, and its call rate. All callers with that member's
+/// certificate share the account.
 pub(crate) struct MemberAccount {
     id: NodeId,
     held: AtomicUsize,
-    /// When the calls so far would have been made at the permitted rate.
+    /// The state of the rate limiter. Each call moves this time [`CALL_INTERVAL`] further into the future, and the
+    /// member is throttled once the time is more than [`BURST_TIME`] ahead.
     paid_until: Mutex<Instant>,
     connections: Mutex<Vec<Weak<SlotState>>>,
     warning: Mutex<RepeatedWarning>,
@@ -76,14 +81,15 @@ impl MemberAccount {
         *connections = open.iter().chain([connection]).map(Arc::downgrade).collect();
     }
 
-    /// Counts more memory of a connection, and closes the connection if the account has no room for it.
+    /// Adds `bytes` to the member's memory use. Closes `connection` if the member then exceeds its quota.
     pub(super) fn take(&self, bytes: usize, connection: &SlotState) {
         if self.held.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_BYTES {
             self.close(connection, format_args!("{} MiB of memory for its calls", MAX_BYTES >> 20));
         }
     }
 
-    /// Counts calls that have begun. If the calls come too fast, returns how long their connection is not read.
+    /// Counts new calls towards the member's rate limit. If the limit is exceeded, returns how long to stop reading the
+    /// connection.
     pub(super) fn pause_after(&self, calls: usize) -> Option<Duration> {
         let now = Instant::now();
         let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);

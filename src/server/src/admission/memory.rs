@@ -35,8 +35,8 @@ pub(crate) const PREFIX: usize = 5;
 /// largest HTTP/2 frame.
 pub(crate) const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 
-/// The size from which a part of a response counts as memory, in bytes. Counting smaller parts would cost more than
-/// they take.
+/// The size in bytes from which a chunk of a response counts towards the memory limit. For smaller chunks, the
+/// bookkeeping would cost more than the chunk itself.
 const MIN_COUNTED_BYTES: usize = 1024;
 
 /// The bytes of memory that a call takes until its response has been sent, apart from its headers and messages.
@@ -46,7 +46,7 @@ const CALL_BYTES: usize = 3 << 10;
 /// directions.
 const BUFFER_BYTES: usize = 12 << 10;
 
-/// The bytes of memory that it takes to measure a compressed message while it arrives.
+/// The memory in bytes of the gzip decoder that measures the decompressed size of an arriving message.
 const INFLATER_BYTES: usize = 80 << 10;
 
 /// The bytes of memory that a header takes apart from its name and value, in a request and in the copies of its
@@ -56,7 +56,8 @@ const HEADER_BYTES: usize = 256;
 /// The number of headers that [`CALL_BYTES`] covers.
 const USUAL_HEADERS: usize = 6;
 
-/// The memory that a request takes until its response has been sent, apart from its messages.
+/// Counts the fixed overhead and the headers of a call towards `memory`, until the returned guard is dropped. The
+/// call's messages are counted separately.
 pub(crate) fn hold_for_call(uri: &Uri, headers: &HeaderMap, memory: &ConnectionMemory) -> HeldMemory {
     let path = uri.path_and_query().map_or(0, |path| path.as_str().len());
     let authority = uri.authority().map_or(0, |authority| authority.as_str().len());
@@ -65,7 +66,8 @@ pub(crate) fn hold_for_call(uri: &Uri, headers: &HeaderMap, memory: &ConnectionM
     memory.hold(CALL_BYTES + path + authority + text + further_headers * HEADER_BYTES)
 }
 
-/// Counts what a caller sends while the service is not reading. The caller may be `max_bytes` ahead of the service.
+/// Buffers the request data that arrives while the service is not reading, and counts the buffer towards `memory`. The
+/// request fails if the buffer exceeds `max_bytes`.
 pub(crate) fn count_backlog(request: Request, max_bytes: usize, memory: &ConnectionMemory) -> Request {
     // With HTTP/1, nothing is read until the service asks.
     if request.version() != Version::HTTP_2 || request.body().is_end_stream() {
@@ -84,14 +86,20 @@ pub(crate) fn count_backlog(request: Request, max_bytes: usize, memory: &Connect
     })
 }
 
-/// The memory that the commands of a batch take while they are executed: each about as much as a call, and its bytes.
+/// Counts the commands of a batch towards `memory`, until the returned guard is dropped. Each command counts as its own
+/// size plus roughly the overhead of a call.
 pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> HeldMemory {
     memory.hold(commands.iter().map(|command| CALL_BYTES + command.len()).sum())
 }
 
-/// Counts the memory of a request until the request and the returned `HeldMemory` have been dropped. The largest
-/// message counts for all this time: it may wait in the fair queue, and the buffer of a stream never shrinks. Without
-/// gRPC, the whole body is one message. A large message waits for `authenticated`, whose error ends the request.
+/// Wraps a request so that its memory counts towards its connection, until both the request and the returned guard are
+/// dropped.
+///
+/// The request counts with the size of its largest message so far, because a message may wait in a queue, and a
+/// stream's buffer never shrinks. Without gRPC, the whole body counts as one message.
+///
+/// A message above [`MAX_UNAUTHENTICATED_BYTES`] is passed on only after `authenticated` has succeeded. If
+/// `authenticated` fails, so does the request.
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
@@ -134,11 +142,10 @@ pub(crate) fn count_request(
     (Request::from_parts(parts, Body::new(StreamBody::new(frames.fuse()))), held)
 }
 
-/// Serves a call of a member's link, and counts what the transport does not.
+/// Serves a peer's call to the protocol's transport, and counts the memory that the transport does not limit itself.
 ///
-/// The transport bounds the messages of the streams that it reads, which are one for each lane. But a stream that the
-/// transport has given up stays in memory until the member takes the rest of the response. So that rest counts from
-/// then on.
+/// The overhead of the call always counts. Unsent response data counts once the transport has dropped the request,
+/// because that data stays in memory until the peer reads it.
 pub(crate) async fn count_link<F: Future<Output = Response>>(
     request: Request,
     memory: &ConnectionMemory,
@@ -254,7 +261,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B
     }
 }
 
-/// A part of a response, which keeps `held` until all of it has been sent.
+/// Wraps a chunk of a response so that the guard `held` is dropped only when the whole chunk has been sent.
 pub(crate) fn holding(data: Bytes, held: impl Send + 'static) -> Bytes {
     Bytes::from_owner(UnsentData { data, _held: held })
 }

@@ -16,8 +16,10 @@ pub(crate) const MAX_EXECUTING: usize = 1024;
 /// wait, replicas suspect that their primary is withholding them.
 pub(crate) const MAX_EXECUTING_BFT: usize = 256;
 
-/// The size of a unit in the fair queue for large requests, in bytes. A request of at least this size first waits in
-/// that queue, long before a limit of the protocol would refuse it.
+/// The size of a unit in the fair queue for large requests, in bytes.
+///
+/// A request of at least this size passes that queue first. Under load, large requests thus wait instead of being
+/// refused by the protocol's own limits.
 const UNIT_BYTES: usize = 8 << 10;
 
 /// The number of units in the fair queue for large requests: 4 MiB in total.
@@ -26,8 +28,8 @@ const MAX_UNITS: usize = 512;
 /// How many tasks may continue after their callers have given up. Each task may hold a large request.
 const MAX_DETACHED: usize = 64;
 
-/// How many large results are handed to the thread that computes digests. The thread takes results in the order of
-/// their arrival.
+/// How many large read results may be at the digest thread at the same time. Further results wait in a fair queue,
+/// because the thread itself works in the order of arrival.
 const MAX_DIGESTS: usize = 2;
 
 /// How many hashes a port computes at the same time. Each computation takes a processor, and keeps an old state in
@@ -38,7 +40,7 @@ const MAX_HASHES: usize = 2;
 /// it is translated.
 const MAX_TRANSLATIONS: usize = 1;
 
-/// The maximum number of questions about leases in one round of calls to a node's peers.
+/// The maximum number of leases whose remaining time a node asks its peers for in one batch.
 pub(crate) const LEASE_QUESTIONS_PER_ROUND: usize = 512;
 
 /// Who answers a request. Each kind of request has a queue of its own.
@@ -68,7 +70,8 @@ pub(crate) struct Queues {
     pub(crate) hashes: FairQueue,
     /// The queue for translating large messages from or to JSON.
     pub(crate) translations: FairQueue,
-    /// The queue for a place in the current or the next round of questions about leases.
+    /// The queue for requests for a lease's remaining time, which a node sends to its peers in batches. A permit is a
+    /// place in the current or the next batch.
     pub(crate) lease_questions: FairQueue,
     pub(crate) forwarded: ForwardedCalls,
     pub(crate) logins: LoginThrottle,

@@ -21,25 +21,29 @@ use tokio::time::{Instant, timeout};
 use super::fair_queue::{FairQueue, Permit};
 use crate::api::flow::Flow;
 
-/// How fast a connection must take its results while others wait, in bytes per second.
+/// The minimum rate at which a client must receive large results while other results wait for memory, in bytes per
+/// second.
 const SLOWEST_RATE: u32 = 2 << 20;
 
-/// How far a connection may fall behind the slowest permitted rate. This time is less than the usual timeout of the
-/// callers that wait.
+/// How far a connection may fall behind [`SLOWEST_RATE`] before it is overdue. This is shorter than the usual timeout
+/// of the calls that wait for its memory.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// How long after its deadline a connection counts as no longer reading. Any progress leaves a connection at most
-/// [`GRACE_PERIOD`] behind.
+/// How long a connection may be overdue in receiving a result before it counts as stalled. A connection that still
+/// makes progress is never more than [`GRACE_PERIOD`] overdue.
 const STALL_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How often a waiting result checks what holds it up.
+/// How often a result that waits for memory checks for free memory, or for slow connections to close.
 pub(super) const POLL: Duration = Duration::from_millis(100);
 
-/// The number of shares into which the queue is divided. A connection that holds a full share gets no further room.
+/// Limits one connection's part of the result queue: a connection that holds `1 / SHARES` of the capacity must wait
+/// before it gets more.
 const SHARES: usize = 3;
 
-/// The capacity of a [`FairQueue`] of results, in bytes. With this capacity, the queue never hands out more than half
-/// of `call_memory`, although it grants a permit as long as it has any unit left.
+/// Returns the capacity in bytes for a [`FairQueue`] of results, so that the results never take more than half of
+/// `call_memory`.
+///
+/// A fair queue can exceed its capacity by one permit, so the size of the largest result is subtracted.
 pub(crate) const fn capacity_for_results(call_memory: usize) -> usize {
     (call_memory / 2).saturating_sub(MAX_RESULT_BYTES) + 1
 }
@@ -55,7 +59,10 @@ pub(super) struct ResultQueue {
 struct Sending {
     /// The connections to which results are being sent.
     receivers: BTreeMap<Flow, ResultReceiver>,
-    /// The deadline of all receiving connections together. If they share a slow link, no single connection is to blame.
+    /// When the combined rate of all receiving connections falls below the minimum.
+    ///
+    /// Until then, only stalled connections are closed, because a connection may be slow merely from sharing a network
+    /// link.
     deadline: Option<Instant>,
     /// When the receivers' deadlines were last checked. Thousands of waiters may ask for a check.
     checked: Option<Instant>,
@@ -77,7 +84,7 @@ pub(super) struct ConnectionResults {
     evicted: Arc<Notify>,
 }
 
-/// The right to hold a large result, until the result has been sent.
+/// A permit to keep a large read result in memory until the result has been sent.
 pub(crate) struct Room {
     _permits: [Permit; 2],
     bytes: usize,
@@ -86,7 +93,7 @@ pub(crate) struct Room {
     flow: Flow,
 }
 
-/// The room of a result that is being sent, and so waits only for its client.
+/// The memory permit of a large result that is being sent. Tracks how fast the client receives the result.
 pub(crate) struct Transfer(Room);
 
 impl ResultQueue {
@@ -106,7 +113,8 @@ impl ResultQueue {
         self.sending.lock().expect("no panic while the lock is held")
     }
 
-    /// Closes at most one overdue connection (invariant 4), because that may free enough room.
+    /// Closes the slowest connection if it has stalled, or if all connections together receive their results too
+    /// slowly. Closes only one connection, because that may free enough memory.
     fn evict_overdue(&self) {
         let Sending { receivers, deadline, checked, warning } = &mut *self.sending();
         let now = Instant::now();

@@ -1,9 +1,9 @@
-//! [`StreamLimit`]: a fixed bound on what streams hold, shared fairly.
+//! [`StreamLimit`]: a fixed limit on a resource that streams hold, shared fairly.
 //!
-//! A stream need never end, so waiting in a [fair queue](super::fair_queue) could take forever. Instead, when the limit
-//! is reached, a stream of the principal that holds the most is ended, if that is more than the caller would hold.
-//! Otherwise the same applies between the caller's own connections. Only a caller that already has its fair share is
-//! refused.
+//! A stream may never end, so waiting in a [fair queue](super::fair_queue) could take forever. Instead, a new stream
+//! that finds the limit reached evicts another stream. The victim belongs to the principal (user or address) that holds
+//! the most, provided that this principal holds more than the caller would. Otherwise, the same rule is applied to the
+//! caller's own connections. Only a caller that already has its fair share is refused.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,8 @@ use tonic::Status;
 
 use crate::api::flow::{Flow, Principal};
 
-/// A number of units that the streams of a port share. Cheap to clone.
+/// A limit on a resource that the streams of a port share, such as stream slots or memory, measured in units. Cheap to
+/// clone.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamLimit(Arc<Mutex<Holdings>>);
 
@@ -31,14 +32,16 @@ struct Holdings {
     streams: BTreeMap<(Flow, u64), (usize, Arc<Notify>)>,
 }
 
-/// A stream that can hold units, and can be ended to make room for others. Cheap to clone.
+/// Represents a stream towards a [`StreamLimit`], which may evict the stream to make room for other streams. Cheap to
+/// clone.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamHolder {
     key: (Flow, u64),
     evicted: Arc<Notify>,
 }
 
-/// Units that are held until this share is dropped, or their stream is evicted.
+/// The units of a [`StreamLimit`] that a stream has taken. They are released when this value is dropped, or when the
+/// stream is evicted.
 #[derive(Debug)]
 pub(crate) struct Share {
     limit: StreamLimit,
@@ -75,8 +78,10 @@ impl StreamLimit {
 }
 
 impl Holdings {
-    /// The stream that has to make room for this flow. Within a connection, the largest stream is chosen, and among
-    /// equal streams the newest.
+    /// Chooses the stream to evict so that `flow` can take `units`. Returns the stream's key and its eviction signal,
+    /// or `None` if no eviction would be fair.
+    ///
+    /// Within a connection, the largest stream is chosen, and among equal streams the newest.
     fn victim(&self, flow: &Flow, units: usize) -> Option<((Flow, u64), Arc<Notify>)> {
         let wanted = |held: Option<&usize>| held.unwrap_or(&0) + units;
         let (richest, held) = self.principals.iter().max_by_key(|(_, held)| **held)?;

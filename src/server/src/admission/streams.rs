@@ -17,7 +17,7 @@ const MAX_WATCH_STREAMS: usize = 4096;
 /// The maximum number of streams of keep-alives on a port.
 const MAX_KEEP_ALIVE_STREAMS: usize = 16_384;
 
-/// The maximum number of observers' streams on a port.
+/// The maximum number of streams of etcd's `Election.Observe` on a port.
 const MAX_OBSERVER_STREAMS: usize = 4096;
 
 /// The maximum number of streams of one method on a port. Addresses share the limit fairly.
@@ -33,7 +33,8 @@ const MAX_WATCH_UNITS: usize = 512 * 1024;
 /// keys fill.
 pub(crate) const WATCH_UNIT_BYTES: usize = 512;
 
-/// The methods that take their share of a limit themselves, once they know the caller's user.
+/// The streaming methods whose limit is shared out by user instead of by address. Their handlers apply the limit
+/// themselves, after they have authenticated the caller.
 const LIMITED_BY_USER: [&str; 3] =
     ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
 

@@ -18,21 +18,24 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::fair_queue::FairQueue;
 use crate::api::flow::Flow;
 
-/// How many times more slowly than real time the budget refills. The budget grows by 1/50 of a core, up to
-/// [`FULL_BUDGET`].
+/// The refill rate of the [`CpuBudget`], as a divisor of real time. New connections get 1/50 of a core, and can save up
+/// at most [`FULL_BUDGET`].
 const SLOWDOWN: u32 = 50;
 
-/// The processor time in a full budget: enough for a thousand clients that arrive at the same time, or for as many
-/// bytes as connections may hold in memory.
+/// The capacity of the [`CpuBudget`].
+///
+/// It is enough for a thousand clients that connect at the same time, or for reading as many bytes as all connections
+/// may hold in memory.
 const FULL_BUDGET: Duration = Duration::from_secs(1);
 
-/// How much processor time a connection may owe before it has to pay: enough for a client's first calls.
+/// How much processor time a new connection may use before it has to take that time from the shared [`CpuBudget`]. This
+/// is enough for a client's first calls.
 const MAX_DEBT: Duration = Duration::from_micros(500);
 
-/// The longest wait for the budget before a connection is read again.
+/// The longest time that a new connection waits for the shared [`CpuBudget`] before it is read again.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// The longest wait for the budget before a connection is opened. It applies to members, too, because they are not
-/// authenticated yet.
+/// The longest time that an accepted connection waits for the shared [`CpuBudget`] before it is served. Members wait
+/// too, because they are not authenticated yet.
 const MAX_FIRST_WAIT: Duration = Duration::from_millis(300);
 
 /// The estimated processor time for opening a connection.
@@ -50,11 +53,14 @@ const CALL_COST: Duration = Duration::from_micros(50);
 /// The estimated processor time for decompressing the messages of a call.
 const DECOMPRESSION_COST: Duration = Duration::from_millis(2);
 
-/// The number of control frames that counts as a flood. One frame for each call is exempt, as are a few for each write
-/// and each KiB written.
+/// The number of HTTP/2 control frames above which a connection counts as flooding, and is throttled like a new
+/// connection.
+///
+/// One frame for each call is not counted. Neither are a few frames for each write and for each KiB written.
 const FLOOD_FRAMES: usize = 256;
 
-/// How many reads of keys a connection may have in progress until it is established. A few bytes can ask for megabytes.
+/// How many range reads a new connection may have in progress. Such reads are limited because a request of a few bytes
+/// can cause a response of megabytes.
 const FIRST_RANGES: usize = 2;
 
 /// Counts of the HTTP/2 frames that a connection has sent.
@@ -68,7 +74,8 @@ pub(crate) struct Frames {
     pub(crate) control: usize,
 }
 
-/// The processor time that new connections may take.
+/// A token bucket of processor time, shared by all new connections. It limits the work for connections on which no call
+/// has been answered yet.
 #[derive(Debug)]
 pub(crate) struct CpuBudget {
     /// When the budget's token bucket will be full again.
@@ -111,7 +118,7 @@ impl CpuBudget {
     }
 }
 
-/// A connection's account with the shared budget of processor time.
+/// Throttles one connection while it is new, by charging its estimated processor time to the shared [`CpuBudget`].
 #[derive(Debug)]
 pub(crate) struct Throttle {
     budget: Arc<CpuBudget>,
@@ -125,9 +132,10 @@ pub(crate) struct Throttle {
 struct CpuAccount {
     stage: ThrottleStage,
     owed: Duration,
-    /// The processor time that the connection has paid, and that the next answer refunds.
+    /// The processor time that the connection has taken from the shared budget. It is refunded when a call on the
+    /// connection is answered.
     paid: Duration,
-    /// The control frames that count towards a [`FLOOD_FRAMES`].
+    /// The number of HTTP/2 control frames that count towards the limit [`FLOOD_FRAMES`].
     control_frames: usize,
 }
 
@@ -157,7 +165,8 @@ impl Throttle {
         self.pay_within(OPENING_COST, MAX_FIRST_WAIT).await;
     }
 
-    /// Waits until the connection has paid the processor time that it owes.
+    /// Charges the processor time that the connection has used to the shared [`CpuBudget`]. Waits for a limited time if
+    /// the budget is empty.
     pub(crate) async fn pay(&self) {
         let owed = std::mem::take(&mut self.lock().owed);
         self.pay_within(owed, MAX_WAIT).await;
@@ -174,7 +183,8 @@ impl Throttle {
         Arc::clone(&self.first_ranges).acquire_owned().await.ok()
     }
 
-    /// Notes what was read. Returns whether the connection must [pay](Self::pay) before it is read again.
+    /// Adds the estimated processor time for a read to a new connection's debt. Returns whether the connection must
+    /// [pay](Self::pay) before it is read again.
     pub(crate) fn on_read(&self, frames: Frames, bytes: usize) -> bool {
         let mut account = self.lock();
         account.control_frames = (account.control_frames + frames.control).saturating_sub(frames.calls);
@@ -207,7 +217,8 @@ impl Throttle {
         account.control_frames = account.control_frames.saturating_sub(4 + (bytes >> 10));
     }
 
-    /// Notes that the caller has taken an answer, or has proved to be a member.
+    /// Refunds the connection's processor time to the shared budget. Called when the client has received an answer, or
+    /// has proved to be a member.
     pub(crate) fn on_answer(&self) {
         let mut account = self.lock();
         if account.stage != ThrottleStage::Established {
@@ -216,7 +227,8 @@ impl Throttle {
         }
     }
 
-    /// Notes that there is nothing to read.
+    /// Called when the connection has nothing left to read. If a call has been answered before, the connection is now
+    /// established, and is no longer throttled.
     pub(crate) fn on_drained(&self) {
         let mut account = self.lock();
         if account.stage == ThrottleStage::Answered {

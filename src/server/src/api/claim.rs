@@ -19,9 +19,11 @@ pub(crate) enum UserClaim {
 }
 
 impl UserClaim {
-    /// The claim of a call: its token, or else the certificate of its connection. `vouches` is whether the cluster
-    /// trusts this server to report what a certificate says. The certificates of members and of the operator name no
-    /// user.
+    /// Determines which user a call claims to be: from its token, or else from the client certificate of its
+    /// connection.
+    ///
+    /// The certificate counts only if `vouches` is true, which means that the cluster trusts this server to check
+    /// certificates. The certificates of members and of the operator name no user.
     pub(crate) fn of(metadata: &MetadataMap, caller: Option<&PeerIdentity>, vouches: bool) -> Self {
         match metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) {
             Some(token) if token == ANONYMOUS => Self::Anonymous,

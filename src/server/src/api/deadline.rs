@@ -10,8 +10,8 @@ use tonic::metadata::MetadataMap;
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
-/// The longest time by which a response precedes the caller's timeout, so that it arrives in time. Below this limit,
-/// the margin is a tenth of the timeout.
+/// The upper limit for the margin by which the server responds before the caller's timeout, so that the response
+/// arrives in time. The margin is normally a tenth of the timeout.
 const MAX_MARGIN: Duration = Duration::from_millis(250);
 
 /// How long a caller may be kept waiting; `None` if it did not say.
@@ -30,8 +30,9 @@ impl Deadline {
     }
 }
 
-/// How long a caller waits, less a little time in which a response that is already under way can still arrive.
-/// Responses of the services come earlier.
+/// Returns the caller's timeout, less a small margin for the response to arrive; `None` without a timeout.
+///
+/// This is a last resort: the services use a larger margin, and so normally respond earlier.
 pub(crate) fn latest_response(metadata: &MetadataMap) -> Option<Duration> {
     let time = timeout(metadata)?;
     Some(time.saturating_sub((time / 20).min(MAX_MARGIN / 2)))

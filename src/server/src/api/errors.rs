@@ -43,8 +43,10 @@ pub(crate) fn store_error(error: KvError) -> Status {
     status
 }
 
-/// The error for a response of the wrong kind. This happens only if a session's number was used for two different
-/// commands: the second one got the response to the first.
+/// The error for a store response whose kind does not match the request.
+///
+/// This happens only if a client has used one sequence number of a session for two different commands. The second
+/// command then gets the first command's response.
 pub(crate) fn mismatch(other: &Response) -> Status {
     let kind = match other {
         Response::Range(_) => "a read",
@@ -123,7 +125,7 @@ pub(crate) fn with_unknown_outcome(mut status: Status) -> Status {
     status
 }
 
-/// The status for a caller whose deadline came before the cluster's own. A write may still be executed.
+/// The status for a call that reached the caller's deadline before the cluster answered. A write may still be executed.
 pub(crate) fn deadline_exceeded(leaderless: bool, writes: bool) -> Status {
     let reason = if leaderless { RejectReason::NoLeader } else { RejectReason::TimedOut };
     rejected(&Rejection { reason, never_executed: !writes, leader: None })
@@ -150,8 +152,8 @@ pub(crate) fn too_large() -> Status {
     never_executed_because(RejectReason::TooLarge)
 }
 
-/// The correct error if `error` means that the gRPC library refused a message, because it exceeds the size limit or is
-/// nested deeper than any transaction may be.
+/// Translates the gRPC library's error for a message that is too large or too deeply nested into the error that clients
+/// expect. Returns `None` for all other errors.
 ///
 /// Only the text identifies these errors, because the library uses the same codes for others. The text is also the only
 /// source of the two lengths in etcd's error.

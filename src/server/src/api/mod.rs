@@ -10,7 +10,7 @@ pub(crate) mod flow;
 pub(crate) mod settings;
 pub(crate) mod version;
 
-/// Whether a path is that of a service of the transport, which has its own checks and limits.
+/// Whether a request path belongs to the protocol's peer-to-peer transport, which has its own checks and limits.
 pub(crate) fn is_for_peers(path: &str) -> bool {
     let service = path.strip_prefix("/consensusctl.");
     service.is_some_and(|service| !service.starts_with("session.") && !service.starts_with("control."))

@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 pub struct ApiSettings {
     /// The size limit for a write in bytes, up to [`Self::LARGEST_REQUEST`].
     pub max_request_bytes: usize,
-    /// See [`Limits::max_txn_ops`].
+    /// The maximum number of operations in a transaction. See [`Limits::max_txn_ops`].
     pub max_txn_ops: usize,
-    /// How often a quiet watch gets a progress notification, in milliseconds, if the watch has asked for them. A watch
-    /// that resumes from an older revision may find that revision compacted.
+    /// How often an idle watch gets a progress notification, in milliseconds, if the watch has asked for them.
+    ///
+    /// The notifications let a client resume from a recent revision, which is less likely to have been compacted.
     pub watch_progress_ms: u64,
     /// How long the tokens from `Authenticate` are valid.
     pub token_lifetime_seconds: u64,
@@ -36,7 +37,7 @@ impl ApiSettings {
     /// The largest request that etcd recommends, in bytes. A request delays all others while it is replicated.
     pub const LARGEST_REQUEST: usize = 10 << 20;
 
-    /// Names the first setting that is out of its range.
+    /// Checks that all settings are within their ranges. The error names the first setting that is not.
     pub fn check(&self) -> Result<(), String> {
         let ranges = [
             ("max_request_bytes", self.max_request_bytes as u64, 1024, Self::LARGEST_REQUEST as u64),
@@ -55,7 +56,8 @@ impl ApiSettings {
         self.max_request_bytes + (64 << 10)
     }
 
-    /// The largest message that is decoded. As in etcd, a request just above the limit gets a proper error.
+    /// The size limit for decoding a gRPC message, in bytes. As in etcd, it is above the request limit, so that a
+    /// slightly oversized request is decoded and gets a specific error.
     pub(crate) fn max_message_bytes(&self) -> usize {
         self.max_request_bytes + (512 << 10)
     }

@@ -44,7 +44,10 @@ impl AuthService {
         }
     }
 
-    /// What the store keeps of a new password. `hashed` is the bcrypt hash that etcd accepts instead.
+    /// Hashes a new password for the store.
+    ///
+    /// `hashed` is the request's `hashedPassword`, a bcrypt hash that etcd accepts in place of a password. A request
+    /// with only that hash is refused.
     async fn hash<T>(
         &self,
         request: &Request<T>,

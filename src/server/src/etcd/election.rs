@@ -36,16 +36,16 @@ impl ElectionService {
     }
 }
 
-/// Lets the calls of one leader write its key one after another. Their writes are conditional, so concurrent calls would
+/// Mutexes that serialize an election leader's writes to its key. The writes are conditional, so concurrent calls would
 /// make each other fail. Cheap to clone.
 #[derive(Clone, Default)]
 struct KeyTurns(Arc<Mutex<BTreeMap<Writer, Arc<AsyncMutex<()>>>>>);
 
-/// Who writes which key: a user or an address, and the key. Callers who may not write the key thus delay only
-/// themselves.
+/// Identifies a mutex in [`KeyTurns`]: the caller's user or address, and the election key. Including the caller keeps
+/// unauthorized callers from delaying the real leader.
 type Writer = (Principal, Bytes);
 
-/// A call's place among the calls of its [`Writer`].
+/// A call's claim on the mutex that serializes the writes of one [`Writer`].
 struct Turn {
     turns: KeyTurns,
     writer: Writer,

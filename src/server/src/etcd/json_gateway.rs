@@ -55,7 +55,8 @@ const BODY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The size limit for a message in a JSON response, in bytes. Large ranges can be read in pages.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// The size in bytes from which messages are translated one after the other.
+/// The size in bytes from which a message counts as large. Only one large message at a time is translated from or to
+/// JSON.
 const LARGE_BYTES: usize = 64 << 10;
 
 /// The prefix of headers that are passed on as metadata.
@@ -64,7 +65,7 @@ const METADATA: &str = "grpc-metadata-";
 /// The prefixes of the JSON API's paths. etcd 3.4 also accepts the paths of etcd 3.3.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
 
-/// etcd's path for each method.
+/// The routes of etcd's JSON API, as (HTTP path without its prefix, gRPC service, gRPC method).
 const METHODS: &[(&str, &str, &str)] = &[
     ("kv/range", "etcdserverpb.KV", "Range"),
     ("kv/put", "etcdserverpb.KV", "Put"),
@@ -119,7 +120,7 @@ const METHODS: &[(&str, &str, &str)] = &[
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
 
-/// Each path, without its prefix, and its method.
+/// Returns each path of the JSON API, without the prefix `/v3/`, and the gRPC method that serves the path.
 pub(crate) fn methods() -> impl Iterator<Item = (&'static str, MethodDescriptor)> {
     let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build encodes valid descriptors");
     METHODS.iter().map(move |(path, service, name)| {
@@ -129,7 +130,7 @@ pub(crate) fn methods() -> impl Iterator<Item = (&'static str, MethodDescriptor)
     })
 }
 
-/// Adds a path for each method of the services for clients.
+/// Adds the routes of etcd's JSON API, which translate each call and pass it to the gRPC `services`.
 pub(crate) fn with_json(services: &Router, max_message_bytes: usize, translations: &FairQueue) -> Router {
     // Base64 takes four characters for three bytes, and the rest is small.
     let max_body_bytes = max_message_bytes / 3 * 4;
@@ -231,8 +232,10 @@ impl JsonMethod {
     }
 }
 
-/// Translates the JSON messages in a body to protobuf, each after its length. If the method takes only one message,
-/// further messages are ignored, and a body without an object means an empty message.
+/// Translates the JSON messages in a body to length-prefixed protobuf messages.
+///
+/// If the method takes only one message, further messages are ignored, and a body without a JSON object means an empty
+/// message.
 pub(crate) fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
     let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
     let options = DeserializeOptions::new().deny_unknown_fields(false);
@@ -302,7 +305,8 @@ pub(crate) fn to_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>
     Ok(json)
 }
 
-/// The metadata of a call: the timeout, the trace, and headers with a prefix.
+/// Converts the HTTP headers of a JSON call to gRPC metadata. This includes the timeout, the trace context, and headers
+/// with the prefix [`METADATA`].
 pub(crate) fn metadata_of(headers: &HeaderMap) -> MetadataMap {
     let passed = headers.iter().filter_map(|(name, value)| {
         let name = match name.as_str() {

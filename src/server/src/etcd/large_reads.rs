@@ -38,7 +38,7 @@ pub(crate) fn needs_pages(status: &Status, metadata: &MetadataMap) -> bool {
     is_too_large(status) && !metadata.contains_key(ONE_PAGE)
 }
 
-/// A read in pages, for a caller.
+/// A range read whose result is too large for one reply of the store, and is therefore read page by page.
 #[derive(Clone)]
 pub(crate) struct LargeRead {
     service: Arc<SharedService>,
@@ -112,7 +112,7 @@ impl LargeRead {
         (self.pages.finish(), self.header.expect("a read has at least one page"))
     }
 
-    /// Reads the whole result, which is added to what is `held` for the call.
+    /// Reads all pages, and adds their memory to `held`.
     async fn collect(&mut self, held: &mut HeldMemory) -> Result<(), Status> {
         // It takes as much again when it is encoded.
         let before = held.bytes();
@@ -163,8 +163,10 @@ impl LargeRead {
         Ok(self.parts().map_ok(|part| pb::RangeStreamResponse { range_response: Some(part) }).boxed())
     }
 
-    /// The length of the encoded response, and its bytes. gRPC needs the length first, so everything is read before
-    /// anything is sent. The pages that there is no room for are read a second time, as the client receives them.
+    /// Returns the length of the encoded response, and a stream of its bytes.
+    ///
+    /// gRPC sends the length first, so all pages are read before anything is sent. If memory is short, later pages are
+    /// only measured, and are read again when the client is ready for them.
     pub(crate) async fn encode(
         mut self,
     ) -> Result<(usize, BoxStream<'static, Result<Bytes, Status>>), Status> {
@@ -205,8 +207,10 @@ fn part(kvs: Vec<KeyValue>) -> pb::RangeResponse {
     pb::RangeResponse { kvs: kvs.into_iter().map(Into::into).collect(), ..pb::RangeResponse::default() }
 }
 
-/// Answers a transaction that only reads: first without any keys, which decides its revision and branches, and then each
-/// of its ranges.
+/// Executes a read-only transaction whose result is too large for one reply of the store.
+///
+/// A first pass only counts keys, which fixes the revision and the branches taken. Each range is then read separately
+/// at that revision.
 pub(crate) async fn read_txn(
     txn: TxnRequest,
     bytes: usize,

@@ -26,7 +26,7 @@ const MAX_WAITING: usize = 1024;
 /// Roughly how much memory a waiting keep-alive takes, in bytes.
 const WAITING_BYTES: usize = 192;
 
-/// The maximum number of keep-alives that share a command.
+/// The maximum number of lease keep-alives that are combined into one replicated command.
 const MAX_BATCH: usize = 4096;
 
 /// Serves etcd's `Lease`.
@@ -88,7 +88,7 @@ async fn renew_together(service: &Arc<SharedService>, requests: Vec<KeepAlive>) 
     }
 }
 
-/// The header and the time to live of each lease.
+/// The result of a batch of keep-alives: the response header, and the time to live of each lease.
 type Renewed = Result<(pb::ResponseHeader, Vec<i64>), Status>;
 
 async fn renew(service: &SharedService, caller: &Caller, ids: Vec<i64>) -> Renewed {
@@ -102,7 +102,7 @@ async fn renew(service: &SharedService, caller: &Caller, ids: Vec<i64>) -> Renew
     }
 }
 
-/// The response to the keep-alive with this `number` in its command.
+/// Builds the response to the keep-alive for lease `id`, which is at position `number` in its batch.
 fn kept_alive(answer: &Renewed, number: usize, id: i64) -> KeptAlive {
     let (header, ttls) = answer.as_ref().map_err(Clone::clone)?;
     let ttl = ttls.get(number).copied().unwrap_or_default();

@@ -25,7 +25,7 @@ use crate::service::SharedService;
 use crate::service::caller::Caller;
 use crate::upstream::maintenance::{HashScope, MaintenanceOps};
 
-/// Serves what concerns one server instead of the store: its status, its data, and the cluster's members.
+/// Serves etcd's `Maintenance` and `Cluster` services: a server's status and data, and the cluster's members.
 #[derive(Clone)]
 pub(crate) struct MaintenanceService {
     pub(crate) service: Arc<SharedService>,

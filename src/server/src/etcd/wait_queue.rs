@@ -23,7 +23,7 @@ const LEASE_TTL: i64 = 60;
 /// The reply to a call with the header for its response, or the error for the caller.
 type QueueAnswer = Result<(QueueReply, pb::ResponseHeader), Status>;
 
-/// The lease that a caller has named, or a new lease if it has named 0.
+/// Returns the lease id `named` from a request, or grants a new lease if that id is 0.
 pub(super) async fn lease_for(service: &SharedService, caller: &Caller, named: i64) -> Result<i64, Status> {
     if named != 0 {
         return Ok(named);
@@ -34,7 +34,7 @@ pub(super) async fn lease_for(service: &SharedService, caller: &Caller, named: i
     Ok(id)
 }
 
-/// Waits until the key of `lease` is the first in the queue with this name.
+/// Joins the waiters for the lock or election with this name, and waits until the key of `lease` is first in line.
 pub(super) async fn acquire(
     service: &Arc<SharedService>,
     caller: &Caller,
@@ -47,7 +47,7 @@ pub(super) async fn acquire(
     if reply.succeeded { Ok((reply, header)) } else { Err(store_error(KvError::LeaseNotFound)) }
 }
 
-/// Runs a call in a task of its own, which cleans up if the caller leaves.
+/// Runs a lock or election call in a separate task, so that the call can clean up even if the client cancels it.
 pub(super) async fn run(service: &Arc<SharedService>, caller: &Caller, call: QueueCall) -> QueueAnswer {
     if call.request_bytes() > service.settings.max_request_bytes {
         return Err(too_large());
@@ -113,7 +113,7 @@ async fn take_steps(
     }
 }
 
-/// Carries out a step, but only for as long as the caller waits.
+/// Runs `step`. Cancels it and returns an error if the receiver of `reply_to` is dropped first.
 async fn while_awaited<T>(
     reply_to: &mut oneshot::Sender<QueueAnswer>,
     step: impl Future<Output = Result<T, Status>>,
@@ -125,7 +125,8 @@ async fn while_awaited<T>(
     }
 }
 
-/// Waits until the call wakes up. The first wait of a call starts its subscription.
+/// Passes the store's changes to a lock or election call until the call can continue. Subscribes to the changes if
+/// `subscription` is still `None`.
 async fn wait(
     service: &SharedService,
     call: &mut QueueCall,

@@ -36,7 +36,8 @@ use crate::service::caller::Caller;
 use crate::service::subscription::Subscription;
 use crate::upstream::PastChanges;
 
-/// How long a caller without a login has to send the request that is then refused.
+/// How long to wait for the first watch request of an unauthenticated caller. As in etcd, the refusal is sent in
+/// response to that request.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves etcd's `Watch`.
@@ -122,22 +123,26 @@ struct WatchSession {
     header: Header,
     subscription: Subscription,
     watches: Watches,
-    /// What each watch of this stream holds of the port's memory, by watch id.
+    /// The guards of each watch, by watch id: its share of the port's memory for watches, its share of a member's
+    /// memory quota, and its entry in the count of open watches.
     permits: BTreeMap<i64, (Share, Option<HeldMemory>, Arc<()>)>,
     holder: StreamHolder,
     /// The client's requests. A `SelectAll` polls a stream only after that stream has woken it, so waiting for requests
     /// costs nothing while changes are passed on.
     requests: SelectAll<Streaming<pb::WatchRequest>>,
     signals: SelectAll<BoxStream<'static, Signal>>,
-    /// Reads changes for a watch, even while the client does not read.
+    /// The task that reads past changes for a watch that is behind. It runs even while the client does not read.
     past: JoinSet<<PastChanges as Future>::Output>,
     service: Arc<SharedService>,
     caller: Caller,
     access: WatchAccess,
-    /// A request that waits for its check. The check finds out whether the client may read the keys, and waits for all
-    /// changes that the client may know about.
+    /// A client request that is on hold, and the check that must finish first.
+    ///
+    /// The check verifies that the client may read the keys, and waits until this server has all changes that the
+    /// client may have seen.
     waiting: Option<(RequestUnion, PendingCheck)>,
-    /// Whether all changes so far were passed on, so that only an event can cause another response.
+    /// Whether all changes so far have been sent. If so, the stream has nothing to do until a new change, request or
+    /// signal arrives.
     is_settled: bool,
     _permit: Share,
 }
@@ -261,8 +266,8 @@ impl WatchSession {
     }
 }
 
-/// Waits until the waiting request can be handled, if there is one. Returns the request, and whether the client may
-/// read the keys.
+/// Waits for the permission check of the request in `waiting`, and returns the request with the check's result. Never
+/// completes if `waiting` is `None`.
 async fn admitted(
     waiting: &mut Option<(RequestUnion, PendingCheck)>,
 ) -> Result<(RequestUnion, Result<WatchCheck, KvError>), Status> {
@@ -282,8 +287,9 @@ enum Signal {
     End(Status),
 }
 
-/// The signals for a stream. `period` is the interval of progress notifications, and `expires` is in seconds since
-/// 1970.
+/// Returns the [`Signal`]s that tell a watch stream to send progress notifications, or to end.
+///
+/// `period` is the interval of progress notifications. `expires` is when the stream must end, in seconds since 1970.
 fn signals(
     period: Duration,
     mut is_closed: watch::Receiver<bool>,

@@ -27,16 +27,19 @@ const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 /// How many bytes the HTTP/1 library buffers at most, for example of headers that never end.
 const HTTP1_BUFFER: usize = 408 << 10;
 
-/// A connection that closes when its shutdown signal is sent or dropped. The server runs each connection in its own
-/// task, which outlives the server; without this, a node that was killed within its process would keep communicating.
-/// The connection also closes when it must make room for another one, or is idle for too long before it becomes HTTP/2,
-/// unless a [response](ConnectionInfo::keep_open) is in progress.
+/// An accepted connection that the server can pause or close.
+///
+/// The connection closes when its shutdown signal is sent or dropped. Each connection runs in a task that outlives the
+/// server, so a node that is killed in-process would otherwise keep communicating.
+///
+/// The connection also closes when it is evicted to make room for another connection. Until it uses HTTP/2, it has an
+/// idle timeout too, except while a [response](ConnectionInfo::keep_open) is in progress.
 ///
 /// While the node is paused, nothing is read or written, so that clients find it as silent as a process after SIGSTOP.
 pub(crate) struct Connection {
     stream: CoalescingWriter<ServerStream>,
     gate: Gate,
-    /// Completes when the gate opens; `None` while it is open.
+    /// Completes when the paused node resumes; `None` while the node is not paused.
     paused: Option<Wakeup>,
     slot: ConnectionSlot,
     /// Completes when the connection may be read again; `None` if it need not wait.
@@ -56,8 +59,10 @@ pub(crate) struct Connection {
 
 type Wakeup = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-/// How many bytes are read before the task yields. These bytes can contain hundreds of frames, which take a tenth of a
-/// millisecond or two. The runtime itself would let a connection continue for a thousand times as long.
+/// How many bytes a connection's task reads before it yields to other tasks.
+///
+/// This many bytes can contain hundreds of frames, which take 0.1 to 0.2 ms to process. Tokio's own cooperative
+/// scheduling would let the task run a thousand times as long.
 const YIELD_BYTES: usize = 4 << 10;
 
 impl Connection {
@@ -97,8 +102,8 @@ impl Connection {
         }
     }
 
-    /// Reads what has arrived, but only a little if the connection has to pay for reads from the budget of processor
-    /// time.
+    /// Reads the bytes that have arrived. While the connection is new, and therefore throttled, reads at most
+    /// [`YIELD_BYTES`].
     fn poll_bytes(&mut self, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !self.slot.throttle().is_new() {
             return self.rewriter.poll_read(self.stream.get_mut(), context, buf);
@@ -143,7 +148,7 @@ impl Connection {
         Poll::Ready(self.stream.get_ref().check_reset())
     }
 
-    /// Ready when the gate is open.
+    /// Returns `Pending` while the node is paused.
     fn poll_gate(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.paused.is_some() || self.gate.is_paused() {
             let gate = self.gate.clone();
@@ -177,7 +182,8 @@ impl Connection {
         }
     }
 
-    /// The result of an operation, or an error if it has to wait and the connection must be closed.
+    /// Passes on the result of polling an I/O operation, but turns `Pending` into an error if the connection must be
+    /// closed.
     fn unless_cut<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -247,8 +253,8 @@ impl AsyncWrite for Connection {
         self.unless_cut(context, written)
     }
 
-    /// Flushes the connection, and checks the shutdown signal: if a client sends something during a response, the
-    /// server does not read.
+    /// Flushes the connection, and checks the shutdown signal. Checking only in reads would not be enough, because the
+    /// server may stop reading while it sends a response.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Poll::Ready(cut) = self.poll_cut(context) {
             return Poll::Ready(Err(cut));

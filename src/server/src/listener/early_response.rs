@@ -21,10 +21,12 @@ use super::middleware::is_grpc;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::memory::hold_for_call;
 
-/// The longest time that an error waits for the end of its request. Data that arrives meanwhile is discarded.
+/// The longest time that an error response is held back while the client is still sending its request. Data that
+/// arrives meanwhile is discarded.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether the sender of a request may discard an early response.
+/// Whether the client might discard a response that arrives before the whole request is sent, as curl and browsers may
+/// do over HTTP/2.
 pub(super) fn may_be_discarded(request: &Request<RequestBody>) -> bool {
     request.version() == Version::HTTP_2 && !is_grpc(request.headers()) && !request.body().is_end_stream()
 }

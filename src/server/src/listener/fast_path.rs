@@ -29,8 +29,10 @@ const PART_BYTES: usize = 64 << 10;
 /// The body of a request, as the gRPC library passes it on.
 pub(crate) type RequestBody = tonic::body::Body;
 
-/// Reads a body that consists of one frame with one uncompressed message. Any other body is returned as it was. The
-/// message counts towards `held`, because the client decides when the body ends.
+/// Decodes a request body that consists of one frame with one small, uncompressed message. Any other body is returned
+/// unchanged as the error.
+///
+/// The message's size is added to `held`, because a client can keep the message in memory by not ending the body.
 pub(crate) async fn read_message<M: Message + Default>(
     mut body: RequestBody,
     held: &mut HeldMemory,
@@ -70,7 +72,8 @@ fn put_back(
     RequestBody::new(StreamBody::new(stream::iter(read).chain(BodyStream::new(rest))))
 }
 
-/// The response of a call that has succeeded. `call` and `room` are held until the response has been sent.
+/// Builds the gRPC response for a successful call. The memory guards `call` and `room` are held until the response has
+/// been sent.
 pub(crate) fn respond(
     message: &impl Message,
     room: Option<Room>,
@@ -97,7 +100,8 @@ pub(crate) fn respond(
     grpc_response(stream::iter(parts.chain([success()])), call, connection)
 }
 
-/// A guard that advances a transfer by a number of bytes when it is dropped.
+/// A guard for one chunk of a large result. Dropping the guard reports the chunk's size in bytes to the [`Transfer`] as
+/// sent.
 struct TransferProgress(Arc<Transfer>, usize);
 
 impl Drop for TransferProgress {
@@ -106,7 +110,8 @@ impl Drop for TransferProgress {
     }
 }
 
-/// The response for a message of `length` bytes that arrives in parts. An error ends the response within the message.
+/// Builds a gRPC response that streams one message of `length` bytes in parts. If a part is an error, the response ends
+/// in the middle of the message.
 pub(crate) fn respond_in_parts(
     length: usize,
     parts: BoxStream<'static, Result<Bytes, Status>>,

@@ -104,8 +104,10 @@ impl PortPolicy {
     }
 }
 
-/// Counts the memory that a request and its response take, and tells the service which connection it came from. The
-/// path says how the body will be read; the caller's content type does not.
+/// Serves a request, and counts the memory of the request and its response towards their connection. Also tells the
+/// service which connection the request came from.
+///
+/// The path decides whether the body is measured as gRPC or as JSON. The content type is not trusted for that.
 pub(crate) async fn serve_admitted<F>(
     service: Arc<SharedService>,
     mut request: Request,
@@ -150,8 +152,10 @@ where
     response.map(|body| count_response(body, call, &connection))
 }
 
-/// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds
-/// count only once the caller takes them.
+/// Whether a response shows that the call was legitimate, so that its connection need no longer be throttled.
+///
+/// This is true for a successful plain HTTP response, and for an error about the cluster's state. A successful gRPC
+/// call counts later instead, when the client receives its messages.
 pub(crate) fn is_answer(response: &Response) -> bool {
     if !is_grpc(response.headers()) {
         return response.status().is_success()
@@ -166,9 +170,11 @@ fn is_outcome(code: Code) -> bool {
     matches!(code, NotFound | AlreadyExists | OutOfRange | Unavailable | Unknown)
 }
 
-/// Returns `false` for a request from a foreign web page. Browsers let any page send requests to any address, including
-/// those that only this machine can reach, and name the page's origin. A foreign page can also use a name that it
-/// redirects to this machine once it is loaded, so other names than `localhost` are not trusted.
+/// Whether a request passes the cross-origin check, which keeps foreign web pages from using a browser to reach this
+/// port.
+///
+/// A request without an `Origin` header passes. Otherwise, the origin must match the `Host` header, and must be
+/// `localhost` or an IP address. Other names are refused to prevent DNS rebinding.
 fn is_from_here(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(ORIGIN) else { return true };
     let page = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, page)| page);
@@ -180,7 +186,8 @@ fn is_from_here(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Follows a client's call to its end, for the metrics. Refuses or ends the call if the server does not keep up.
+/// Serves a client's call, and records its outcome in the metrics. Refuses or ends the call if this server does not
+/// keep up with the cluster.
 pub(crate) async fn supervise<F: Future<Output = Response>>(
     call: Option<CountedCall>,
     service: Arc<SharedService>,
@@ -237,9 +244,10 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// Makes the library respond as etcd does. Compresses responses only if the request is compressed, because many clients
-/// accept compressed responses without their users having asked for it. Also replaces two of the library's errors: the
-/// one for an unknown method, which has no text, and the one for a message that is too large, which has another code.
+/// Adjusts the gRPC library's responses to match etcd's.
+///
+/// A response is compressed only if its request is, because many clients accept compression by default. The error for
+/// an unknown method gets a text, and the error for an oversized message gets etcd's code.
 pub(crate) async fn as_in_etcd<F: Future<Output = Response>>(
     mut request: Request,
     serve: impl FnOnce(Request) -> F,

@@ -49,7 +49,7 @@ const QUIET_PERIOD: Duration = Duration::from_millis(250);
 /// limit of 100 or 200 would queue their calls at the client, where they cannot be batched.
 const MAX_CALLS: u32 = 16_384;
 
-/// How much a sender may send ahead on one stream and on one connection, and how many calls it may have there.
+/// The HTTP/2 limits of a connection: the flow control windows in bytes, and the maximum number of concurrent calls.
 #[derive(Clone, Copy)]
 struct Windows {
     stream: u32,
@@ -88,7 +88,7 @@ const BACKLOG: i32 = 4096;
 #[error("cannot serve: {0}")]
 pub struct ServeError(#[from] tonic::transport::Error);
 
-/// What the ports of a server serve.
+/// The services and background tasks that all ports of a server share.
 pub(crate) struct ServerParts {
     pub(crate) service: Arc<SharedService>,
     /// The gRPC services, apart from the health service.

@@ -83,7 +83,7 @@ impl PortRouter {
         }))
     }
 
-    /// Refuses a request, or chooses its path.
+    /// Refuses a request that the port does not accept. Sends any other request down the fast path or the general path.
     fn dispatch(&self, request: Request<RequestBody>) -> Responding {
         if let Some(refusal) = self.0.policy.refusal(&request) {
             return Box::pin(std::future::ready(Ok(refusal)));
@@ -101,7 +101,7 @@ impl PortRouter {
         }
     }
 
-    /// The general path, through the middleware and the gRPC library.
+    /// Serves a request through the middleware and the gRPC library, instead of the fast path.
     fn route(&self, request: Request<RequestBody>) -> Responding {
         let mut router = self.0.router.clone();
         let serve = move |request: Request<Body>| router.call(request).map(|Ok(response)| response);

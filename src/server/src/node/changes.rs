@@ -22,13 +22,14 @@ const MAX_BATCH: usize = 1024;
 /// How many reads of past changes may be in progress. Further reads wait, so that they do not delay other reads.
 const MAX_PAST_READS: usize = 2;
 
-/// What all subscribers of a node share.
+/// Publishes the changes of a node's store to its watch streams and other subscribers.
 #[derive(Clone, Debug)]
 pub(crate) struct Publisher {
     /// Passes changes to the subscribers. A new subscriber is up to date only after a [`sync`](Self::sync).
     pub(crate) fanout: Arc<Fanout>,
     past_reads: Arc<Semaphore>,
-    /// The channel to the hub task. The sender is weak, so that the hub ends with the apply thread.
+    /// The channel to the task that publishes changes, [`run_hub`]. The sender is weak, so that the task ends when the
+    /// apply thread does.
     hub: async_mpsc::WeakUnboundedSender<ToHub>,
 }
 
@@ -46,7 +47,8 @@ impl Publisher {
         async move { synced.await.map_err(|_| NodeError::Stopped) }
     }
 
-    /// Reads changes from revision `from` on, including those that are no longer among the latest.
+    /// Reads changes from revision `from` on out of the store, which also has changes that have left the buffer of
+    /// recent events.
     pub(crate) async fn past(
         &self,
         node: &Handle<Store>,
@@ -58,7 +60,7 @@ impl Publisher {
     }
 }
 
-/// A message to the hub.
+/// A message to [`run_hub`], the task that publishes the store's changes.
 #[derive(Debug)]
 pub(crate) enum ToHub {
     Update(Update),

@@ -24,12 +24,14 @@ use tonic::transport::Endpoint;
 
 use super::Handle;
 
-/// How long after its election a leader compares the data. By then, clients have found the new leader.
+/// How long a new leader waits before it compares the nodes' data hashes. By then, clients have found the new leader.
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(10);
 /// How often a leader compares the data of the nodes again. A check reads all keys on each node.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
-/// The minimum time between two checks, however often nodes come and go. A returning node may have entries from another
-/// leader of the same term, if a third node has forgotten its vote; Raft itself cannot tell.
+/// The minimum time between two comparisons of the nodes' data, however often nodes leave and return.
+///
+/// A returning node triggers a comparison because its log may have diverged in a way that Raft cannot detect: if some
+/// node has forgotten its vote, one term can have had two leaders.
 const MIN_INTERVAL: Duration = Duration::from_mins(1);
 /// How often a node checks whether it has to raise an alarm, or to compare the data.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
@@ -139,7 +141,7 @@ fn hash_timeout(memory: u64) -> Duration {
     HASH_TIMEOUT + Duration::from_secs(memory / HASHED_PER_SECOND)
 }
 
-/// Asks a node until it responds.
+/// Asks `member` for the hash of its keys at `revision`, and retries until it responds.
 async fn hash(member: Member, credentials: Credentials, revision: i64) -> u32 {
     let endpoint = Endpoint::from_shared(format!("https://{}", member.address))
         .and_then(|endpoint| Ok(credentials.to_node(member.id, endpoint)?.0));

@@ -13,7 +13,7 @@ use tokio::task::yield_now;
 /// still being encoded. A group is large enough to amortize a system call.
 const GROUP_SIZE: usize = 32;
 
-/// The latest changes, and their subscribers.
+/// Buffers the store's latest changes, and wakes the subscribers that they may concern.
 #[derive(Debug, Default)]
 pub(crate) struct Fanout {
     events: watch::Sender<EventBuffer>,
@@ -79,7 +79,8 @@ pub(crate) struct Subscriber {
 }
 
 impl Subscriber {
-    /// Waits until there may be work for these watches, which have handled all events that were seen. Safe to cancel.
+    /// Waits for a change that may concern `watches`. The watches must already have handled all events that this
+    /// subscriber has seen. Cancel safe.
     pub(crate) async fn changed(&self, watches: &mut Watches) {
         *lock(&self.sleeper.watches) = Some(std::mem::take(watches));
         let _loan = Loan(&self.sleeper, watches);
@@ -89,7 +90,8 @@ impl Subscriber {
     }
 }
 
-/// Watches that are lent to the publisher. Dropping the loan returns them to their stream.
+/// A guard that lends a waiting stream's watches to the publisher, which advances them past irrelevant changes without
+/// waking the stream. Dropping the guard takes the watches back.
 struct Loan<'a>(&'a Sleeper, &'a mut Watches);
 
 impl Drop for Loan<'_> {

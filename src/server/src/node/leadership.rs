@@ -59,7 +59,7 @@ pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<NodeId
     tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await.unwrap_or(Err(TransferError::NoSuccessor))
 }
 
-/// Transfers the leadership of a node, if it leads and the other voters that it hears are a quorum.
+/// Transfers leadership away from `node`, if it is the leader and the other reachable voters form a quorum without it.
 pub(crate) async fn hand_over(node: &Handle) {
     let Ok(status) = node.status(false).await else { return };
     let voters: Vec<NodeId> = status.configuration.voters().collect();
@@ -78,9 +78,10 @@ async fn resign(node: &Handle) {
     }
 }
 
-/// Hands the leadership over whenever the node's port is closed to a quorum. The peers' responses still arrive on the
-/// node's own connections, so the protocol sees no fault. But the peers can forward no request. Runs until the node has
-/// stopped.
+/// Gives up leadership whenever too few peers can connect to this node's port. Runs until the node has stopped.
+///
+/// The protocol does not notice this fault, because responses still arrive on the connections that the leader has
+/// opened. But followers cannot forward their clients' requests.
 pub(crate) async fn hand_over_if_unreachable(node: Handle) -> Result<(), NodeError> {
     let mut was_unreachable = false;
     loop {

@@ -29,16 +29,18 @@ use crate::api::errors::{deadline_exceeded, node_error, stopped};
 /// How long to wait for the remaining peers once enough peers have answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The least time between two calls to a peer. Even with two addresses, that is below the rate that members may have.
+/// The minimum time between two requests to a peer for lease times. This stays below the peer's rate limit for members,
+/// even if the peer is called at two addresses.
 const CALL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The size limit for an answer, which has one number for each question.
+/// The size limit for a peer's response, in bytes. The response has one remaining time for each requested lease.
 const MAX_ANSWER_BYTES: usize = 16 * LEASE_QUESTIONS_PER_ROUND;
 
 /// A member, and one of its addresses.
 type Peer = (NodeId, String);
 
-/// Passes questions to the task that asks the peers. The task ends when this is dropped.
+/// A handle to the background task that asks peers how much time leases have left. The task ends when the handle is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct LeaseClocks {
     questions: mpsc::Sender<Question>,
@@ -58,7 +60,8 @@ impl LeaseClocks {
         Self { questions }
     }
 
-    /// How much of a renewal's time is left.
+    /// Returns how much time a lease has left of this renewal, according to the nodes that decide when the lease
+    /// expires.
     pub(super) async fn remaining_time(&self, node: &Handle, renewal: Renewal) -> Result<Duration, Status> {
         let (reply, remaining) = oneshot::channel();
         self.questions.send(Question { node: node.clone(), renewal, reply }).await.map_err(|_| stopped())?;
@@ -85,7 +88,7 @@ pub(crate) async fn measure_leases(
     Ok(GetLeaseTimeResponse { remaining_ms })
 }
 
-/// The connections over which a node asks its peers.
+/// The connections over which a node asks its peers for the remaining times of leases.
 #[derive(Default)]
 struct Peers(Mutex<BTreeMap<Peer, PeerConnection>>);
 
@@ -96,7 +99,8 @@ struct PeerConnection {
 }
 
 impl Peers {
-    /// Runs one round after another. A question that gets too few answers is dropped.
+    /// Answers the waiting requests for lease times, one batch after another. A request is dropped if too few nodes
+    /// report a time for it.
     async fn answer(self, mut waiting: mpsc::Receiver<Question>) {
         let mut batch = Vec::new();
         while waiting.recv_many(&mut batch, LEASE_QUESTIONS_PER_ROUND).await > 0 {
@@ -115,7 +119,8 @@ impl Peers {
         }
     }
 
-    /// Asks the deciding nodes, and returns a poll for each question.
+    /// Asks the nodes that decide on lease expiry for the remaining times of leases. Returns the collected answers for
+    /// each of `questions`, in order.
     async fn poll(&self, node: &Handle, questions: &[Question]) -> Vec<LeaseTimePoll> {
         let leader = node.status(false).await.ok().and_then(|status| status.replica.leader);
         let empty = LeaseTimePoll::new(node.fault_model(), &node.configuration(), leader);

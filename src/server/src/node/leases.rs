@@ -1,4 +1,4 @@
-//! The task of a node's [`LeaseKeeper`].
+//! The background task that expires leases, as the node's [`LeaseKeeper`] decides.
 
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Handle;
 
-/// How many questions may be queued for the expiry task. Further callers wait, and leave nothing behind if they give up.
+/// How many requests for a lease's remaining time may be queued for the task that expires leases. Further callers wait,
+/// and leave nothing in the queue if they give up.
 pub(crate) const MAX_QUESTIONS: usize = 256;
 
-/// A request to the expiry task: how much of a renewal's time is left.
+/// Asks the task that expires leases how much time a lease has left since it was renewed.
 #[derive(Debug)]
 pub(crate) struct RemainingTime {
     pub(crate) renewal: Renewal,
@@ -50,7 +51,7 @@ pub(crate) async fn run_leases(
     }
 }
 
-/// Returns whether the expiry votes were ordered.
+/// Proposes this node's votes that certain leases have expired. Returns whether the proposal succeeded.
 async fn propose(node: Handle, votes: Maintenance) -> bool {
     let result = node.maintain(votes).await;
     result.inspect_err(|error| tracing::debug!(%error, "cannot report leases whose time is over")).is_ok()

@@ -1,4 +1,5 @@
-//! The task of a node's [`Maintainer`].
+//! The background task that votes on compactions, the quota, disk space and the time, as the node's [`Maintainer`]
+//! decides.
 
 use std::sync::Arc;
 
@@ -10,11 +11,11 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{Handle, StoreLimits};
 
-/// The number of bytes of commands after which maintenance runs early. Within one interval, clients could use up the
-/// reserve of the disk.
+/// The growth of the log, in bytes of commands, that triggers maintenance before its regular interval. Otherwise,
+/// clients could use up the disk's reserve between two checks.
 const CHECK_BYTES: usize = 4 << 20;
 
-/// Wakes the task when the log has grown by [`CHECK_BYTES`].
+/// Wakes the maintenance task when the log has grown by [`CHECK_BYTES`].
 #[derive(Debug, Default)]
 pub(super) struct LogGrowth {
     bytes: usize,

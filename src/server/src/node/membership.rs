@@ -17,7 +17,8 @@ use tonic::{Code, Status};
 use super::Handle;
 use crate::api::errors::node_error;
 
-/// Why a static cluster keeps its members, and what to do instead.
+/// The error message for a membership change in a cluster whose members are fixed by etcd's flags. It says what to do
+/// instead.
 const STATIC_MEMBERS: &str = "members cannot be added or removed under etcd's flags; nothing was changed. To replace a \
     failed member, start it with its old flags, an empty --data-dir and --initial-cluster-state=existing. For other \
     members, run `etcdctl snapshot save FILE`, and start a new cluster with --restore FILE";

@@ -46,8 +46,10 @@ use crate::observe::{audit, operation_name};
 /// How large the store may become, and how much of its history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
-    /// This node's vote on the [memory](Store::memory) that the store may need, in bytes. `None` for the quota that the
-    /// cluster has, or for the [default](Self::default_quota) in a new cluster.
+    /// The quota that this node votes for: a limit on the store's [memory](Store::memory), in bytes.
+    ///
+    /// With `None`, the node keeps the cluster's current quota, or uses the [default](Self::default_quota) in a new
+    /// cluster.
     pub quota: Option<u64>,
     /// The memory that this node's process may use, in bytes.
     pub memory: u64,
@@ -149,7 +151,7 @@ impl Node {
     }
 }
 
-/// What callers need to know about the store without waiting for a long command.
+/// A copy of a few facts about the store, which can be read even while a long command keeps the apply thread busy.
 #[derive(Clone, Debug, Default)]
 struct StoreStatus {
     leases: usize,
@@ -208,8 +210,10 @@ impl Observer<Store> for StoreObserver {
         self.feed.on_replaced(store);
     }
 
-    /// Publishes the store's status and changes. A caller that gets a reply finds the effect of its command in the
-    /// status. The hub yields after each group of watches, so replies leave with the first group.
+    /// Publishes the store's status and changes.
+    ///
+    /// The status is updated before replies are sent, so a caller finds the effect of its command there. Replies do not
+    /// wait for all watches, because the publishing task yields after each group of watches.
     fn on_idle(&mut self, store: &Store) {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
@@ -300,12 +304,13 @@ impl Handle {
         self.inspect(State::clone).await
     }
 
-    /// How much of a renewal's time is left, as measured by the nodes that will end the lease.
+    /// Returns how much time a lease has left of this renewal, according to the nodes that decide when the lease
+    /// expires.
     pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, tonic::Status> {
         self.shared.lease_clocks.remaining_time(self, renewal).await
     }
 
-    /// How much of a renewal's time is left, as this node measures it.
+    /// Returns how much time a lease has left of this renewal, by this node's own clock.
     async fn measured_time(&self, renewal: Renewal) -> Result<Duration, NodeError> {
         let (reply, remaining) = oneshot::channel();
         self.shared.leases.send(RemainingTime { renewal, reply }).await.map_err(|_| NodeError::Stopped)?;
@@ -383,7 +388,10 @@ impl Handle {
         self.shared.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Attests that this node has a state. `None` unless the state is the pinned snapshot, and the node has a key.
+    /// Signs a statement that this node has had the state with this digest, for a backup.
+    ///
+    /// Returns `None` if that state is not the snapshot that was pinned for the backup, or if the node has no signing
+    /// key.
     pub(crate) async fn sign_state(&self, state: &Digest) -> Result<Option<Attestation>, NodeError> {
         let digest = *state;
         self.attest(digest, move |store| store.pinned_snapshot(&digest).is_some()).await

@@ -72,7 +72,8 @@ struct Episode {
 }
 
 impl Episodes {
-    /// Returns the lines for the problems that have begun, and for those that have ended.
+    /// Records the node's current problems. Returns two lists of log lines: one for problems that have just begun, and
+    /// one for problems that have just ended.
     fn update(&mut self, now: Time, problems: Vec<Problem>) -> (Vec<String>, Vec<String>) {
         let mut begun = Vec::new();
         let mut ended = Vec::new();

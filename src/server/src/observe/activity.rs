@@ -22,9 +22,9 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// How many requests of a period are counted exactly. Later requests are sampled at random, one in [`SAMPLING`].
 const EXACT_REQUESTS: u64 = 256;
 const SAMPLING: u32 = 64;
-/// The maximum number of entries that a list keeps during a period.
+/// The maximum number of entries that are tracked for each ranking, such as the busiest clients, during a period.
 const MAX_KEPT: usize = 64;
-/// The maximum number of entries that a list has in a report.
+/// The maximum number of entries that a report shows for each ranking, such as the busiest clients.
 const MAX_REPORTED: usize = 8;
 
 /// Statistics about the requests at a port.
@@ -152,7 +152,8 @@ fn prefix(key: &str) -> &str {
         .unwrap_or(key.len())]
 }
 
-/// Keeps the frequent names in bounded memory, with counts that are never too high (Misra and Gries, 1982).
+/// Adds `weight` to the count of `name`, with the Misra-Gries algorithm for frequent items. Rare names are dropped to
+/// bound memory, so counts may be too low, but never too high.
 fn count(counts: &mut BTreeMap<String, u64>, name: &str, weight: u64) {
     *counts.entry(name.to_owned()).or_default() += weight;
     if counts.len() > MAX_KEPT {

@@ -14,8 +14,8 @@ use super::{AUDIT, printable};
 
 static LOGINS: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
 static REQUESTS: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
-/// The log budget for actions that any client may repeat at will. It is separate, so that such actions cannot push
-/// changes of rights out of the log.
+/// The rate limit for audit lines about actions that any client may repeat at will. It is a separate limit, so that
+/// such lines cannot suppress lines about changed permissions.
 static ROUTINE: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
 
 /// Logs that a caller has asked for a command, which the store may refuse.
@@ -25,7 +25,7 @@ pub(crate) fn requested(what: &str, client: &str) {
     }
 }
 
-/// Logs that a caller was allowed a call that is no command of the store.
+/// Logs that a caller was authorized for an action that does not go through the store, such as downloading a snapshot.
 pub(crate) fn allowed(what: impl Display, client: &str) {
     tracing::info!(target: AUDIT, client, "allowed: {}", printable(what.to_string().as_bytes()));
 }
@@ -72,7 +72,7 @@ pub(crate) fn executed(index: Index, proposal: &Proposal, reply: &Reply) {
     }
 }
 
-/// The proposer of a command.
+/// Formats the id of a command's proposer for the audit log.
 pub(crate) fn name_of(origin: NodeId) -> String {
     match origin {
         NodeId::OPERATOR => "the operator".to_owned(),

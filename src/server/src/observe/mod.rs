@@ -19,7 +19,7 @@ pub const AUDIT: &str = "consensusctl::audit";
 /// The log target for problems that begin and end.
 pub(crate) const HEALTH: &str = "consensusctl::health";
 
-/// A key or name from outside, fit for a log line.
+/// Formats an untrusted key or name so that it is safe to put into a log line.
 pub(crate) fn printable(text: &[u8]) -> String {
     one_line(&String::from_utf8_lossy(&text[..text.len().min(200)]))
 }

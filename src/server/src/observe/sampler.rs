@@ -18,9 +18,10 @@ pub(crate) struct Sample<T> {
     pub(crate) continues: bool,
 }
 
-/// Shares the latest measurement. The measuring ends when this is dropped.
+/// Takes a measurement periodically while callers need it, and shares the latest result among them. Dropping the
+/// sampler stops the measurements.
 pub(crate) struct Sampler<T> {
-    /// The latest measurement; `None` while the sampler rests, and until its next measurement is complete.
+    /// The latest measurement. It is reset to `None` when measuring pauses for lack of callers.
     latest: watch::Sender<Option<T>>,
     wanted: Arc<Notify>,
     _task: JoinSet<()>,
@@ -63,7 +64,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Sampler<T> {
         receiver
     }
 
-    /// The latest measurement. Waits for a measurement if the sampler has been resting.
+    /// Returns the latest measurement. If measuring was paused, resumes it and waits for the first result.
     pub(crate) async fn get(&self) -> T {
         let mut receiver = self.subscribe();
         let latest = receiver.wait_for(Option::is_some).await;

@@ -35,19 +35,22 @@ impl SharedService {
         name.map_or_else(|| host.clone(), |name| format!("{}@{host}", printable(name.as_bytes())))
     }
 
-    /// When the streams of the caller must end, in seconds since 1970. A read-only proof ends its streams when it
-    /// expires. Other clients cannot be expected to log in again.
+    /// Returns when the caller's streams must end, in seconds since 1970; `None` if they may stay open.
+    ///
+    /// Only a read-only credential, which quorum clients use, ends streams when it expires. Clients with ordinary
+    /// tokens cannot be expected to log in again.
     pub(crate) async fn end_of_streams(&self, caller: &Caller) -> Result<Option<u64>, Status> {
         self.identify(caller).await.map(|identity| identity.expires().filter(|_| identity.is_read_only))
     }
 
-    /// Authenticates the caller, and returns the flow that their streams count towards.
+    /// Authenticates the caller, and returns the [`Flow`] under which their streams count towards the stream limits.
     pub(crate) async fn flow(&self, caller: &Caller) -> Result<Flow, Status> {
         let identity = self.identify(caller).await?;
         Ok(self.flow_of(caller, &identity).unwrap_or_default())
     }
 
-    /// The flow that an action counts towards. A caller whose certificate allows the action needs no login.
+    /// Returns the [`Flow`] under which the caller's `action` is queued and limited. Authenticates the caller first,
+    /// unless their certificate alone allows the action.
     pub(crate) async fn flow_for(&self, caller: &Caller, action: &Action) -> Result<Flow, Status> {
         if self.is_open(caller, action) {
             Ok(caller.flow.clone().unwrap_or_default())
@@ -62,7 +65,8 @@ impl SharedService {
         Ok(self.queues.detached_tasks.acquire(&flow).await)
     }
 
-    /// The flow that the requests of an authenticated caller count towards; `None` if the requests do not queue.
+    /// Returns the [`Flow`] under which an authenticated caller's requests wait in fair queues; `None` if the requests
+    /// skip the queues.
     pub(super) fn flow_of(&self, caller: &Caller, identity: &UserIdentity) -> Option<Flow> {
         let flow = caller.flow.as_ref()?;
         // While auth is disabled, anyone can make up names.
@@ -83,8 +87,10 @@ impl SharedService {
         self.authorize(caller, action).await
     }
 
-    /// Refuses a caller who may not perform `action` according to the nearest state. The check needs no quorum once
-    /// the server has caught up since its start.
+    /// Refuses a caller who may not perform `action`.
+    ///
+    /// A node checks its own replica first, so it needs no quorum to allow the action once it has caught up since its
+    /// start. Before refusing, it checks again against the cluster's current state.
     pub(crate) async fn authorize(&self, caller: &Caller, action: Action) -> Result<(), Status> {
         if self.is_open(caller, &action) {
             return Ok(());
@@ -141,13 +147,14 @@ impl SharedService {
         self.queues.logins.run(caller.flow.as_ref(), hash_password(password), |_| None).await
     }
 
-    /// Lets the upstream ask about a caller.
+    /// Returns a handle with which the upstream (the node's or gateway's backend) can authenticate and authorize
+    /// `caller` on demand.
     pub(crate) fn access_of<'a>(&'a self, caller: &'a Caller) -> impl CallerAccess + 'a {
         ServedCaller { service: self, caller }
     }
 }
 
-/// A caller, with the service that answers questions about the caller.
+/// Implements [`CallerAccess`] by pairing a caller with the service that authenticates and authorizes it.
 struct ServedCaller<'a> {
     service: &'a SharedService,
     caller: &'a Caller,

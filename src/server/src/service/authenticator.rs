@@ -35,7 +35,7 @@ const MAX_TOKENS: usize = 16_384;
 /// The text of a token.
 type TokenText = Arc<[u8]>;
 
-/// The authenticator of a port.
+/// Checks the passwords and tokens of a port's callers, and caches the results for tokens.
 pub(super) struct Authenticator {
     upstream: Arc<dyn Upstream>,
     queues: Arc<Queues>,
@@ -61,7 +61,8 @@ enum TokenStatus {
 }
 
 impl Tokens {
-    /// Forgets a token of the user who has the most tokens. A user can make any number of valid tokens.
+    /// Removes a cached token of the user who has the most tokens, so that one user cannot fill the cache at the
+    /// expense of others.
     fn evict(&mut self) {
         let mut by_user = BTreeMap::new();
         for (text, (identity, _)) in &self.valid {
@@ -135,7 +136,7 @@ impl Authenticator {
         Ok(UserIdentity::default())
     }
 
-    /// The user that a claim is known to prove.
+    /// Returns the user behind a token or certificate, if that credential has already been verified.
     pub(super) fn user_of(&self, claim: &UserClaim) -> Option<String> {
         match claim {
             UserClaim::Certificate(name) => Some(name.clone()),
@@ -164,8 +165,10 @@ impl Authenticator {
         Some(TokenStatus::Valid(identity.clone()))
     }
 
-    /// Checks a token that is not known. A node needs no quorum to accept a token, but catches up before it refuses
-    /// one: the user may be new.
+    /// Checks a token that is not in the cache.
+    ///
+    /// A node needs no quorum to accept a token. Before it refuses a token, it catches up with the cluster, because the
+    /// user may have just been added.
     async fn check_new(
         self: &Arc<Self>,
         text: TokenText,
@@ -260,7 +263,8 @@ impl Authenticator {
         Ok((token.ok_or_else(|| store_error(KvError::AuthFailed))?, header))
     }
 
-    /// Answers the question with which a login begins.
+    /// Returns the login challenge for the user `name`: the data that a client needs, besides the password, to create a
+    /// token.
     pub(super) async fn challenge(&self, name: String, flow: Option<&Flow>) -> ExecuteResult {
         if name.len() > MAX_NAME_BYTES {
             return Err(store_error(KvError::AuthFailed));

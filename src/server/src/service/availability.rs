@@ -1,4 +1,5 @@
-//! [`AvailabilityMonitor`]: applies a server's [`Availability`] to its calls.
+//! [`AvailabilityMonitor`]: delays, refuses or ends calls while the server's [`Availability`] says that it cannot serve
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +16,22 @@ use crate::observe::sampler::Sampler;
 use crate::upstream::Upstream;
 use crate::upstream::availability::RECOVERY_INTERVAL;
 
-/// How long to wait for the next observation, which may show that an obstacle has just ended.
+/// How long to wait for the next availability check, which may show that the server has just recovered.
 const OBSERVATION_WAIT: Duration = RECOVERY_INTERVAL.saturating_mul(3);
 
 /// How long a new call waits for an election. A new stream also waits this long before it is refused, because
 /// clients reopen streams without a pause.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
-/// For how long after the start of a port new streams wait, because the other nodes may be starting, too.
+/// The period after a port's start in which new streams wait for the server to become available instead of being
+/// refused. The other nodes may still be starting, too.
 const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 /// The metadata by which etcd's Go client can be recognised.
 const GO_CLIENT: &str = "client-api-version";
 
-/// What a call to this path needs.
+/// Classifies a call by its method, and by whether its headers require a leader. The result decides which server
+/// problems cause the call to be refused.
 pub(crate) fn needs_of(path: &str, headers: &HeaderMap) -> CallNeeds {
     let kind = match path.rsplit_once('/').unwrap_or_default() {
         ("/etcdserverpb.Maintenance" | "/etcdserverpb.Cluster", _) => CallKind::Maintenance,
@@ -55,12 +58,12 @@ impl AvailabilityMonitor {
         Self { sampler, upstream, started: Instant::now() }
     }
 
-    /// The availability, for a health check.
+    /// Returns whether this server currently keeps up with the cluster, and if not, why. Used by health checks.
     pub(crate) async fn current(&self) -> Availability {
         self.wait_for(OBSERVATION_WAIT, Availability::keeps_up).await
     }
 
-    /// Whether a call can skip [`admit`](Self::admit). This takes no time.
+    /// Whether the last known availability allows this call, so that it can skip [`admit`](Self::admit). Never waits.
     pub(crate) fn is_open_to(&self, call: CallNeeds) -> bool {
         self.sampler.peek().as_ref().map_or(!call.requires_leader, |it| it.refuses(call).is_none())
     }
@@ -101,7 +104,7 @@ impl AvailabilityMonitor {
         })
     }
 
-    /// How long a new call waits for the obstacles to end.
+    /// Returns how long a new call waits for the server to become available before the call is refused.
     fn patience(&self, call: CallNeeds, availability: &Availability) -> Duration {
         if call.kind.is_open_ended() && self.upstream.read_points().first().is_none() {
             STARTUP_WAIT.saturating_sub(self.started.elapsed()).max(ELECTION_WAIT)

@@ -24,7 +24,8 @@ pub(crate) struct Caller {
     pub(super) subject: Option<Subject>,
     /// The caller's address.
     pub(super) host: Option<IpAddr>,
-    /// The flow of the caller's connection; `None` for the operator and this process, whose requests do not queue.
+    /// The key under which the connection's requests wait in fair queues; `None` for the operator and this process,
+    /// whose requests do not queue.
     pub(super) flow: Option<Flow>,
     /// The memory that the requests of the caller's connection take.
     memory: Option<ConnectionMemory>,
@@ -52,8 +53,9 @@ impl Caller {
         })
     }
 
-    /// A copy of this caller whose requests do not queue. A command that many calls share must not wait
-    /// behind the other calls of one caller.
+    /// Returns a copy of this caller whose requests skip the fair queue.
+    ///
+    /// This is for a command that combines many calls, which must not wait behind one caller's backlog.
     pub(crate) fn without_flow(&self) -> Self {
         Self { flow: None, ..self.clone() }
     }
@@ -70,13 +72,14 @@ impl Caller {
         Some(self.memory.as_ref()?.hold(bytes))
     }
 
-    /// Counts `bytes` towards the caller's account, if the caller is a member.
+    /// Counts `bytes` towards the caller's memory quota if the caller is a cluster member. Returns `None` for other
+    /// callers.
     pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
         self.memory.as_ref()?.hold_if_member(bytes)
     }
 
-    /// An empty share of the memory of the caller's connection, to which a large result can be added. Calls from within
-    /// this process have no connection.
+    /// Returns a guard that counts zero bytes towards the caller's connection, and can grow with a large result. Fails
+    /// for calls from within this process, which have no connection.
     pub(crate) fn hold_nothing(&self) -> Result<HeldMemory, Status> {
         self.hold(0).ok_or_else(|| store_error(KvError::ResultTooLarge))
     }

@@ -105,7 +105,7 @@ impl SharedService {
     }
 }
 
-/// Counts a call, even if its caller gives up.
+/// A guard that records a call in the port's statistics, even if the call is cancelled.
 struct CallInProgress<'a> {
     service: &'a SharedService,
     caller: &'a Caller,

@@ -29,7 +29,7 @@ use crate::api::settings::ApiSettings;
 use crate::observe::activity::Activity;
 use crate::upstream::Upstream;
 
-/// What all calls to a server share.
+/// Authenticates, queues and executes requests for all gRPC services of a server.
 pub(crate) struct SharedService {
     pub(crate) upstream: Arc<dyn Upstream>,
     pub(crate) queues: Arc<Queues>,

@@ -87,9 +87,10 @@ impl SharedService {
         Ok(Ticket { identity, bytes, permit })
     }
 
-    /// Reads a range whose result may take up to `result_bytes`. Too many large results at once would exceed the
-    /// server's memory, and all miss their timeout. So a read reserves memory for the worst case, but waits for the
-    /// memory only if its result is large.
+    /// Reads a range whose result may take up to `result_bytes`, and reserves that much memory for it. A read whose
+    /// result turns out to be small does not wait for the reservation.
+    ///
+    /// Without reservations, many concurrent large results would exhaust the server's memory, and all time out.
     async fn read_with_reservation(
         &self,
         caller: &Caller,
@@ -113,8 +114,10 @@ impl SharedService {
         self.upstream.read(op, ticket).await
     }
 
-    /// Answers what anyone may ask, without a read of the caller's own. Returns `None` if the caller may have a read of
-    /// its own.
+    /// Answers a request that needs no login: for a login challenge, the auth status, or the current revision.
+    ///
+    /// The status and the revision come from a rate-limited read that all callers share. Returns `None` if the request
+    /// should be served as a normal read instead.
     async fn read_public(&self, caller: &Caller, op: &Op) -> Result<Option<(Response, Header)>, Status> {
         match (op, &caller.claim) {
             (Op::Auth(AuthOp::Challenge(name)), _) => {

@@ -39,7 +39,7 @@ impl Subscription {
         self.subscriber.changed(watches).await;
     }
 
-    /// Waits until [`events`](Self::events) includes everything that the caller may know about.
+    /// Waits until [`events`](Self::events) includes every change that a client of this server may already have seen.
     pub(crate) fn sync(&self) -> Synced {
         self.upstream.sync(&self.subscriber)
     }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use consensusctl_client::Client;
 use consensusctl_kv::Credential;
 
-/// How a server acts for a caller. The default is anonymous.
+/// The credentials with which a server passes a caller's requests on to the store. The default is anonymous.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UserIdentity {
-    /// What a node adds to the caller's requests.
+    /// The proof of the caller's identity that a node attaches to the caller's requests.
     pub(crate) credential: Credential,
     /// The client with which a gateway passes the caller's requests on, if the caller has a token. The client has a
     /// session of its own.

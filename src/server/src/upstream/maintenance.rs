@@ -37,8 +37,10 @@ pub(crate) trait MaintenanceOps: Send + Sync {
     /// Waits until a snapshot would include everything in this server's log.
     async fn prepare_snapshot(&self) -> Result<(), Status>;
 
-    /// Sends a snapshot. `pinned` selects a state that this server has pinned, instead of the current state. `slot` is
-    /// released when the client has read the snapshot, or is gone.
+    /// Streams a snapshot of the store.
+    ///
+    /// `pinned` is the digest of a state that was retained earlier for a backup; `None` selects the current state.
+    /// `slot` counts towards the limit of concurrent snapshots until the client has read everything, or is gone.
     async fn snapshot(&self, pinned: Option<Digest>, slot: Share) -> Result<SnapshotResponses, Status>;
 
     /// Makes a voter the leader.

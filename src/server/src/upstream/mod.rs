@@ -50,14 +50,16 @@ pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes,
 /// Completes when all changes up to a point have arrived.
 pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
-/// Signs the summaries of results, which a quorum client compares between replicas.
+/// Signs the summary of a read's result, such as its digest, so that a BFT client can compare the results of several
+/// replicas.
 pub(crate) trait SummarySigner: Sync {
     /// Signs that the encoded request `range` with this nonce has the result `summary`. Returns the encoded signature,
     /// or `None` if the server has no key.
     fn sign(&self, nonce: u64, range: &Bytes, summary: &Bytes) -> Option<Bytes>;
 }
 
-/// What accompanies an admitted request to the store. The default is for an anonymous request of the server itself.
+/// The caller's identity, the size and the queue permit of a request on its way to the store. The default is for an
+/// anonymous request of the server itself.
 #[derive(Default)]
 pub(crate) struct Ticket {
     /// The identity under which the store authorizes the request.
@@ -75,21 +77,22 @@ impl Ticket {
     }
 }
 
-/// The questions that an upstream can ask about the caller. Each question may wait, or refuse the caller, so an
-/// upstream asks only what it needs to know.
+/// Lets an [`Upstream`] authenticate and authorize the caller on demand. Each method may wait or refuse the caller, so
+/// an upstream calls only the methods that it needs.
 #[tonic::async_trait]
 pub(crate) trait CallerAccess: Sync {
     /// Authenticates the caller, and returns their identity.
     async fn identity(&self) -> Result<UserIdentity, Status>;
 
-    /// Authenticates the caller, and returns the flow that their requests count towards.
+    /// Authenticates the caller, and returns the [`Flow`] under which their requests wait in fair queues.
     async fn flow(&self) -> Result<Flow, Status>;
 
-    /// Refuses the caller unless the nearest state allows them `action`.
+    /// Refuses the caller unless they may perform `action`. A node may allow the action based on its own, possibly
+    /// stale, replica.
     async fn authorize(&self, action: Action) -> Result<(), Status>;
 }
 
-/// The way from a server to the store: through a node's own replica, or through a gateway's client.
+/// The backend through which a server reaches the store: a node's own replica, or a gateway's client of the cluster.
 #[tonic::async_trait]
 pub(crate) trait Upstream: Send + Sync {
     // Facts about the server.
@@ -111,13 +114,15 @@ pub(crate) trait Upstream: Send + Sync {
     /// Reads linearizably. `op` must not write.
     async fn read(&self, op: Op, ticket: Ticket) -> ExecuteResult;
 
-    /// Reads the nearest state, which is only as fresh as the last [`catch_up`](Self::catch_up) has made it.
+    /// Reads the *nearest state*: a node's own replica, or for a gateway the cluster's current state. A replica may be
+    /// stale; call [`catch_up`](Self::catch_up) first to limit that.
     async fn read_nearest(&self, op: Op, ticket: Ticket) -> ExecuteResult;
 
     /// How many bytes must be reserved to receive the result of a range; `None` if the read needs no reservation.
     fn bytes_to_reserve(&self, range: &RangeRequest) -> Option<usize>;
 
-    /// Reads a range linearizably without a reservation. Returns `None` if the result is too large for that.
+    /// Reads a range linearizably without reserving memory for its result. Returns `None` if the result is large, and
+    /// so needs a reservation.
     async fn read_unreserved(
         &self,
         range: RangeRequest,
@@ -127,22 +132,27 @@ pub(crate) trait Upstream: Send + Sync {
     /// The remaining time of a lease.
     async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status>;
 
-    /// The signer for the summaries of this server's results. Fails if the server offers no summaries.
+    /// Returns the signer for summaries of read results, which BFT clients compare between replicas. Fails if this
+    /// server offers no summaries.
     fn summary_signer(&self) -> Result<&dyn SummarySigner, Status>;
 
     // The freshness of the nearest state.
 
-    /// The linearizable reads that all callers share.
+    /// Returns the source of the cluster's current revision and auth status, which serves all waiting callers with one
+    /// linearizable read.
     fn read_points(&self) -> &ReadPoints;
 
-    /// The levels of freshness that the nearest state can have, the cheapest first. The last level is
-    /// [`Freshness::Current`]. A refusal is final only at the last level, because a user or a permission may be new.
+    /// The levels of freshness at which to try a check of a login or a permission, the cheapest first.
+    ///
+    /// The last level is [`Freshness::Current`]. Only a refusal at that level is final, because stale state may lack a
+    /// new user or permission.
     fn freshness_levels(&self) -> &'static [Freshness];
 
-    /// Waits until the nearest state is at least as fresh as `freshness`.
+    /// Waits until the state that [`read_nearest`](Self::read_nearest) reads is at least as fresh as `freshness`.
     async fn catch_up(&self, freshness: Freshness) -> Result<(), Status>;
 
-    /// Whether the nearest state already includes everything that was acknowledged before this server started.
+    /// Whether [`read_nearest`](Self::read_nearest) already sees every write that was acknowledged before this server
+    /// started.
     fn is_fresh_since_start(&self) -> bool;
 
     // Users and certificates.
@@ -156,8 +166,8 @@ pub(crate) trait Upstream: Send + Sync {
     /// The identity under which this server acts for the holder of a client certificate with this name.
     fn identity_of_certificate(&self, name: String) -> UserIdentity;
 
-    /// The identity under which this server acts for the sender of a secret, which may be forged. `None` if the secret
-    /// is not meant for this server.
+    /// Returns the identity under which this server acts for the sender of a token. The token is not verified yet.
+    /// Returns `None` if the token is not meant for this server.
     fn identity_of_bearer(&self, bearer: Bearer) -> Option<UserIdentity>;
 
     /// Whether auth is enabled, as far as is known without asking the cluster.
@@ -167,7 +177,8 @@ pub(crate) trait Upstream: Send + Sync {
     /// enabled.
     fn ignores_invalid_tokens(&self) -> bool;
 
-    /// Reads the challenge with which the login of a user begins. `flow` is the caller's flow.
+    /// Reads the login challenge of `user`: the data that is needed, besides the password, to create a token. `flow`
+    /// identifies the caller in fair queues.
     async fn challenge(&self, user: String, flow: Option<&Flow>) -> ExecuteResult;
 
     // Changes of keys.
@@ -198,15 +209,17 @@ pub(crate) trait Upstream: Send + Sync {
     /// Starts to observe whether this server keeps up with the cluster. Must be called within a tokio runtime.
     fn observe_availability(self: Arc<Self>) -> Sampler<Availability>;
 
-    /// The fields of etcd's status that this server measures, and the alarms. Refuses a caller who may not inspect the
-    /// cluster.
+    /// Returns the part of etcd's `Status` response that this server can fill in, and the active alarms. Refuses a
+    /// caller who may not inspect the cluster.
     async fn status(
         &self,
         caller: &dyn CallerAccess,
     ) -> Result<(pb::StatusResponse, Vec<AlarmReport>), Status>;
 
-    /// The alarm for this server's own disk while the disk is full. The alarm is not part of the store: other nodes
-    /// have space, and this server could not write the alarm.
+    /// Returns an alarm while this server's own disk is full.
+    ///
+    /// The alarm is not replicated in the store, because it does not concern the other nodes, and this server could not
+    /// write it.
     async fn disk_alarm(&self) -> Option<Alarm>;
 
     /// The members of the cluster. `local_addr` is the address at which the caller reached this server.

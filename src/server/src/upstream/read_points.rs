@@ -22,16 +22,17 @@ use tonic::Status;
 
 use crate::api::errors::{ExecuteResult, mismatch, stopped};
 
-/// The minimum time between the starts of two shared reads.
+/// The minimum time between the starts of two linearizable reads by [`ReadPoints`].
 pub(super) const READ_POINT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// For how long the result of a read answers health checks. At a PBFT gateway, each read orders a slot.
+/// How long health checks reuse the result of a linearizable read. At a PBFT gateway, each new read costs a round of
+/// consensus.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// How long a port caches whether auth is enabled, and whether a token is valid.
 pub(crate) const RECHECK: Duration = Duration::from_secs(5);
 
-/// The state of the cluster at some moment.
+/// The cluster's revision and auth status, as one linearizable read has returned them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadPoint {
     pub(crate) auth: AuthStatus,
@@ -39,7 +40,7 @@ pub(crate) struct ReadPoint {
     pub(crate) header: Header,
 }
 
-/// Where the shared reads come from, and when they are made.
+/// Performs the linearizable reads for [`ReadPoints`], and decides when they are due.
 #[tonic::async_trait]
 pub(super) trait ReadPointSource: Send + Sync {
     /// Reads linearizably, without a login.
@@ -59,7 +60,8 @@ pub(super) trait ReadPointSource: Send + Sync {
     }
 }
 
-/// The shared reads of a port, which end when this is dropped.
+/// Reads the cluster's revision and auth status on demand. All waiting callers of a port share one linearizable read.
+/// Dropping this value stops the reads.
 pub(crate) struct ReadPoints {
     shared: Arc<SharedReader>,
     _task: JoinSet<()>,
@@ -69,7 +71,7 @@ struct SharedReader {
     source: Arc<dyn ReadPointSource>,
     wanted: Notify,
     rounds: watch::Sender<Rounds>,
-    /// The first read point since the start.
+    /// The log index that the first successful read since the server's start has returned.
     first: OnceLock<Index>,
 }
 
@@ -78,7 +80,7 @@ struct Rounds {
     ended: u64,
     /// The result of the last round that has ended.
     result: Result<ReadPoint, Status>,
-    /// Whether auth was enabled at the last read point; `true` before the first read point.
+    /// Whether auth was enabled at the last successful read; `true` until a read has succeeded.
     needs_login: bool,
     /// When the last round began.
     began: Instant,
@@ -87,7 +89,7 @@ struct Rounds {
 }
 
 impl ReadPoints {
-    /// Starts the shared reads of a port. Must be called within a tokio runtime.
+    /// Starts the task that performs the linearizable reads. Must be called within a tokio runtime.
     pub(super) fn start(source: Arc<dyn ReadPointSource>) -> Self {
         let rounds = watch::Sender::new(Rounds {
             begun: 0,
@@ -103,7 +105,8 @@ impl ReadPoints {
         Self { shared, _task: task }
     }
 
-    /// A read point that includes everything that was acknowledged before this call.
+    /// Waits for the result of a read that begins after this call. The result reflects every write that was
+    /// acknowledged before the call.
     pub(crate) async fn next(&self) -> Result<ReadPoint, Status> {
         let mut rounds = self.shared.rounds.subscribe();
         let wanted = rounds.borrow().begun + 1;
@@ -127,13 +130,14 @@ impl ReadPoints {
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
     }
 
-    /// The index of the first read point since the start; `None` until the server has reached a quorum.
+    /// The log index that the first successful read since the server's start has returned; `None` until the server has
+    /// reached a quorum.
     pub(crate) fn first(&self) -> Option<Index> {
         self.shared.first.get().copied()
     }
 
-    /// Whether auth was enabled at the last read point. Asks for a new read point if the last read is older than
-    /// [`RECHECK`].
+    /// Whether auth was enabled at the last successful read. Triggers a new read in the background if the last read is
+    /// older than [`RECHECK`].
     pub(super) fn needs_login(&self) -> bool {
         let rounds = self.shared.rounds.borrow();
         if rounds.began.elapsed() >= RECHECK {

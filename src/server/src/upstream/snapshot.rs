@@ -30,15 +30,17 @@ const PIECE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The size of the pieces in which a gateway sends a snapshot, in bytes.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// How many bytes a gateway allows for sessions, leases and deletions in a state. Without a limit, a replica could fill
-/// the gateway's disk.
+/// How many bytes a downloaded snapshot may have besides its keys and values, for sessions, leases and deletions.
+/// Without a limit, a replica could fill the gateway's disk.
 const MAX_BESIDES_KEYS: u64 = 1 << 30;
 
-/// The responses for a client.
+/// The stream of responses that carries a snapshot to a client.
 pub(crate) type SnapshotResponses = ReceiverStream<Result<SnapshotResponse, Status>>;
 
-/// Sends the current state of a node, or the state with this digest, which must have been pinned before. The permit is
-/// released when the client has read the state, or is gone.
+/// Streams a snapshot of a node's current state. If a digest is given, streams the state that was retained (pinned)
+/// under that digest instead.
+///
+/// The permit is released when the client has read the snapshot, or is gone.
 pub(super) async fn send(
     node: &Handle,
     permit: Share,
@@ -134,7 +136,7 @@ fn fetch(
     }
 }
 
-/// Takes the pieces for a client, on a thread that may block.
+/// Sends the pieces of a snapshot to a client, from a thread that may block.
 struct SnapshotSink {
     responses: mpsc::Sender<Result<SnapshotResponse, Status>>,
     runtime: runtime::Handle,

@@ -5,21 +5,25 @@ use consensusctl_core::{FaultModel, NodeId};
 
 use super::cluster::{NodeAction, Place};
 
-/// A cluster, and a script whose lines are taken in order. All choices of each line are tried.
+/// A test case of the exhaustive search: a small cluster and a script.
+///
+/// The script's lines run in order. Each line lists alternative [`Choice`]s, and the search tries all of them.
 #[derive(Debug)]
 pub(super) struct Case {
     pub(super) name: &'static str,
     pub(super) about: &'static str,
-    /// The node at each place. A node that occurs twice is a pair of twins, and counts as Byzantine.
+    /// The ids of the nodes, indexed by [`Place`]. An id that occurs twice stands for a Byzantine node that runs as two
+    /// independent copies (twins).
     pub(super) nodes: &'static [NodeId],
     pub(super) script: Vec<Vec<Choice>>,
 }
 
-/// One way to take a line of a script.
+/// One of the alternatives that a line of a [`Case`]'s script offers to the search.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Choice {
     At(Place, NodeAction),
-    /// The places whose bits are set now talk to the second twin, and all others to the first.
+    /// Divides the cluster between the two copies (twins) of the Byzantine node. The value has one bit for each
+    /// [`Place`]: a node talks to the second twin if its bit is set, and otherwise to the first twin.
     Split(u8),
 }
 
@@ -27,7 +31,7 @@ const THREE: &[NodeId] = &[NodeId(1), NodeId(2), NodeId(3)];
 const FOUR: &[NodeId] = &[NodeId(1), NodeId(2), NodeId(3), NodeId(4)];
 const TWINS: &[NodeId] = &[NodeId(1), NodeId(2), NodeId(3), NodeId(4), NodeId(1)];
 
-/// The place of the second twin.
+/// The position, in the list of nodes, of the Byzantine node's second copy (its twin).
 pub(super) const TWIN: Place = 4;
 
 /// A line of a script in which any one of `places` takes `action`.

@@ -23,7 +23,7 @@ use crate::world::{CLUSTER_ID, DATA_DIR};
 /// The most inputs that one step may cause within a node.
 const MOST_INPUTS: usize = 10_000;
 
-/// A position in the list of nodes. Twins have one id, but two places.
+/// An index into the list of nodes. A Byzantine node that runs as two copies (twins) has one id, but two places.
 pub type Place = usize;
 
 /// What can happen at a node, apart from the arrival of a message.
@@ -134,16 +134,19 @@ struct Host<P: Simulated> {
     now: Time,
     disk: FaultyDisk,
     stages: Opened<P, Journal>,
-    /// The number of commands and reads so far.
+    /// The number of commands and reads that were submitted to this node so far.
     requests: u64,
     /// The last epoch that the node has led.
     led: Option<u64>,
-    /// A hash of what the sequencer does not show: records, snapshots, claims and restarts.
+    /// A running hash of the node's log records, snapshots, [`Claim`]s and restarts. It covers the part of the node's
+    /// state that the sequencer's `Debug` output omits.
     history: Fingerprint,
 }
 
 impl<P: Simulated> SteppedCluster<P> {
-    /// Starts a node at each place. No invariant applies to `adversaries`, and their messages may be refused.
+    /// Starts one node for each entry of `nodes`.
+    ///
+    /// The nodes in `adversaries` are Byzantine: their invariants are not checked, and their messages may be invalid.
     pub fn new(nodes: &[NodeId], adversaries: &[NodeId], options: &P::Options) -> CheckResult<Self> {
         let members = Configuration::without_addresses(nodes.iter().copied());
         let ids: Vec<_> = members.ids().collect();
@@ -168,7 +171,7 @@ impl<P: Simulated> SteppedCluster<P> {
         (CLUSTER_ID, &self.setup.keys[&id])
     }
 
-    /// A message arrives at a place, and is handled if it passes the checks.
+    /// Delivers a message to a node. The node handles the message only if it passes the protocol's validity checks.
     pub fn deliver(
         &mut self,
         to: Place,

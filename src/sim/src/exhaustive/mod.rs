@@ -34,37 +34,38 @@ use serde::Serialize;
 
 use self::search::Search;
 
-/// The size of a search.
+/// The limits of an exhaustive search.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// The maximum number of deviations in a run.
+    /// How many times a run may deviate from the default schedule, for example by delaying or duplicating a message.
     pub deviations: u8,
     /// The number of states at which the search of a case ends. Each state takes about 70 bytes.
     pub states: usize,
 }
 
-/// The result of searching one case with one number of deviations.
+/// The result of exhaustively searching one test case, with a given limit on deviations from the default schedule.
 #[derive(Clone, Debug, Serialize)]
 pub struct Explored {
     /// The name of the case.
     pub case: &'static str,
     /// What happens in the case.
     pub about: &'static str,
-    /// The maximum number of deviations in a run.
+    /// How many times a run was allowed to deviate from the default schedule, for example by delaying a message.
     pub deviations: u8,
     /// The number of distinct states of the cluster.
     pub states: usize,
     /// The number of distinct steps of single nodes. Each was executed on the real code.
     pub node_steps: usize,
-    /// The most steps of a run before it ended, or reached a known state.
+    /// The search depth: the largest number of steps that a run took before it ended or reached a known state.
     pub depth: usize,
-    /// The most honest leaders of a run, counting one for each epoch.
+    /// The largest number of epochs with an honest leader in any one run.
     pub leaders: usize,
     /// The most slots that a run has committed.
     pub slots: u64,
     /// Whether all runs were checked. Otherwise, there is a counterexample, or there are too many states.
     pub is_complete: bool,
-    /// A run that violates an invariant. No run of this case with fewer deviations does.
+    /// A run that violates an invariant, if the search found one. It deviates from the default schedule as few times as
+    /// possible.
     pub counterexample: Option<Counterexample>,
 }
 
@@ -79,8 +80,10 @@ pub struct Counterexample {
     pub steps: Vec<String>,
 }
 
-/// Searches all cases without deviations, then with one, and so on, until a run fails. Returns the last result of each
-/// case. `progress` gets all results, and ends the search by returning `false`.
+/// Searches all test cases in rounds, until a run violates an invariant. Returns the last result of each case.
+///
+/// The first round follows only the default schedule, and each later round allows one more deviation from it.
+/// `progress` is called with every result, and stops the search by returning `false`.
 pub(crate) fn explore<P: Simulated>(
     bounds: Bounds,
     progress: &mut dyn FnMut(&Explored) -> bool,

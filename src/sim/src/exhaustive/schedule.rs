@@ -10,7 +10,7 @@ use consensusctl_core::{Index, NodeId};
 use super::cases::{Case, Choice, TWIN};
 use super::cluster::{NodeAction, Place};
 
-/// The largest number of places in a case.
+/// The maximum number of nodes in a test case, counting both copies of a node that runs twice.
 const MAX_PLACES: usize = TWIN + 1;
 
 /// The cause of a node's step.
@@ -32,14 +32,14 @@ pub(super) type EnabledStep = (Place, Stimulus);
 pub(super) struct ClusterState {
     /// The fingerprint of each node.
     pub(super) nodes: [u64; MAX_PLACES],
-    /// What was committed when the last read began.
+    /// The highest committed index when the latest read began. The read must not be served at a lower index.
     pub(super) read_floor: Index,
-    /// The messages and syncs that are under way, in the order of the plain schedule.
+    /// The pending message deliveries and disk syncs, in the order in which they happen by default.
     queue: Vec<EnabledStep>,
     /// The steps that are held back, sorted.
     delayed: Vec<EnabledStep>,
     isolated: Option<Place>,
-    /// A bit for each place that talks to the second twin, as in [`Choice::Split`].
+    /// A bit mask of the nodes that talk to the second copy of the Byzantine node. See [`Choice::Split`].
     split: u8,
     /// The next line of the script.
     line: usize,
@@ -48,27 +48,28 @@ pub(super) struct ClusterState {
 /// A transition from one state of the cluster to another.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Move {
-    /// The first step in the queue.
+    /// Takes the first pending step, as the default schedule does.
     Next(EnabledStep),
-    /// The next line of the script. It is a deviation unless the cluster is at rest.
+    /// Runs the next line of the script. This counts as a deviation from the default schedule if steps are still
+    /// queued.
     Line(Choice),
-    /// A step that was held back. It is possible whenever the cluster is at rest, and need never come.
+    /// Takes a step that was held back earlier. This move is optional, and is possible only while no step is queued.
     Release(EnabledStep),
-    /// The end of an isolation. It is possible whenever the cluster is at rest, and need never come.
+    /// Reconnects the isolated node. This move is optional, and is possible only while no step is queued.
     Heal,
-    /// A deviation: the first step in the queue is held back. This stands for loss and reordering, and for a stalled
-    /// disk.
+    /// Holds back the first queued step. This deviation from the default schedule models a lost or reordered message,
+    /// or a stalled disk.
     Delay(EnabledStep),
-    /// A deviation: the first message in the queue arrives, and a copy of it is held back.
+    /// Delivers the first queued message, and holds back a copy for later. This deviates from the default schedule.
     Duplicate(EnabledStep),
-    /// A deviation: all messages from and to this place are lost.
+    /// Cuts a node off, so that all messages from and to it are lost. This deviates from the default schedule.
     Isolate(Place),
-    /// A deviation: a timer expires that the script does not name.
+    /// Fires a node's timer although the script does not ask for it. This deviates from the default schedule.
     Timer(Place),
 }
 
 impl ClusterState {
-    /// All moves, and whether each is a deviation.
+    /// The moves that are possible in this state, each paired with whether it deviates from the default schedule.
     pub(super) fn moves(&self, case: &Case) -> Vec<(Move, bool)> {
         let line = case.script.get(self.line).into_iter().flatten().copied();
         let isolate = |place| self.isolated.is_none().then_some((Move::Isolate(place), true));

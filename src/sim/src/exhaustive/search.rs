@@ -38,10 +38,9 @@ struct Transition {
 /// How a state was reached.
 #[derive(Clone, Copy)]
 struct Visit {
-    /// The fewest deviations that lead to the state. Earlier rounds have found all states with fewer than the current
-    /// bound.
+    /// The smallest number of deviations from the default schedule with which the search has reached the state.
     deviations: u8,
-    /// The last round that has continued from the state.
+    /// The latest round of the search that explored the state's successors.
     round: u8,
 }
 
@@ -57,14 +56,15 @@ pub(super) struct Search<'a, P: Simulated> {
     /// The result of each known step, by the node's fingerprint before the step and the stimulus.
     transitions: HashMap<(u64, Stimulus), Rc<Transition>>,
     messages: Vec<P::Message>,
-    /// The positions in `messages`, by lane and encoding.
+    /// Maps a message's lane and encoded bytes to the message's index in `messages`.
     numbers: HashMap<(Lane, Vec<u8>), usize>,
     run: SearchPath,
-    /// Real nodes, and the steps that they have taken.
+    /// The cluster on which the search last executed a step, and all steps that this cluster has taken. It is kept to
+    /// avoid replaying the run from the start.
     real: Option<(SteppedCluster<P>, Vec<EnabledStep>)>,
 }
 
-/// The way to the current state.
+/// The path that the search has taken from the initial state to the current state.
 #[derive(Default)]
 struct SearchPath {
     /// Each move of the run, and whether the move is a deviation.
@@ -129,7 +129,10 @@ impl<'a, P: Simulated> Search<'a, P> {
         SteppedCluster::new(self.case.nodes, twins, &P::Options::default())
     }
 
-    /// Continues from a state in all ways. After an error, [`Self::run`] holds the counterexample.
+    /// Explores all successors of `state`, depth first. `deviations` counts the deviations from the default schedule so
+    /// far.
+    ///
+    /// If an invariant is violated, the field `run` is left holding the counterexample.
     fn visit(&mut self, state: &ClusterState, deviations: u8) -> CheckResult {
         if self.visited.len() >= self.most_states {
             return Ok(());
@@ -190,7 +193,9 @@ impl<'a, P: Simulated> Search<'a, P> {
         Ok(())
     }
 
-    /// Takes the run's last step on real nodes. The nodes start again unless they are still on this run.
+    /// Executes the current run's last step on real nodes.
+    ///
+    /// Reuses the cached cluster if its steps are a prefix of the run. Otherwise, replays the run on a new cluster.
     fn execute(&mut self, (place, _): EnabledStep) -> CheckResult<Transition> {
         let is_on_this_run =
             |taken: &Vec<EnabledStep>| self.run.steps[..self.run.steps.len() - 1].starts_with(taken);
@@ -273,7 +278,7 @@ impl SearchPath {
         self.claims.iter().map(index).max().unwrap_or_default()
     }
 
-    /// Adds a node's claim, unless it contradicts an earlier one.
+    /// Records a node's [`Claim`], such as a committed slot. Fails if it contradicts an earlier claim.
     fn add(&mut self, node: NodeId, claim: SafetyClaim, read_floor: Index) -> CheckResult {
         if let SafetyClaim::ReadPoint(at) = claim {
             return Agreement::read_point(node, at, read_floor);

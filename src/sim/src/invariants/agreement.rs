@@ -12,7 +12,8 @@ pub(crate) fn fingerprint(slot: &Committed) -> u64 {
     print.value()
 }
 
-/// What all nodes have agreed on so far, as reported by the first node.
+/// The reference against which all nodes are compared. For each index, it holds what the first node to get there
+/// reported.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
     /// The epoch and fingerprint of each slot, and the first node that executed it. Index 1 comes first.
@@ -64,8 +65,8 @@ impl Agreement {
         &self.order
     }
 
-    /// A linearizable read sees everything that was committed when it was requested, so its read point must not be
-    /// lower.
+    /// Checks that a linearizable read is not stale: the index `at` which it is served must be at least `committed`,
+    /// the highest committed index when the read was requested.
     pub(crate) fn read_point(node: NodeId, at: Index, committed: Index) -> CheckResult {
         if at >= committed {
             return Ok(());

@@ -31,9 +31,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A node's protocol has handled an input, and the effects have not happened yet. Each probe that the protocol has
-    /// reached sets off one fault that waits for the probe. A partition may begin before the effects, and any fault
-    /// shortly after them.
+    /// Triggers the faults that wait for a probe (a marked branch in the code) that node `n` has just reached.
+    ///
+    /// Called after the protocol has handled an input, and before the effects are carried out. Each probe triggers at
+    /// most one fault. A partition may start immediately; all other faults start after the effects.
     pub(crate) fn pull_triggers(&mut self, n: usize) -> CheckResult {
         for probe in self.count_probes() {
             let waits = |position: &usize| self.plan.schedule[*position].trigger == Some(probe.name);
@@ -160,8 +161,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(true)
     }
 
-    /// A leader that has just been cut off gets many commands, and then a membership change. So its log has a long tail
-    /// that is never committed, which may even reach beyond the next snapshot of the others.
+    /// Sends many commands and then a membership change to a leader that has just been cut off.
+    ///
+    /// This gives the leader's log a long tail that is never committed. The tail may even reach beyond the other nodes'
+    /// next snapshot.
     fn burden_leader(&mut self, n: usize, rng: &mut Rng) -> CheckResult {
         if P::FAULT_MODEL == FaultModel::Crash && self.plan.options.faults.has(FaultKind::Members) {
             for _ in 0..rng.below(MOST_BACKLOG) {
@@ -203,8 +206,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(true)
     }
 
-    /// A node's disk is replaced by an older copy, unless too many nodes are faulty already. The first time, only the
-    /// copy is made, and the fault comes again a little later.
+    /// Replaces a node's disk by an older copy, unless too many nodes are faulty already. Returns whether it did.
+    ///
+    /// If there is no copy yet, this only makes one, and schedules the fault again for a little later.
     fn restore_old_copy(&mut self, n: usize, injection: &Injection, rng: &mut Rng) -> bool {
         let away = injection.lasts;
         if self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
@@ -252,8 +256,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// Damages the state in memory, unless too many nodes are faulty already. Only under BFT, where the other nodes can
-    /// tell.
+    /// Simulates corruption of a node's in-memory state, unless too many nodes are faulty already. Used only under BFT,
+    /// where the other nodes can detect the corruption.
     fn begin_wrong_state(&mut self, n: usize) -> bool {
         if P::TOLERATED_ATTACKS.is_empty() || self.spare() == 0 || self.nodes[n].is_faulty() {
             return false;
@@ -340,7 +344,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The pending failure of the disk occurs now.
+    /// Crashes node `n` now if a fault has set its disk to fail.
     fn crash_armed(&mut self, n: usize) {
         if let Some(crash) = self.nodes[n].storage.armed.clone() {
             self.crash(n, &crash);
@@ -427,7 +431,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// The partitions that may stay, because they leave some nodes connected to each other.
+/// The kinds of partitions that may last until the end of a run, because they leave some nodes connected.
 const PARTIAL: [FaultKind; 4] = [FaultKind::Bridge, FaultKind::Ring, FaultKind::OneWay, FaultKind::SeesAll];
 
 /// The number that identifies a fault which stays until the end of the run. All other faults have lower numbers.
@@ -499,7 +503,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// What a crash does to the disk.
+/// Builds the crash that `fault` causes, including its effect on unsynced data. The node stays down for `away`
+/// microseconds.
 pub(super) fn crash_by(fault: FaultKind, away: u64, rng: &mut Rng) -> NodeCrash {
     let (disk, why) = match fault {
         FaultKind::Kill => (None, "the process is killed"),

@@ -1,7 +1,7 @@
-//! Shows receivers the [lies](consensusctl_core::simulation::Lie) that can be made from the messages that they accept.
+//! Checks that receivers reject [lies](consensusctl_core::simulation::Lie): invalid variants of valid messages.
 //!
-//! A lie goes only to the receiver's checker, and never further. So there can be thousands in a run, with signatures of
-//! more replicas than may be Byzantine, and the run still is within the fault model.
+//! A lie is passed only to the receiver's message checker, and never reaches the protocol. So a run can try thousands
+//! of lies, even with signatures of more than f replicas, and still stay within the fault model.
 
 use bytes::BytesMut;
 use consensusctl_core::simulation::{CheckResult, Lie, LieSetup, Simulated, Violation};
@@ -10,16 +10,18 @@ use consensusctl_core::{Message as _, NodeId};
 use crate::world::{CLUSTER_ID, Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// Whether the next valid message of this kind is turned into lies. The 1st, 4th, 16th and so on are, so that rare
-    /// kinds are covered as well as frequent kinds. The count begins again with each configuration.
+    /// Counts a valid message, and returns whether [`Self::vary`] should test invalid variants of it.
+    ///
+    /// The 1st, 4th, 16th, … message of each kind is selected, so rare kinds are covered as well as frequent ones.
+    /// Under BFT, the counts are reset with each new configuration.
     pub(crate) fn is_varied(&mut self, message: &P::Message, to_client: bool) -> bool {
         let count = self.observed.accepted.entry((message.kind(), to_client)).or_default();
         *count += 1;
         count.is_power_of_two() && count.ilog2().is_multiple_of(2)
     }
 
-    /// Checks that a valid message survives encoding and decoding, and that `checker` accepts no lie made from the
-    /// message.
+    /// Checks that a valid message survives encoding and decoding, and that `checker` rejects its invalid variants
+    /// ([`Lie`]s).
     pub(crate) fn vary(&mut self, checker: &P::Checker, from: NodeId, message: &P::Message) -> CheckResult {
         let mut bytes = BytesMut::new();
         P::encode(message.clone(), &mut bytes);

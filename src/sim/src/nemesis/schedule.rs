@@ -56,7 +56,8 @@ impl fmt::Display for Target {
     }
 }
 
-/// The faults that may wait for a trigger: those that take effect at once.
+/// The faults that take effect at once. Only these can be timed to start when a node reaches a certain branch in the
+/// code.
 const SUDDEN: [FaultKind; 11] = [
     FaultKind::Isolate,
     FaultKind::Halves,
@@ -71,8 +72,10 @@ const SUDDEN: [FaultKind; 11] = [
     FaultKind::OldCopy,
 ];
 
-/// Draws the faults for a cluster of `nodes` nodes until `end`, in microseconds. Some runs have few faults and others
-/// many, because both find bugs. In three runs of four, further faults wait for a few of the `triggers`.
+/// Draws a random schedule of faults for a cluster of `nodes` nodes, up to the time `end` in microseconds.
+///
+/// Some runs have few faults and others many, because both kinds find bugs. Three runs in four get additional faults,
+/// which start when a node reaches one of the marked code branches in `triggers`.
 pub(crate) fn draw(
     rng: &mut Rng,
     faults: &[(FaultKind, u32)],

@@ -38,7 +38,7 @@ const DEFAULT_RATE: u64 = 200;
 /// How often to draw a protocol's options until they fit a scenario.
 const MAX_DRAWS: usize = 50;
 
-/// A script in progress.
+/// The state of a scenario whose steps the simulator is running.
 pub(crate) struct Scripted {
     script: Script,
     /// When the script began. As on real clusters, a script begins once there is a leader.
@@ -62,7 +62,7 @@ impl Injected {
     }
 }
 
-/// A step `expect` in progress.
+/// A scenario's `expect` step in progress: it sends requests to check that certain nodes serve or refuse them.
 struct Asking {
     /// When the step began. The time also tells the step's answers from the answers to earlier steps.
     since: u64,
@@ -178,7 +178,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Lets the script go on as far as it can.
+    /// Runs the scenario's steps until one has to wait or all are done. If `polls` is set, also schedules the next
+    /// periodic call.
     pub(crate) fn on_script(&mut self, polls: bool) -> CheckResult {
         let Some(mut scripted) = self.scripted.take() else { return Ok(()) };
         loop {
@@ -291,7 +292,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.cause(fault)
     }
 
-    /// Begins or ends a fault of the command line's vocabulary.
+    /// Starts or ends a fault that a scenario or a user has specified, in the same form as on the command line.
     pub(crate) fn cause(&mut self, fault: &scenario::Fault) -> CheckResult {
         use scenario::Fault::{Disk, HealLinks, Kill, Link, Pause, Restart, Resume, SetAttack};
         match fault {

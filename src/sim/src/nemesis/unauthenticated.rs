@@ -23,7 +23,7 @@ enum Flaw {
     CertificateOfAnotherMember,
     OtherCluster,
     OtherProtocol,
-    /// The introduction was sent to another node earlier.
+    /// The peer replays a handshake that was addressed to a different node.
     OtherCallee,
     /// The signature is a client's, was made for another node, or is missing. Only for protocols with keys.
     WrongSignature,

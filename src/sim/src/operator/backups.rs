@@ -101,7 +101,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.operator.drills <= MAX_DRILLS && !self.plan.participants.outside_the_fault_model
     }
 
-    /// Saves a backup of a node's state, and reads it again.
+    /// Saves a backup of a node's state, and checks that reading it back gives the same state. Returns `false` if the
+    /// backup was skipped.
     pub(crate) fn back_up(&mut self, n: usize, rng: &mut Rng) -> CheckResult<bool> {
         if self.nodes[n].byzantine || self.nodes[n].replica.is_none() || !self.begin_drill() {
             return Ok(false);
@@ -144,8 +145,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// May schedule a recovery drill. Called in the situations that make a recovery hardest: a membership change that
-    /// no snapshot covers yet, or an older copy whose node has not started yet.
+    /// With some probability, schedules a trial of `cluster recover` on copies of the disks.
+    ///
+    /// Called when recovery is hardest: after a membership change that no snapshot covers yet, or after a node's disk
+    /// was rolled back and before the node has restarted.
     pub(crate) fn plan_recovery(&mut self) {
         if self.plan.options.faults.has(FaultKind::Recover) && self.operator.rng.chance(250) {
             let delay = self.operator.rng.below(300_000);
@@ -154,7 +157,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Recovers the data from the disks as they would be after a blackout, of which some may be lost.
+    /// Tries `cluster recover` on copies of the disks as a power failure would leave them, and checks the result. Some
+    /// disks may be left out, as if they were lost. Returns `false` if the trial was skipped.
     pub(crate) fn recover_cluster(&mut self, rng: &mut Rng) -> CheckResult<bool> {
         if (0..self.nodes.len()).any(|n| self.hides_a_loss(n)) || !self.begin_drill() {
             return Ok(false);
@@ -198,8 +202,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Checks that, under crash faults, recovered data counts as complete only if a quorum can vouch for it. An older
-    /// copy cannot.
+    /// Checks that a recovery reports its data as complete only if a quorum of intact disks has survived.
+    ///
+    /// A disk that lost records in a rollback is not intact. The check does not apply under BFT.
     fn check_witnesses(&self, best: &Salvage<W::Machine>, survivors: &[Survivor]) -> CheckResult {
         let vouches = |id: NodeId| {
             let storage = &self.nodes[id.position()].storage;
@@ -217,7 +222,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("recovery-loses-nothing", detail))
     }
 
-    /// Checks that the recovered state is a state that the cluster had, and lacks nothing unless the recovery says so.
+    /// Checks that the recovered state is one that the cluster really had. If the recovery reports the state as
+    /// complete, also checks that no committed slot is missing.
     fn judge_recovery(&self, best: &Salvage<W::Machine>) -> CheckResult {
         let order = self.observed.agreement.order();
         let (_, last) = best.last;

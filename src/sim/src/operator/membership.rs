@@ -15,7 +15,8 @@ use crate::world::links::address_of;
 use crate::world::node::{ClientRequest, KeyState, ReplyTo, SimNode, Storage};
 use crate::world::{CLUSTER_ID, Workload, World};
 
-/// The client whose key a forged change adds. That change is signed with a revoked operator key.
+/// The client id that forged membership changes try to add a key for. The forgeries are signed with a revoked operator
+/// key, so this id must never appear in a committed configuration.
 const THIEF: NodeId = NodeId(6666);
 
 /// For how many microseconds a leader may still count on a node that has lost its disk. After that, the leader must
@@ -45,8 +46,8 @@ impl Members {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// The groups of voters that may have to decide from now on, until the next change is requested. These are the
-    /// current voters, and the voters after all changes so far.
+    /// All sets of voters that may need to form a quorum: those of the committed configuration, and those that pending
+    /// membership changes would lead to.
     fn groups(&self) -> Vec<BTreeSet<NodeId>> {
         let Members { committed, requested, .. } = &self.observed.members;
         let mut groups = committed.voters();
@@ -58,7 +59,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         groups
     }
 
-    /// A node has committed this configuration.
+    /// Records a configuration that a node has committed. Checks that it is not forged, and that it still lists all
+    /// removed nodes as removed.
     pub(crate) fn note_configuration(&mut self, configuration: &Configuration) -> CheckResult {
         if configuration.keys.contains_key(&THIEF) {
             let detail = format!(
@@ -91,8 +93,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.plan.endpoints.iter().copied().filter(is_member).collect()
     }
 
-    /// How many more nodes may become faulty permanently. A node that has lost its data counts as faulty until the
-    /// others count it again.
+    /// How many more nodes may fail permanently before the protocol's fault tolerance is exceeded.
+    ///
+    /// A node that has lost its data counts as failed until it counts towards quorums again.
     pub(crate) fn spare(&self) -> usize {
         let fails = |id: &NodeId| {
             let n = id.position();
@@ -113,15 +116,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.members.committed.trusts(id, self.nodes[n].storage.data)
     }
 
-    /// Whether another node may lose data. If membership changes take effect at once, the old members are needed until
-    /// the new ones have the state.
+    /// Whether one more node can lose its data without exceeding the protocol's fault tolerance.
+    ///
+    /// Under BFT, membership changes take effect at once, so all healthy voters must also have applied the latest
+    /// change.
     pub(crate) fn may_lose_data(&self) -> bool {
         let voters = self.observed.members.committed.voters().swap_remove(0);
         let is_ready = |id: &NodeId| self.nodes[id.position()].is_faulty() || self.has_taken_over(*id);
         self.spare() > 0 && (P::FAULT_MODEL == FaultModel::Crash || voters.iter().all(is_ready))
     }
 
-    /// Whether a node knows the newest members, and has the state with which they began.
+    /// Whether a node uses the latest committed configuration, and has applied the log up to that configuration's
+    /// index.
     fn has_taken_over(&self, id: NodeId) -> bool {
         let index = self.observed.members.committed.index;
         let replica = self.nodes[id.position()].replica.as_ref();
@@ -138,13 +144,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.nodes[n].storage.key_accepted_at.is_some_and(|slot| applied.is_none_or(|applied| applied < slot))
     }
 
-    /// Whether a node's disk lacks something that it once had, and nothing on its host says so.
+    /// Whether a node's disk was rolled back to an older copy, and its host has no rollback marker that would reveal
+    /// this.
     pub(super) fn hides_a_loss(&self, n: usize) -> bool {
         let storage = &self.nodes[n].storage;
         storage.rolled_back.is_some() && storage.marker.is_none()
     }
 
-    /// Whether these nodes are enough for the cluster to work, whatever becomes of the last request.
+    /// Whether `nodes` form a quorum, both now and after any pending membership change.
     pub(crate) fn will_suffice(&self, nodes: &[usize]) -> bool {
         self.are_quorum(nodes, &self.groups())
     }
@@ -158,7 +165,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.are_quorum(nodes, &groups)
     }
 
-    /// The violation if a membership change has not ended although all desired voters are among `nodes`.
+    /// Returns a violation if a membership change is unfinished although all desired voters are among `nodes`.
     pub(crate) fn unfinished_change(&self, nodes: &[usize]) -> Option<Violation> {
         if P::FAULT_MODEL == FaultModel::Byzantine {
             return self.unfinished_command();
@@ -178,8 +185,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         })
     }
 
-    /// The operator requests other voters. Enough of them must work. Until it is known what became of a request, only
-    /// the same one is repeated. Under BFT, a command begins, and may interrupt the last one.
+    /// Makes the operator request a random new set of voters. Returns `false` if it does not, for example because too
+    /// many of the new voters are faulty.
+    ///
+    /// While the outcome of an earlier request is unknown, the same voters are requested again. Under BFT, the new
+    /// `member` command may interrupt the previous one.
     pub(crate) fn request_members(&mut self, n: usize, rng: &mut Rng) -> CheckResult<bool> {
         let members = &self.observed.members;
         let is_signed = P::FAULT_MODEL == FaultModel::Byzantine;
@@ -225,7 +235,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if is_late { address_of(id) } else { String::new() }
     }
 
-    /// Sends a change to a running node, after variants of it that must be refused.
+    /// Sends a membership change to a running node. First sends invalid variants of the change, which must be refused.
     pub(super) fn submit_change(&mut self, n: usize, mut change: MembershipChange) {
         let [current, void] = self.operator_keys();
         if let Some(former) = self.observed.members.committed.removed().first() {
@@ -289,7 +299,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         DataId::new(self.wall_time(n).0, self.nodes[n].id.0 as u16)
     }
 
-    /// The node's disk is replaced by an empty one. With `whole_host`, its rollback marker is lost, too.
+    /// Replaces a node's disk by an empty one. With `whole_host`, the node also loses its rollback marker, which
+    /// records its durable position outside the disk.
     pub(crate) fn empty_disk(&mut self, n: usize, whole_host: bool) {
         // A clock that has stopped at its lowest value would repeat ids exactly.
         let data = self.new_data_id(n);
@@ -307,7 +318,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// A former member that a later configuration has as a member again, or does not remember.
+/// Finds a removed node that the configuration `later` wrongly lists as a member, or fails to list as removed.
 fn forgotten_id(before: &Configuration, later: &Configuration) -> Option<NodeId> {
     let left = before.ids().filter(|id| later.get(*id).is_none());
     let mut former = left.chain(before.removed().iter().copied());

@@ -29,7 +29,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             .filter(|_| P::FAULT_MODEL == FaultModel::Byzantine)
     }
 
-    /// A node has lost some or all of its data. If it signs, it needs the operator.
+    /// Marks a node's key as unusable after a loss of data, because the node no longer knows what it has signed.
+    /// Schedules the operator to replace the key. Has no effect except under BFT.
     pub(crate) fn spend_key(&mut self, n: usize) {
         if P::FAULT_MODEL != FaultModel::Byzantine {
             return;
@@ -74,7 +75,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Somebody steals the clients' key and starts commands at a node, unless the last stolen key is still valid.
+    /// Lets an attacker steal the clients' key and send commands with it from node `n`. Returns `false` if the clients
+    /// have no key, or if their current key is stolen already.
     pub(crate) fn steal_key(&mut self, n: usize, rng: &mut Rng) -> bool {
         let generation = self.clients.generation();
         if !W::HAS_VOTING_CLIENTS || self.clients.stolen.as_ref().is_some_and(|(_, last)| *last == generation)
@@ -86,8 +88,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// The thief starts a command. The operator notices the theft before the thief's last commands, or when the faults
-    /// end.
+    /// Sends the next command with the stolen client key. `left` is the number of commands still to be sent.
+    ///
+    /// The operator begins to replace the key when [`LATE_COMMANDS`] are left, or earlier if the faults end.
     pub(crate) fn on_thief(&mut self, n: usize, left: u64) {
         let is_calm = self.progress.calm.is_some();
         if left == LATE_COMMANDS || (is_calm && left > LATE_COMMANDS) {

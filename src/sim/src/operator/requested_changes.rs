@@ -7,7 +7,7 @@ use consensusctl_core::{Configuration, Goal, MemberRole, MembershipChange, Membe
 use crate::world::links::address_of;
 use crate::world::{Workload, World};
 
-/// After how many requests a command gives up.
+/// The maximum number of requests that a `member` command sends before it gives up.
 const MAX_REQUESTS: u32 = 3;
 
 #[derive(Debug)]
@@ -24,7 +24,9 @@ impl MemberCommand {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// The running command looks at a node. Once its change has begun, the node may still have the former members.
+    /// Lets the running `member` command poll a random node's configuration, and take its next step.
+    ///
+    /// Once the change has begun, the command is also shown outdated configurations of nodes that lag behind.
     pub(super) fn follow_request(&mut self) -> CheckResult {
         let n = *self.operator.rng.pick(&self.plan.endpoints);
         let has_begun = self.operator.request.as_ref().is_some_and(|command| command.has_begun);
@@ -38,7 +40,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Takes the next step through a running node. The answer to a request never arrives.
+    /// Takes and checks the next step of the running `member` command, which sees the configuration `now` at node `n`.
+    ///
+    /// Replies to the command's requests are dropped, so the command has to learn the outcome by polling.
     pub(super) fn take_request_step(&mut self, n: usize, now: &Configuration) -> CheckResult {
         let (Some(desired), Some(command)) = (&self.operator.desired, &mut self.operator.request) else {
             return Ok(());
@@ -105,7 +109,8 @@ fn goal_of(votes: bool) -> Goal {
     if votes { Goal::Voter } else { Goal::Learner }
 }
 
-/// A request names only what should change. Checks that the request leads to exactly the desired members.
+/// Converts `request`, which lists only differences from the configuration `now`, into a full membership change. Checks
+/// that the change leads to exactly the `desired` members.
 fn checked_change(
     now: &Configuration,
     request: &MembershipRequest,

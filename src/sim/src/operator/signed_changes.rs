@@ -20,13 +20,13 @@ use crate::world::node::{KeyState, NodeCrash};
 use crate::world::voting_clients::CLIENT;
 use crate::world::{CLUSTER_ID, Workload, World};
 
-/// The longest time between two polls of a command, in microseconds.
+/// The longest time, in microseconds, until a running operator command polls the cluster again.
 const POLL_US: u64 = 400_000;
 
 /// How long a command waits for the effect of a step before it repeats the step, in microseconds.
 const EFFECT_US: u64 = 1_500_000;
 
-/// The operator's file, and the commands that are running.
+/// The state of the simulated operator: the contents of its configuration file, and its running commands.
 #[derive(Debug)]
 pub(crate) struct Operator {
     /// The trusted checkpoint in the operator's file.
@@ -39,7 +39,8 @@ pub(crate) struct Operator {
     pub(super) request: Option<MemberCommand>,
     /// The key that is to replace the clients' key.
     pub(crate) client_key: Option<SecretKey>,
-    /// The base of the last change that was sent, and when that was.
+    /// The index of the configuration on which the last submitted membership change was based, and the time of
+    /// submission in microseconds.
     pub(crate) ordered: Option<(Index, u64)>,
     is_due: bool,
     pub(crate) rng: Rng,
@@ -78,20 +79,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.members.committed.ids().chain(desired).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// What the operator checks proofs against.
+    /// The cluster's id, members and keys as the operator trusts them. The operator verifies the nodes' proofs against
+    /// these.
     pub(crate) fn trusted_cluster(&self) -> TrustedCluster {
         let keys = self.plan.keys[&NodeId::OPERATOR].trusting(self.operator.checkpoint);
         TrustedCluster { cluster_id: CLUSTER_ID, members: self.plan.participants.bootstrap(), keys }
     }
 
-    /// The operator has something to do.
+    /// Schedules the operator's next step after a random delay, unless one is scheduled already.
     pub(crate) fn wake_operator(&mut self) {
         if !std::mem::replace(&mut self.operator.is_due, true) {
             self.queue.at(self.now + self.operator.rng.between(1, POLL_US), SimEvent::Operator);
         }
     }
 
-    /// The new keys that wait for a change that names them.
+    /// The replacement keys, of nodes and of the clients, that a membership change has yet to install.
     fn new_keys(&self) -> Vec<(NodeId, Option<PublicKey>)> {
         let is_new = |id: &NodeId| self.nodes[id.position()].key == KeyState::New;
         let members = self.observed.members.committed.ids().filter(is_new).map(|id| (id, self.key_of(id)));
@@ -135,7 +137,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         change.map_or(Ok(()), |change| self.order(change.expect("the file has all nodes")))
     }
 
-    /// Asks the nodes who the members are. What is found must be true.
+    /// Determines the current members from the nodes' proofs, as the operator's commands do. Returns `None` if that
+    /// fails. Checks that the configuration found was really committed.
     fn search_members(&mut self) -> CheckResult<Option<CurrentMembers>> {
         let listed = self.listed();
         let claims = listed.iter().filter_map(|id| Some((*id, self.claim_of(id.position())?))).collect();
@@ -158,8 +161,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(Some(current))
     }
 
-    /// Checks two rules for a command's step. Whatever other nodes claim, the command does not wait for an honest node
-    /// that has all that was committed. An honest node gets no vote before it has executed the change that added it.
+    /// Checks the next step of a `member` command.
+    ///
+    /// The command must not wait for an honest node that has already caught up, whatever other nodes claim. It also
+    /// must not promote an honest node to voter before that node has the configuration `now`.
     fn check_step(&mut self, now: &Configuration, step: &ChangeStep) -> CheckResult {
         let committed = self.observed.agreement.last();
         for n in self.plan.endpoints.clone() {
@@ -205,8 +210,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         })
     }
 
-    /// Writes a trusted checkpoint to the operator's file. The limit in the file rises only once no honest member can
-    /// be deceived by the weaker configuration. Then the replicas that are compromised only later begin to lie.
+    /// Writes a trusted checkpoint to the operator's configuration file, and checks that its index does not decrease.
+    ///
+    /// If the checkpoint raises f, the number of tolerated faults, all honest members must already have its
+    /// configuration. Byzantine nodes that were waiting for the cluster to tolerate them then begin their attacks.
     fn write_checkpoint(&mut self, checkpoint: TrustedCheckpoint) -> CheckResult {
         let before = std::mem::replace(&mut self.operator.checkpoint, checkpoint);
         self.operator.version += 1;
@@ -256,7 +263,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The violation if a command has not ended although all nodes that it needs are honest and connected.
+    /// Returns a violation if an operator command is unfinished although all nodes that it needs are honest and
+    /// connected.
     pub(super) fn unfinished_command(&self) -> Option<Violation> {
         let desired = self.operator.desired.as_ref()?.roles();
         let connected = self.connected_nodes();

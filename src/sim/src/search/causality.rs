@@ -12,7 +12,7 @@ use crate::Simulator;
 use crate::run::{Failure, RunOptions, RunReport};
 use crate::trace::Tracing;
 
-/// How many times a run is continued from each moment.
+/// How many differently seeded continuations of a failed run are tried from each point in time.
 const CONTINUATIONS: u64 = 20;
 
 /// The share of continuations that must fail for a failure to count as inevitable, in percent. Some continuations avoid
@@ -43,10 +43,10 @@ impl Chance {
     }
 }
 
-/// How a failure became inevitable.
+/// The result of causality analysis: how the probability of a run's failure grew over time.
 #[derive(Clone, Debug)]
 pub struct Chances {
-    /// The chances from several moments, in order of time.
+    /// The failure rate of the run's continuations from each sampled point in time, earliest first.
     pub moments: Vec<Chance>,
     /// What happened while the failure became inevitable.
     pub events: Vec<Event>,

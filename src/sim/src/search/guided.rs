@@ -7,11 +7,11 @@
 use crate::coverage::Coverage;
 use crate::run::{RunOptions, RunReport};
 
-/// Chooses the runs of a guided sweep.
+/// Chooses the runs of a coverage-guided sweep: new seeds, and variants of the seeds that have added coverage.
 #[derive(Debug, Default)]
 pub(crate) struct Guide {
     tried: Vec<Tried>,
-    /// What all runs so far have reached.
+    /// The combined coverage of all runs so far.
     reached: Coverage,
 }
 

@@ -71,7 +71,7 @@ schedule = [
     }
 }
 
-/// The steps that begin and end a similar fault, with their times.
+/// The scenario steps that start and end a fault similar to `injection`, each with its time.
 fn steps_of(injection: &Injection, nodes: usize) -> Vec<(u64, String)> {
     let id = if let Target::Node(n) = injection.target { n + 1 } else { 1 };
     let link = |effect: &str| (format!("link set {effect}"), "link heal".to_owned());

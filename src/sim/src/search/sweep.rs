@@ -9,11 +9,11 @@ use crate::Simulator;
 use crate::run::{RunOptions, RunReport};
 use crate::stats::Stats;
 
-/// The number of runs after which a guided sweep looks at the coverage. It does not depend on the number of threads,
-/// and so the results do not, either.
+/// The number of runs between two evaluations of coverage in a guided sweep. It is a constant so that results do not
+/// depend on the number of threads.
 const RUNS_PER_ROUND: u64 = 16;
 
-/// Selects the runs of a sweep.
+/// The parameters of a sweep, which runs the simulator with many seeds in search of a failure.
 #[derive(Clone, Debug)]
 pub struct Sweep {
     /// The options that all runs share. The sweep begins with the seed in these options.
@@ -22,7 +22,8 @@ pub struct Sweep {
     pub seeds: u64,
     /// The number of threads. It does not affect the results.
     pub jobs: usize,
-    /// Whether half of the runs are variants of the seeds that reached new situations.
+    /// Whether the sweep is guided by coverage. If so, half of the runs repeat seeds that have added coverage, with
+    /// different timing and requests.
     pub guided: bool,
 }
 
@@ -37,7 +38,7 @@ pub struct SweepReport {
     pub failure: Option<RunReport>,
     /// The number of violations of each invariant.
     pub violations: BTreeMap<&'static str, u64>,
-    /// The seeds without a verdict on their history, with the reason.
+    /// The seeds whose client history could not be judged correct or incorrect, each with the reason.
     pub unknown: Vec<(u64, String)>,
 }
 

@@ -23,11 +23,11 @@ const ACTIONS: &str = "the actions are kill, pause, resume, cluster restart, par
 #[derive(Clone, Debug)]
 pub(super) struct UserAction {
     pub(super) at_us: u64,
-    /// The action's words as in a shell.
+    /// The action as it would be typed in a shell.
     pub(super) text: String,
     /// The line of a shell script that does the same to a real cluster. The line is a comment if no command does that.
     pub(super) script_line: String,
-    /// The action's time and its words as in a link.
+    /// The action and its time, encoded for the session's URL.
     pub(super) encoded: String,
     pub(super) effect: Effect,
 }

@@ -13,9 +13,11 @@ use super::action::UserAction;
 pub(super) const MAX_TIME_US: u64 = 3_600_000_000;
 /// The maximum number of nodes in a session. More nodes do not fit on a screen.
 const MAX_NODES: u64 = 9;
-/// The maximum number of actions in a link: more than anyone does by hand, and few enough to replay quickly.
+/// The maximum number of user actions in a session's URL: more than anyone does by hand, and few enough to replay
+/// quickly.
 const MAX_ACTIONS: usize = 1000;
-/// The longest link, in bytes. All browsers take it, and it fits into one argument of a command.
+/// The maximum length of a session's URL, in bytes. All browsers accept this length, and it fits into one command-line
+/// argument.
 const MAX_BYTES: usize = 64 << 10;
 /// How many bytes of a link are reserved for the parameters other than `do`.
 const RESERVED_BYTES: usize = 256;
@@ -45,7 +47,7 @@ pub struct Link {
     protocol: &'static str,
     pub(super) nodes: u64,
     pub(super) seed: u64,
-    /// The time up to which the session has run. Actions may be later.
+    /// The time up to which the session has run, in microseconds. Actions may be scheduled after this time.
     pub(super) until_us: u64,
     pub(super) actions: Vec<UserAction>,
 }
@@ -124,7 +126,7 @@ impl fmt::Display for Link {
     }
 }
 
-/// An action as it is written in a link.
+/// Encodes an action and its time for the `do` parameter of a [`Link`].
 pub(super) fn encode(at_us: u64, words: &[&str]) -> String {
     let words: Vec<String> = words.iter().map(|word| utf8_percent_encode(word, ENCODED).collect()).collect();
     format!("{at_us}:{}", words.join("+"))

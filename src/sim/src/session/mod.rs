@@ -112,9 +112,10 @@ impl<P: Simulated> Session<P> {
         })
     }
 
-    /// Carries out an action now, and drops the actions that were scheduled for later. [`Link`] lists the words.
-    /// Returns the words of the commands that have the same effect on a real cluster, if the action is a fault or ends
-    /// faults.
+    /// Carries out a user action now, and drops the actions that were scheduled for later. See [`Link`] for the syntax
+    /// of `words`.
+    ///
+    /// If the action starts or ends faults, returns the commands that would do the same to a real cluster.
     pub fn act(&mut self, words: &[&str]) -> Result<Vec<String>, Invalid> {
         if self.checked.is_err() {
             return Err(Invalid::new("the run has ended with a violation").hint("rewind it"));
@@ -130,7 +131,7 @@ impl<P: Simulated> Session<P> {
         Ok(commands)
     }
 
-    /// Runs instant by instant up to a time, or until `is_enough`.
+    /// Advances the simulation to `to_us`. Stops early if `is_enough` returns `true` or an invariant is violated.
     fn run_until(
         &mut self,
         to_us: u64,
@@ -175,7 +176,7 @@ impl<P: Simulated> Session<P> {
             .fold((now + 1).next_multiple_of(SECOND_US), u64::min)
     }
 
-    /// Handles the events and the actions that are due (invariant 1).
+    /// Handles all events and user actions that are due at the current time. Events come before actions.
     fn finish_instant(&mut self) -> CheckResult {
         let now = self.now_us();
         let world = &mut self.world;
@@ -246,7 +247,8 @@ impl<P: Simulated> Session<P> {
         keys::list(replica.executor.state(), query).map_err(|error| Invalid::new(error.to_string()))
     }
 
-    /// The events since the last call. If the trace has dropped some, the roles of the nodes come first.
+    /// Takes the trace events since the last call. If the trace has dropped some of them, the result begins with events
+    /// that give each node's role.
     pub fn take_events(&mut self) -> Vec<Event> {
         self.world.trace.take_with_roles()
     }

@@ -26,7 +26,8 @@ pub struct UserAnswer {
     pub text: String,
 }
 
-/// The user's requests. Each is a client of its own, with one attempt.
+/// The workload of an interactive session: only the requests that the user makes. Each request counts as a separate
+/// client, and is never retried.
 #[derive(Default)]
 pub(super) struct UserWorkload {
     /// The requests that their nodes have not answered, by their numbers.
@@ -39,7 +40,7 @@ pub(super) struct UserWorkload {
 struct UserCall {
     op: Op,
     began: u64,
-    /// Set once the node has accepted the request.
+    /// The id that the node gave the request; `None` until the node has accepted it.
     ticket: Option<Ticket>,
     /// Whether the user still waits. A node that was paused may answer later.
     is_awaited: bool,
@@ -102,7 +103,7 @@ impl<P: Simulated> World<P, UserWorkload> {
         self.workload.begun += 1;
     }
 
-    /// Adds a trace line in the words of a real node.
+    /// Adds an event at node `n` to the trace, worded as a real node would report it.
     fn record(&mut self, n: usize, raw: RawEvent) {
         let terms = Terms {
             epoch: P::VOCABULARY.epoch,
@@ -181,7 +182,7 @@ impl Workload for UserWorkload {
         true
     }
 
-    /// Judges nothing more. A session may end during a fault, so only the invariants apply.
+    /// Makes no end-of-run checks, because a session may end in the middle of a fault.
     fn judge<P: Simulated>(_: &World<P, Self>, _: &mut RunReport) -> CheckResult {
         Ok(())
     }

@@ -133,8 +133,10 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         self.clients[client].served
     }
 
-    /// Applies the agreed slots to a single copy. A command's reply must come from a slot that was committed during the
-    /// call. A query's reply must come from a state of that time. No execution explains two calls.
+    /// Checks all replies by replaying the committed slots on one copy of the state machine.
+    ///
+    /// A command's reply must come from a slot that was committed during the call, and each execution can account for
+    /// only one call. A query's reply must match a state that existed during the call.
     fn judge<P: Simulated>(world: &World<P, Self>, _: &mut RunReport) -> CheckResult {
         let mut state = State::new(M::default(), &Configuration::default(), P::FAULT_MODEL);
         let mut states = vec![M::default()];

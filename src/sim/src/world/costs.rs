@@ -21,11 +21,12 @@ struct Prices {
     heavy_per_mille: u64,
     /// The shortest and the longest time of a heavy command or listing, in microseconds.
     heavy: (u64, u64),
-    /// The minimum number of light commands and listings between two heavy ones.
+    /// The minimum number of ordinary commands and listings between two that are made slow to execute.
     apart: u64,
 }
 
-/// The prices from which a run draws. Heavy commands keep the apply thread busy for less than a quarter of the time.
+/// The cost profiles, of which each run draws one. In all of them, slow commands occupy the apply thread for less than
+/// a quarter of the time.
 const PRICES: [Prices; 5] = [
     Prices { command: 5, key: 1, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
     Prices { command: 20, key: 5, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
@@ -50,7 +51,7 @@ pub(crate) struct Costs {
 }
 
 impl Costs {
-    /// Continues with other random choices.
+    /// Replaces the random generator, so that execution times differ from now on.
     pub(crate) fn fork(&mut self, rng: Rng) {
         self.rng = rng;
     }
@@ -90,7 +91,8 @@ impl Costs {
         cost
     }
 
-    /// How long a read of this many keys takes. Only listings can be heavy.
+    /// How long a read of `keys` keys takes, in microseconds. Only a listing (a read of a range) may be picked to be
+    /// extra slow.
     pub(crate) fn of_read(&mut self, keys: u64, is_listing: bool) -> u64 {
         if is_listing { self.of_command(keys) } else { self.prices.command + keys * self.prices.key }
     }

@@ -48,10 +48,10 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     Client(usize),
     /// The fault at this position in the schedule is due.
     Due(usize),
-    /// A fault starts after its trigger.
+    /// The fault at this position in the schedule starts, after having waited for its trigger.
     Triggered(usize),
     Heal(usize),
-    /// The steps of a scenario continue. If `polls`, this is the event that recurs.
+    /// The steps of a scenario continue. `polls` marks the periodic event, which schedules itself again.
     Script {
         polls: bool,
     },
@@ -77,11 +77,11 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     Phase(Phase),
 }
 
-/// The next step of one of a node's stages.
+/// A unit of work for one of a node's simulated threads or tasks.
 pub(crate) enum StageStep<P: Simulated, W: Workload> {
     /// The signatures of a message have been checked.
     Message { from: NodeId, sent: Sent, message: Checked<P::Message> },
-    /// A message of a client with a key arrives.
+    /// A message arrives from a BFT client, which signs its own requests.
     FromClient(P::Message),
     /// The links do their periodic work.
     Links,
@@ -117,7 +117,8 @@ pub(crate) enum StageStep<P: Simulated, W: Workload> {
     Task(W::Task),
 }
 
-/// The id of a message, and the position of the node that sent it. Twins have the same node id.
+/// The id of a message, and the position of its sender in the list of nodes. A node id would be ambiguous, because a
+/// Byzantine node may run as two copies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sent {
     pub(crate) by: usize,

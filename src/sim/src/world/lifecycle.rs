@@ -18,7 +18,9 @@ use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, Workload, World};
 
-/// How far an incarnation may be ahead of a correct clock, in milliseconds. Starts within one millisecond count up.
+/// How far a node's incarnation number may be ahead of a correct wall clock, in milliseconds.
+///
+/// The number is normally the time of the node's start, but each further start within one millisecond adds one.
 const MAX_AHEAD_MS: u64 = 100;
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -179,7 +181,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("restart", format!("node {} does not start: {error}", node.id)))
     }
 
-    /// A stage got an error from the disk. The node stops; to its peers, a quarantined node looks the same.
+    /// Handles a disk error by crashing the node. Fails if no injected fault explains the error.
+    ///
+    /// To its peers, a crashed node looks the same as a real node that has quarantined itself.
     pub(crate) fn disk_failed(&mut self, n: usize, error: &WalError) -> CheckResult {
         match self.nodes[n].storage.armed.take() {
             Some(crash) => {
@@ -194,7 +198,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Crashes the node if a crash is due between the current two effects. Returns whether it did.
+    /// Called between two effects of a step. Crashes the node if a crash is scheduled for this point, and returns
+    /// whether it did.
     pub(crate) fn crash_if_due(&mut self, n: usize) -> bool {
         let node = &mut self.nodes[n];
         let Some(pending_crash) = node.pending_crash.as_mut() else { return false };

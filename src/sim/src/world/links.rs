@@ -35,12 +35,13 @@ const PROBE_TICKS: u64 = 4;
 
 /// The links of a running node.
 pub(crate) struct NodeLinks {
-    /// The rollback markers on the node's disk.
+    /// The node's stored rollback markers. They record how far its log and its peers' logs had got, which reveals a
+    /// disk that was replaced by an older copy.
     markers: Markers,
     handshake: Handshake,
     pub(crate) commits: Commits,
     addresses: AddressBook,
-    /// The configuration that the addresses follow.
+    /// The configuration from which the peers' addresses were last updated.
     configuration: Arc<Configuration>,
     /// The members that are listed in the node's configuration file.
     listed: BTreeSet<NodeId>,
@@ -50,9 +51,10 @@ pub(crate) struct NodeLinks {
     reporting: BTreeSet<NodeId>,
     /// The connections that the node has opened: each peer's position, and how often the peer had crashed by then.
     connections: BTreeMap<usize, u32>,
-    /// The addresses that callers have named.
+    /// The address that each calling peer gave for itself in its handshake, so that it can be called back.
     named: BTreeMap<NodeId, String>,
-    /// The last marker of each peer in a complete handshake, as the simulator has seen it.
+    /// The durable log position that each peer reported in its last complete handshake. The simulator records this
+    /// independently of the code under test.
     told: BTreeMap<usize, RollbackMarker>,
     ticks: u64,
 }
@@ -125,8 +127,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Writes a node's markers if they have changed. With a `floor`, the node's next incarnation must be above the
-    /// floor.
+    /// Writes what node `n` knows of its peers' durable positions (their rollback markers) to its disk, if that has
+    /// changed.
+    ///
+    /// If `floor` is given, also records that the node's next incarnation number must exceed it.
     pub(super) fn write_markers(&mut self, n: usize, floor: Option<u64>) -> Result<(), WalError> {
         let node = &mut self.nodes[n];
         let replica = node.replica.as_mut().expect("only running nodes have links");
@@ -140,8 +144,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Whether a message can leave. If the message needs a connection to a caller, the sender opens one for the next
-    /// time.
+    /// Whether there is a connection that can carry `message` from `from` to `to`.
+    ///
+    /// If the sender has to call the receiver back first, this schedules the call, so that later messages get through.
     pub(super) fn has_link(&mut self, from: usize, to: usize, message: &P::Message) -> bool {
         let lane = P::lane(message);
         let id = self.nodes[to].id;
@@ -210,7 +215,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.dial_all(n, ticks.is_multiple_of(PROBE_TICKS))
     }
 
-    /// A node calls the peers to which it has no connection. With `probes`, it also greets the others again.
+    /// Connects node `n` to the peers to which it has no connection. If `probes` is set, also repeats the handshake on
+    /// the existing connections.
     pub(super) fn dial_all(&mut self, n: usize, probes: bool) -> CheckResult {
         for peer in 0..self.plan.participants.nodes {
             if probes || !self.is_connected(n, peer) {
@@ -286,7 +292,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// A Byzantine node answers an honest caller.
+    /// Lets the Byzantine node `target` lie in a handshake with the honest `caller`. It claims that the caller was
+    /// removed, and that the caller's log was once longer.
     fn deceive(&mut self, caller: usize, target: usize) {
         if !self.nodes[target].is_lying() || W::IS_INTERACTIVE {
             return;
@@ -304,8 +311,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.replica(caller).links.reporting.insert(liar);
     }
 
-    /// A peer that will call a node as soon as the node has started, and that remembers more than is in the node's
-    /// older copy.
+    /// Finds a peer that can reveal that node `n`'s disk was rolled back to an older copy.
+    ///
+    /// The peer must remember a later log position of `n` than the copy has, and be able to call `n` as soon as `n`
+    /// starts.
     pub(super) fn witness_against(&self, n: usize) -> Option<usize> {
         let node = &self.nodes[n];
         let (data, last_lsn) = node.storage.rolled_back?;
@@ -324,7 +333,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         })
     }
 
-    /// A node has started from an older copy of its whole host, so only its peers can tell. The `witness` calls it.
+    /// Checks that node `n` stops when the peer `witness` calls it and reveals that its data was rolled back.
+    ///
+    /// Used when the node's whole host was restored from an older copy, so that the node cannot detect this alone.
     pub(super) fn expose(&mut self, n: usize, witness: usize) -> CheckResult {
         // The node has called first, but the connection broke before the answer.
         let [(id, sent_at), (to, received_at)] =
@@ -341,7 +352,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("old-copies-are-noticed", detail))
     }
 
-    /// A node has learned that it is an older copy, or needs a higher incarnation.
+    /// Restarts a node that has learned from a peer that its data was rolled back, or that its incarnation number is
+    /// too low. Fails if the node has not actually lost anything.
     fn start_again(&mut self, n: usize, floor: Option<u64>) -> CheckResult {
         let is_old_copy = self.replica(n).links.handshake.remembered().old_copy.is_some();
         let storage = &self.nodes[n].storage;
@@ -371,9 +383,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The violation if a former member still runs although it calls enough of `members`, which know of its removal.
-    /// Under crash faults, one of `members` is enough. Under BFT, it takes more than can be Byzantine among all nodes,
-    /// and only known voters in the former member's file count.
+    /// Returns a violation if a removed node still runs, although it reaches enough of `members` to learn of its
+    /// removal.
+    ///
+    /// Under crash faults, one member is enough. Under BFT, it takes f + 1 members, with f computed from all nodes of
+    /// the run. Each of these must be in the removed node's configuration file, and be known to it as a voter.
     pub(super) fn unfinished_removal(&self, members: &[usize]) -> Option<Violation> {
         let is_told = |n: &usize| {
             let Some(replica) = &self.nodes[*n].replica else { return false };

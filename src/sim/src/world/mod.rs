@@ -47,7 +47,8 @@ use crate::run::{RunOptions, probes};
 use crate::stats::Stats;
 use crate::trace::Trace;
 
-/// How long each sender reaches the same twin, in microseconds: several request timers.
+/// How long a sender keeps reaching the same copy of a Byzantine node that runs twice, in microseconds. This spans
+/// several request timeouts.
 const TWINS_PERIOD_US: u64 = 2_000_000;
 
 /// The maximum number of steps per simulated second. If a run needs more, something is looping.
@@ -89,7 +90,7 @@ pub(crate) enum RngStream {
     Eavesdroppers = 6000,
 }
 
-/// A run in progress.
+/// The whole state of a running simulation: the nodes, the network, the clients, the faults and the event queue.
 pub(crate) struct World<P: Simulated, W: Workload> {
     pub(crate) plan: RunPlan<P>,
     pub(crate) progress: RunProgress,
@@ -133,7 +134,7 @@ pub(crate) struct RunPlan<P: Simulated> {
 pub(crate) struct RunProgress {
     /// When the faults ended.
     pub(crate) calm: Option<u64>,
-    /// What the run had cost until the faults ended.
+    /// The totals of messages, syncs and other work at the time when the faults ended.
     pub(crate) overhead_until_calm: Option<Overhead>,
     /// When the clients stopped.
     pub(crate) quiet: Option<u64>,
@@ -152,11 +153,12 @@ pub(crate) struct RunObservations<P: Simulated> {
     pub(crate) reported: BTreeMap<usize, u64>,
     /// How many messages of each kind were sent over each link, by the positions of sender and receiver.
     pub(crate) traffic: BTreeMap<(usize, usize, &'static str), u64>,
-    /// How many valid messages of each kind replicas and clients have got in the current configuration.
+    /// The number of valid messages received in the current configuration, by message kind and by whether the receiver
+    /// was a client.
     pub(crate) accepted: BTreeMap<(&'static str, bool), u64>,
     /// The size of all messages of honest nodes, in bytes.
     pub(crate) bytes: u64,
-    /// How many slots honest nodes have committed, each node counted.
+    /// The number of committed slots, summed over all honest nodes.
     pub(crate) executed: u64,
     /// How many times honest nodes have synced their logs.
     pub(crate) syncs: u64,
@@ -332,7 +334,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.queue.at(self.plan.options.time_us.max(calm), SimEvent::Phase(Phase::Quiet));
     }
 
-    /// Continues with other random times.
+    /// Reseeds the random delays of the network and the nodes with `number`, so that the run diverges from here on.
     fn fork(&mut self, number: u64) {
         let seed = self.plan.options.variant_seed() ^ number.rotate_right(8);
         let stream = |stream: RngStream| Rng::new(seed, stream as u64);
@@ -399,7 +401,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Counts the probes that were reached since the last call, and returns them.
+    /// Adds the probes (marked code branches) that were reached since the last call to the statistics, and returns
+    /// them.
     pub(crate) fn count_probes(&mut self) -> Vec<&'static Probe> {
         let reached = Probe::take_reached();
         for probe in &reached {

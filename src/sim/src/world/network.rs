@@ -73,12 +73,13 @@ impl Network {
         }
     }
 
-    /// A network whose delays are long enough to be seen next to a heartbeat interval, and vary little.
+    /// A network for interactive sessions. Its delays vary little, and are long enough to be visible on the scale of a
+    /// heartbeat interval.
     pub(crate) fn calm(nodes: usize, rng: Rng) -> Self {
         Self { delay: (3_000, 5_000), ..Self::new(nodes, rng) }
     }
 
-    /// Continues with other random delays.
+    /// Replaces the random generator, so that message delays differ from now on.
     pub(crate) fn fork(&mut self, rng: Rng) {
         self.rng = rng;
     }

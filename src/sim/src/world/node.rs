@@ -117,7 +117,7 @@ pub(crate) enum WrongState {
 pub(crate) enum KeyState {
     /// The node may use its key.
     Valid,
-    /// The node has forgotten some of what it signed with its key.
+    /// The node must not use its key any more, because it has lost the record of some messages that it signed.
     Spent,
     /// The node has a new key, which the members have not accepted yet.
     New,
@@ -155,13 +155,13 @@ pub(crate) struct NodeCrash {
 pub(crate) struct SimNode<P: Simulated, W: Workload> {
     pub(crate) id: NodeId,
     name: String,
-    /// Where the node's events happen. Unlike the id, the place tells a node from its twin.
+    /// The node's label in trace events. Unlike the id, it distinguishes the two copies of a node that runs twice.
     pub(crate) place: Place,
     /// Whether the node is an adversary, to which no invariant applies.
     pub(crate) byzantine: bool,
     /// Whether the node is an adversary that behaves well until the cluster is large enough to tolerate it.
     pub(crate) is_dormant: bool,
-    /// What the node does while it lies. Twins have no attack.
+    /// The attack that the node carries out if it is Byzantine. A node that misbehaves only by running twice has none.
     pub(crate) attack: Option<Attack>,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
@@ -186,16 +186,18 @@ pub(crate) struct Storage {
     /// The id of the node's data directory. If the disk was replaced by an older copy, this is the id that the
     /// directory gets when the node notices the copy.
     pub(crate) data: DataId,
-    /// The rollback marker on the node's host, outside the disk.
+    /// The node's rollback marker: its durable position, stored outside the disk so that the node can detect an older
+    /// copy of the disk.
     pub(crate) marker: Option<RollbackMarker>,
     /// The rollback marker that was lost with the node's whole host. It is kept until the node has a higher incarnation
     /// and a higher data id again.
     pub(crate) forgotten: Option<RollbackMarker>,
-    /// Whether a peer has told the node since its last start that it has an older copy.
+    /// Whether a peer has told the node, since its last start, that the node's disk was rolled back to an older copy.
     pub(crate) is_exposed: bool,
     /// An older copy of the node's disk.
     pub(crate) copy: Option<DiskCopy>,
-    /// The data id and the last record of the copy by which the disk was replaced since the last start.
+    /// If the disk was replaced by an older copy since the last start: that copy's data directory id and last record
+    /// number.
     pub(crate) rolled_back: Option<(DataId, Lsn)>,
     /// When the disk was last replaced.
     pub(crate) lost_at: Option<u64>,
@@ -303,7 +305,7 @@ impl<P: Simulated, W: Workload> SimNode<P, W> {
     }
 }
 
-/// The stages of a running node, and the state of its threads.
+/// The in-memory state of a running node: the components of its engine, and its simulated threads.
 pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) sequencer: Sequencer<P, W::Machine>,
     pub(crate) logger: Logger,
@@ -347,7 +349,8 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) effects: Effects<P, W::Machine>,
     /// The time for which the timer is set.
     pub(crate) timer_at: Option<u64>,
-    /// When the last delayed report to the core arrives.
+    /// When the last event that the node's other threads have sent to this thread arrives. Later events must not
+    /// overtake it.
     pub(crate) reports_at: u64,
     /// The requests that wait until the core wakes up.
     pub(crate) requests: Vec<(ReplyTo, ClientRequest<W::Machine>)>,
@@ -372,7 +375,7 @@ pub(crate) struct Contact {
     pub(crate) heard: BTreeMap<NodeId, Time>,
     /// How many times in a row this node's timer has expired while it led without a quorum.
     pub(crate) alone: u32,
-    /// For each sender, when the checks of its messages so far are done.
+    /// For each sender, the time at which this node finishes verifying the messages received from it so far.
     pub(crate) checked_at: BTreeMap<usize, u64>,
 }
 
@@ -407,7 +410,8 @@ pub(crate) struct LogThread {
     /// The records of this incarnation that the protocol still needs, with the bytes that they take in the log.
     pub(crate) logged: VecDeque<(Lsn, usize)>,
     pub(crate) logged_bytes: usize,
-    /// The newest record of this incarnation with each [`Simulated::lasting_subject`].
+    /// For each [`Simulated::lasting_subject`], the number of the newest log record on that subject since the node
+    /// started.
     pub(crate) lasting: BTreeMap<&'static str, Lsn>,
     /// The number of segments that earlier incarnations left, until the protocol needs none of their records.
     pub(crate) old_segments: usize,
@@ -427,7 +431,7 @@ pub(crate) struct LogThread {
 #[derive(Default)]
 pub(crate) struct ApplyThread<M: StateMachine> {
     pub(crate) done: Executed<M>,
-    /// The work, and when it was handed over.
+    /// The queued work, each item with the time at which it was queued.
     pub(crate) work: VecDeque<(u64, ExecutorWork<M>)>,
     pub(crate) busy: bool,
     /// When the apply thread would have been done with all slots so far if it had executed nothing else.

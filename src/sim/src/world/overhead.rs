@@ -20,7 +20,7 @@ const IDLE_BYTES: u64 = 5_000;
 /// once per second.
 const SYNCS_TO_CATCH_UP: u64 = 100;
 
-/// What a run has cost so far.
+/// The work that the honest nodes have done so far in a run, such as messages sent and logs synced.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Overhead {
     at: u64,

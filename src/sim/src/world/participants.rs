@@ -105,7 +105,7 @@ impl Participants {
         }
     }
 
-    /// An honest node becomes an adversary.
+    /// Marks the honest node `id` as Byzantine, with the attack `attack_kind`.
     pub(crate) fn corrupt<P: Simulated>(&mut self, id: NodeId, attack_kind: &str) {
         self.malicious.push((id, attack_kind.to_owned()));
         self.malicious.sort();
@@ -132,7 +132,9 @@ impl Participants {
         self.malicious.iter().filter(|(_, attack_kind)| attack_kind == TWIN).map(|(id, _)| *id)
     }
 
-    /// The node's attack. Twins have none. Adversaries with the same attack make the same choices, so they collude.
+    /// The attack of node `id`; `None` if the node is honest, or misbehaves only by running twice.
+    ///
+    /// Nodes with the same attack make the same random choices, so they collude.
     pub(crate) fn attack(&self, id: NodeId, seed: u64) -> Option<Attack> {
         let mut adversaries = self.malicious.iter().filter(|(_, attack_kind)| attack_kind != TWIN);
         let (_, attack_kind) = adversaries.find(|(adversary, _)| *adversary == id)?;
@@ -157,7 +159,7 @@ impl fmt::Display for Participants {
     }
 }
 
-/// The place of the first adversary.
+/// The initial role of the first Byzantine node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AdversaryPlace {
     /// The primary of the first view.
@@ -173,14 +175,18 @@ enum AdversaryPlace {
 struct SeedRotation {
     /// The position of the cluster's size among the possible ones.
     size: usize,
-    /// The position of the attack among all attacks, and the adversary's place; `None` if all nodes are honest.
+    /// The index of the attack in the list of all attacks, and the Byzantine node's initial role; `None` if all nodes
+    /// are honest.
     adversary: Option<(usize, AdversaryPlace)>,
 }
 
 impl SeedRotation {
-    /// The rotation for a seed. Attacks change with each seed, and places once all attacks have had their turn. The
-    /// sizes advance by a step that has no divisor in common with their number, and by one more when all combinations
-    /// have had their turn.
+    /// Maps a seed to one of `sizes` cluster sizes and, for most seeds, to one of `attacks` attacks and an attacker's
+    /// role.
+    ///
+    /// Successive seeds cycle through the attacks, and the role changes after each full cycle. The size advances with
+    /// each seed by a step that is coprime to `sizes`. It advances by one more after all pairs of attack and role have
+    /// been used.
     fn of(seed: u64, sizes: usize, attacks: usize) -> Self {
         const SIZE_STEP: usize = 7;
         let ten = seed / 10;

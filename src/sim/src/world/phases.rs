@@ -50,8 +50,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The clients stop once each has been served, and no membership change is in progress: a change must end under
-    /// their load.
+    /// Stops the clients once each has been served and no membership change is in progress. Waiting for the change
+    /// tests that it can finish under load.
     fn stop_clients(&mut self) -> CheckResult {
         let able = self.able_to_converge();
         let unfinished = self.unfinished_change(&able).filter(|_| self.suffice(&able));
@@ -169,7 +169,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         able.iter().copied().find(|n| status(n).is_some_and(|it| it.leader.is_none() && it.epoch <= latest))
     }
 
-    /// The replicas that can get everything that they lack.
+    /// The positions of the replicas that are able to catch up, and so must reach the same state.
     fn able_to_converge(&self) -> Vec<usize> {
         if !P::ONLY_LEADER_HELPS {
             let members = self.endpoints();

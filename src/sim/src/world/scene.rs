@@ -13,7 +13,8 @@ use super::participants::TWIN;
 use super::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// The cluster at this moment. Of two twins, it shows the first.
+    /// The current state of the cluster, for the web UI. If a Byzantine node runs as two copies, only the first is
+    /// shown.
     pub(crate) fn scene(&self) -> Scene {
         let nodes = &self.nodes[..self.plan.participants.nodes];
         let nodes: Vec<SceneNode> = nodes.iter().map(|node| self.scene_node(node)).collect();
@@ -103,7 +104,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Partition::of_blocked(&ids, |from, to| !self.network.connects(from.position(), to.position()))
     }
 
-    /// The evidence that the nodes hold, without the pieces that prove nothing.
+    /// The evidence of Byzantine behaviour that the nodes hold. Evidence that fails verification is left out.
     pub(crate) fn evidence(&self) -> Vec<Charge> {
         let trusted = self.trusted_cluster();
         let mut charges = BTreeMap::new();

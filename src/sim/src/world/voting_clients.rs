@@ -1,8 +1,9 @@
-//! The clients that have a key of their own, under BFT: the [`QuorumCalls`] of real gateways and commands.
+//! BFT clients, which sign their requests and compare the replicas' replies. They use the same [`QuorumCalls`] as real
+//! clients.
 //!
-//! All these clients share one key. A gateway runs for a long time, for many callers. A command starts for one call,
-//! with nothing but the checkpoints on disk. During the faults, a process has the links and the wall clock of the node
-//! at which it was started.
+//! All client processes share one key. A gateway process runs for a long time, and serves many callers. A command-line
+//! process makes one call, and starts with nothing but the trusted checkpoints on disk. While faults are injected, a
+//! process shares the network links and the wall clock of the node at which it was started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use super::node::{ClientRequest, ReplyTo};
 use super::stages::REQUEST_TIMEOUT;
 use super::{CLUSTER_ID, ReplyOf, Workload, World};
 
-/// The id of the key that the processes share.
+/// The client id of the signing key that all BFT client processes share.
 pub(crate) const CLIENT: NodeId = NodeId::FIRST_CLIENT;
 
 /// After how long a request is sent again, as in real clients.
@@ -38,7 +39,7 @@ const POLL_US: u64 = 50_000;
 pub(crate) enum ProcessKind {
     Gateway,
     Command,
-    /// A command of somebody who has stolen the key, and who takes the highest incarnations that there are.
+    /// A command run by an attacker who has stolen the clients' key. It uses the highest possible incarnation numbers.
     Thief,
 }
 
@@ -52,13 +53,13 @@ pub(crate) enum ProcessStep<M> {
     Timer(u64),
 }
 
-/// All client processes that have a key, and their files.
+/// The BFT client processes (gateways and commands), and what they keep on disk.
 pub(crate) struct VotingClients<P: Simulated> {
     running: BTreeMap<u32, VotingProcess<P>>,
     last_pid: u32,
     gateway: Option<u32>,
-    /// The checkpoint that a process has saved, and the index of the operator's checkpoint from which the saved
-    /// checkpoint follows.
+    /// The trusted checkpoint that a client process last saved to disk, and the index of the operator's checkpoint with
+    /// which that process started.
     saved: (TrustedCheckpoint, Index),
     /// The key that was stolen last, and how many times the key had been replaced by then.
     pub(crate) stolen: Option<(Keys, usize)>,
@@ -72,7 +73,7 @@ pub(crate) struct VotingClients<P: Simulated> {
 struct VotingProcess<P: Simulated> {
     kind: ProcessKind,
     calls: QuorumCalls<P>,
-    /// The checker of incoming messages. The process's links get the checker only once, as real links do.
+    /// Verifies incoming messages. As in a real client, the checker is set once and never replaced.
     checker: P::Checker,
     host: Host,
     /// The node at which the process was started.
@@ -291,12 +292,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The position in the network from which a process at `node` talks to a replica.
+    /// The node whose network links a client process uses to reach `replica`.
+    ///
+    /// While faults are injected, this is `node`, where the process started. Afterwards it is `replica` itself, so that
+    /// every replica is reachable.
     fn place_of_process(&self, node: usize, replica: usize) -> usize {
         if self.progress.calm.is_some() { replica } else { node }
     }
 
-    /// When a message between two places arrives: never, once or twice.
+    /// The times at which a message arrives: none if it is lost, and two if it is duplicated.
     fn arrivals(&mut self, from: usize, to: usize, message: &P::Message) -> Vec<u64> {
         match self.network.route(self.now, from, to, message.kind()) {
             Delivery::Lost(_) | Delivery::Unconnected => Vec::new(),
@@ -491,7 +495,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// The voters of a configuration, as far as they exist.
+/// The voters of a configuration, without any whose id exceeds the number of simulated `nodes`.
 fn voters_in(members: &Configuration, nodes: usize) -> Vec<NodeId> {
     members.ids().filter(|id| members.is_voter(*id) && id.0 <= nodes as u64).collect()
 }

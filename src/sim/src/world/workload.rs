@@ -23,8 +23,9 @@ pub(crate) struct WorkloadSetup<'a> {
     pub(crate) pause: u64,
 }
 
-/// Everything in a run that depends on its state machine. The world calls it, and names nodes and clients by their
-/// positions.
+/// The part of a simulation that depends on the state machine: its clients, background tasks and checks.
+///
+/// The [`World`] calls these methods. It identifies nodes and clients by their zero-based positions.
 pub(crate) trait Workload: Sized {
     type Machine: StateMachine;
     /// The next step of one of the workload's tasks at a node.
@@ -52,13 +53,13 @@ pub(crate) trait Workload: Sized {
         false
     }
 
-    /// A client starts its next call, or the next attempt.
+    /// Called when a client should start its next call, or retry the current one.
     fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize);
 
-    /// A client has waited long enough for this attempt.
+    /// Called when a client's attempt times out.
     fn on_give_up<P: Simulated>(world: &mut World<P, Self>, client: usize, attempt: u64);
 
-    /// A node's answer reaches its caller.
+    /// Called when a node's answer reaches its caller.
     fn on_answer<P: Simulated>(
         world: &mut World<P, Self>,
         caller: ReplyTo,
@@ -78,7 +79,7 @@ pub(crate) trait Workload: Sized {
     /// Adds what only the workload knows to the report, such as the clients' history.
     fn finish(&mut self, _report: &mut RunReport) {}
 
-    /// A node has started.
+    /// Called when a node has started.
     fn on_start<P: Simulated>(_world: &mut World<P, Self>, _node: usize) {}
 
     fn on_task<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _task: Self::Task) -> CheckResult {
@@ -89,11 +90,11 @@ pub(crate) trait Workload: Sized {
         None
     }
 
-    /// Any node accepts the request of a caller, under this ticket.
+    /// Called when a node, honest or not, accepts a request. The ticket identifies the request at that node.
     fn on_ticket<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _caller: ReplyTo, _ticket: Ticket) {
     }
 
-    /// An honest node accepts a request. `committed` is the last slot that any node has committed.
+    /// Called when an honest node accepts a request. `committed` is the last slot that any node has committed.
     fn on_request(
         &mut self,
         _node: usize,
@@ -104,27 +105,27 @@ pub(crate) trait Workload: Sized {
         Ok(())
     }
 
-    /// A node serves a read from its state after this slot.
+    /// Called when a node serves a read from its state at the index `applied`.
     fn on_served(&mut self, _node: usize, _read: ReadId, _applied: Index) -> CheckResult {
         Ok(())
     }
 
-    /// An honest node answers a request.
+    /// Called when an honest node answers a request.
     fn on_reply(&mut self, _node: usize, _ticket: Ticket, _answer: &AttemptResult<ReplyOf<Self>>) {}
 
-    /// A node's apply thread has done a piece of work. `compares` is whether it is an honest node that has applied
-    /// slots.
+    /// Called when a node's apply thread has done a piece of work. `compares` is set if the node is honest and has
+    /// applied slots, so that its state should be compared with other nodes' states.
     fn on_executed<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _compares: bool) -> CheckResult {
         Ok(())
     }
 
-    /// The results of a piece of work leave a node's apply thread.
+    /// Called when a node's apply thread delivers the results of a piece of work.
     fn on_results<P: Simulated>(_world: &mut World<P, Self>, _node: usize) -> CheckResult {
         Ok(())
     }
 
-    /// Lets the clients use another cluster before the run, and returns the state of its backup, as slot 1 of the run's
-    /// cluster. `None` if the workload has no restores.
+    /// Simulates an earlier cluster with the same clients, and returns the state of its backup. The run's cluster
+    /// restores that state as slot 1. Returns `None` if the workload does not support restores.
     fn run_former_cluster<P: Simulated>(
         _world: &mut World<P, Self>,
         _rng: &mut Rng,
@@ -142,10 +143,10 @@ pub(crate) trait Workload: Sized {
         0
     }
 
-    /// A fault begins.
+    /// Called when a fault begins, with a description of the fault.
     fn on_fault(&mut self, _now: u64, _what: String) {}
 
-    /// What these nodes, whose states are equal, still have to do before the run can end.
+    /// Returns a violation if `nodes`, whose states are equal, still have work to do before the run can end.
     fn unfinished<P: Simulated>(_world: &mut World<P, Self>, _nodes: &[usize]) -> Option<Violation> {
         None
     }

@@ -19,10 +19,11 @@ use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::snapshot::{snapshot_index, snapshot_indices};
 
-/// The key of the lines that name a file, relative to the data directory.
+/// The key of the inventory's `key = value` lines that list a file. The value is a path relative to the data directory.
 pub(crate) const FILE_KEY: &str = "file";
 
-/// Fails if a listed file is missing. The node may be running.
+/// Fails if a file is missing that the inventory, the directory's list of expected files, names. The node may be
+/// running.
 pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for path in listed_files(disk, dir) {
         let exists = disk.exists(&path).map_err(cannot("access", &path))?;
@@ -34,7 +35,7 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     Ok(())
 }
 
-/// Durably delists all files. The caller holds the lock.
+/// Durably empties the inventory, the directory's list of expected files. The caller must hold the directory's lock.
 pub(crate) fn clear(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     let path = dir.join(LOCK);
     let file = disk.open(&path, OpenMode::Write).map_err(cannot("open", &path))?;
@@ -45,7 +46,8 @@ pub(crate) fn clear(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     file.sync_data().map_err(cannot("sync", &path))
 }
 
-/// Whether the directory was last opened by a version that keeps no inventory. Such a version names no owner in `boots`.
+/// Whether the inventory may be stale, because an older program version, which does not update it, opened the directory
+/// last. Such a version is recognised by a `boots` file without an owner.
 pub(crate) fn is_outdated(disk: &dyn Disk, dir: &Path) -> bool {
     matches!(ChecksummedFile::read(disk, &dir.join(BOOTS)), Ok(Some(boots)) if boots.owner().is_none())
 }

@@ -36,7 +36,8 @@ pub(crate) const RESTORED: &str = "restored";
 pub(crate) const LOG: &str = "wal";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 
-/// The files that consist of lines with a checksum, apart from the lock.
+/// The names of a data directory's metadata files, which consist of `key = value` lines and a checksum. The lock file
+/// is not included.
 pub(crate) const SMALL_FILES: [&str; 6] = [IDENTITY, BOOTS, PEERS, SPENT_KEY, RESTORING, RESTORED];
 
 /// The suffix for the names of segments and snapshots that were [set aside](DataDir::set_aside).
@@ -71,7 +72,8 @@ pub struct DataDir {
     identity: Identity,
     options: WalOptions,
     incarnation: u64,
-    /// The previous incarnation; that of the directory's creation if there was none.
+    /// The node's incarnation number at its previous start. At the first start, this is the number with which the
+    /// directory was created.
     last_incarnation: u64,
     data_id: DataId,
     _lock: Box<dyn DiskLock>,
@@ -79,8 +81,9 @@ pub struct DataDir {
 
 impl DataDir {
     /// Opens the data directory at `path`. If the directory is missing or empty, it is created with the id `create`.
-    /// Without such an id, the call returns [`WalError::Missing`], because a node that was in the cluster before must
-    /// not forget its promises.
+    ///
+    /// If `create` is `None`, a missing or empty directory gives [`WalError::Missing`]. A node that has lost its data
+    /// must not silently start afresh, because it has forgotten its votes and acknowledgements.
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -126,8 +129,10 @@ impl DataDir {
         self.data_id
     }
 
-    /// Gives a new id to a directory that has turned out to be an older copy, so that its promises no longer count.
-    /// Under the new id, the other nodes treat this node as if it had lost its data.
+    /// Gives the directory a new id, after it has turned out to be an outdated copy.
+    ///
+    /// The other nodes then treat this node as if it had lost its data, and no longer rely on its earlier votes and
+    /// acknowledgements.
     pub fn renew(&mut self, data_id: DataId) -> Result<(), WalError> {
         let data_id = data_id.above(self.last_incarnation);
         write_boots(&*self.disk, &self.path, &self.identity, 1, data_id)?;
@@ -137,9 +142,10 @@ impl DataDir {
         Ok(())
     }
 
-    /// Leaves the directory with an empty log and without a snapshot. The files stay for the operator, with the
-    /// directory's id and `.old` added to their names. If a crash interrupts the call, the call must be repeated before
-    /// the log is opened.
+    /// Renames all log segments and snapshots, so that the directory has an empty log and no snapshot.
+    ///
+    /// The old files stay for the operator, with the directory's id and `.old` added to their names. If a crash
+    /// interrupts the call, the call must be repeated before the log is opened.
     pub fn set_aside(&self) -> Result<(), WalError> {
         let disk = &*self.disk;
         inventory::clear(disk, &self.path)?;
@@ -206,7 +212,8 @@ pub fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, Wa
     file.owner().map(Some).ok_or_else(no_owner)
 }
 
-/// Fails if a small file is damaged or has another owner, or if any file is missing.
+/// Fails if a metadata file (see [`SMALL_FILES`]) is damaged or belongs to another node, or if any expected file is
+/// missing.
 pub(crate) fn check_files(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(), WalError> {
     check_small_files(disk, dir, owner)?;
     inventory::check(disk, dir)
@@ -246,7 +253,8 @@ fn make_private(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     Ok(())
 }
 
-/// Creates the contents of a data directory, the identity last (invariant 1).
+/// Creates the contents of a data directory. The identity file is written last, because it marks the directory as
+/// complete.
 fn initialise(
     disk: &Arc<dyn Disk>,
     dir: &Path,
@@ -265,7 +273,8 @@ fn initialise(
     replace_checksummed(&**disk, &dir.join(IDENTITY), identity, &[("format", FORMAT.to_string())])
 }
 
-/// Refuses to turn a directory into a data directory if it holds anything that an interrupted creation does not leave.
+/// Fails unless `dir` is safe to initialise: it must be empty, or contain only the leftovers of an interrupted
+/// initialisation.
 fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     let foreign = |entry: &str| WalError::NotADataDirectory { dir: dir.to_owned(), entry: entry.to_owned() };
     for name in disk.list(dir).map_err(cannot("list", dir))? {
@@ -312,7 +321,8 @@ pub(crate) fn read_boots(disk: &dyn Disk, dir: &Path) -> Result<(u64, DataId), W
     Ok((file.get("boots")?, DataId(file.get("directory")?)))
 }
 
-/// Increments the boot count. Returns the last incarnation and the new one (invariant 2), and the id of the directory.
+/// Durably increases the boot count. Returns the previous incarnation number, the new and higher incarnation number,
+/// and the id of the directory.
 fn count_boot(
     disk: &dyn Disk,
     dir: &Path,

@@ -13,38 +13,47 @@ use crate::disk::Disk;
 use crate::error::WalError;
 use crate::identity::Identity;
 
-/// A rollback marker that a node has reported.
+/// A node's report to its peers of how far its log is durable, with the node's signature if the protocol signs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignedMarker {
-    /// The durable position that the node reported.
+    /// How far the node's log was durable, according to the node's report.
     pub marker: RollbackMarker,
     /// The node's signature of the marker, if the protocol signs.
     pub signature: Option<Signature>,
 }
 
-/// The file `peers` in a data directory.
+/// The contents of the file `peers` in a data directory.
+///
+/// The file records how far the logs of this node and its peers have come. It serves to detect a data directory that
+/// was replaced by an older copy, and to recover from that.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerMarkers {
-    /// The last rollback marker of each peer.
+    /// For each peer, its last report of how far its log is durable.
     pub of: BTreeMap<NodeId, SignedMarker>,
-    /// The node's own durable position, if the node has no marker outside the directory. A log that ends before this
-    /// position has lost records, and was not just torn by a crash.
+    /// How far this node's own log was durable. Used only if the node has no marker file outside the data directory.
+    ///
+    /// A log that ends before this position has lost durable records, which a crash alone cannot explain.
     pub reached: Option<RollbackMarker>,
-    /// The incarnations that have written this log. A peer's marker that fits none of them exposes an older copy.
+    /// The history of the node's starts with this log. If a peer remembers a log position of this node that is not in
+    /// this history, the directory is an older copy.
     pub runs: Lineage,
-    /// The id of this directory, if a peer has shown that it is an older copy.
+    /// Set to this directory's id once a peer has shown that the directory was replaced by an older copy.
     pub old_copy: Option<DataId>,
-    /// An incarnation of this node that the cluster knows, and that the next incarnation must exceed.
+    /// A lower bound for the node's incarnation number at its next start. The cluster has already seen this number, so
+    /// the next one must be higher.
     pub floor: Option<u64>,
-    /// The commit point that the node knew. The log does not record the commit point.
+    /// How far the node knew its log to be committed. It is saved here because the log itself does not record this.
     pub committed: Option<CommitPoint>,
-    /// Whether the older copy has taken part in a decision, so that its log must be set aside.
+    /// Whether the log must be moved aside at the next start. This is necessary if the node took part in consensus
+    /// decisions while it ran on an outdated copy of its directory.
     pub set_aside: bool,
-    /// The last command of the node's own clients that the node has committed, as the node's incarnation at the time
-    /// and the command's index.
+    /// The last command that the node committed for one of its own clients, as (the node's incarnation at the time, log
+    /// index).
     pub answered: Option<(u64, Index)>,
-    /// The index of the last command that the node committed for its own clients while it ran on an older copy. The
-    /// cluster probably lacks that command. The index is kept until the alarm is committed.
+    /// The index of a write that the cluster has probably lost: the last one that the node committed for its clients
+    /// while it ran on an outdated copy of its directory.
+    ///
+    /// The index is kept until an alarm about the loss is committed.
     pub lost: Option<Index>,
 }
 

@@ -1,8 +1,7 @@
-//! [`RollbackMarker`]: what is known about a data directory outside of it.
+//! [`RollbackMarker`]: detects that a data directory was replaced by an older copy.
 //!
-//! If a data directory is replaced by an older copy, everything in it is consistent, and nobody can tell from the
-//! directory alone that later promises are missing. So the node also records its durable position in a file somewhere
-//! else.
+//! An older copy is consistent in itself, so the directory alone does not show that later votes and records are
+//! missing. The node therefore also records how far its log is durable in a file outside the directory.
 
 use std::path::Path;
 
@@ -14,19 +13,22 @@ use crate::disk::Disk;
 use crate::error::WalError;
 use crate::identity::Identity;
 
-/// A node's durable position at some time.
+/// A record of how far a node's log was durable at some time.
+///
+/// A data directory that is behind its marker has been rolled back, for example by restoring an older copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RollbackMarker {
     /// The id of the node's data directory.
     pub data_id: DataId,
-    /// The incarnation that used the directory.
+    /// The node's incarnation (a number that grows with every start) when the marker was made.
     pub incarnation: u64,
     /// The last record that was durable.
     pub last_lsn: Lsn,
 }
 
 impl RollbackMarker {
-    /// A marker that stands for a peer's report that the directory with this id is an older copy.
+    /// Returns a marker that is ahead of every possible state of the directory `data_id`. It represents a peer's report
+    /// that the directory is an older copy.
     pub const fn beyond(data_id: DataId) -> Self {
         Self { data_id, incarnation: u64::MAX, last_lsn: Lsn::ZERO }
     }
@@ -62,18 +64,21 @@ impl RollbackMarker {
     }
 }
 
-/// The incarnations that have written a directory's log, oldest first, each with the last record that it found.
+/// The history of a node's starts with one log, oldest first. Each entry has the incarnation number, and the last log
+/// record at that start.
 ///
-/// The length of a log does not show that it has a given record: a copy can have written other records with the same
-/// numbers.
+/// The history shows whether this log contains a position that a peer remembers. The log's length is not enough: a node
+/// that runs on a restored copy writes different records under the same numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage(pub(crate) Vec<(u64, Lsn)>);
 
 impl Lineage {
-    /// How many incarnations are remembered. Of earlier incarnations, only the length of the log is known.
+    /// How many starts of the node are remembered. A marker from an earlier start can only be compared with the length
+    /// of the log.
     const MAX_INCARNATIONS: usize = 1024;
 
-    /// Adds an incarnation. The addition must be durable before the incarnation's first handshake with a peer.
+    /// Adds a start of the node to the history. The history must be saved durably before the node's first handshake
+    /// with a peer.
     pub fn begin(&mut self, run: &IncarnationStart) {
         self.0.drain(..(self.0.len() + 1).saturating_sub(Self::MAX_INCARNATIONS));
         self.0.push((run.incarnation, run.found.last_lsn));
@@ -84,7 +89,7 @@ impl Lineage {
         self.0.iter().any(|(known, _)| *known == incarnation)
     }
 
-    /// Whether an earlier incarnation of this directory reached `marker`.
+    /// Whether the log position in `marker` is part of this log's history before the latest start.
     pub fn includes(&self, marker: &RollbackMarker) -> bool {
         let next = self.0.partition_point(|(incarnation, _)| *incarnation <= marker.incarnation);
         let is_known =
@@ -93,23 +98,23 @@ impl Lineage {
     }
 }
 
-/// What an incarnation of a node found in its data directory.
+/// One start of a node: its new incarnation number, and how far its log reached at that start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IncarnationStart {
     /// The number of this incarnation, which grows with every start.
     pub incarnation: u64,
-    /// The durable position of the previous incarnation, according to the directory.
+    /// The state of the data directory at this start: its id, the previous incarnation number, and the last log record.
     pub found: RollbackMarker,
 }
 
 impl IncarnationStart {
-    /// The incarnation that has just opened a directory, whose log ends with `last_lsn`.
+    /// Describes the start of a node that has just opened `dir`, and found a log that ends with `last_lsn`.
     pub fn new(dir: &DataDir, last_lsn: Lsn) -> Self {
         let found = RollbackMarker { data_id: dir.data_id(), incarnation: dir.last_incarnation, last_lsn };
         Self { incarnation: dir.incarnation(), found }
     }
 
-    /// The marker of this incarnation, if its log is durable up to `durable`.
+    /// Returns the rollback marker to save once the log is durable up to `durable`.
     pub fn marker(&self, durable: Lsn) -> RollbackMarker {
         RollbackMarker {
             incarnation: self.incarnation,
@@ -118,13 +123,14 @@ impl IncarnationStart {
         }
     }
 
-    /// Whether the directory was created for this incarnation.
+    /// Whether this is the node's first start with this data directory.
     pub fn is_first(&self) -> bool {
         self.found.incarnation == self.found.data_id.first_incarnation()
     }
 
-    /// Whether `other` is ahead of what the directory holds. Each directory of a node has a higher id than the node's
-    /// earlier directories.
+    /// Whether the marker `other` is ahead of what the node found at this start, so that the directory lacks data.
+    ///
+    /// A marker with a higher directory id is always ahead, because a node's directory ids only grow.
     pub fn lacks(&self, other: &RollbackMarker) -> bool {
         match other.data_id.cmp(&self.found.data_id) {
             std::cmp::Ordering::Equal => {

@@ -47,7 +47,7 @@ fn replace_through(disk: &dyn Disk, unfinished: &Path, path: &Path, content: &[u
     disk.sync_dir(dir).map_err(cannot("sync", dir))
 }
 
-/// The content of a small file: its owner, these lines, and the checksum.
+/// Formats the content of a metadata file: the owner, `lines` as `key = value`, and a checksum.
 pub(crate) fn checksummed(owner: &Identity, lines: &[(&str, String)]) -> String {
     let Identity { cluster_id, node, protocol } = owner;
     let head = format!("cluster = {cluster_id:016x}\nnode = {node}\nprotocol = {protocol}\n");
@@ -55,7 +55,8 @@ pub(crate) fn checksummed(owner: &Identity, lines: &[(&str, String)]) -> String 
     format!("{body}crc32c = {:08x}\n", crc32c(&[body.as_bytes()]))
 }
 
-/// Durably replaces a small file. The caller holds the lock of its node.
+/// Atomically and durably replaces a checksummed metadata file. The caller must hold the lock on the owner's data
+/// directory.
 pub(crate) fn replace_checksummed(
     disk: &dyn Disk,
     path: &Path,

@@ -14,12 +14,14 @@ use crate::disk::Disk;
 use crate::error::WalError;
 use crate::identity::Identity;
 
-/// Durably marks a key as spent in a data directory.
+/// Durably records that the node must never sign with `key` again, because it has lost log records of what it signed
+/// before.
 pub fn mark_spent(disk: &dyn Disk, dir: &Path, owner: &Identity, key: &PublicKey) -> Result<(), WalError> {
     replace_checksummed(disk, &dir.join(SPENT_KEY), owner, &[("key", key.to_string())])
 }
 
-/// Whether a data directory has lost records about what was signed with this key.
+/// Whether the node must no longer sign with `key`, because its data directory has lost records of what the key has
+/// signed.
 pub fn is_spent(disk: &dyn Disk, dir: &Path, key: &PublicKey) -> Result<bool, WalError> {
     let path = dir.join(SPENT_KEY);
     let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(false) };

@@ -15,13 +15,16 @@ pub enum Crash {
     Lose,
     /// All changes survive, as when a process is killed but the machine keeps running.
     Keep,
-    /// The first N bytes written survive, counted across all files in order of name; so do all names.
+    /// The given number of unsynced bytes survive, counted across all files in order of name. All changes to directory
+    /// entries survive.
     Cut(u64),
-    /// A change survives if its bit in this mask is set. The changes of each file, and the changes of names, are
-    /// numbered separately.
+    /// The n-th unsynced change survives if bit n of this mask is set. Changes are numbered separately for each file,
+    /// and for directory entries.
     Subset(u64),
-    /// A random outcome, from a seed. Any subset of the name changes survives; each sector of a file reflects any of
-    /// the writes to it, in any order, or is torn between two states.
+    /// A random outcome, from this seed.
+    ///
+    /// Any subset of the changes to directory entries survives. Each sector of a file independently ends up in any of
+    /// the states that it had since the last sync, or torn between two of them.
     Random(u64),
 }
 
@@ -94,8 +97,10 @@ fn cut(change: &FileChange, content: &mut Vec<u8>, budget: &mut u64) {
     }
 }
 
-/// Gives each sector its state after any of the changes, or tears it between two such states: the system writes pages
-/// back in any order, and a disk may lose power in the middle of a sector.
+/// Returns a file's content after a random crash. Each sector gets its state after a random number of the `pending`
+/// changes, or is torn between two such states.
+///
+/// This models a system that writes pages back in any order, and a disk that loses power in the middle of a sector.
 fn shuffled(durable: &[u8], pending: &[FileChange], rng: &mut CrashRng) -> Vec<u8> {
     let lengths: Vec<usize> = std::iter::once(durable.len())
         .chain(pending.iter().scan(durable.len(), |length, change| {
@@ -133,7 +138,8 @@ fn sector_after(durable: &[u8], changes: &[FileChange], start: usize, sector: &m
     }
 }
 
-/// Copies the part of `from`, which is located at `at`, that overlaps with `to`, which is located at `start`.
+/// Copies the overlapping bytes from `from` to `to`. Both are parts of one file: `from` begins at offset `at`, and `to`
+/// at offset `start`.
 fn copy_overlap(from: &[u8], at: usize, start: usize, to: &mut [u8]) {
     let low = at.max(start);
     let high = (at + from.len()).min(start + to.len());

@@ -34,7 +34,7 @@ pub struct DiskCounters {
 pub(super) struct DiskState {
     /// The current names of files and directories.
     pub(super) names: BTreeMap<PathBuf, DirEntry>,
-    /// The names that would be left after a crash that loses everything it can.
+    /// The directory entries that have been synced, and so survive a crash that loses all unsynced changes.
     pub(super) durable_names: BTreeMap<PathBuf, DirEntry>,
     /// The changes that lead from the durable names to the current ones, in order.
     pub(super) pending: Vec<NameChange>,

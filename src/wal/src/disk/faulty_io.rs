@@ -10,8 +10,8 @@ use super::{Disk, DiskFile, DiskLock, OpenMode};
 use crate::error::EMFILE;
 
 impl Disk for FaultyDisk {
-    /// Fills a segment in few operations, so that a power loss within the next few operations can hit every step of
-    /// preparing a segment.
+    /// Returns a large chunk size, so that zero-filling a segment takes few writes. A simulated power loss a few
+    /// operations ahead can then hit any step of preparing a segment.
     fn fill_bytes(&self) -> u64 {
         256 << 10
     }

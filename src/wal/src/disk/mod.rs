@@ -48,8 +48,9 @@ pub enum OpenMode {
 
 /// A file system.
 pub trait Disk: Debug + Send + Sync {
-    /// How many zeros are written at once into a new segment: a page. Linux caches a larger write in larger folios, and
-    /// each batch would dirty a whole folio.
+    /// The size in bytes of each write that fills a new log segment with zeros: one page by default.
+    ///
+    /// Linux caches larger writes in larger units (folios), and every later append would then dirty a whole folio.
     fn fill_bytes(&self) -> u64 {
         4 << 10
     }

@@ -18,8 +18,9 @@ const NON_OWNER_BITS: u32 = 0o077;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
-/// Whether a file system or a file manager may have made an entry, such as `.nfs0001` or `.DS_Store`. No node makes
-/// such names. Such entries are never listed, so they are in nobody's way, and nothing reads, changes or removes them.
+/// Whether a directory entry may belong to the file system or a file manager, such as `.nfs0001` or `.DS_Store`.
+///
+/// Nodes never create such names. Directory listings omit these entries, so they are never read, changed or removed.
 fn is_of_the_system(name: &str) -> bool {
     name.starts_with('.') || name == "lost+found"
 }

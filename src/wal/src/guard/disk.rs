@@ -17,8 +17,10 @@ use crate::identity::Identity;
 use crate::log::segment::segment_id;
 use crate::snapshot::snapshot_index;
 
-/// The disk of a running node. After [`guard`](Self::guard), an operation fails if someone else has removed, replaced
-/// or resized its file. The disk also keeps the directory's inventory. Clones share state.
+/// The real disk, with checks that detect outside changes to a running node's files. Clones share state.
+///
+/// After [`guard`](Self::guard), an operation fails if someone else has removed, replaced or resized its file. This
+/// type also maintains the inventory, the directory's list of expected files.
 #[derive(Clone, Debug)]
 pub struct GuardedDisk(Arc<GuardState>);
 
@@ -28,7 +30,8 @@ struct GuardState {
     owner: Identity,
     /// The lock file. The mutex is held while names are changed or compared, so that no check sees half of a change.
     lock_file: Mutex<Option<LockFile>>,
-    /// The finished files. Never locked during I/O, because each sync of the log needs this map.
+    /// The guarded files, which are those that have their final names. Never locked during I/O, because each sync of
+    /// the log needs this map.
     files: Mutex<BTreeMap<PathBuf, KnownFile>>,
 }
 
@@ -64,7 +67,7 @@ impl FileId {
     }
 }
 
-/// What stays the same once a file has its final name.
+/// The identity and length of a guarded file. Neither may change once the file has its final name.
 #[derive(Clone, Copy, Debug)]
 struct KnownFile {
     id: FileId,
@@ -132,7 +135,7 @@ impl GuardedDisk {
         &self.0.dir
     }
 
-    /// The node that all files must name.
+    /// The node that owns the data directory. Every file must name this node as its owner.
     pub fn owner(&self) -> &Identity {
         &self.0.owner
     }
@@ -155,7 +158,8 @@ impl GuardedDisk {
         Ok(())
     }
 
-    /// Fails if a file was removed, replaced or resized, or if the inventory was changed.
+    /// Fails if someone else has removed, replaced or resized a file, or has changed the directory's list of expected
+    /// files.
     pub fn check_names(&self) -> Result<(), WalError> {
         let lock_file = self.lock_file();
         let Some(lock_file) = &*lock_file else { return Ok(()) };
@@ -183,7 +187,7 @@ impl GuardedDisk {
         known.map_or(Ok(()), |known| known.check(path))
     }
 
-    /// Prepares the removal or the renaming of a file.
+    /// Checks a file one last time, and takes it off the list of expected files, before the node removes or renames it.
     fn delist(&self, lock_file: &mut LockFile, path: &Path) -> io::Result<()> {
         lock_file.check().map_err(io::Error::other)?;
         self.check_name(path).map_err(io::Error::other)?;

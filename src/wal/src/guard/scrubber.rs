@@ -19,7 +19,8 @@ use crate::log::scan::SegmentScan;
 use crate::log::segment::SegmentHeader;
 use crate::snapshot::SnapshotReader;
 
-/// How long to leave a file alone that has not changed. Only a fault below the file system can damage such a file.
+/// How long the scrubber waits before it rereads an unchanged file. Only a fault below the file system can damage such
+/// a file.
 const REREAD_INTERVAL: Duration = Duration::from_mins(10);
 
 /// The remaining checks of a file. Each check reads one part of the file, and yields the part's size in bytes.
@@ -35,8 +36,9 @@ struct Visit {
     changed: ChangeTime,
 }
 
-/// Rereads files in rounds. A round covers the files that have changed, and one file that has not been read for a long
-/// time.
+/// Rereads a running node's files in the background, to detect corruption early.
+///
+/// It works in rounds. A round covers the files that have changed, and one file that has not been read for a long time.
 pub struct Scrubber {
     disk: GuardedDisk,
     log: LogReader,
@@ -57,7 +59,8 @@ impl Scrubber {
         Self { disk, log, visits, round: Vec::new(), current: None }
     }
 
-    /// Reads until the round ends, or until it has read `budget` bytes. The last part may exceed the budget.
+    /// Continues to verify files, until the current round of files is done or `budget` bytes have been read. The last
+    /// read may exceed the budget.
     pub fn step(&mut self, now: Time, mut budget: u64) -> Result<(), WalError> {
         if self.current.is_none() && self.round.is_empty() {
             self.begin_round(now);

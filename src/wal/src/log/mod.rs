@@ -31,11 +31,13 @@ pub(crate) struct FullSegment {
     pub(crate) last: Lsn,
 }
 
-/// How many bytes a probe writes.
+/// How many zero bytes [`Wal::probe`] writes to test the disk.
 const PROBE_BYTES: u64 = 8;
 
-/// The size of a page, in bytes. A batch is written with zeros up to the next page boundary (invariant 5). Otherwise,
-/// the kernel would first read a page that is no longer cached, and the commit would wait for that read.
+/// The size of a page, in bytes.
+///
+/// Each batch is padded with zeros up to the next page boundary. A partial write to an uncached page would make the
+/// kernel read that page first, which would delay the commit.
 const PAGE_BYTES: u64 = 4096;
 
 /// What a log has done since it was opened.
@@ -75,7 +77,7 @@ pub struct Wal {
     full: VecDeque<FullSegment>,
     /// The segments that are no longer needed, oldest first.
     retired: VecDeque<u64>,
-    /// How many retired segments are kept for recycling.
+    /// How many segments that are no longer needed are kept, so that their files can be reused.
     keep_retired: usize,
     reader: LogReader,
     active: Segment,
@@ -83,7 +85,7 @@ pub struct Wal {
     spares: VecDeque<Segment>,
     /// Whether the preparation of a segment is in progress.
     preparing: bool,
-    /// The resource that the last preparation ran out of.
+    /// The resource, such as disk space, that ran out during the last attempt to prepare a segment.
     shortage: Option<Shortage>,
     next_batch: u64,
     next_lsn: Lsn,
@@ -93,7 +95,7 @@ pub struct Wal {
     durable_segment: u64,
     /// Bytes of the batch that is written but not synced; zero if there is none.
     unsynced: u64,
-    /// Whether a probe is written but not synced.
+    /// Whether a test write by [`probe`](Self::probe) is waiting to be synced.
     probing: bool,
     buffer: Vec<u8>,
     failed: Option<WalError>,
@@ -130,8 +132,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes a few zeros where the next batch will begin, which changes nothing (invariant 5), so that the next
-    /// [`sync`](Self::sync) has to wait for the disk.
+    /// Makes a test write, so that the next [`sync`](Self::sync) exercises the disk even if the log is idle.
+    ///
+    /// The write puts a few zeros where the next batch will begin, and so does not change the log's content.
     pub fn probe(&mut self) -> Result<(), WalError> {
         self.check()?;
         assert_eq!(self.unsynced, 0, "invariant 1: a probe is made only after everything written is durable");
@@ -172,8 +175,9 @@ impl Wal {
         }
     }
 
-    /// Keeps unneeded segments for recycling: enough for about `bytes` bytes of later records, and one more segment. A
-    /// new segment has to be filled with zeros, which would double the bytes that the log writes.
+    /// Sets how many obsolete segments are kept for reuse: enough for about `bytes` bytes of records, plus one segment.
+    ///
+    /// Reuse halves the bytes written, because a new segment must first be filled with zeros.
     pub fn recycle_up_to(&mut self, bytes: u64) {
         self.keep_retired = 1 + bytes.div_ceil(self.options.segment_bytes) as usize;
     }
@@ -203,7 +207,8 @@ impl Wal {
         })
     }
 
-    /// Takes the result of a preparation. A full disk is not an error here: [`pressure`](Self::pressure) reports it.
+    /// Accepts the result of a background job from [`preparation`](Self::preparation). A full disk is not an error
+    /// here: [`pressure`](Self::pressure) reports it.
     pub fn prepared(&mut self, prepared: Prepared) -> Result<(), WalError> {
         self.check()?;
         self.preparing = false;
@@ -258,13 +263,15 @@ impl Wal {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Invariant 3: makes a failure permanent.
+    /// Passes `result` on. If it is an error, marks the log as permanently failed, so that nothing more is written or
+    /// reported as durable.
     fn or_fail<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         result.map_err(|error| self.failed.insert(error.into_final()).clone())
     }
 
-    /// Checks the numbers of the records, and makes later segments long enough for each of them. The size of a record
-    /// follows from the settings of other nodes, so the log cannot refuse a record.
+    /// Checks that the records are numbered consecutively, and enlarges future segments if a record would not fit.
+    ///
+    /// The log cannot refuse a large record, because the size limits of other nodes decide what gets replicated.
     fn admit(&mut self, records: &[(Lsn, Bytes)]) {
         for ((lsn, record), expected) in records.iter().zip(self.next_lsn.0..) {
             assert_eq!(lsn.0, expected, "invariant 2: records are numbered without gaps");
@@ -272,7 +279,8 @@ impl Wal {
         }
     }
 
-    /// How many records, from the front, fit into one batch: at least one, because they were admitted.
+    /// Returns how many of the leading records fit into one batch. This is at least one, because `admit` has made
+    /// segments large enough for each record.
     fn how_many_fit(&self, records: &[(Lsn, Bytes)]) -> usize {
         let mut bytes = BATCH_HEADER_BYTES;
         let fits = |(_, record): &&(Lsn, Bytes)| {
@@ -299,8 +307,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether a batch may use the rest of this segment while no other segment is ready: the reserve is for small
-    /// batches.
+    /// Whether a batch of this size may go into the active segment while no next segment is ready. Only small batches
+    /// may use the reserve at the end of the segment.
     fn may_use_rest(&self, bytes: u64) -> bool {
         let reserve = if bytes <= self.options.small { 0 } else { self.options.reserve };
         bytes + reserve <= self.active.room()

@@ -12,7 +12,8 @@ use crate::error::{WalError, cannot};
 use crate::identity::Identity;
 use crate::options::WalOptions;
 
-/// How many segments one job removes at most, because the log may be waiting for the segment that it prepares.
+/// The maximum number of obsolete segments that one background job removes. The same job prepares the next segment, and
+/// the log may be waiting for that.
 const REMOVED_AT_ONCE: usize = 8;
 
 /// An open segment.
@@ -58,7 +59,7 @@ pub struct Preparation {
     pub(crate) id: Option<u64>,
     /// Segments that are no longer needed, oldest first.
     pub(crate) retired: VecDeque<u64>,
-    /// How many retired segments stay, to be recycled later.
+    /// How many of the `retired` segments are not removed, so that their files can be reused later.
     pub(crate) keep_retired: usize,
 }
 
@@ -114,8 +115,11 @@ impl Preparation {
         Ok(())
     }
 
-    /// Turns the oldest retired segment into segment `id`, if it has the right length. This takes no disk space. The
-    /// old batches stay in the file: their checksums are salted with another id.
+    /// Reuses the file of the oldest obsolete segment as segment `id`, if the file has the right length. This takes no
+    /// disk space.
+    ///
+    /// The old batches stay in the file. They cannot pass for new batches, because checksums are salted with the
+    /// segment's id.
     fn recycle(&mut self, id: u64) -> Result<Option<Segment>, WalError> {
         let Some(&oldest) = self.retired.front() else { return Ok(None) };
         let old = segment_path(&self.dir, oldest);

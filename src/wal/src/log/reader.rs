@@ -13,8 +13,8 @@ use crate::defect::Defect;
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 
-/// The number of spans into which a segment is divided. By default, a span ends once it has 64 KiB. Each span takes 56
-/// bytes of memory.
+/// The granularity of the log's in-memory index: how many [`Span`]s a segment is divided into. With the default segment
+/// size, a span covers about 64 KiB. Each span takes 56 bytes of memory.
 const SPANS_PER_SEGMENT: u64 = 128;
 
 /// Consecutive batches of one segment, which are read together.
@@ -47,7 +47,7 @@ impl LogReader {
         }
     }
 
-    /// Notes the next batch of the log.
+    /// Adds the log's next batch to the in-memory index.
     pub(super) fn add(&self, segment: u64, salt: Salt, batch: &Batch) {
         let mut spans = self.spans();
         match spans.back_mut() {
@@ -106,8 +106,8 @@ impl LogReader {
         })
     }
 
-    /// Checks the batches of a segment, as far as the log needs them. Each item reads one span, and is the span's size
-    /// in bytes.
+    /// Returns an iterator that rereads and verifies the batches of a segment that is still in use. Each step reads one
+    /// [`Span`], and yields its size in bytes.
     #[cfg(unix)]
     pub(crate) fn reread(
         &self,
@@ -121,7 +121,8 @@ impl LogReader {
         wanted.into_iter().map(move |span| reader.read_span(&span).map(|_| span.bytes.end - span.bytes.start))
     }
 
-    /// The records of the span that contains record `lsn`; empty if that record is not in the log.
+    /// Reads record `lsn` together with the other records of its [`Span`]. The result is empty if the record is not in
+    /// the log.
     fn read_around(&self, lsn: Lsn) -> Result<Vec<(Lsn, Bytes)>, WalError> {
         let Some(span) = self.span_of(lsn) else { return Ok(Vec::new()) };
         // The segment may have been removed or recycled in the meantime. Its checksums then have another salt.

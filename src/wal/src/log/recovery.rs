@@ -29,7 +29,8 @@ pub struct Opened {
     pub torn: Option<TornTail>,
 }
 
-/// A write that a crash interrupted. The write was never durable, so no promise depended on it.
+/// An incomplete batch at the end of the log, left by a crash. The batch was never reported as durable, so it is safe
+/// to discard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct TornTail {
     /// The file of the segment that has the torn batch.
@@ -170,8 +171,10 @@ impl LogContents {
     }
 }
 
-/// The torn batch after the end, if it can be distinguished from the old batches of a recycled segment: either its
-/// header is intact, or the rest of the segment was zero.
+/// Finds a partly written batch after the end of the log.
+///
+/// In a recycled segment, such a batch is recognised only if its header is intact, because the segment also has old
+/// data. In other segments, any non-zero byte after the end counts.
 pub(crate) fn torn_tail(scans: &[SegmentScan], end: &LogEnd) -> Option<TornTail> {
     let torn = |scan: &&SegmentScan| scan.torn_head || (!scan.is_blank() && !scan.header.recycled);
     scans[end.segment..].iter().find(torn).map(|scan| TornTail {

@@ -12,7 +12,7 @@ use crate::defect::Defect;
 use crate::disk::Disk;
 use crate::error::{WalError, cannot};
 
-/// Bytes of a segment that are not a batch although a batch follows them.
+/// An unreadable range of bytes in a segment that is followed by a valid batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
     pub(crate) offset: u64,
@@ -83,7 +83,8 @@ impl SegmentScan {
     }
 }
 
-/// The first offset in a range that holds a batch later than batch `lost`. Batches are aligned to eight bytes.
+/// Searches `range` for a valid batch whose number is above `lost`, and returns the offset of the first one. Batches
+/// are aligned to eight bytes.
 fn find_batch(buf: &[u8], range: Range<u64>, salt: Salt, lost: u64) -> Option<u64> {
     let later =
         |at: &u64| matches!(parse_batch(buf, *at, salt), Parsed::Valid(batch) if batch.sequence > lost);
@@ -128,8 +129,8 @@ pub(crate) fn find_end(dir: &Path, scans: &[SegmentScan]) -> Result<LogEnd, WalE
     })
 }
 
-/// Follows the batches to the end, or to the first damage. `end` is then where the damage begins; `None` if no batch
-/// precedes the damage.
+/// Walks through the log's batches in order, and fails at the first damage. Sets `end` to the end of the last good
+/// batch; it stays `None` if there is no such batch.
 pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<LogEnd>) -> Result<(), WalError> {
     let Some(oldest) = scans.first() else { return Ok(()) };
     // A log begins with segment 1, batch 1 and record 1; earlier segments that were dropped are not missing.
@@ -174,8 +175,10 @@ fn check_segment(dir: &Path, scans: &[SegmentScan], position: usize) -> Result<(
     Ok(())
 }
 
-/// Where the batch that should follow `end` was lost, given that batch `number` of the segment at `position` is a later
-/// one and no unreadable bytes precede it in its own segment.
+/// Returns the segment and the offset at which a missing batch should have been.
+///
+/// `end` is the end of the intact log. The next readable batch is `scans[position].batches[number]`, and its segment
+/// has no unreadable bytes before it.
 fn missing_from<'a>(
     scans: &'a [SegmentScan],
     end: &LogEnd,

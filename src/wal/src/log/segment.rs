@@ -18,8 +18,8 @@ pub(crate) const HEADER_BYTES: u64 = 512;
 pub(crate) const BATCH_HEADER_BYTES: u64 = 40;
 /// Length of the field before each record that holds the record's length.
 pub(crate) const RECORD_HEADER_BYTES: u64 = 4;
-/// The format of segments, snapshots and data directories that this version writes and reads. The number also changes
-/// if the same log would lead to another state.
+/// The version of the on-disk format of segments, snapshots and data directories. It must also change if replaying an
+/// existing log would produce a different state.
 pub const FORMAT: u32 = 7;
 
 /// Refuses a file with another format.
@@ -65,7 +65,7 @@ pub(crate) fn segment_id(name: &str) -> Option<u64> {
 pub(crate) struct SegmentHeader {
     pub(crate) identity: Identity,
     pub(crate) id: u64,
-    /// A number that clients cannot know; see [`Salt`].
+    /// A secret number that is mixed into the checksums of this segment's batches; see [`Salt`].
     pub(crate) salt: u64,
     /// The file's length.
     pub(crate) bytes: u64,
@@ -129,10 +129,10 @@ impl SegmentHeader {
     }
 }
 
-/// The salt of a batch's checksums.
+/// The bytes that are mixed into a batch's checksums: the segment's id, and a secret number.
 ///
-/// The segment's id keeps the old batches of a recycled segment from being mistaken for new ones. The second number is
-/// supplied by the caller and unknown to clients, so that no client can store a value that passes for a batch.
+/// The id keeps the old batches of a recycled segment from being mistaken for new ones. The secret keeps clients from
+/// storing a value that passes for a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Salt([u8; 16]);
 

@@ -16,7 +16,7 @@ use crate::error::{WalError, cannot};
 use crate::identity::Identity;
 use crate::log::segment::{check_format, crc32c};
 
-/// The number of bytes of a snapshot for each thread that reads it, as long as there is a core for each thread.
+/// A snapshot is read with one thread for every `BYTES_PER_THREAD` bytes, up to the number of cores.
 const BYTES_PER_THREAD: u64 = 4 << 20;
 
 /// An open snapshot. The snapshot stays readable after its file has been replaced or removed.

@@ -173,7 +173,7 @@ fn show_batch(
     }
 }
 
-/// Everything in the log that should be a batch but is not, in ascending order.
+/// Returns a report for each torn, damaged or missing batch, in log order.
 fn find_bad(disk: &dyn Disk, dir: &Path) -> Result<Vec<BatchReport>, WalError> {
     let mut scans = Vec::new();
     for id in segment_ids(disk, dir)? {

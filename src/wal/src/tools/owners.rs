@@ -33,12 +33,14 @@ pub fn file_owners(disk: &dyn Disk, dir: &Path) -> BTreeMap<PathBuf, Identity> {
     owners
 }
 
-/// The owner that a small file names, such as a rollback marker.
+/// Reads which node a checksummed metadata file, such as a rollback marker, belongs to; `None` if the owner cannot be
+/// read.
 pub fn small_file_owner(disk: &dyn Disk, path: &Path) -> Option<Identity> {
     ChecksummedFile::read(disk, path).ok()??.owner()
 }
 
-/// The owner that most files of a directory name. Without such a majority, this is [`read_identity`].
+/// Returns the node that the majority of a directory's files name as their owner. Without a majority, falls back to
+/// [`read_identity`].
 pub fn directory_owner(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, WalError> {
     let identity = read_identity(disk, dir);
     if !matches!(identity, Ok(_) | Err(WalError::Damaged { .. })) {

@@ -26,8 +26,8 @@ use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 pub struct Readable {
     /// The directory's owner.
     pub identity: Identity,
-    /// The directory's durable position, unless a file is missing, a small file is damaged, or its node is running and
-    /// may get further.
+    /// How far the directory's log is durable. `None` if that is uncertain: a file is missing, a metadata file is
+    /// damaged, or the node is still running.
     pub reached: Option<RollbackMarker>,
     /// The newest snapshot. The snapshot's pieces were not checked.
     pub snapshot: Option<SnapshotReader>,

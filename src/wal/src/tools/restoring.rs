@@ -17,8 +17,10 @@ use crate::disk::Disk;
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
 
-/// Runs `fill`, which creates a data directory in `dir` from the backup of the state with this digest. What an
-/// [interrupted](is_partly_restored) call for the same owner has left is removed first.
+/// Runs `fill`, which restores a backup into `dir`, and marks the directory as incomplete until `fill` has succeeded.
+/// The digest identifies the backup's state.
+///
+/// The leftovers of an [interrupted](is_partly_restored) restore for the same owner are removed first.
 pub fn restore_into(
     disk: &dyn Disk,
     dir: &Path,

@@ -31,10 +31,11 @@ use super::{Audience, path_of};
 /// The number of bytes after which an attack ends. It is more than a victim may keep.
 const ENOUGH_BYTES: usize = 384 << 20;
 
-/// How long the victims may take nothing before an attack ends.
+/// An attack ends once the attacked processes have accepted no bytes for this long.
 const STALL: Duration = Duration::from_millis(200);
 
-/// The sizes of the responses to successive calls of a method. Each size fits under another limit of the clients.
+/// The sizes of the attacker's responses to successive calls of a method, in bytes. Each is just below a different size
+/// limit of the clients.
 const RESPONSE_SIZES: [usize; 4] = [20 << 20, 59 << 20, 3 << 20, 250 << 20];
 
 #[derive(Clone)]
@@ -63,8 +64,8 @@ impl Round {
         self.calls.lock().unwrap().contains_key(path)
     }
 
-    /// Goes on until enough was sent, or the victims take nothing more, but for `max_time` at most. Both
-    /// times are multiplied by `patience`.
+    /// Lets the attack run until [`ENOUGH_BYTES`] are sent, nothing is sent for [`STALL`], or `max_time` has passed.
+    /// Both durations are multiplied by `patience`.
     pub(super) fn exhaust(&self, max_time: Duration, patience: u32) {
         let began = Instant::now();
         let mut before = None;
@@ -82,7 +83,8 @@ impl Round {
 }
 
 impl Adversary {
-    /// Calls these methods, which have one audience, at node 1 or at a gateway.
+    /// Starts an attack by calling `methods` at `url`, which is node 1 or a gateway. All methods must have the same
+    /// [`Audience`].
     pub(super) fn call(&self, url: &str, methods: &[MethodDescriptor], attack: Attack) -> Round {
         let round = Round::new();
         let audience = Audience::of(&methods[0]);
@@ -142,7 +144,8 @@ impl Adversary {
         headers
     }
 
-    /// Answers these methods at the member's address. The handshake succeeds, unless it is among them.
+    /// Starts a server at the attacking member's address, which answers calls of `methods` with `attack`. It answers
+    /// handshakes normally, unless `methods` includes the handshake.
     pub(super) fn serve(&self, methods: &[MethodDescriptor], attack: Attack) -> Round {
         let round = Round::new();
         let methods: Arc<BTreeMap<_, _>> =

@@ -175,7 +175,8 @@ impl Siege {
         }
     }
 
-    /// Makes every attack as the server of these methods, while `commands` run. The `expected` paths must be called.
+    /// Runs each attack from a malicious server of `methods` while `commands` run, and checks the victims' memory. Each
+    /// gRPC path in `expected` must be called.
     fn serve(&self, methods: &[MethodDescriptor], commands: &[String], expected: &[&str]) {
         for attack in Attack::ALL {
             let name = format!("{attack:?} as the server of {}", describe(methods));

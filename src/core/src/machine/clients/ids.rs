@@ -9,21 +9,25 @@ use crate::machine::hasher::{Domain, Hasher};
 use crate::machine::snapshot::ascending;
 use crate::{Decode, DecodeError, Digest, Encode, NodeId, Reader, RequestId};
 
-/// How far a counter may lag behind its origin's newest executed counter and still be executed. This is more than a
-/// node keeps in flight, because older requests are refused: the table no longer knows whether they were executed.
+/// How many of a node's most recent requests the client table tracks under crash faults.
+///
+/// An older request is refused, because the table no longer knows whether it was executed. The window is therefore
+/// larger than the number of requests that a node keeps in flight.
 pub const REQUEST_WINDOW: u64 = 65_536;
 
-/// The executed requests of every origin.
+/// The ids of the executed requests, grouped by the node that proposed them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ids {
     origins: OrdMap<NodeId, IdWindow>,
 }
 
-/// The executed requests of one origin.
+/// The recently executed requests of one origin (the node that proposed them).
 #[derive(Clone, Debug, Default)]
 struct IdWindow {
     /// The newest incarnation of the origin from which a request was executed. Requests of older incarnations are no
     /// longer executed.
+    ///
+    /// An origin is a node or client that proposes requests, and each start of an origin is a new incarnation.
     incarnation: u64,
     /// The executed counters within the window, as runs of consecutive counters. Each entry maps the first counter of a
     /// run to the last, and no two runs touch. Usually there is one run; gaps are lost proposals.
@@ -31,7 +35,7 @@ struct IdWindow {
 }
 
 impl IdWindow {
-    /// Whether a counter was executed earlier, or may have been.
+    /// Whether the request with this counter was executed, or is too old to tell.
     fn has(&self, counter: u64) -> bool {
         let before = self.runs.get_prev(&counter);
         before.is_some_and(|(_, last)| counter <= *last) || too_old(counter, self.newest())
@@ -59,7 +63,7 @@ impl IdWindow {
         self.runs.get_max().map_or(0, |(_, last)| *last)
     }
 
-    /// Drops the runs below the window: these counters count as executed anyway.
+    /// Drops the ranges of counters that have left the window. Counters that old are treated as executed anyway.
     fn forget_old(&mut self) {
         let newest = self.newest();
         while let Some((first, _)) = self.runs.get_min().copied().filter(|(_, last)| too_old(*last, newest)) {
@@ -88,6 +92,8 @@ impl Ids {
     }
 
     /// The newest incarnation of an origin from which a request was executed.
+    ///
+    /// An origin is a node or client that proposes requests, and each start of an origin is a new incarnation.
     pub(super) fn newest_incarnation(&self, origin: NodeId) -> Option<u64> {
         self.origins.get(&origin).map(|window| window.incarnation)
     }
@@ -103,7 +109,7 @@ impl Ids {
 
 /// Sections of a snapshot: one for each origin, numbered in the order of ids.
 impl Ids {
-    /// The digest of each section.
+    /// The digest of each snapshot section, by section number. A section holds the request ids of one node.
     pub(super) fn section_digests(&self) -> BTreeMap<u32, Digest> {
         let digest = |(id, window): (&NodeId, &IdWindow)| digest(*id, window);
         (0..).zip(self.origins.iter().map(digest)).collect()

@@ -1,5 +1,8 @@
 //! [`ClientTable`]: the requests that were applied, so that none is applied twice.
 //!
+//! A request's id has three parts. The *origin* is the node or client that proposed the request. The *incarnation*
+//! identifies one start of that origin. The *counter* numbers the requests of that incarnation.
+//!
 //! How much the table remembers depends on the [`FaultModel`]:
 //!
 //! - **Crash faults.** A client trusts the node that it asked, and that node has already replied, so ids are enough:
@@ -31,12 +34,13 @@ use crate::{
     Decode, DecodeError, Digest, FaultModel, KeyChanges, NodeId, Outcome, Reader, RequestId, RequestStatus,
 };
 
-/// The first byte of an encoded part that holds an origin.
+/// The tag of a snapshot part that describes an origin (a node or client that proposes requests).
 const ORIGIN_TAG: u8 = 0;
-/// The first byte of an encoded part that holds an incarnation.
+/// The tag of a snapshot part that holds the replies for one incarnation (one start) of a client.
 const INCARNATION_TAG: u8 = 1;
 
-/// The applied requests of every origin. A clone shares its data with the original.
+/// Records which requests of each node or client were applied, so that no request is applied twice. A clone shares its
+/// data with the original.
 #[derive(Clone, Debug)]
 pub struct ClientTable(Table);
 
@@ -70,7 +74,10 @@ impl ClientTable {
         }
     }
 
-    /// The number that a new incarnation must exceed, if no further request of `incarnation` would be applied.
+    /// Checks whether the table refuses all further requests from this `incarnation` of `origin`. If so, returns the
+    /// number that the origin's next incarnation must exceed.
+    ///
+    /// An origin is a node or client that proposes requests, and each start of an origin is a new incarnation.
     pub fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
         match (&self.0, self.request_status(RequestId { origin, incarnation, counter: u64::MAX })) {
             (Table::Ids(ids), _) => ids.newest_incarnation(origin).filter(|newest| *newest > incarnation),
@@ -94,7 +101,8 @@ impl ClientTable {
         }
     }
 
-    /// Forgets the origins whose keys have changed. Called when a configuration with these keys begins.
+    /// Forgets the requests of each client whose signing key has changed. Called when a configuration with these `keys`
+    /// takes effect.
     pub fn set_keys(&mut self, keys: &KeyChanges) {
         if let Table::Replies(table) = &mut self.0 {
             table.change_keys(keys);
@@ -102,11 +110,14 @@ impl ClientTable {
     }
 }
 
-/// Names a part of a table that is being written to a snapshot: an origin by its position, or one of its incarnations.
+/// Identifies a part of a [`ClientTable`] that is being written to a snapshot.
+///
+/// The fields are the position of an origin in the table, and one of its incarnations (`None` for the origin's own
+/// part). An origin is a node or client that proposes requests, and each start of an origin is a new incarnation.
 #[derive(Clone, Copy, Debug)]
 pub struct TablePartId(u32, Option<u64>);
 
-/// A part from a snapshot, decoded but not yet verified.
+/// A part of a [`ClientTable`] that was decoded from a snapshot, but not yet verified.
 #[derive(Debug)]
 pub struct TablePart(Part);
 
@@ -117,18 +128,21 @@ enum Part {
     Incarnation(Incarnation),
 }
 
-/// Where a part of a snapshot belongs.
+/// Where a [`TablePart`] from a snapshot belongs in the client table.
 #[derive(Clone, Copy, Debug)]
 pub enum TablePlace {
-    /// The part is the next origin.
+    /// The part describes the next origin (a node or client that proposes requests).
     Origin,
-    /// The part is the given incarnation of the given origin.
+    /// The part holds the replies for one incarnation of a client. The fields are the client's id and the incarnation's
+    /// number.
     Incarnation(NodeId, u64),
 }
 
 /// Writing the table to a snapshot, and restoring it.
 impl ClientTable {
     /// The digest of each origin, by its position. Hashes only what has changed since the last call.
+    ///
+    /// An origin is a node or client that proposes requests.
     pub fn digests(&mut self) -> BTreeMap<u32, Digest> {
         match &mut self.0 {
             Table::Ids(ids) => ids.section_digests(),
@@ -136,7 +150,7 @@ impl ClientTable {
         }
     }
 
-    /// All parts in order, with the approximate size of each in bytes.
+    /// The parts into which a snapshot splits the table, in order, each with its approximate size in bytes.
     pub fn parts(&self) -> Vec<(TablePartId, usize)> {
         match &self.0 {
             Table::Ids(ids) => (0..).map(|number| TablePartId(number, None)).zip(ids.weights()).collect(),
@@ -161,7 +175,7 @@ impl ClientTable {
         }
     }
 
-    /// Decodes what follows the `kind` of a part, and returns the part with its digest.
+    /// Decodes a snapshot part whose first byte, `kind`, was already read. Returns the part and its digest.
     pub fn decode_part(&self, kind: u8, reader: &mut Reader) -> Result<(TablePart, Digest), DecodeError> {
         let (part, digest) = match (kind, &self.0) {
             (ORIGIN_TAG, Table::Ids(_)) => {
@@ -224,7 +238,8 @@ impl TablePart {
         matches!(self.0, Part::Incarnation(_)) == matches!(place, TablePlace::Incarnation(..))
     }
 
-    /// The parts that follow this one, with their digests.
+    /// The parts that must follow this part in a snapshot, each with its expected digest. Only the part for an origin
+    /// has children: one for each incarnation whose replies are kept.
     pub fn children(&self) -> impl DoubleEndedIterator<Item = (TablePlace, Digest)> {
         let header = if let Part::Origin(header) = &self.0 { Some(header) } else { None };
         header.into_iter().flat_map(|OriginHeader { id, incarnations, .. }| {

@@ -21,17 +21,23 @@ use crate::{
     Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, RequestId, RequestStatus,
 };
 
-/// How far a counter may lag behind its incarnation's newest executed counter and still be executed, or answered again.
-/// This limits the number of requests that a client may have in flight.
+/// How many of the most recent requests of a client process the client table tracks under BFT.
+///
+/// An older request is neither executed nor answered again, so this limits the number of requests that a client may
+/// have in flight.
 pub const REPLY_WINDOW: u64 = 1024;
 
-/// How many incarnations of an origin are kept: more than there are processes that share a key at a time. If there is
-/// one more, the incarnation that was idle the longest is dropped.
+/// How many incarnations (client processes) the client table tracks for each client key.
+///
+/// The limit should exceed the number of processes that share a key at a time. Beyond it, the least recently used
+/// incarnation is dropped.
 pub const MAX_INCARNATIONS: usize = 32;
 
-/// How many bytes of encoded replies an incarnation keeps; the oldest are dropped first. This is ten times what a
-/// window of plain writes needs. An origin can therefore use up to 32 MiB. Only the owner of a key can use the space of
-/// its origin, and there are only as many origins as keys.
+/// How many bytes of encoded replies are kept for each incarnation (client process). The oldest replies are dropped
+/// first.
+///
+/// This is ten times what a full window of plain writes needs. All incarnations of one client key can take up to 32
+/// MiB, and only the owner of the key can fill that space.
 pub const INCARNATION_REPLY_BYTES: usize = 1024 * 1024;
 
 /// The maximum size of a kept reply, in bytes. For a larger reply, the table remembers only that the request was
@@ -42,8 +48,8 @@ const MAX_REPLY_BYTES: usize = 16 * 1024;
 const LIMITS: ReplyLimits =
     ReplyLimits { window: REPLY_WINDOW, reply_bytes: MAX_REPLY_BYTES, total_bytes: INCARNATION_REPLY_BYTES };
 
-/// The executed requests of every origin. There are only as many origins as client keys, because a protocol orders no
-/// other requests.
+/// The executed requests of every client, with their replies. The table has at most one entry for each client key,
+/// because the protocol orders only requests that are signed with a known key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyTable {
     origins: OrdMap<NodeId, Origin>,
@@ -51,11 +57,13 @@ pub(super) struct ReplyTable {
     keys: Arc<KeyChanges>,
 }
 
-/// The executed requests of one origin.
+/// The executed requests of all processes that sign with one client key.
 #[derive(Clone, Debug, Default)]
 struct Origin {
-    /// The highest incarnation that was dropped. If an incarnation up to this number is not kept, the table does not
-    /// know what that incarnation had executed.
+    /// The highest incarnation number that was evicted from the table, if any.
+    ///
+    /// An unknown incarnation up to this number may have been evicted too, so the table cannot tell which of its
+    /// requests were executed.
     dropped: Option<u64>,
     /// The number of executions, used as a clock to find the incarnation that was idle the longest.
     uses: u64,
@@ -82,7 +90,8 @@ impl ReplyTable {
         origin.executed(id.incarnation, id.counter, reply);
     }
 
-    /// Forgets the origins whose keys have changed. Called when a configuration with these keys begins.
+    /// Forgets the requests of each client whose signing key has changed. Called when a configuration with these `keys`
+    /// takes effect.
     pub(super) fn change_keys(&mut self, keys: &KeyChanges) {
         for (id, _) in keys.iter().filter(|(id, key)| self.keys.get(id) != Some(key)) {
             self.origins.remove(id);
@@ -91,6 +100,8 @@ impl ReplyTable {
     }
 
     /// The digest of each origin, numbered in the order of ids.
+    ///
+    /// An origin is a node or client that proposes requests.
     pub(super) fn section_digests(&mut self) -> BTreeMap<u32, Digest> {
         let ids: Vec<_> = self.origins.keys().copied().collect();
         let mut digests = BTreeMap::new();
@@ -107,6 +118,8 @@ impl ReplyTable {
     }
 
     /// Encodes one origin for a snapshot, with the digests of its incarnations instead of the incarnations.
+    ///
+    /// An origin is a node or client that proposes requests, and each start of an origin is a new incarnation.
     pub(super) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
         let (id, origin) = self.at(number);
         buf.put_u64_le(id.0);
@@ -140,7 +153,8 @@ impl ReplyTable {
         self.origins.entry(id).or_default().incarnations.insert(incarnation, state);
     }
 
-    /// The approximate size of each origin in a snapshot, and of each of its incarnations, in bytes.
+    /// Yields the approximate snapshot sizes for each client, in bytes: the size of the client's header, and a list of
+    /// `(incarnation, size)` pairs.
     pub(super) fn weights(&self) -> impl Iterator<Item = (usize, Vec<(u64, usize)>)> {
         self.origins.values().map(|origin| {
             let incarnations =
@@ -150,7 +164,8 @@ impl ReplyTable {
     }
 }
 
-/// An origin in a snapshot, without its incarnations.
+/// The snapshot entry for one client key. It lists the digests of the client's incarnations (processes), whose replies
+/// follow as separate parts.
 #[derive(Debug)]
 pub(super) struct OriginHeader {
     pub(super) id: NodeId,

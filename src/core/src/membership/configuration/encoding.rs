@@ -16,12 +16,14 @@ pub(super) const CHANGE_COMMAND: [u8; 1] = [MembershipChange::COMMAND];
 /// The flag that is set in the encoded number of members if keys follow the members.
 const WITH_KEYS: u32 = 1 << 31;
 
-/// The marker that stands in place of the number of members if the ids of removed members come first. Without removed
-/// members, a configuration is encoded as in earlier versions, whose signatures and backups thus stay valid.
+/// A sentinel in place of the encoded member count, which says that the ids of removed members come first.
+///
+/// A configuration without removed members omits the sentinel, so that the signatures and backups of earlier versions
+/// stay valid.
 const REMOVED_FIRST: u32 = u32::MAX;
 
-/// The marker that stands in place of the number of members if the index of the previous configuration comes first.
-/// That index precedes the ids of removed members.
+/// A sentinel in place of the encoded member count, which says that the index of the previous configuration comes
+/// first. That index precedes the ids of removed members.
 const PREVIOUS_FIRST: u32 = u32::MAX - 1;
 
 impl MembershipChange {
@@ -125,7 +127,7 @@ fn members<T: Decode>(
     Ok((members, if count & WITH_KEYS == 0 { KeyChanges::new() } else { non_empty(reader)? }))
 }
 
-/// Reads a list that is left out if it is empty.
+/// Reads a map, and fails if it is empty. The canonical encoding omits an empty map altogether.
 fn non_empty<T: Decode>(reader: &mut Reader) -> Result<BTreeMap<NodeId, T>, DecodeError> {
     match reader.u32()? {
         // There must be only one encoding, because it is signed.

@@ -42,10 +42,12 @@ use crate::{DataId, Decode, Encode, Index, KeyChanges, NodeId, PublicKey, Secret
 /// The members of a cluster, and which of them form quorums.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// The position in the order where the configuration begins to apply. Zero for the bootstrap configuration.
+    /// The log index at which the configuration takes effect. Zero for the bootstrap configuration.
     pub index: Index,
-    /// The index of the previous configuration, if its members have signed this configuration. Without this index, a
-    /// chain could leave out a configuration whose voters are unchanged. Zero in the backups of earlier versions.
+    /// The index of the previous configuration, in protocols where the previous members sign this configuration.
+    ///
+    /// The index keeps an attacker from omitting a configuration from the signed chain, which would go unnoticed if the
+    /// voters were unchanged. Zero in the backups of earlier versions.
     pub previous: Index,
     members: BTreeMap<NodeId, Member>,
     /// The ids of all former members.
@@ -59,20 +61,21 @@ pub struct Configuration {
 pub struct Member {
     /// The address on which the member listens for peers, clients and control, as `host:port`.
     pub address: String,
-    /// The data directory whose promises count; `None` until the member first responds.
+    /// The id of the member's data directory; `None` until the member first responds. The member's votes and
+    /// acknowledgements count only while it runs on this directory.
     pub data: Option<DataId>,
-    /// The key that proves the member's signatures, if the protocol signs and the configuration is not the bootstrap
-    /// configuration.
+    /// The member's public key. `None` in the bootstrap configuration, and in protocols without signatures.
     pub key: Option<PublicKey>,
     /// What the member should become.
     pub goal: Goal,
-    /// Whether the member is in the outgoing group of voters. Without a change in progress, both groups are the same.
+    /// Whether the member is among the old voters of joint consensus. Equal to `incoming` unless the voters are
+    /// changing.
     outgoing: bool,
-    /// Whether the member is in the incoming group of voters.
+    /// Whether the member is among the new voters of joint consensus.
     incoming: bool,
 }
 
-/// What a member should become.
+/// The role that a member should have once the current membership change is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Goal {
     /// A member that votes.
@@ -83,7 +86,7 @@ pub enum Goal {
     Gone,
 }
 
-/// What a member currently is, in words.
+/// A member's current role, as shown to operators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberRole {
@@ -128,7 +131,8 @@ pub struct Observed {
     pub caught_up: bool,
 }
 
-/// How many voters agree, in the group that is furthest from a quorum.
+/// The result of counting votes. During joint consensus, the counts are for the group of voters (old or new) that is
+/// further from a quorum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// The number of voters that agree.
@@ -147,7 +151,7 @@ impl Tally {
 }
 
 impl Member {
-    /// What the member currently is.
+    /// The member's current role.
     pub const fn role(&self) -> MemberRole {
         match (self.outgoing, self.incoming, self.goal) {
             (_, _, Goal::Gone) => MemberRole::Leaving,
@@ -158,7 +162,7 @@ impl Member {
         }
     }
 
-    /// Whether the member is in either group of voters.
+    /// Whether the member votes. During joint consensus, both the old and the new voters do.
     pub const fn votes(&self) -> bool {
         self.outgoing || self.incoming
     }
@@ -216,7 +220,7 @@ impl Configuration {
         self.members.values().any(|member| member.outgoing != member.incoming)
     }
 
-    /// Whether the member is in either group of voters.
+    /// Whether the member `id` votes. During joint consensus, both the old and the new voters do.
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(Member::votes)
     }
@@ -229,7 +233,8 @@ impl Configuration {
         members + KEY_BYTES * self.keys.len() + size_of::<NodeId>() * self.removed.len()
     }
 
-    /// Whether the promises in this data directory are those of the member.
+    /// Whether `data` is the data directory on record for the member `id`. A member that runs on another directory may
+    /// have forgotten its votes and log entries.
     pub fn trusts(&self, id: NodeId, data: DataId) -> bool {
         self.get(id).is_some_and(|member| member.data == Some(data))
     }
@@ -243,27 +248,31 @@ impl Configuration {
         [group(|member| member.outgoing), group(|member| member.incoming)]
     }
 
-    /// The groups of voters that decide together, and the voters once all goals are reached. For checks of other code,
-    /// which must not count by itself.
+    /// Returns three sets: the outgoing voters, the incoming voters, and the voters once the membership change is
+    /// complete.
+    ///
+    /// This is meant for tests and the simulator. To decide on a quorum, use [`has_quorum`](Self::has_quorum).
     pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
         let goal = self.members.iter().filter(|(_, member)| member.goal == Goal::Voter).map(|(id, _)| *id);
         let groups = self.groups().into_iter().map(BTreeSet::from_iter);
         groups.chain([goal.collect()]).collect()
     }
 
-    /// Whether a majority of each group agrees.
+    /// Whether `agrees` holds for a majority of the voters. Joint consensus needs a majority of both the old and the
+    /// new voters.
     pub fn has_quorum(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         self.tally(agrees).is_quorum()
     }
 
-    /// Whether a majority of the future voters agrees: those that vote once all goals are reached.
+    /// Whether `agrees` holds for a majority of the members that will vote once the membership change is complete.
     pub fn will_have_quorum(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         let voters = self.members.iter().filter(|(_, member)| member.goal == Goal::Voter);
         let (agree, others): (Vec<_>, Vec<_>) = voters.partition(|(id, _)| agrees(**id));
         agree.len() > others.len()
     }
 
-    /// Counts the voters that agree, in the group that is furthest from a quorum.
+    /// Counts the voters for which `agrees` holds. During joint consensus, returns the count of the group (old or new
+    /// voters) that is further from a quorum.
     pub fn tally(&self, agrees: impl Fn(NodeId) -> bool) -> Tally {
         let count = |group: Vec<NodeId>| Tally {
             agree: group.iter().filter(|id| agrees(**id)).count(),
@@ -275,7 +284,8 @@ impl Configuration {
         if lacks(incoming) > lacks(outgoing) { incoming } else { outgoing }
     }
 
-    /// The highest index that a majority of each group has reached.
+    /// The highest index that a majority of the voters has reached. Joint consensus needs a majority of both the old
+    /// and the new voters.
     pub fn quorum_index(&self, reached: impl Fn(NodeId) -> Index) -> Index {
         let of_group = |group: Vec<NodeId>| {
             let mut indices: Vec<Index> = group.into_iter().map(&reached).collect();
@@ -302,7 +312,7 @@ pub struct MemberSpec {
     pub address: String,
     /// Whether the member should vote.
     pub votes: bool,
-    /// The key that proves the member's signatures, if the protocol signs.
+    /// The member's public key; `None` in protocols without signatures.
     pub key: Option<PublicKey>,
 }
 
@@ -318,7 +328,7 @@ impl MemberSpec {
 pub struct MembershipChange {
     /// The index of the configuration that the operator has seen. If there is a newer one, the change is refused.
     pub base: Index,
-    /// All members as they should be.
+    /// The complete list of members after the change.
     pub members: BTreeMap<NodeId, MemberSpec>,
     /// New keys of clients and of the operator, if the protocol signs. All other keys stay.
     pub keys: KeyChanges,
@@ -351,7 +361,7 @@ pub enum MembershipError {
     /// The operator has seen an older configuration.
     #[error("the configuration has changed in the meantime")]
     Outdated,
-    /// Two groups of voters are deciding together.
+    /// An earlier change is still in joint consensus.
     #[error("another membership change is in progress")]
     InProgress,
     /// The new configuration has no voters.
@@ -363,7 +373,7 @@ pub enum MembershipError {
     /// The leader has not committed an entry of its own term yet (Ongaro's erratum of 2015).
     #[error("the leader has only just been elected")]
     NewLeader,
-    /// A member can only stop voting by leaving the cluster.
+    /// The change would turn a voter into a learner. A member can stop voting only by leaving the cluster.
     #[error("a voter cannot become a learner: remove it, and add it again")]
     Demotion,
     /// A new member has the id of a former one.
@@ -386,7 +396,8 @@ impl Configuration {
         Self { members, removed, keys: self.keys.clone(), ..*self }
     }
 
-    /// The configuration after an operator's request, with the new goals. No vote changes yet.
+    /// Returns the configuration that begins `change`. It records each member's new [`Goal`], but keeps the current
+    /// voters.
     pub fn towards(&self, change: &MembershipChange) -> Result<Self, MembershipError> {
         if change.base != self.index {
             return Err(MembershipError::Outdated);
@@ -424,8 +435,9 @@ impl Configuration {
         Ok(self.with_members(members))
     }
 
-    /// The configuration after a change, for protocols in which all of it applies at once. Such
-    /// protocols know a member by its key, and not by its data.
+    /// Returns the configuration that results from applying all of `change` at `index`, without joint consensus.
+    ///
+    /// This is for protocols that identify a member by its key, so the result records no data directories.
     #[must_use]
     pub fn after(&self, change: &MembershipChange, index: Index) -> Self {
         let member = |(id, MemberSpec { address, votes, key }): (&NodeId, &MemberSpec)| {
@@ -444,8 +456,8 @@ impl Configuration {
         }
     }
 
-    /// The next step towards the goals; `None` if there is nothing to do, or not yet. The current configuration must be
-    /// committed.
+    /// Returns the next configuration on the way to each member's [`Goal`]. `None` if the change is complete or has to
+    /// wait. The current configuration must be committed.
     pub fn next(&self, observe: impl Fn(NodeId) -> Observed) -> Option<Self> {
         let mut next = self.clone();
         if self.is_joint() {

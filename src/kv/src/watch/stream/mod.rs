@@ -73,7 +73,7 @@ pub struct Watches {
     by_range: BTreeMap<KeyRange, BTreeSet<i64>>,
     /// The watches that are not in `behind` have been sent everything up to this revision.
     position: i64,
-    /// The watches that lack older changes, in the order in which they read.
+    /// The ids of the watches that must catch up from the store, in the order in which they will be served.
     behind: VecDeque<i64>,
     /// Whether changes are being read from the store.
     is_reading: bool,
@@ -132,8 +132,8 @@ impl Watches {
         }
     }
 
-    /// Creates a watch, and returns its id unless it was refused. `buffer` must include everything that the client may
-    /// know about.
+    /// Creates a watch, and returns its id unless it was refused. `buffer` must have reached every revision that the
+    /// client may already have seen.
     pub fn create(&mut self, request: WatchRequest, buffer: &EventBuffer) -> Option<i64> {
         let revision = buffer.through();
         if self.by_id.is_empty() {
@@ -255,8 +255,8 @@ impl Watches {
         Some(CatchUpRead { keys: watch.request.keys.clone(), from: watch.next })
     }
 
-    /// Whether the store has gone back to a revision before changes that these watches were sent, because its state was
-    /// wrong. If so, the watches must not continue.
+    /// Whether the store's revision has gone back below the revision that these watches have reached. This happens when
+    /// a corrupt state is replaced. The watches must then end.
     pub fn are_ahead_of(&self, buffer: &EventBuffer) -> bool {
         self.position > buffer.through()
     }
@@ -279,8 +279,8 @@ impl Watches {
         !is_done
     }
 
-    /// Passes over the new changes if a quick look shows that they concern no watch. Returns `false` if it takes
-    /// [`advance`](Self::advance) to handle them.
+    /// A fast path that skips the new changes if a cheap check shows that no watch matches them. Returns `false` if the
+    /// caller must call [`advance`](Self::advance) instead.
     pub fn skip(&mut self, buffer: &EventBuffer) -> bool {
         let is_foreign = |(number, change): (usize, &Arc<Change>)| {
             number * (1 + self.by_range.len()) <= MAX_SKIPPED

@@ -30,7 +30,8 @@ const BUFFER_BYTES: usize = 32 << 10;
 #[derive(Debug)]
 pub struct CoalescingWriter<S: AsyncWrite + Unpin> {
     stream: BufWriter<S>,
-    /// How much was buffered when other tasks last had a turn.
+    /// The length of the buffer when a flush last yielded to other tasks. It shows whether they have written more
+    /// since.
     before: usize,
     /// Whether to send what is still in the buffer when the connection is dropped, unless that would take time.
     flushes_on_drop: bool,
@@ -45,8 +46,9 @@ impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
         Self { stream, before: 0, flushes_on_drop: false, statistics: None }
     }
 
-    /// Coalesces the writes to a connection that this side has opened, and tries to send the rest when dropped. A
-    /// client that rejects a server's certificate says so, and then drops the connection without a flush.
+    /// Wraps an outgoing connection. Unlike with `new`, buffered data is sent on drop if possible.
+    ///
+    /// A TLS client that rejects a certificate writes an alert, and then drops the connection without a flush.
     fn dialed(stream: S) -> Self {
         let mut buffered = Self::new(stream);
         buffered.flushes_on_drop = true;
@@ -92,7 +94,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
         Pin::new(&mut self.stream).poll_write(context, buf)
     }
 
-    /// Takes all of `bufs` at once. A client that rejects a certificate writes only once, and its reason comes last.
+    /// Buffers all of `bufs` in one call. A TLS client that rejects a certificate makes only one last write, and its
+    /// alert is in the last slice.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

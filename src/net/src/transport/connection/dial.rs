@@ -63,7 +63,7 @@ pub(crate) struct Dialer<P: Wire> {
     /// The number of attempts since the last good connection.
     failures: u32,
     rng: ChaCha8Rng,
-    /// What a client uses for TLS.
+    /// The TLS settings if this end is a client; `None` for a replica, or for a client without TLS.
     client_tls: Option<ClientTls>,
     /// A replica's handshake, its credentials, and the contents of its heartbeats; `None` for a client.
     replica: Option<(Arc<SharedHandshake>, Credentials, watch::Receiver<Sender>)>,
@@ -136,8 +136,10 @@ impl<P: Wire> Dialer<P> {
         }
     }
 
-    /// Runs one connection until it ends, and returns the reason. The reason is an `Err` if the connection never
-    /// worked. If one lane fails, all lanes are closed: a partly connected peer is harder to understand than a
+    /// Connects, runs the connection until it ends, and returns why it ended: as `Ok` if the connection was
+    /// established, and as `Err` otherwise.
+    ///
+    /// If one stream fails, all streams are closed, because a partly connected peer is harder to diagnose than a
     /// disconnected one.
     async fn connect(&self) -> Result<Status, Status> {
         let peer = self.peer.context().peer;
@@ -179,7 +181,7 @@ impl<P: Wire> Dialer<P> {
         Ok(channel)
     }
 
-    /// Runs all lanes until one of them ends, and returns the reason.
+    /// Runs one stream (lane) for each of the protocol's RPCs. Returns as soon as any stream ends, with the reason.
     async fn run_lanes(&self, channel: &Channel) -> Status {
         let mut lanes = JoinSet::new();
         for number in self.peer.lanes.iter().copied() {

@@ -25,16 +25,17 @@ use crate::transport::handshake::pb::link_service_server::{LinkService, LinkServ
 use crate::transport::handshake::pb::{BeatResponse, Greeting, Heartbeat};
 use crate::transport::handshake::{SharedHandshake, UNVERSIONED, introduce, pack, unpack};
 
-/// The pause before each probe.
+/// The time between two probes. A probe repeats the handshake on an open connection to a peer.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time after which a probe counts as lost.
+/// How long to wait for a peer's answer to a probe (a repeated handshake).
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The size limit for probes in bytes, which leaves room for fields of later versions.
+/// The size limit for handshake messages in bytes, which leaves room for fields of later versions.
 const MAX_BYTES: usize = 1024;
 
-/// The calling end of a link between peers. If this end refuses the other end, the error is `Unauthenticated`.
+/// Sends handshakes and heartbeats on a connection that this replica has opened to a peer. If this replica refuses the
+/// peer, the error code is `Unauthenticated`.
 pub(crate) struct Prober<'a> {
     client: LinkServiceClient<Channel>,
     introduction: Introduction,
@@ -84,7 +85,8 @@ impl<'a> Prober<'a> {
         }
     }
 
-    /// Probes the link until one end no longer accepts the other, and returns the reason. Ignores failed probes.
+    /// Repeats the handshake periodically until one end no longer accepts the other, and returns the reason. Other
+    /// failures, such as timeouts, are ignored.
     pub(crate) async fn probe(mut self, link: &LinkContext) -> Status {
         loop {
             sleep(PROBE_INTERVAL).await;

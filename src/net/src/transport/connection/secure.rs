@@ -42,7 +42,8 @@ impl Connector {
     }
 }
 
-/// Lets the requests name the scheme that is really used.
+/// Makes requests carry the scheme `https`. The endpoint itself keeps `http`, so that tonic does not add a second TLS
+/// handshake.
 fn with_https_origin(endpoint: &Endpoint) -> Endpoint {
     let mut origin = endpoint.uri().clone().into_parts();
     origin.scheme = Some(Scheme::HTTPS);

@@ -85,9 +85,10 @@ impl<P: Wire> SharedLinks<P> {
         }))
     }
 
-    /// Records and logs that a caller was refused although it takes this node for a replica of its own cluster. A
-    /// caller without a certificate is an unauthenticated peer, not a misconfigured member: such a caller must not be
-    /// able to make this node report a problem.
+    /// Records and logs that a link from a caller who claims to be node `claimed` was refused. This usually indicates a
+    /// misconfiguration.
+    ///
+    /// Callers without a certificate are ignored, so that strangers cannot make this node report a problem.
     pub(crate) fn report_refusal<T>(&self, request: &Request<T>, claimed: NodeId, why: &str) {
         if !request.extensions().get::<tls::PeerIdentity>().is_some_and(tls::PeerIdentity::has_certificate) {
             return;
@@ -106,7 +107,7 @@ pub(crate) struct PeerServer<P: Wire> {
     readers: Arc<Mutex<Readers>>,
 }
 
-/// The tasks that read the streams opened by peers, by peer and lane.
+/// The tasks that read the streams opened by peers. The key is the peer's id and the index of the RPC (lane).
 type Readers = BTreeMap<(NodeId, usize), AbortHandle>;
 
 impl<P: Wire> Clone for PeerServer<P> {
@@ -120,8 +121,8 @@ impl<P: Wire> PeerServer<P> {
         Self { shared, readers: Arc::default() }
     }
 
-    /// Accepts a stream. A task reads the incoming messages; the returned stream carries the outgoing ones. A new
-    /// stream ends the old one.
+    /// Accepts a stream, and starts a task that reads its incoming messages. Returns the outgoing messages. A peer's
+    /// new stream replaces its previous stream for the same RPC.
     async fn accept(
         self,
         lane: usize,
@@ -242,7 +243,7 @@ impl<P: Wire> Service<http::Request<Body>> for PeerServer<P> {
     }
 }
 
-/// One call of an RPC.
+/// The handler for one incoming call of a protocol's streaming RPC.
 struct LaneCall<P: Wire> {
     server: PeerServer<P>,
     number: usize,

@@ -19,8 +19,8 @@ use super::run_state::RunState;
 use super::{Direction, FaultState, LinkFaults, MessageInfo};
 use crate::transport::counters::TransportCounters;
 
-/// How many delayed messages a stream holds. A full stream takes no more until a message is due, and the queue before
-/// it fills up.
+/// How many messages an injected delay can hold back on one stream. At this limit, the stream takes no new messages
+/// until a delayed message is due.
 const MAX_DELAYED_MESSAGES: usize = 4096;
 /// How many bytes of delayed messages a stream holds.
 const MAX_DELAYED_BYTES: usize = 64 * 1024 * 1024;
@@ -36,7 +36,7 @@ pub(crate) struct LinkContext {
 }
 
 impl LinkContext {
-    /// A context without a peer, from which the peers' contexts are cloned.
+    /// Creates a template context that belongs to no peer yet. Each peer's context is cloned from it.
     pub(crate) fn new(gate: Gate, faults: LinkFaults, recorder: Recorder) -> Self {
         Self {
             peer: NodeId::ZERO,
@@ -59,9 +59,9 @@ pub(crate) struct Filtered<S, M> {
     stream: u32,
     /// The number of messages on the stream so far.
     messages: u32,
-    /// The message that was let through last.
+    /// The id of the last message that this stream has yielded.
     last: MessageId,
-    /// Completes when the paused gate opens or the links stop; `None` while the gate is open.
+    /// Completes when the paused node resumes or its links stop; `None` while the node is not paused.
     paused: Option<Pin<Box<dyn Future<Output = bool> + Send>>>,
 }
 
@@ -69,8 +69,8 @@ pub(crate) struct Filtered<S, M> {
 impl<S: Unpin, M> Unpin for Filtered<S, M> {}
 
 impl<S, M> Filtered<S, M> {
-    /// Filters the messages of the stream with this number. `lane` makes its random choices differ from those of the
-    /// peer's other streams.
+    /// Wraps a stream so that injected faults apply to its messages. `lane` goes into the random seed, so that a peer's
+    /// streams make different random choices.
     pub(crate) fn new(
         inner: S,
         context: LinkContext,
@@ -95,7 +95,7 @@ impl<S, M> Filtered<S, M> {
         }
     }
 
-    /// The message that was let through last.
+    /// The id of the last message that this stream has yielded.
     pub(crate) fn last(&self) -> MessageId {
         self.last
     }
@@ -106,7 +106,7 @@ impl<S, M> Filtered<S, M> {
         MessageId::on_stream(self.stream, self.messages)
     }
 
-    /// Ready when the gate is open. The result is whether the stream continues.
+    /// Returns `Pending` while the node is paused. Then returns `true`, or `false` if the links were stopped.
     fn poll_gate(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         while self.paused.is_some() || self.context.run_state.is_paused() {
             let run_state = self.context.run_state.clone();
@@ -218,7 +218,7 @@ where
     }
 }
 
-/// A message, its id if it has arrived, and since when it is delayed.
+/// A delayed message, its id (only for incoming messages), and the time at which the delay began.
 type Delayed<M> = (M, Option<MessageId>, Instant);
 
 /// Delayed messages, ordered by when they are due and then by arrival.

@@ -178,8 +178,8 @@ pub(super) struct FaultState {
     pub(super) free_at: Option<Instant>,
 }
 
-/// The upper limit for an injected delay. [`Effect::Drop`] exists for losing messages, and the clock's range is
-/// limited.
+/// The upper limit for an injected delay, which keeps time calculations from overflowing. To lose messages, use
+/// [`Effect::Drop`] instead.
 const LONGEST_DELAY: Duration = Duration::from_hours(1);
 
 /// How a message is delivered.

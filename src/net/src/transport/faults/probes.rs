@@ -8,7 +8,8 @@ use tonic::Status;
 use super::filter::LinkContext;
 use super::{Direction, FaultState, MessageInfo};
 
-/// Waits as long as injected faults delay a probe, and fails if they lose it.
+/// Applies the injected link faults to a handshake message: sleeps for any delay, and fails if the message is to be
+/// dropped.
 pub(crate) async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), Status> {
     if link.faults.are_clear() {
         return Ok(());

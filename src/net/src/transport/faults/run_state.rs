@@ -6,8 +6,10 @@ use tokio::sync::watch;
 
 use super::gate::Gate;
 
-/// A node's gate, and whether its links were stopped. A node that is killed while it is paused must close its
-/// connections, although its gate never opens again.
+/// Whether a node's links are running, paused or stopped.
+///
+/// Stopping is separate from the pause [`Gate`], because a node that is killed while paused must still close its
+/// connections.
 #[derive(Clone)]
 pub(crate) struct RunState {
     gate: Gate,
@@ -32,7 +34,7 @@ impl RunState {
         self.gate.is_paused()
     }
 
-    /// Waits until the gate is open and returns `true`, or `false` if the links were stopped.
+    /// Waits while the node is paused. Returns `true` when the links may run, or `false` if they were stopped.
     pub(crate) async fn wait_until_running(&self) -> bool {
         let mut stopped = self.stopped.subscribe();
         tokio::select! {

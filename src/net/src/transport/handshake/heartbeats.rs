@@ -21,9 +21,10 @@ use crate::transport::faults::filter::LinkContext;
 use crate::transport::faults::probes::apply_faults;
 use crate::transport::{Direction, is_valid_address};
 
-/// The time between two heartbeats: a loss of 10 % shows within a few seconds.
+/// The time between two heartbeats in a small cluster. It is short enough to detect a message loss of 10 % within a few
+/// seconds.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// What each member adds to the time between two heartbeats in a large cluster.
+/// The heartbeat interval per member. In a large cluster, the interval is this duration times the number of members.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 /// The longest time between two heartbeats. It leaves enough heartbeats to recognise a silent peer.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,7 +33,7 @@ const MAX_DELAYED: usize = 128;
 /// How many heartbeats of a peer are read before a pause, which limits what a flood costs.
 const MAX_BURST: u64 = 64;
 
-/// What a node puts into all its heartbeats, and how many members there are.
+/// The information about this node that its heartbeats carry, and the cluster's size, which determines their interval.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sender {
     pub(crate) advertised: Advertised,

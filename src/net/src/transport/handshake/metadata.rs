@@ -47,8 +47,10 @@ pub(crate) fn read_introduction(metadata: &MetadataMap) -> Result<Introduction, 
     })
 }
 
-/// Tells the other end the number of the stream. Both ends count the stream's messages, and this number distinguishes
-/// them from those of other streams in recorded events. Nothing else depends on the number.
+/// Writes a stream's number into its metadata.
+///
+/// The number is used only for tracing: both ends identify a message by the stream's number and the message's position
+/// in the stream.
 pub(crate) fn write_stream_number(number: u32, metadata: &mut MetadataMap) {
     metadata.insert(STREAM, AsciiMetadataValue::from(number));
 }

@@ -16,7 +16,7 @@ use metadata::write_introduction;
 use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-/// The metadata key for the newest wire version of a caller.
+/// The metadata key for the newest version of the wire protocol that the caller supports.
 const VERSION: &str = "wire-version";
 
 /// Why a node that performs no handshake is refused.
@@ -29,12 +29,13 @@ pub(super) fn introduce(introduction: &Introduction, metadata: &mut MetadataMap)
     metadata.insert(VERSION, AsciiMetadataValue::from(WireVersions::OURS.newest));
 }
 
-/// Whether a caller performs a handshake before it opens streams.
+/// Whether the caller's metadata has a wire protocol version. Callers without one run an old program that performs no
+/// handshake.
 pub(super) fn is_versioned(metadata: &MetadataMap) -> bool {
     metadata.contains_key(VERSION)
 }
 
-/// A node's handshake, which its links share.
+/// A node's [`Handshake`] state behind a lock, shared by the links to all peers.
 pub struct SharedHandshake {
     handshake: Mutex<Handshake>,
     started: Instant,
@@ -43,8 +44,10 @@ pub struct SharedHandshake {
 }
 
 impl SharedHandshake {
-    /// Wraps a handshake for sharing. `durable` returns the last durable record of the node's log. `on_outdated` is
-    /// called with the handshake's [witness](Handshake::witness), once there is a witness.
+    /// Wraps a handshake for sharing.
+    ///
+    /// `durable` returns the last durable record of the node's log. `on_outdated` is called when a peer shows that this
+    /// node must restart, with [that peer's id](Handshake::witness).
     pub fn new(
         handshake: Handshake,
         durable: impl Fn() -> Lsn + Send + Sync + 'static,

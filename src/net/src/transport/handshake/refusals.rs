@@ -50,8 +50,7 @@ impl Refusals {
         self.table.lock().expect("no panic while the lock is held")
     }
 
-    /// Records that a peer refused this replica, or this replica a peer that it called. Returns whether to log the
-    /// refusal.
+    /// Records that an outgoing connection to `peer` was refused, by either end. Returns whether to log the refusal.
     pub(crate) fn outgoing(&self, peer: NodeId, problem: String) -> bool {
         record(&mut self.lock().outgoing, peer, problem, Instant::now())
     }

@@ -23,19 +23,21 @@ use super::receiver::MessageReceiver;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::faults::{Direction, LinkFaults};
 
-/// How many streams a client may have open on one lane: more than the number of processes that share a key in practice.
-/// A further stream ends the oldest.
+/// How many streams a client may have open for one RPC (lane). A further stream ends the oldest. The limit is above the
+/// number of processes that share a client key in practice.
 const CLIENT_STREAMS: usize = 64;
 
-/// The limits for the queue of a stream whose client reads slowly or not at all: one window of replies. A client that
-/// stopped reading asks again, but replicas do not keep large replies, so there is room for the largest results of two
-/// slots. The streams of one client share the memory of their replies.
+/// The limits for the replies that are queued on one stream to a slow client.
+///
+/// The byte limit fits the largest results of two log slots. Such replies should not be dropped, because replicas do
+/// not keep large replies for a client that retries. The streams of one client share the buffers of their replies.
 const CLIENT_QUEUE: QueueLimits = QueueLimits { messages: 4096, bytes: 128 << 20 };
 
-/// How many bytes each stream may queue once all streams of its client have as many bytes as [`CLIENT_QUEUE`] together.
+/// The reduced byte limit for each stream's queue. It applies while the queues of a client together exceed the byte
+/// limit of [`CLIENT_QUEUE`].
 const SHARED_QUEUE_BYTES: usize = 4 << 20;
 
-/// One of the processes that have a client's key.
+/// Identifies one client process. Several processes may share a client's id and signing key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientProcess {
     pub(crate) id: NodeId,
@@ -43,7 +45,7 @@ pub(crate) struct ClientProcess {
     pub(crate) instance: u64,
 }
 
-/// All clients that have a key, and their streams.
+/// The clients that send signed requests directly to this replica, and their open streams.
 pub(crate) struct ClientStreams<P: Wire> {
     /// The clients that the cluster started with.
     bootstrap: BTreeSet<NodeId>,
@@ -69,7 +71,8 @@ struct OpenStream<M> {
     reader: AbortHandle,
     /// The process that opened the stream.
     instance: u64,
-    /// The last incarnation that a message on the stream has named; 0 if there was none.
+    /// The client incarnation from the latest message on this stream that named one, or 0. It routes replies to the
+    /// right process when several processes share a client key.
     incarnation: Arc<AtomicU64>,
 }
 
@@ -97,8 +100,8 @@ impl<P: Wire> ClientStreams<P> {
         self.lock().key_changes.clone()
     }
 
-    /// Replaces the key changes. Ends the streams of an earlier key, whose holder would otherwise still get the
-    /// replies.
+    /// Updates the keys that have changed since the cluster started. Ends the streams that were opened with a replaced
+    /// key, whose holder would otherwise still get replies.
     pub(crate) fn set_key_changes(&self, changes: &KeyChanges) {
         let mut streams = self.lock();
         let before = std::mem::replace(&mut streams.key_changes, changes.clone());
@@ -121,7 +124,8 @@ impl<P: Wire> ClientStreams<P> {
         self.lock().key_changes.get(&id).map_or_else(|| self.bootstrap.contains(&id), Option::is_some)
     }
 
-    /// Sends a message on the streams that the client has open on the message's lane, or drops it if there is none.
+    /// Sends a message to a client, on its open streams for the message's RPC (lane). Drops the message if there is no
+    /// such stream.
     pub(crate) fn send(&self, to: NodeId, message: &P::Message) {
         let Lane::Response(lane) = P::lane(message) else {
             return self.context.counters.dropped_unconnected(1);
@@ -196,8 +200,10 @@ impl<M: consensusctl_core::Message> OpenStream<M> {
 }
 
 impl<P: Wire> Streams<P> {
-    /// The streams of a client on a lane that get a message. If some streams are from processes that are known to have
-    /// this incarnation, only those streams get it.
+    /// Selects which of a client's streams for one RPC (lane) get a message.
+    ///
+    /// If the message is for a known incarnation (process) of the client, only that process's streams get it.
+    /// Otherwise, all streams do.
     fn recipients(
         &self,
         client: NodeId,

@@ -15,17 +15,18 @@ use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::handshake::heartbeats::Heartbeats;
 use crate::transport::handshake::refusals::Refusals;
 
-/// How many bytes each lane may queue once all lanes of its peer have as many bytes as [`PEER_QUEUE`] together.
+/// The reduced byte limit for each stream's queue. It applies while the queues of a peer together exceed the byte limit
+/// of [`PEER_QUEUE`].
 const SHARED_QUEUE_BYTES: usize = 1 << 20;
 
 /// One peer: its queues, and what its streams share.
 pub(crate) struct Peer<P: Wire> {
     pub(crate) receiver: MessageReceiver<P>,
-    /// The lanes that this side opens.
+    /// The indices of the RPCs (lanes) for which this side opens a stream.
     pub(crate) lanes: Vec<usize>,
     /// One queue for each of [`Wire::LANES`], for the streams that this replica opens.
     requests: Vec<Queue<P::Message>>,
-    /// One queue for each lane, for the streams that the peer opens.
+    /// The queues of outgoing responses, one for each RPC. Responses travel on the streams that the peer opens.
     responses: Vec<Queue<P::Message>>,
     /// Notified when the peer has opened a stream: the peer is up, so the next attempt to connect can start now.
     pub(crate) retry_now: Notify,
@@ -34,7 +35,8 @@ pub(crate) struct Peer<P: Wire> {
     pub(crate) refusals: Arc<Refusals>,
     /// Whether the peer has said that this replica was removed from the cluster.
     pub(crate) reports_removal: AtomicBool,
-    /// The address in the peer's last handshake message, until the address is used.
+    /// The address that the peer announced in its last handshake. It is taken out when this node uses it to connect
+    /// back.
     address: Mutex<Option<String>>,
     pub(crate) heartbeats: Arc<Heartbeats>,
 }
@@ -121,7 +123,7 @@ impl<P: Wire> Peer<P> {
     }
 }
 
-/// A stream that is up.
+/// A guard that counts one outgoing stream as open until it is dropped.
 pub(crate) struct OpenLane<'a>(&'a AtomicUsize);
 
 impl Drop for OpenLane<'_> {

@@ -33,19 +33,20 @@ pub(crate) struct MessageReceiver<P: Wire> {
     backlog: Arc<Semaphore>,
 }
 
-/// How many bytes of one sender are [read ahead](crate::read_ahead()) while its streams wait for the budget or the inbox.
+/// How many bytes from one sender are [buffered](crate::read_ahead()) while its streams wait for memory, or for room in
+/// the inbox.
 const BACKLOG_BYTES: usize = 32 << 20;
 
-/// How many bytes of one sender may be on their way to the inbox, on all of its streams and connections: the largest
-/// message, and a piece of a snapshot beside it.
+/// The memory budget in bytes for the messages of one sender that are being received, across all of its streams and
+/// connections. It fits the largest message plus a piece of a snapshot.
 const ARRIVING_BYTES: usize = MAX_MESSAGE_BYTES + (16 << 20);
 
-/// The size in bytes up to which a message needs no budget, so that votes never wait behind data. A stream reads one
-/// message at a time.
+/// The size in bytes up to which a message does not count towards [`ARRIVING_BYTES`], so that votes never wait behind
+/// bulk data. Memory stays bounded, because a stream reads one message at a time.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// How long a message waits for the budget before its stream ends. The message that holds the budget may be on a
-/// connection that has broken unnoticed.
+/// How long a message waits for its share of [`ARRIVING_BYTES`] before its stream is ended. The memory may be held by a
+/// message on a connection that has broken unnoticed.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of messages after which a stream yields to other tasks, which may have messages of their own. Checking a
@@ -78,7 +79,8 @@ impl<P: Wire> MessageReceiver<P> {
         ahead.during(self.deliver_all(arriving, lane, stream)).await
     }
 
-    /// Resizes what one stream holds of [`BACKLOG_BYTES`]. Dropping the function frees that share.
+    /// Returns a callback that sets one stream's share of [`BACKLOG_BYTES`], and reports whether that many bytes were
+    /// available. Dropping the callback frees the share.
     fn share_of_backlog(&self) -> impl FnMut(usize) -> bool + use<P> {
         let backlog = Arc::clone(&self.backlog);
         let acquire = move |bytes: usize| Arc::clone(&backlog).try_acquire_many_owned(bytes as u32);
@@ -93,7 +95,8 @@ impl<P: Wire> MessageReceiver<P> {
         }
     }
 
-    /// The messages of a stream. Each message holds a part of the sender's budget until the next message is asked for.
+    /// Returns the decoded messages of a stream. A large message counts towards the sender's [`ARRIVING_BYTES`] until
+    /// the next message is requested.
     fn messages(&self, reader: MessageReader, lane: Lane) -> BoxStream<'_, Result<P::Message, Status>> {
         let codec = LaneCodec::<P>::new(lane, Arc::clone(&self.context.counters));
         Box::pin(try_unfold((reader, codec, None), move |(mut reader, codec, previous)| async move {

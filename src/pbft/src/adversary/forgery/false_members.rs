@@ -7,8 +7,10 @@ use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate}
 use crate::message::{Checkpoint, ConfigurationCertificate, Message, Reply, Request, Sequence, Stable, View};
 use crate::proof::{ConfigurationChain, digest_of, extend_history};
 
-/// Shows a false configuration chain to anyone who asks, and answers clients at once and alone, as a member of each
-/// configuration in that chain. The answer is one that was right for an earlier command.
+/// The attack that lies about the cluster's membership, so that clients accept a reply from this replica alone.
+///
+/// The replica shows a false history of configurations to anyone who asks. It answers each client immediately, once as
+/// a member of each of these configurations, with the result of an earlier command.
 #[derive(Debug)]
 pub(crate) struct FalseMembers {
     history: fn(&FaultyReplica) -> Vec<ConfigurationCertificate>,
@@ -21,7 +23,8 @@ impl FalseMembers {
         Self { history: forged, answer: Bytes::from_static(b"made up") }
     }
 
-    /// Hides the configurations after the weakest one in which the replica voted.
+    /// Creates the variant that presents an outdated membership: it hides everything after the smallest configuration
+    /// in which the replica was a voter.
     pub(crate) fn stale() -> Self {
         Self { history: stale, ..Self::forged() }
     }
@@ -44,7 +47,8 @@ impl FalseMembers {
     }
 }
 
-/// The true history, up to the last of the smallest configurations in which the replica voted.
+/// The true history of configurations, cut off after the smallest configuration in which the replica was a voter. If
+/// several are equally small, the last of them is used.
 fn stale(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     let Some(configurations) = &me.configurations else { return Vec::new() };
     let mut history = configurations.later_than(Sequence::ZERO);
@@ -59,8 +63,9 @@ fn stale(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     history
 }
 
-/// The [`stale`] history, and then the current members, all with the replica's key, under its signature alone. That is
-/// a valid proof if the replica once was the only voter.
+/// The [`stale`] history, followed by a forged configuration in which all current members have this replica's key.
+///
+/// Only this replica signs the forgery, which is a valid proof if it once was the only voter.
 fn forged(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     let Some(current) = me.configurations.as_ref().map(ConfigurationChain::latest) else { return Vec::new() };
     let mut history = stale(me);

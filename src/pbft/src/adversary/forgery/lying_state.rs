@@ -15,9 +15,9 @@ const BIT: u64 = 3;
 const FAULT: u64 = 4;
 const DELAY: u64 = 5;
 
-/// The number of bytes at the start of a piece that describe it. At least a quarter of the flipped bits are there.
+/// The size of the header of a snapshot piece, in bytes. At least a quarter of the bit flips are aimed at the header.
 const HEADER_BYTES: usize = 48;
-/// The number of pieces of an endless state.
+/// The number of pieces that the attacker claims a state has, to make the state transfer practically endless.
 const ENDLESS_PIECES: u32 = 1 << 20;
 /// The size of a made-up piece, in bytes.
 const MADE_UP_BYTES: usize = 1024;
@@ -26,8 +26,8 @@ const MAX_HELD: usize = 64;
 /// The longest time for which a piece is held back, in request timers: longer than any replica waits for a piece.
 const MAX_LATE: u64 = 8;
 
-/// Lies to replicas that fetch a state, in one way for each checkpoint and receiver. From each batch that others fetch,
-/// it removes a request.
+/// The attack that sabotages state transfers, with one [`TransferFault`] for each checkpoint and receiver. It also
+/// removes a request from each batch that another replica fetches.
 #[derive(Debug, Default)]
 pub(crate) struct LyingState {
     /// The pieces that are held back, with the time at which each is sent, in this order.
@@ -41,9 +41,10 @@ pub(crate) struct LyingState {
 enum TransferFault {
     /// One bit is flipped in half of the pieces, and sometimes in the manifest.
     Wrong,
-    /// There are always more pieces, and each is made up.
+    /// The attacker claims that the state has a huge number of pieces, and makes up their content.
     Endless,
-    /// There are always more pieces. After the true pieces, the last piece is repeated.
+    /// The attacker claims that the state has a huge number of pieces. It sends the true pieces, and then keeps
+    /// repeating the last one.
     Padded,
     /// The adversary claims that it no longer has the state.
     Gone,

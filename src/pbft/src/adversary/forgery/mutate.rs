@@ -8,7 +8,7 @@ use crate::message::{
     PrePrepare, Prepare, Reply, Sequence, Signed, State, Statement, Status, View, ViewChange,
 };
 
-/// The number of messages for each message that is changed, on average.
+/// On average, one in this many messages is changed.
 const ONE_IN: u64 = 3;
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -105,8 +105,8 @@ impl Mutation {
         }
     }
 
-    /// If the digest changes, the batch is left out, as if the receiver already had it. Otherwise the receiver would
-    /// refuse the message immediately.
+    /// Applies the mutation to a PRE-PREPARE. If the digest changes, the batch is left out, because the receiver would
+    /// immediately refuse a batch that does not match the digest.
     fn apply_to_pre_prepare(
         self,
         me: &FaultyReplica,

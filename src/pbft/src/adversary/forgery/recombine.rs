@@ -13,7 +13,7 @@ use crate::message::{Message, Prepared, Signed, State, View, ViewChange};
 const MAX_VOTES: usize = 128;
 /// The number of pieces of states that the adversary remembers.
 const MAX_PIECES: usize = 16;
-/// The number of incoming votes for each changed vote that the adversary sends, on average.
+/// On average, the adversary sends one altered vote for this many incoming votes.
 const ONE_IN: u64 = 4;
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -118,8 +118,8 @@ fn swap_digests(certificates: &mut [Prepared]) {
     }
 }
 
-/// Shows a certificate as one from another view. Votes of that view's primary stay, although a certificate must not
-/// have any.
+/// Changes the view that a prepared certificate names. PREPAREs from the primary of `view` are not removed, although a
+/// valid certificate has no PREPARE from the primary.
 fn relabel(prepared: &mut Prepared, view: View) {
     prepared.pre_prepare.body.view = view;
     prepared.prepares.iter_mut().for_each(|prepare| prepare.body.view = view);

@@ -10,8 +10,8 @@ use crate::message::{Message, Request};
 /// and of `flood`.
 const INCARNATION: u64 = (1 << 40) + 1;
 
-/// The commands that the adversary submits, in the store's encoding, which a protocol does not know otherwise. A test
-/// in `consensusctl-kv` pins them.
+/// The key-value commands that the adversary submits. They are given as raw bytes, because this crate does not know the
+/// store's encoding. A test in `consensusctl-kv` checks the bytes.
 const COMMANDS: [&[u8]; 5] = [
     b"\x03\x04\0\0\0root\0\x09\x01",
     b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
@@ -20,7 +20,8 @@ const COMMANDS: [&[u8]; 5] = [
     b"\x04\x05\xff\xff\xff\xff\xff\xff\xff\xff",
 ];
 
-/// Follows the protocol, and submits commands of its own in each status interval.
+/// The attack that submits unauthorised commands, such as commands in the name of `root`, once per status interval.
+/// Otherwise the replica follows the protocol.
 #[derive(Debug, Default)]
 pub(crate) struct Usurp {
     next: Time,

@@ -7,7 +7,7 @@ use consensusctl_core::{Digest, NodeId, Outgoing};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, SlotId, VoteFields, immediate};
 use crate::message::{Batch, Message, PrePrepare, Signed};
 
-/// The number of slots for which the adversary remembers both sides: more than the widest window.
+/// The number of slots for which the adversary remembers its two conflicting proposals. This exceeds the widest window.
 const MAX_SLOTS: usize = 2048;
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -28,7 +28,7 @@ pub(crate) struct Equivocate {
     earlier: Option<Batch>,
 }
 
-/// The two sides of an equivocation.
+/// The two conflicting proposals that the primary makes for one slot.
 #[derive(Debug)]
 struct Equivocation {
     truth: Digest,
@@ -50,8 +50,8 @@ impl AttackStrategy for Equivocate {
 }
 
 impl Equivocate {
-    /// Returns the PRE-PREPARE for the backup `to`, which is the true one or the lie, and adds a matching COMMIT to
-    /// `out`.
+    /// Returns the PRE-PREPARE to send to the backup `to`, for either the true or the conflicting batch. Adds a
+    /// matching COMMIT to `out`.
     fn propose(
         &mut self,
         me: &FaultyReplica,
@@ -117,7 +117,8 @@ impl Equivocate {
     }
 }
 
-/// Whether `to` is on the side that receives the lie about a slot. Neither side is empty.
+/// Whether `to` receives the conflicting version of a slot instead of the true version. Each version goes to at least
+/// one replica.
 fn is_lied_to(me: &FaultyReplica, (view, sequence): SlotId, to: NodeId) -> bool {
     let rank = |id: NodeId| me.choose(u64::MAX, &[ORDER, view.0, sequence.0, id.0]);
     let before = me.peers().filter(|id| rank(*id) < rank(to)).count() as u64;

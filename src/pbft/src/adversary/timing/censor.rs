@@ -16,7 +16,7 @@ const MAX_REMEMBERED: usize = 4096;
 #[derive(Debug)]
 pub(crate) struct Censor {
     target: CensorTarget,
-    /// The commands that contain the key.
+    /// The ids of the commands that are censored because they contain the target text.
     with_key: BTreeSet<RequestId>,
 }
 

@@ -10,7 +10,7 @@ const MAX_REMEMBERED: usize = 512;
 /// The size of the largest message that the adversary remembers. Together with [`MAX_REMEMBERED`], this limits its
 /// memory.
 const MAX_BYTES: usize = 128 << 10;
-/// The number of incoming messages for each old message that is resent, on average. Resending is rare enough that two
+/// On average, the adversary resends one old message for this many incoming messages. Resending is rare enough that two
 /// such replicas cannot keep each other going.
 const ONE_IN: u64 = 4;
 

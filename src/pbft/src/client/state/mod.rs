@@ -24,10 +24,10 @@ use crate::proof::{ConfigurationChain, Signer, VerifiedConfiguration, digest_of}
 /// it (see `observers::pace`). This is often enough to judge the primary within seconds, and cheap under load.
 const BROADCAST_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The minimum interval between two disputed replies of the same replica that are sent to the others.
+/// The minimum time between two reports to the cluster that a given replica has sent a wrong reply.
 const DISPUTE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum interval between two requests for later members.
+/// The minimum time between two requests for newer cluster configurations.
 const FETCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A PBFT client.
@@ -35,14 +35,14 @@ const FETCH_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Client {
     id: NodeId,
     incarnation: u64,
-    /// The configuration whose replies count.
+    /// The cluster configuration that the client uses. Only replies from its members are accepted.
     members: Arc<VerifiedConfiguration>,
-    /// Set once the client has seen proof that it cannot follow the cluster.
+    /// Why the client no longer trusts the cluster's membership, and so accepts no replies; `None` in normal operation.
     stopped: Option<Distrust>,
     options: Options,
     /// The replicas to ask for later configurations; initially all that the client can reach.
     contacts: Vec<NodeId>,
-    /// When the client last asked for later members.
+    /// When the client last asked for newer cluster configurations.
     asked_members: Option<Time>,
     signer: Signer,
     checker: Checker,
@@ -61,7 +61,7 @@ pub struct Client {
     views: ReportedViews,
     /// When a request was last sent to all replicas.
     last_broadcast: Option<Time>,
-    /// When a reply of each replica was last disputed.
+    /// For each replica, when the client last reported a wrong reply from it to the other replicas.
     disputed: BTreeMap<NodeId, Time>,
     next_request: u64,
     /// The highest counter sent so far.
@@ -84,8 +84,8 @@ struct SentRequest {
     /// The size of all commands in the request, in bytes.
     bytes: usize,
     sent_at: Time,
-    /// The view in which the request was sent, if it went to all replicas at once. A faulty primary could ignore other
-    /// requests without being noticed, so their latency says nothing.
+    /// The view in which the request was sent, if its latency is to be measured. Only requests that first went to all
+    /// replicas are measured, because a faulty primary could delay the others unnoticed.
     timed_in: Option<View>,
     /// Whether only the primary has got the request.
     is_private: bool,
@@ -153,14 +153,15 @@ impl Client {
         self.views.confirmed(self.members.quorum.weak())
     }
 
-    /// Asks all contacts for later members.
+    /// Asks the replicas in `contacts` for configurations that are newer than the client's.
     fn ask_for_members(&mut self, now: Time, out: &mut ClientOut) {
         self.asked_members = Some(now);
         let fetch = FetchMembers { after: self.members.after() };
         out.messages.extend(self.contacts.iter().map(|id| (*id, Message::FetchMembers(fetch))));
     }
 
-    /// Handles later configurations from a replica, or a mere sign that later configurations exist.
+    /// Verifies and adopts newer configurations that a replica has sent. An empty list means that newer configurations
+    /// may exist, so the client asks that replica for them.
     fn on_successors(
         &mut self,
         now: Time,
@@ -202,9 +203,11 @@ impl Client {
         self.stopped = weak;
     }
 
-    /// Looks in `successors` for a rival of the current configuration: another successor of the previous configuration.
-    /// A rival is no cause for alarm if the previous configuration was weaker, or if the trusted checkpoint has settled
-    /// the matter.
+    /// Looks in `successors` for a fork in the membership history: proof that the previous configuration has also
+    /// certified a successor other than the client's current configuration.
+    ///
+    /// A fork is ignored if the previous configuration tolerated fewer faults than the current one, or if the trusted
+    /// checkpoint already vouches for the current one.
     fn conflict_in(&self, successors: &[ConfigurationCertificate]) -> Option<Distrust> {
         let configurations = self.checker.configurations();
         let before = configurations.of_slot(self.members.after());
@@ -217,15 +220,17 @@ impl Client {
         conflicts.then_some(Distrust::Conflict { index: next.configuration.index })
     }
 
-    /// Whether the replies of this configuration count (invariant 5).
+    /// Whether the client may accept replies from this configuration: it has not stopped trusting the cluster, and its
+    /// trusted checkpoint allows the configuration (invariant 5).
     fn trusts(&self, members: &VerifiedConfiguration) -> bool {
         self.stopped.is_none()
             && self.checker.configurations().trusted().admits(&members.checkpoint()).is_ok()
     }
 
-    /// Switches to the latest configuration, if that is new. Its members must answer everything that is outstanding.
-    /// Answers of former and new members do not count together, because more than f replicas of both groups together
-    /// may be Byzantine.
+    /// Switches to the newest known configuration, if it is new and trusted, and resends all outstanding requests.
+    ///
+    /// Replies collected so far are discarded. They must not be added to those of the new members, because both groups
+    /// together may contain more than f Byzantine replicas.
     pub(crate) fn follow_members(&mut self, now: Time, out: &mut ClientOut) {
         let latest = self.checker.configurations().latest();
         if latest.after() <= self.members.after() || !self.trusts(&latest) {
@@ -271,7 +276,8 @@ impl Client {
         }
     }
 
-    /// Sends the queued commands in requests that are as large as possible, as far as the span and the window allow.
+    /// Packs the queued commands into as few requests as possible and sends them. Stops when the congestion window is
+    /// full, or when the outstanding counters would exceed [`REQUEST_SPAN`].
     fn send_queued(&mut self, now: Time, out: &mut ClientOut) {
         if self.asked_members.is_none() && self.queue.has_any() {
             self.ask_for_members(now, out);
@@ -439,7 +445,8 @@ impl Client {
         self.retries.insert((sent.retry_at, number));
     }
 
-    /// Removes a command that was `answered` at this time, or has timed out. Returns the command if it was sent.
+    /// Stops tracking a command. `answered` is the time of its answer, or `None` if it timed out. Returns the command,
+    /// or `None` if it was still queued.
     fn forget(&mut self, counter: u64, answered: Option<Time>) -> Option<SentCommand> {
         let Some(command) = self.commands.remove(&counter) else {
             let deadline = self.queue.remove(counter).expect("the command was sent or is queued");

@@ -19,7 +19,7 @@ struct Harness {
     answers: Vec<(u64, Bytes)>,
     rejected: Vec<(u64, Rejection)>,
     dissenters: Vec<NodeId>,
-    /// The newest incarnation that enough replicas have dropped.
+    /// The newest incarnation of the client whose session the replicas have reported as ended.
     ended: Option<u64>,
     /// The disputed replies, with their receivers.
     disputed: Vec<(u64, Signed<Reply>)>,

@@ -25,10 +25,10 @@ use super::signing::Verifier;
 use crate::message::{Batch, ConfigurationCertificate, Sequence, Stable, View};
 use crate::options::MAX_DECODED_BYTES;
 
-/// The prefix of the digest of a configuration.
+/// The domain separator that is hashed before a configuration.
 const CONFIGURATION_DOMAIN: &[u8] = b"consensusctl pbft configuration 1";
 
-/// The prefix of the digest of a chain of configurations.
+/// The domain separator for the digest of a chain of configurations.
 const HISTORY_DOMAIN: &[u8] = b"consensusctl pbft history 1";
 
 /// A configuration of the chain, with the quorum and the keys that check its statements.
@@ -65,7 +65,8 @@ impl VerifiedConfiguration {
         self.configuration.index.into()
     }
 
-    /// The checkpoint that names this configuration, and accepts no weaker one.
+    /// Describes this configuration as a [`TrustedCheckpoint`]. The checkpoint requires later configurations to
+    /// tolerate at least as many faults as this one.
     pub(crate) fn checkpoint(&self) -> TrustedCheckpoint {
         TrustedCheckpoint {
             index: self.configuration.index,
@@ -89,8 +90,8 @@ impl VerifiedConfiguration {
         require(stable.verify(&self.verifier), "a signature is invalid")
     }
 
-    /// Checks the structure of a proof that a member of this configuration presents: for one of its own checkpoints, or
-    /// for the state with which it begins.
+    /// Checks the structure of a stable checkpoint's proof, but not its signatures. The checkpoint must be the one at
+    /// which this configuration began, or a later one with a quorum of this configuration.
     pub(crate) fn check_stable(&self, stable: &Stable) -> Validated {
         let start = self.start.as_ref().map_or((Sequence::ZERO, None), |it| (it.sequence(), it.digest()));
         if (stable.sequence(), stable.digest()) == start {
@@ -107,8 +108,8 @@ impl VerifiedConfiguration {
     }
 }
 
-/// The name of a configuration in CHECKPOINTs. The bootstrap configuration needs none: its addresses may differ from
-/// file to file.
+/// The digest that identifies a configuration in CHECKPOINTs. It is zero for the bootstrap configuration, whose
+/// addresses may differ between the nodes' cluster files.
 pub(crate) fn digest_of(configuration: &Configuration) -> Digest {
     if configuration.index == Index::ZERO {
         return Digest::default();
@@ -125,12 +126,12 @@ pub(crate) struct ConfigurationChain {
     keys: Keys,
     /// The known configurations, in order; never empty. Locked only to look up or add a configuration.
     known: Arc<RwLock<Vec<Arc<VerifiedConfiguration>>>>,
-    /// The checkpoint that the operator provided. The newest configuration may be later.
+    /// The trust anchor: identifies a configuration that the operator vouches for. Newer configurations may be known.
     trusted: Arc<RwLock<TrustedCheckpoint>>,
 }
 
 impl ConfigurationChain {
-    /// Starts with the bootstrap members, and with the checkpoint of their keys.
+    /// Creates a chain that contains only the bootstrap configuration. The trusted checkpoint is taken from `keys`.
     pub(crate) fn new(cluster_id: u64, bootstrap: Configuration, keys: Keys) -> Self {
         let verifier = Verifier::new(cluster_id, keys.clone());
         let bootstrap = Arc::new(VerifiedConfiguration::new(bootstrap, verifier, None, Digest::default()));
@@ -138,9 +139,11 @@ impl ConfigurationChain {
         Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![bootstrap])), trusted }
     }
 
-    /// Builds the chain from a cluster's bootstrap members and the encoded `later` configurations. Each later
-    /// configuration must be proved by the trusted checkpoint, or by a predecessor that is strong enough. The chain may
-    /// end before the checkpoint, as the chain in an old backup does.
+    /// Builds and verifies a chain from a cluster's bootstrap members and the encoded `later` configurations.
+    ///
+    /// Each configuration must be certified by its predecessor. The predecessor must tolerate at least `min_faults`
+    /// faults, unless the chain goes on to reach the trusted checkpoint. The chain may end before that checkpoint, as
+    /// it does in an old backup.
     pub(crate) fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
         let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
         let configurations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
@@ -160,12 +163,12 @@ impl ConfigurationChain {
         weak_link.map_or(Ok(configurations), |index| Err(Distrust::TooWeak { index, min_faults }.to_string()))
     }
 
-    /// The checkpoint that the operator provided.
+    /// The trust anchor: identifies a configuration that the operator vouches for.
     pub(crate) fn trusted(&self) -> TrustedCheckpoint {
         *self.trusted.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the trusted checkpoint admits this configuration.
+    /// Whether this configuration may answer for the cluster: see [`TrustedCheckpoint::admits`].
     pub(crate) fn admits(&self, members: &VerifiedConfiguration) -> bool {
         self.trusted().admits(&members.checkpoint()).is_ok()
     }
@@ -274,7 +277,7 @@ impl ConfigurationChain {
     }
 }
 
-/// Membership changes in the order.
+/// Membership changes that are requested by commands in decided batches.
 impl ConfigurationChain {
     /// The configuration that begins after a slot with this batch, if the batch changes the membership.
     pub(crate) fn configuration_after(

@@ -1,4 +1,4 @@
-//! False accusations: evidence that lacks one thing to convict the signer of a message.
+//! False accusations: evidence with exactly one defect, which must not convict anyone.
 
 use consensusctl_core::{Decode as _, Encode as _};
 

@@ -21,16 +21,16 @@ use crate::message::{
 };
 use crate::proof::{Signer, VerifiedConfiguration};
 
-/// Variants of something valid, each with its flaw.
+/// Invalid variants of a valid value, each with a description of what is wrong with it.
 type Lies<T> = Vec<(&'static str, T)>;
 
-/// Sequence numbers that no slot has.
+/// Sequence numbers just outside the valid range.
 const NO_SLOTS: [Sequence; 2] = [Sequence::ZERO, Sequence(NUMBERS_END)];
 
-/// The digest of no batch and no state.
+/// A digest that matches no batch or state.
 const OTHER: Digest = Digest([0xee; 32]);
 
-/// The variants of a message that the receiver has accepted from `from`.
+/// Derives invalid variants from a valid message that `from` has sent, to test the receiver's validation.
 pub(super) fn lies_about(setup: &LieSetup<'_, Pbft>, from: NodeId, message: &Message) -> Vec<Lie<Message>> {
     let chain = setup.checker.configurations();
     let members = match message {
@@ -64,12 +64,12 @@ pub(super) fn lies_about(setup: &LieSetup<'_, Pbft>, from: NodeId, message: &Mes
     lies
 }
 
-/// Wraps each variant in a larger value, and keeps its flaw.
+/// Applies `wrap` to each invalid variant, for example to embed it in a message. The descriptions stay the same.
 fn nested<T, U>(lies: Lies<T>, mut wrap: impl FnMut(T) -> U) -> Lies<U> {
     lies.into_iter().map(|(flaw, lie)| (flaw, wrap(lie))).collect()
 }
 
-/// Signs for anybody, in one configuration.
+/// Builds invalid messages for one configuration. It has all private keys, so it can sign in anyone's name.
 struct Forger<'a> {
     setup: &'a LieSetup<'a, Pbft>,
     members: Arc<VerifiedConfiguration>,
@@ -111,7 +111,8 @@ impl Forger<'_> {
         lies
     }
 
-    /// The flaws that any statement of a voter can have. `replica` selects the field that names the signer.
+    /// Returns invalid variants of a signed message, with the defects that are possible in any message from a voter.
+    /// `replica` selects the field that names the signer.
     fn statement<T: Statement + Clone>(
         &self,
         signed: &Signed<T>,
@@ -266,7 +267,7 @@ impl Forger<'_> {
     }
 
     fn reply(&self, reply: &Signed<Reply>) -> Lies<Signed<Reply>> {
-        /// A number of results that is higher than any slot has.
+        /// A number of results that exceeds the limit for one REPLY.
         const TOO_MANY: u64 = 16_385;
         let with = |results| self.changed(reply, |it| it.results = results);
         let mut lies = self.statement(reply, |it| &mut it.replica);

@@ -1,4 +1,4 @@
-//! Lies in prepared certificates, in proofs of stable checkpoints, and in configuration certificates.
+//! Invalid prepared certificates, proofs of stable checkpoints, and configuration certificates.
 
 use consensusctl_core::{Configuration, Digest, Index, MemberSpec, MembershipChange, NodeId};
 
@@ -10,7 +10,8 @@ use crate::message::{
 use crate::proof::digest_of;
 
 impl Forger<'_> {
-    /// The flaws that the votes of any quorum can have. `signer` is a vote's field for its signer.
+    /// Returns invalid variants of the list of votes in a certificate. `signer` selects the field that names a vote's
+    /// signer.
     pub(super) fn votes<T: Statement + Clone>(
         &self,
         votes: &[Signed<T>],
@@ -90,7 +91,7 @@ impl Forger<'_> {
         nested(lies, |checkpoints| Stable { checkpoints })
     }
 
-    /// Successors of the newest configuration that the receiver knows.
+    /// Returns invalid certificates for configurations that claim to follow the receiver's newest configuration.
     pub(super) fn successors(&self) -> Lies<Vec<ConfigurationCertificate>> {
         let current = &self.members.configuration;
         let with_voters = |index, votes: &dyn Fn(NodeId) -> bool| {

@@ -1,4 +1,4 @@
-//! Lies in VIEW-CHANGEs and NEW-VIEWs.
+//! Invalid VIEW-CHANGEs and NEW-VIEWs, which a replica must refuse.
 
 use super::{Forger, Lies, OTHER, nested};
 use crate::message::{Batch, NewView, PrePrepare, Sequence, Signed, Stable, View, ViewChange};

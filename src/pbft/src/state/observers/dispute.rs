@@ -12,10 +12,12 @@ use sha2::{Digest as _, Sha256};
 
 use crate::message::Reply;
 
-/// The maximum number of disputed results that wait for the store. The store answers within a step or two.
+/// The maximum number of results that clients have reported as wrong and that still await comparison with the store.
+/// The store answers within a step or two.
 const MAX_CLAIMS: usize = 1024;
 
-/// The disputed results that have not been compared with the store yet.
+/// The results of other replicas that clients have reported as wrong, until they are compared with this replica's
+/// store.
 #[derive(Debug, Default)]
 pub(crate) struct Disputes(Vec<DisputedResult>);
 

@@ -47,20 +47,21 @@ use consensusctl_core::Time;
 use crate::message::Sequence;
 use crate::state::context::{Context, Position};
 
-/// The number of slots over which a primary is judged. With one request at a time and waits just below the request
-/// timer, this takes about four seconds.
+/// The number of recent slots over which the primary's speed is measured. With one request at a time and waits just
+/// below the request timer, this takes about four seconds.
 const WINDOW_SLOTS: usize = 8;
-/// How long a request may wait, as a multiple of the time that the agreement on a slot takes. The agreement has twice
-/// as many steps as a request's way through the primary.
+/// How long the primary may take to propose a request, as a multiple of the median time from PRE-PREPARE to decision.
+///
+/// Proposing takes only half as many steps as deciding, so this leaves a wide margin.
 const AGREEMENT_FACTOR: u32 = 4;
-/// How long a request may wait, as a multiple of the wait under the best of the replaced primaries. The factor allows
-/// for measurements that vary.
+/// How long the primary may take to propose a request, as a multiple of the time that the fastest recently replaced
+/// primary took. The factor allows for measurements that vary.
 const PREDECESSOR_FACTOR: u32 = 2;
 
 /// What this replica measures about the primary's speed.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    /// How long the requests in the last slots of this view waited for a slot while there was room.
+    /// For each recent slot of this view, how long its requests waited although the primary was free to propose them.
     waits: VecDeque<Duration>,
     /// How long the last slots took from their PRE-PREPARE to their decision.
     agreements: VecDeque<Duration>,
@@ -70,20 +71,21 @@ pub(crate) struct Pace {
     last: Sequence,
     /// When a slot of this view was last decided.
     decided: Option<Time>,
-    /// The measured waits under the last f + 1 primaries that were replaced.
+    /// The median time that each of the last f + 1 replaced primaries took to propose a request.
     replaced: VecDeque<Duration>,
-    /// The moment up to which the primary's time with room for another slot has been counted; `None` if there is no
-    /// room.
+    /// When [`Pace::count_room`] last ran; `None` if the primary was not free to propose then, or was not being
+    /// monitored.
     room: Option<Time>,
     /// When this replica became able to judge the primary, which requires that it hears a quorum and is not far behind.
     judges_since: Option<Time>,
-    /// The slot up to which this replica catches up before it judges the primary, and the time limit: see
-    /// [`Pace::catch_up_first`].
+    /// The pause in which this replica catches up instead of blaming the primary: the slot to reach, and the deadline.
+    /// See [`Pace::catch_up_first`].
     catches_up: Option<(Sequence, Time)>,
 }
 
 impl Pace {
-    /// Notes whether this replica can judge the primary now, if it is not catching up.
+    /// Starts or stops holding the primary responsible for delays, according to `can`. Does not start during a pause
+    /// from [`Pace::catch_up_first`].
     pub(crate) fn judge(&mut self, can: bool, executed: Sequence, now: Time) {
         if !can {
             self.catches_up = None;
@@ -92,9 +94,11 @@ impl Pace {
         self.judges_since = (can && is_ready).then(|| self.judges_since.unwrap_or(now));
     }
 
-    /// Stops judging the primary until this replica has executed everything that is settled now, but at most until
-    /// `until`. Returns `false` if the replica has already had this pause. With repeated pauses, a primary that keeps
-    /// this replica behind could ignore a request forever.
+    /// Suspends blaming the primary for delays until this replica has executed slot `settled`, or at most until the
+    /// time `until`.
+    ///
+    /// Returns `false` if the replica has already had this pause. With repeated pauses, a primary that keeps this
+    /// replica behind could ignore a request forever.
     pub(crate) fn catch_up_first(&mut self, settled: Sequence, until: Time) -> bool {
         if self.catches_up.is_some() {
             return false;
@@ -104,12 +108,13 @@ impl Pace {
         true
     }
 
-    /// When this replica became able to judge the primary.
+    /// Since when this replica has been able to hold the primary responsible for delays; `None` if it currently cannot.
     pub(crate) fn judges_since(&self) -> Option<Time> {
         self.judges_since
     }
 
-    /// Returns the time since the last call during which the primary had room for another slot and could be judged.
+    /// Returns the time since the last call if the primary was being monitored and was free to propose another batch,
+    /// and zero otherwise.
     pub(crate) fn count_room(&mut self, executed: Sequence, at: &Position, ctx: &Context) -> Duration {
         let counted = self.room.unwrap_or(ctx.now);
         let has_room = self.last.0.saturating_sub(executed.0) < ctx.options.max_in_flight
@@ -119,9 +124,9 @@ impl Pace {
         ctx.now.since(counted)
     }
 
-    /// Notes that this backup has accepted a new slot of this view. `waited` is how long its requests waited while
-    /// there was room. Returns whether the wait is too long. A few long waits are reported as a suspicion long before
-    /// the median exceeds the limit.
+    /// Records that this backup has accepted a PRE-PREPARE, and returns whether the primary was too slow to send it.
+    ///
+    /// `waited` is how long the requests waited although the primary was free to propose them.
     pub(crate) fn on_accepted(
         &mut self,
         sequence: Sequence,
@@ -147,7 +152,8 @@ impl Pace {
         judges && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
     }
 
-    /// Forgets the replaced primaries if the current one is fast, which shows that fast primaries are possible again.
+    /// Discards the measurements of earlier primaries if the current primary is fast, so that their slowness no longer
+    /// raises the allowed delay.
     pub(crate) fn forget_replaced(&mut self, ctx: &Context) {
         if !self.replaced.is_empty()
             && self.measured().is_some_and(|measured| measured <= ctx.options.slow_primary())

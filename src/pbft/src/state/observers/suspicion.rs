@@ -34,11 +34,11 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const FLOOD_THRESHOLD: u64 = 120;
 /// The factor by which a peer's messages must outnumber the messages of any other peer to count as a flood.
 const FLOOD_FACTOR: u64 = 8;
-/// The number of messages without effect in a status interval above which a peer may be replaying. These messages must
-/// also be more than half of the peer's messages.
+/// The number of ignored messages per status interval above which a peer may be suspected of replaying old messages.
+/// These messages must also be more than half of the peer's messages.
 const REPLAY_THRESHOLD: u64 = 8;
-/// The factor by which a peer's messages without effect must outnumber those of any other peer to count as replays.
-/// When this replica is behind, all others send it everything twice.
+/// How many times more ignored messages a peer must send than any other peer to be suspected of replaying. The limit is
+/// relative, because all peers send duplicates while this replica lags.
 const REPLAY_FACTOR: u64 = 4;
 
 /// The kinds of observations that make a peer suspicious.
@@ -114,7 +114,7 @@ impl Symptom {
     }
 }
 
-/// The current observations.
+/// The recent signs of faulty behaviour by each peer. They prove nothing, and are only reported to the operator.
 #[derive(Debug, Default)]
 pub(crate) struct Suspicions {
     observations: BTreeMap<(NodeId, Symptom), Observation>,
@@ -174,8 +174,8 @@ impl Suspicions {
         observation.times = observation.times.saturating_add(times);
     }
 
-    /// Ends a status interval: notes the peers that sent far more than the others, except for the excused ones. While
-    /// this replica is behind, and for a moment after that, the others send it a lot again.
+    /// Ends a status interval, and suspects each peer that sent far more than the others, unless it is in `excused`.
+    /// Retransmissions are expected while this replica `is_behind`, and shortly afterwards.
     pub(crate) fn judge_traffic(&mut self, now: Time, excused: &BTreeSet<NodeId>, is_behind: bool) {
         let traffic = std::mem::take(&mut self.traffic);
         if is_behind {

@@ -22,7 +22,7 @@ struct PendingFetch {
 }
 
 impl Fetches {
-    /// Requests a batch, starting with the replica that named it.
+    /// Requests a missing batch. The first peer to be asked is the one whose message referred to the batch.
     pub(super) fn request(
         &mut self,
         sequence: Sequence,
@@ -57,7 +57,7 @@ impl Fetches {
         }
     }
 
-    /// The batch of a slot is here.
+    /// Stops fetching the batch for `sequence`, because it has arrived.
     pub(super) fn arrived(&mut self, sequence: Sequence) {
         self.wanted.remove(&sequence);
     }

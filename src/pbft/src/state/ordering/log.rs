@@ -9,7 +9,7 @@ use super::slot::{Accepted, Slot};
 use crate::message::{Batch, NewView, Prepared, Sequence, View};
 use crate::state::context::{Context, Out, OwnVote, Position};
 
-/// The slots of a replica.
+/// The state of the three-phase agreement for each sequence number (slot), and the progress of execution.
 #[derive(Debug)]
 pub(crate) struct Ordering {
     /// What is known about the slots above `executed` or above the second-to-last stable checkpoint, whichever is
@@ -21,7 +21,7 @@ pub(crate) struct Ordering {
     pub(super) executed: Sequence,
     /// The last slot that the store has executed.
     applied: Sequence,
-    /// Whether more decided slots can be handed to the store after the checkpoint that the last call requested.
+    /// Whether execution has paused, to take a checkpoint or after a restart, so that more decided slots may be ready.
     pub(super) more: bool,
     pub(super) fetches: Fetches,
 }
@@ -42,7 +42,7 @@ impl Ordering {
         self.proposed
     }
 
-    /// Whether more decided slots can be handed to the store after the checkpoint that the last call requested.
+    /// Whether execution has paused, to take a checkpoint or after a restart, so that more decided slots may be ready.
     pub(crate) fn has_more(&self) -> bool {
         self.more
     }
@@ -65,14 +65,14 @@ impl Ordering {
         prepared.map_or(self.executed, |(sequence, _)| *sequence)
     }
 
-    /// P: the certificates above a checkpoint (TOCS §4.5).
+    /// The prepared certificates for the slots above `checkpoint`: the set P of a VIEW-CHANGE (TOCS §4.5).
     pub(crate) fn prepared_above(&self, checkpoint: Sequence) -> Vec<Prepared> {
         let above = self.slots.range(checkpoint.next()..);
         above.filter_map(|(_, slot)| slot.prepared.clone()).collect()
     }
 
-    /// Whether a slot can be executed, because it is decided and its batch is here. A replica that has the checkpoint
-    /// may no longer have the batch.
+    /// Whether a slot is decided and this replica has its batch. The decision alone is not enough, because peers may
+    /// already have discarded the batch.
     pub(crate) fn can_execute(&self, sequence: Sequence) -> bool {
         self.slots
             .get(&sequence)
@@ -89,27 +89,27 @@ impl Ordering {
         self.applied = applied;
     }
 
-    /// A fetched state has replaced this replica's own.
+    /// Continues after `sequence`, because a snapshot up to that slot has been installed.
     pub(crate) fn on_installed(&mut self, sequence: Sequence) {
         self.executed = sequence;
         self.applied = sequence;
         self.propose_above(sequence);
     }
 
-    /// A primary proposes nothing more up to this slot, because it is settled.
+    /// Ensures that this replica's next proposal as primary gets a sequence number above `sequence`.
     pub(crate) fn propose_above(&mut self, sequence: Sequence) {
         self.proposed = self.proposed.max(sequence);
     }
 
-    /// A configuration begins after this slot. What the former members have ordered above the slot is void. Returns the
-    /// batches that this replica had accepted there.
+    /// Handles a membership change at slot `after`: drops all later slots, and returns the batches that this replica
+    /// had accepted in them.
     pub(crate) fn reconfigure(&mut self, after: Sequence) -> Vec<Batch> {
         let void = self.slots.split_off(&after.next());
         self.proposed = after;
         void.values().filter_map(Slot::accepted_batch).cloned().collect()
     }
 
-    /// A new view starts: its primary continues after the slots that are proposed again.
+    /// Starts a new view, whose NEW-VIEW covers the slots up to `last`. New proposals continue after `last`.
     pub(crate) fn begin_view(&mut self, last: Sequence) {
         self.proposed = last;
     }
@@ -119,9 +119,10 @@ impl Ordering {
         at.is_in_window(sequence).then(|| self.slots.entry(sequence).or_default())
     }
 
-    /// The slot for a COMMIT, created if necessary. The slot may also be below the window if this replica has not
-    /// executed it yet and it is either recent or due soon. A replica that has fetched a state catches up by executing
-    /// what follows it.
+    /// Returns the slot in which to record a COMMIT, creating it if necessary; `None` if `sequence` is out of range.
+    ///
+    /// To let a lagging replica catch up, the range includes unexecuted slots below the low water mark. These must be
+    /// within one window of that mark or of the last executed slot.
     pub(super) fn slot_to_decide(&mut self, sequence: Sequence, at: &Position) -> Option<&mut Slot> {
         let recent = sequence.0 > at.low_water_mark.0.saturating_sub(at.window());
         let late = sequence > self.executed && sequence <= at.low_water_mark;
@@ -134,10 +135,10 @@ impl Ordering {
         self.executed < sequence && sequence.0 <= self.executed.0 + at.window()
     }
 
-    /// Drops the slots that no replica needs any more: those up to `floor`, which are executed here and below the
-    /// checkpoint since which batches are kept. The later slots help replicas that are slightly behind, which then need
-    /// not fetch a whole state. A slot that was never decided here is dropped when the window has moved on by twice its
-    /// width, unless it is one of the next to execute: by then, this replica has to fetch a state in any case.
+    /// Drops the slots up to `floor` from memory.
+    ///
+    /// Also drops unexecuted slots that are at least two windows below the low water mark, unless they are among the
+    /// next to execute. A replica that is so far behind has to catch up by other means anyway.
     pub(crate) fn forget(&mut self, floor: Sequence, at: &Position) {
         self.slots = self.slots.split_off(&floor.next());
         let lost = at.lost();
@@ -153,7 +154,7 @@ impl Ordering {
 
 /// Batches that are missing.
 impl Ordering {
-    /// Requests a batch if its slot lacks it, starting with the replica that named it.
+    /// Requests a batch if its slot needs it and lacks it. The peer `source` is asked first.
     pub(super) fn fetch_batch(
         &mut self,
         (sequence, digest): (Sequence, Digest),
@@ -187,11 +188,12 @@ impl Ordering {
 
 /// Recovery after a crash.
 impl Ordering {
-    /// Starts with the slots that the records on disk describe. Drops the slots that the saved state covers, and the
-    /// slots that the window has left behind: while there is no room for a newer snapshot, the log keeps the records of
-    /// all of them. This replica's own votes are durable, so they count again with the first input. The saved state may
-    /// be ahead of the last stable checkpoint in the log, because either of them can reach the disk first. The replica
-    /// votes in all slots above the low water mark, so it must know its earlier votes there.
+    /// Restores the ordering state from the `slots` that were read from the log, and drops those that are no longer
+    /// needed.
+    ///
+    /// Slots above the low water mark are kept even if the snapshot covers them, which happens if the snapshot reached
+    /// the disk before its stable checkpoint did. The replica still votes in these slots, so it must know its earlier
+    /// votes. Those votes are counted again with the first input.
     pub(crate) fn recover(
         slots: BTreeMap<Sequence, Slot>,
         executed: Sequence,

@@ -21,7 +21,7 @@ use crate::state::record::Record;
 const OUTSIDE: &str = "its slot is outside the water marks";
 const ANOTHER: &str = "the primary proposed another batch for the slot before";
 
-/// What a COMMIT shows about its sender.
+/// The signs of a faulty sender that were found in a COMMIT.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommitFaults {
     /// The COMMIT is the sender's first vote for a slot that was decided long ago.
@@ -42,7 +42,8 @@ pub(crate) struct ExecutedSlot {
 }
 
 impl Ordering {
-    /// Whether the primary has room for another slot.
+    /// Whether the primary may propose another batch: neither the high water mark nor `max_in_flight` is reached, and
+    /// no membership change is pending.
     pub(crate) fn may_propose(&self, at: &Position, ctx: &Context) -> bool {
         self.proposed < at.high_water_mark
             && ctx.successor.is_none()
@@ -121,8 +122,8 @@ impl Ordering {
         Ok(None)
     }
 
-    /// Handles a PRE-PREPARE from a NEW-VIEW's O. If this replica does not have the batch, others do: at least one
-    /// honest replica prepared it.
+    /// Accepts one of the PRE-PREPAREs in a NEW-VIEW, or first fetches its batch if that is missing. At least one
+    /// honest replica has the batch, because it prepared in an earlier view.
     pub(crate) fn accept_again(
         &mut self,
         pre_prepare: Signed<PrePrepare>,
@@ -246,7 +247,8 @@ impl Ordering {
         (body.sequence > self.executed).then_some(body.sequence)
     }
 
-    /// This replica's own PREPARE is durable. Returns whether it counts.
+    /// Adds this replica's own PREPARE to its slot, now that the vote is durable. Returns `false` if the slot is gone
+    /// or has moved on to another view.
     pub(crate) fn count_own_prepare(&mut self, prepare: &Signed<Prepare>) -> bool {
         let Prepare { view, sequence, .. } = prepare.body;
         let accepted = |slot: &&mut Slot| slot.accepted_in(view).is_some();
@@ -259,8 +261,8 @@ impl Ordering {
         Ok(())
     }
 
-    /// prepared(m, v, n, i) (TOCS §4.3): the PRE-PREPARE, durable here, and matching PREPAREs from Q - 1 backups.
-    /// Returns the certificate if there is a new one.
+    /// Returns the prepared certificate if the slot has just become prepared in this view (TOCS §4.3). That takes a
+    /// PRE-PREPARE that is durable here, and matching PREPAREs from Q - 1 backups.
     pub(crate) fn new_certificate(
         &self,
         sequence: Sequence,
@@ -302,7 +304,8 @@ impl Ordering {
         ctx.count_once_durable(lsn, OwnVote::Commit(commit));
     }
 
-    /// The certificate of this replica's own COMMIT is durable. Returns whether the COMMIT counts.
+    /// Adds this replica's own COMMIT to its slot, now that the prepared certificate is durable. Returns `false` if the
+    /// slot is gone or has prepared in another view.
     pub(crate) fn count_own_commit(&mut self, commit: &Signed<Commit>) -> bool {
         let Commit { view, sequence, .. } = commit.body;
         let prepared = |slot: &&mut Slot| slot.is_prepared_in(view);
@@ -332,10 +335,10 @@ impl Ordering {
         Ok(CommitFaults { late, contradicts })
     }
 
-    /// Decides a slot if it is committed-local (TOCS §4.3). If the slot is decided now, returns the replicas whose
-    /// COMMIT is for another digest in the view in which it was decided. These replicas cannot have a certificate for
-    /// their digest, because there is none. A missing batch is requested first from the replica that the last COMMIT
-    /// came `from`.
+    /// Decides a slot if a quorum has sent matching COMMITs (committed-local, TOCS §4.3).
+    ///
+    /// Returns `None` unless this call decides the slot. Otherwise returns the replicas whose COMMITs contradict the
+    /// decision. If the batch is missing, it is requested, first from the peer `from`.
     pub(crate) fn try_decide(
         &mut self,
         sequence: Sequence,
@@ -427,7 +430,7 @@ impl Ordering {
         Some(ExecutedSlot { sequence, batch, is_progress, displaced })
     }
 
-    /// Starts to hand slots to the store.
+    /// Clears the [`has_more`](Self::has_more) flag, before the next decided slots are executed.
     pub(crate) fn begin_execution(&mut self) {
         self.more = false;
     }

@@ -49,9 +49,10 @@ impl Ordering {
     }
 }
 
-/// Sends the COMMITs of other replicas that decided the slot here. Their signers may not send them: a Byzantine replica
-/// may have sent the receiver another COMMIT, or none, and a replica that decided without having prepared has no COMMIT
-/// of its own.
+/// Forwards to `to` the other replicas' COMMITs that decided this slot.
+///
+/// The receiver might not get a quorum of COMMITs directly. A Byzantine replica may withhold its COMMIT, and a replica
+/// that decided without preparing has none to send.
 fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &Context, out: &mut Out) {
     let of_others = slot.commits.values().filter(|commit| ![to, ctx.id].contains(&commit.body.replica));
     for commit in of_others.filter(|commit| slot.decided == Some(commit.body.digest)) {

@@ -8,13 +8,14 @@ use consensusctl_core::{Digest, Index, InspectedSlot, Lsn, NodeId, Time};
 use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Sequence, Signed, View};
 use crate::proof::Quorum;
 
-/// The maximum number of accepted batches from earlier views that a slot remembers, in addition to the batch that
-/// prepared here. A Byzantine replica may hold the only certificate of such a batch, present it in a later view, and
-/// withhold the batch. Each of these batches takes a primary that equivocated on this slot.
+/// The maximum number of batches from earlier views that a slot keeps, in addition to the batch that prepared here.
+///
+/// Such a batch may be needed again: a Byzantine replica could present its only prepared certificate in a later view,
+/// and withhold the batch itself.
 const MAX_ACCEPTED_BEFORE: usize = 4;
 
-/// The slot of a sequence number. It keeps one PREPARE and one COMMIT per replica, from the latest view, so that no
-/// vote counts twice and no replica can fill the memory.
+/// The state of the agreement on one sequence number. It keeps one PREPARE and one COMMIT per replica, from the latest
+/// view, so that no vote counts twice and no replica can fill the memory.
 #[derive(Debug, Default)]
 pub(crate) struct Slot {
     /// The PRE-PREPARE of the current view, once its batch is here and its record has been written.

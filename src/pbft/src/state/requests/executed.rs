@@ -34,9 +34,12 @@ impl ExecutedCommands {
         self.has_gap
     }
 
-    /// Whether all commands of a request certainly come after everything that was executed from this incarnation of the
-    /// client. The commands in an installed state were executed while the first command seen after it was outstanding,
-    /// so their counters are less than [`REQUEST_SPAN`] above that command's counter.
+    /// Whether `request` is known to be new: all its counters are above those executed for this incarnation of the
+    /// client.
+    ///
+    /// An installed snapshot may contain commands that this replica never saw. Their counters are less than
+    /// [`REQUEST_SPAN`] above the first counter seen afterwards, so the result is `false` until execution has passed
+    /// that range.
     pub(super) fn is_before(&self, request: &Request) -> bool {
         let seen =
             self.seen.get(&request.client).and_then(|incarnations| incarnations.get(&request.incarnation));
@@ -46,8 +49,8 @@ impl ExecutedCommands {
         })
     }
 
-    /// The store has executed commands that this replica did not see. A late copy of their requests must not be taken
-    /// for a new one, which the primary would seem to ignore.
+    /// Records that the store contains commands that this replica never saw executed, for example from a snapshot.
+    /// Otherwise a late duplicate would look like a new request that the primary ignores.
     pub(super) fn note_gap(&mut self) {
         self.seen.clear();
         self.has_gap = true;

@@ -10,25 +10,26 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::NodeId;
 
-/// A request's position: its start and, for equal starts, the order of arrival.
+/// A request's sort key in the fair queue: its virtual start time, with ties broken by order of arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct StartTag {
     start: u64,
     number: u64,
 }
 
-/// Assigns the start tags.
+/// Orders requests so that all clients get an equal share of bytes (start-time fair queueing).
 #[derive(Debug, Default)]
 pub(super) struct FairQueue {
-    /// The position up to which requests have been served.
+    /// The queue's virtual time, in bytes, which advances as requests are ordered.
     served: u64,
-    /// The end of each client's last request. Only clients with keys have an entry, so there are few.
+    /// The virtual finish time of each client's last request, in bytes. Only clients with keys have an entry, so there
+    /// are few.
     ends: BTreeMap<NodeId, u64>,
     numbers: u64,
 }
 
 impl FairQueue {
-    /// The start tag of a new request.
+    /// Assigns a place in the queue to a new request of size `bytes` from `client`.
     pub(super) fn next(&mut self, client: NodeId, bytes: usize) -> StartTag {
         self.numbers += 1;
         let end = self.ends.entry(client).or_default();

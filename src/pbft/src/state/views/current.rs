@@ -60,12 +60,12 @@ impl Views {
         self.view
     }
 
-    /// Whether the view is installed.
+    /// Whether the replica has entered its view, as opposed to waiting for the NEW-VIEW.
     pub(crate) fn is_active(&self) -> bool {
         self.active
     }
 
-    /// The record of this configuration's certificate.
+    /// The number of the log record that holds the current configuration's certificate.
     pub(crate) fn configuration_lsn(&self) -> Lsn {
         self.first.1
     }
@@ -116,7 +116,7 @@ impl Views {
         view_changes.fold(0, |received, signed| received | ctx.quorum.bit(signed.body.replica))
     }
 
-    /// The replica's role, in neutral terms.
+    /// The replica's role, as the protocol-independent [`Role`].
     pub(crate) fn role(&self, ctx: &Context) -> Role {
         match (self.active, ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()) {
             (false, _) => Role::Candidate,
@@ -219,7 +219,8 @@ impl Views {
         ctx.count_once_durable(lsn, OwnVote::ViewChange(self.view));
     }
 
-    /// This replica's own VIEW-CHANGE is durable. Returns whether it counts.
+    /// Counts this replica's own VIEW-CHANGE for `view`, now that it is durable. Returns `false` if the VIEW-CHANGE is
+    /// out of date.
     pub(crate) fn count_own(&mut self, view: View) -> bool {
         let own = self.own_view_change().filter(|own| own.body.view == view).cloned();
         own.map(|own| self.changes.keep(own, view)).is_some()
@@ -291,8 +292,8 @@ impl Views {
         (chosen.len() == quorum).then_some(chosen)
     }
 
-    /// Writes the NEW-VIEW of a later view, and returns its record. A NEW-VIEW proves itself, so a replica that was
-    /// absent accepts it, too.
+    /// Logs the NEW-VIEW of a later view, and returns the record's number. A NEW-VIEW contains its own proof, so even a
+    /// replica that missed the view change accepts it.
     pub(crate) fn on_new_view(
         &self,
         new_view: &Signed<NewView>,

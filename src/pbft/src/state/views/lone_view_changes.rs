@@ -16,10 +16,10 @@ use consensusctl_core::{Backoff, NodeId, Time};
 use crate::message::{Status, View};
 use crate::options::Options;
 
-/// How long a replica that left the view on its own first waits to be followed, in request timers: ten seconds, unless
-/// configured otherwise.
+/// How long the others initially wait before they join a view change that only one replica asked for, in request
+/// timeouts. By default, this is ten seconds.
 const FIRST_WAIT: u32 = 20;
-/// The longest time that a replica which left the view on its own waits to be followed.
+/// The longest time that the others wait before they join a view change that only one replica asked for.
 const LONGEST_WAIT: Duration = Duration::from_hours(1);
 
 /// How long replicas have been waiting for a view that the others have not joined.
@@ -34,7 +34,7 @@ struct LoneViewChange {
     since: Option<Time>,
     /// The view that the replica waits for.
     wanted: Option<View>,
-    /// How often the replica has been followed.
+    /// How often this replica has changed views just to join this peer. Each time doubles the peer's next wait.
     followed: u32,
 }
 
@@ -55,13 +55,13 @@ impl LoneViewChanges {
         lone.since = waits.then(|| lone.since.unwrap_or(now));
     }
 
-    /// Replicas that have waited for this view wait no longer, although their next STATUS has yet to say so.
+    /// Marks the peers that were waiting for `view` as no longer waiting, because the view has started.
     pub(super) fn installed(&mut self, view: View) {
         self.of.values_mut().filter(|lone| lone.wanted <= Some(view)).for_each(|lone| lone.since = None);
     }
 
-    /// Whether one of the replicas has waited for long enough to be followed. That replica then has to wait longer next
-    /// time.
+    /// Whether some peer has waited alone for a view change so long that this replica should join it. If so, that
+    /// peer's next wait doubles.
     pub(super) fn follow(
         &mut self,
         now: Time,

@@ -11,11 +11,11 @@ use crate::options::Options;
 /// How many VIEW-CHANGEs are kept per replica: those for its latest views, and the one that is needed next.
 const KEPT_PER_REPLICA: usize = 3;
 
-/// The number of request timers for which a request's wait is remembered. A busy view must also last this long before
-/// the timers shrink.
+/// How long a measured request latency keeps the timeouts from shrinking, in request timeouts. Under load, a view must
+/// also last this long before the timeouts shrink.
 const WAIT_MEMORY_TIMERS: u32 = 4;
 
-/// The least ratio of the request timer to the waits of requests. The timer shrinks no further, because waits vary.
+/// The safety margin when the request timeout shrinks: it stays above this multiple of the recent request latencies.
 const TIMER_MARGIN_FACTOR: u32 = 2;
 
 /// The VIEW-CHANGEs, and the timer of the view change.
@@ -31,11 +31,12 @@ pub(super) struct ViewChanges {
     /// The backoff of the timers, which grows by one with each view change. Each step after the first doubles the
     /// timers.
     backoff: u32,
-    /// When a request in the installed view last needed each backoff.
+    /// For each backoff level, when a request in this view last waited long enough to need that level's timeout.
     needed: BTreeMap<u32, Time>,
     /// When this view was installed; `None` for the view in which this replica started.
     installed: Option<Time>,
-    /// A slot of the installed view that has been handed to the store.
+    /// A slot of the current view that the store is executing. Its completion shows that the view works, so the
+    /// timeouts may shrink.
     progress: Option<Sequence>,
 }
 
@@ -84,7 +85,7 @@ impl ViewChanges {
         self.progress.get_or_insert(sequence);
     }
 
-    /// Records the smallest backoff that covers the wait of the oldest request, which began at `since`.
+    /// Records the lowest backoff level whose timeout is long enough for the oldest request, which arrived at `since`.
     /// Only the time in the installed view counts.
     pub(super) fn note_wait(&mut self, since: Time, now: Time, options: &Options) {
         let waited = now.since(since.max(self.installed.unwrap_or(since)));

@@ -5,8 +5,10 @@ use consensusctl_core::{Index, Message as _, Refused};
 use super::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
 use crate::options::MAX_MESSAGE_ITEMS;
 
-/// Checks messages: a pure function of the limits. The links let only servers of this cluster in, and any such server
-/// may be a member by now.
+/// Validates the structure and size of incoming Raft messages.
+///
+/// It does not check the sender. The transport admits only servers of this cluster, and any of them may have become a
+/// member without the receiver knowing yet.
 #[derive(Clone, Debug)]
 pub struct Checker {
     max_entries: usize,

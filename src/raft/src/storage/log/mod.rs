@@ -14,7 +14,8 @@ use consensusctl_core::{Index, Lsn};
 use super::record::{Entry, Term};
 use crate::options::Options;
 
-/// The entries after a base, each with the number of its record on disk.
+/// The Raft log: its entries, each with the number of its record on disk. The *base* is the position just before the
+/// first entry.
 ///
 /// Invariants:
 ///
@@ -29,23 +30,25 @@ use crate::options::Options;
 pub(crate) struct Log {
     base_index: Index,
     base_term: Term,
-    /// The number of the record that sets the base; zero if only the snapshot does.
+    /// The number of the on-disk record that says where this log starts; zero if the start follows from the snapshot
+    /// alone.
     base_lsn: Lsn,
-    /// The total size of all entries up to the base, since this log was created.
+    /// The running total of entry bytes just before the first entry, counted since this log was created.
     base_end: u64,
-    /// The entries that were evicted from memory, as runs.
+    /// The entries that are only on disk, summarised in groups of consecutive entries.
     runs: VecDeque<StoredEntries>,
     /// The entries in memory, which follow the evicted entries.
     slots: VecDeque<LogSlot>,
     durable: Index,
 }
 
-/// Consecutive entries of one term that are only on disk: as many as fit into one message.
+/// A summary of consecutive entries of one term that were evicted from memory. A run holds at most as many entries as
+/// fit into one message.
 #[derive(Debug)]
 struct StoredEntries {
     last: Index,
     term: Term,
-    /// The records from the run's first entry to its last. Other records may be in between.
+    /// The range of on-disk records that holds these entries. It may also contain unrelated records.
     records: RangeInclusive<Lsn>,
     /// The total size of all entries up to the run's last entry, as in [`LogSlot`].
     end: u64,
@@ -82,7 +85,7 @@ impl Log {
         Index(self.evicted_index().0 + self.slots.len() as u64)
     }
 
-    /// The last entry that is not in memory, or the base.
+    /// The index just before the first entry in memory.
     pub(crate) fn evicted_index(&self) -> Index {
         self.runs.back().map_or(self.base_index, |run| run.last)
     }
@@ -101,8 +104,8 @@ impl Log {
         self.bytes_between(self.evicted_index(), self.last_index())
     }
 
-    /// The size of the entries after `after`, up to `up_to`, in bytes. `up_to` must not be above the last index. Within a
-    /// run, all entries count as equally large.
+    /// The size in bytes of the entries after `after`, up to `up_to`, which must not exceed the last index. The size is
+    /// an estimate for entries that were evicted from memory.
     pub(crate) fn bytes_between(&self, after: Index, up_to: Index) -> usize {
         self.end_at(up_to).saturating_sub(self.end_at(after)) as usize
     }
@@ -112,7 +115,7 @@ impl Log {
         self.slots.get(offset as usize)
     }
 
-    /// The position of the run that has this entry.
+    /// The position in `runs` of the group of evicted entries that contains `index`.
     fn run_position(&self, index: Index) -> Option<usize> {
         let is_evicted = self.base_index < index && index <= self.evicted_index();
         is_evicted.then(|| self.runs.partition_point(|run| run.last < index))
@@ -122,7 +125,7 @@ impl Log {
         self.run_position(index).map(|position| &self.runs[position])
     }
 
-    /// The last index before the run at a position, and the total size up to there.
+    /// The log index just before `runs[position]`, and the running total of entry bytes at that index.
     fn before_run(&self, position: usize) -> (Index, u64) {
         let before = position.checked_sub(1).map(|position| &self.runs[position]);
         before.map_or((self.base_index, self.base_end), |run| (run.last, run.end))
@@ -142,7 +145,8 @@ impl Log {
         self.slot(index).map(|slot| &slot.entry)
     }
 
-    /// The term of the entry at `index`, or of the base; `None` before and after the log.
+    /// The term of the entry at `index`; `None` outside the log. The term is also known for the index just before the
+    /// first entry.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base_index {
             Some(self.base_term)
@@ -157,19 +161,21 @@ impl Log {
         self.slot(index).map_or_else(evicted, |slot| slot.lsn)
     }
 
-    /// The first record that an entry may need.
+    /// The oldest on-disk record that must be kept for the entries of this log.
     pub(crate) fn first_lsn(&self) -> Option<Lsn> {
         self.runs.front().map(|run| *run.records.start()).or_else(|| Some(self.slots.front()?.lsn))
     }
 
-    /// The range of records that holds an evicted entry and the other entries of its run.
+    /// The range of on-disk records to read for the evicted entry at `index`. It covers the whole [`Run`] that contains
+    /// the entry.
     pub(crate) fn records_around(&self, index: Index) -> Option<RangeInclusive<Lsn>> {
         self.run(index).map(|run| run.records.clone())
     }
 
-    /// Picks this log's entries from `from` on out of entries that were read from disk, in the order of their records.
-    /// Some of the entries read may have been replaced. An entry with the same index and term is the same entry (Log
-    /// Matching, §5.3).
+    /// Filters entries that were `read` from disk, keeping those from index `from` on that are still in this log.
+    ///
+    /// The disk may also hold entries that were replaced since. Comparing index and term is enough to tell them apart
+    /// (Log Matching, §5.3).
     pub(crate) fn pick(&self, from: Index, read: impl Iterator<Item = Entry>) -> impl Iterator<Item = Entry> {
         let mut next = from;
         read.filter(move |entry| {
@@ -179,8 +185,8 @@ impl Log {
         })
     }
 
-    /// The last index up to `up_to` for which `holds` is true, or the base. `holds` must be true for a prefix of the
-    /// log.
+    /// The last index up to `up_to` for which `holds` is true, or else the index before the first entry. `holds` must
+    /// be true for a prefix of the log.
     fn last_where(&self, up_to: Index, holds: impl Fn(Index) -> bool) -> Index {
         let mut low = self.base_index.0;
         let mut high = up_to.min(self.last_index()).0;
@@ -253,12 +259,13 @@ impl Log {
         self.durable = self.durable.max(index);
     }
 
-    /// Sets the term of the base, which a log that was read from disk may not know.
+    /// Sets the term of the entry just before the first one, which may be unknown after the log was read from disk.
     pub(crate) fn set_base_term(&mut self, term: Term) {
         self.base_term = term;
     }
 
-    /// The highest index up to which entries can be removed while at least `keep` bytes up to `snapshot` stay.
+    /// The highest index up to which the log can be compacted while retaining at least `keep` bytes of the entries up
+    /// to `snapshot`.
     pub(crate) fn compaction_point(&self, snapshot: Index, keep: usize) -> Index {
         let snapshot = snapshot.min(self.last_index());
         self.last_where(snapshot, |index| self.bytes_between(index, snapshot) >= keep)

@@ -7,7 +7,7 @@ use consensusctl_core::{
     Committed, Configuration, Decode, DecodeError, Encode, Epoch, Index, NodeId, Proposal, Reader, RequestId,
 };
 
-/// Raft's name for an epoch.
+/// A Raft term. The protocol-independent code calls it an epoch.
 pub type Term = Epoch;
 
 /// The approximate size of a message's fixed fields on the network, in bytes.
@@ -99,8 +99,8 @@ pub(crate) fn proposal_size(proposal: &Proposal) -> usize {
 const HARD_STATE: u8 = 1;
 const ENTRY: u8 = 2;
 const RESET: u8 = 3;
-/// The tag of a term and vote that an earlier version wrote under strict rollback protection. The record ends with a
-/// list of incarnations, which is skipped. This version never writes the tag.
+/// The tag of a legacy record of term and vote, which this version reads but never writes. The record ends with a list
+/// of incarnations, which is skipped.
 const STRICT_HARD_STATE: u8 = 4;
 const COMMIT: u8 = 5;
 

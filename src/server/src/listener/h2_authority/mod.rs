@@ -59,7 +59,7 @@ const SHORTEST_CODE: usize = 5;
 /// The Huffman codes of `a`, `b`, `j` and `X`, which have five to eight bits.
 const LETTERS: [u8; 4] = [0x03, 0x23, 0x74, 0xfc];
 
-/// The number of bytes for which a long control frame counts as one more frame.
+/// For flood detection, a control frame counts as one additional frame for every `LONG_FRAME` bytes of its length.
 const LONG_FRAME: usize = 128;
 
 /// How many bytes are read at a time while a header block is incomplete.
@@ -75,7 +75,7 @@ pub(crate) struct AuthorityRewriter {
     ready: Vec<u8>,
     /// How many bytes of `ready` were passed on.
     passed: usize,
-    /// The frames that have passed since they were last taken.
+    /// The counts of the frames that have arrived since the last call of `take_frames`.
     frames: Frames,
 }
 
@@ -96,7 +96,7 @@ impl AuthorityRewriter {
         matches!(self.position, StreamPosition::Frames(_))
     }
 
-    /// The frames that have arrived since this was last asked.
+    /// Returns the counts of the frames that have arrived since the last call, and resets the counts.
     pub(crate) fn take_frames(&mut self) -> Frames {
         std::mem::take(&mut self.frames)
     }

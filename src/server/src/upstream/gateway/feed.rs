@@ -25,7 +25,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many reads of past changes may be in progress. Each read takes a stream of every replica.
 const MAX_PAST_READS: usize = 16;
 
-/// How many reports of changes may wait for a read of the permissions. While there are more, the watch is not read.
+/// How many batches of changes may be held back while the gateway checks whether permissions have changed. At this
+/// limit, the gateway stops reading its watch of the cluster.
 const MAX_UNCONFIRMED: usize = 256;
 
 /// How long to wait before the cluster is asked again.
@@ -84,9 +85,10 @@ impl Feed {
         }
     }
 
-    /// Publishes changes, but only after reading the permissions again. One read serves all changes that have arrived
-    /// in the meantime. Callers watch with the rights of the gateway's own user, so the gateway has to notice when a
-    /// caller loses a permission.
+    /// Watches the cluster and publishes its changes, each time after checking whether permissions have changed. One
+    /// check covers all changes that have arrived since the last check.
+    ///
+    /// The gateway watches with its own user's rights, so it must notice by itself when a caller loses a permission.
     async fn publish(&self, permissions: &mut u64) -> Result<(), WatchEnd> {
         let revision = self.client.revision().await.map_err(WatchEnd::Refused)?;
         let mut watch = self.client.watch(&KeyRange::ALL, revision + 1);
@@ -119,7 +121,8 @@ impl Feed {
         }
     }
 
-    /// Reads changes from revision `from` on, up to revision `until` unless they are too large.
+    /// Reads the changes of `keys` from revision `from` up to revision `until`. Stops earlier if the changes fill a
+    /// watch response.
     pub(crate) fn past(&self, keys: KeyRange, from: i64, until: i64) -> PastChanges {
         let client = self.client.clone();
         let past_reads = Arc::clone(&self.past_reads);
@@ -144,7 +147,8 @@ impl Feed {
     }
 }
 
-/// Requests changes from revision `from` on, at least up to revision `until` unless they are too large.
+/// Fetches the changes of `keys` from the cluster, from revision `from` on. Stops once revision `until` is reached, or
+/// the changes fill a watch response.
 async fn read_past(client: &Client, keys: &KeyRange, from: i64, until: i64) -> Result<Changes, WatchEnd> {
     let mut watch = client.watch(keys, from);
     let mut past = Changes { through: from - 1, changes: Vec::new() };

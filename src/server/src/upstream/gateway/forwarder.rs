@@ -20,7 +20,8 @@ use crate::api::settings::ApiSettings;
 use crate::upstream::identity::UserIdentity;
 use crate::upstream::read_points::{READ_POINT_INTERVAL, ReadPoint, ReadPointSource};
 
-/// How often a gateway asks for the members. At least one known member must still be there at the next request.
+/// How often a gateway refreshes its list of members. The interval must be short enough that not all known members are
+/// replaced between two refreshes.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a gateway waits before it asks for the members again after a refusal. Each refusal counts as a failed call
@@ -38,18 +39,19 @@ pub struct GatewayConfig {
     pub client: Client,
     /// The client that watches the cluster, which may have logged in.
     pub watcher: Client,
-    /// The client for callers whose certificate has a listed subject, if they are not to be anonymous.
+    /// The client that forwards the requests of callers whose certificate has one of the configured subjects. With
+    /// `None`, such callers are anonymous.
     pub certified: Option<Arc<Client>>,
     /// The cluster's id; 0 if it is not known.
     pub cluster_id: u64,
-    /// The client's id; 0 if clients have no id.
+    /// The gateway's id as a client of the cluster; 0 if the protocol's clients have no ids.
     pub id: NodeId,
     /// How the gateway serves its own callers.
     pub settings: ApiSettings,
 }
 
-/// Follows the membership changes of the cluster. If only some of the cluster's addresses were given, no others are
-/// trusted.
+/// Keeps the gateway's list of nodes up to date with the cluster's membership changes. A gateway that was given only
+/// some of the cluster's addresses keeps to those addresses.
 pub(crate) async fn follow_members(watcher: Client, cluster_id: u64) -> Infallible {
     loop {
         if cluster_id != 0

@@ -53,15 +53,15 @@ use crate::node::fanout::Subscriber;
 use crate::observe::exposition::Metrics;
 use crate::observe::sampler::{Sample, Sampler};
 
-/// The size in bytes from which a gateway checks the alarm before a write. Under BFT, the check itself is written to
-/// the log.
+/// The size in bytes from which a gateway checks the `NOSPACE` alarm before it forwards a write. Smaller writes are not
+/// worth it, because under BFT the check itself takes space in the log.
 const LARGE_WRITE_BYTES: usize = 4 << 10;
 
 /// How long a gateway waits for the cluster, and again for the store's sizes. Both waits together are shorter than
 /// etcd's tools wait for a status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The upstream of a gateway.
+/// The [`Upstream`] of a gateway, which reaches the store as a client of the cluster.
 pub(crate) struct GatewayUpstream {
     forwarder: Arc<Forwarder>,
     queues: Arc<Queues>,
@@ -71,7 +71,8 @@ pub(crate) struct GatewayUpstream {
 }
 
 impl GatewayUpstream {
-    /// Creates the upstream of a gateway, and starts its shared reads. Must be called within a tokio runtime.
+    /// Creates the upstream of a gateway, and starts the task behind its [`ReadPoints`]. Must be called within a tokio
+    /// runtime.
     pub(crate) fn start(config: GatewayConfig, queues: Arc<Queues>) -> Self {
         let feed = Feed::new(config.watcher.clone());
         let forwarder = Arc::new(Forwarder::new(config, Arc::clone(&queues)));

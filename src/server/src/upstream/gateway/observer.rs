@@ -11,14 +11,15 @@ use super::feed::Feed;
 use crate::node::fanout::Subscriber;
 use crate::upstream::read_points::ReadPoints;
 
-/// How long a gateway keeps trying a stalled feed that nobody uses. After that, the next watch tries again.
+/// How long a gateway keeps retrying its stalled watch of the cluster (the [`Feed`]) while no client watches. After
+/// that, the next client watch restarts the feed.
 const FEED_RETRY_TIME: Duration = Duration::from_mins(1);
 
 /// What a gateway remembers between two observations of its availability.
 pub(super) struct GatewayObserver {
     judge: AvailabilityJudge,
-    /// A subscriber that keeps a stalled feed running after its watches have ended, and the time until which it does
-    /// so.
+    /// A subscriber that keeps a stalled [`Feed`] retrying after all client watches have ended, and the time at which
+    /// to drop that subscriber.
     stalled_feed: Option<(Subscriber, Instant)>,
     started: Instant,
 }
@@ -28,7 +29,8 @@ impl GatewayObserver {
         Self { judge: AvailabilityJudge::default(), stalled_feed: None, started: Instant::now() }
     }
 
-    /// Compares the cluster's revision with the revision that the feed has received.
+    /// Determines whether the gateway keeps up, by comparing the cluster's revision with the last revision that `feed`
+    /// has received.
     pub(super) async fn observe(&mut self, read_points: &ReadPoints, feed: &Feed) -> Availability {
         let now = || Time::from_origin(self.started.elapsed());
         let asked = now();

@@ -42,10 +42,10 @@ use crate::node::{Handle, membership};
 use crate::observe::exposition::Metrics;
 use crate::observe::sampler::{Sample, Sampler};
 
-/// How often a node that has had no read point since its start checks whether it can get a read point.
+/// How often a starting node checks whether it can attempt its first linearizable read.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The upstream of a node.
+/// The [`Upstream`] of a node, which serves requests through the node's own replica.
 pub(crate) struct NodeUpstream {
     node: Handle,
     queues: Arc<Queues>,
@@ -54,7 +54,8 @@ pub(crate) struct NodeUpstream {
 }
 
 impl NodeUpstream {
-    /// Creates the upstream of a node, and starts its shared reads. Must be called within a tokio runtime.
+    /// Creates the upstream of a node, and starts the task behind its [`ReadPoints`]. Must be called within a tokio
+    /// runtime.
     pub(crate) fn start(node: Handle, queues: Arc<Queues>) -> Self {
         let read_points = ReadPoints::start(Arc::new(node.clone()));
         Self { node, queues, read_points, space_alarm: SpaceAlarm::default() }
@@ -328,8 +329,10 @@ impl ReadPointSource for Handle {
         requests::read(self, Credential::default(), op).await
     }
 
-    /// Waits until a read is wanted, or is likely to succeed. A node gets its first read point without being asked, so
-    /// that the node can serve serializable reads when it has lost the quorum.
+    /// Waits until a caller needs the first linearizable read, or until that read is likely to succeed.
+    ///
+    /// A node serves serializable reads only after one linearizable read. It makes that read unprompted, in case it
+    /// loses the quorum later.
     async fn wait_for_first_read(&self, wanted: &Notify) {
         while timeout(START_POLL_INTERVAL, wanted.notified()).await.is_err() {
             match self.status(false).await {

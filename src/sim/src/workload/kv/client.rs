@@ -33,7 +33,7 @@ const CALL_TIMEOUT_US: (u64, u64) = (500_000, 4_000_000);
 /// The cluster is slow, too, but still serves everyone who waits.
 const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
 
-/// A session with its id, as its clients know it.
+/// A client session: its id, and the sequence numbers of its commands.
 pub(super) type KnownSession = (u64, SequenceNumbers);
 
 #[derive(Debug)]
@@ -43,7 +43,8 @@ pub(super) struct KvClient {
     pub(super) user: &'static str,
     /// Which of the sessions the client uses, if any.
     pub(super) session: Option<usize>,
-    /// The process with a key through which the client calls, if the client does not trust a single node.
+    /// The kind of process, such as a gateway, that collects a quorum of replies for this client under BFT; `None` if
+    /// the client trusts a single node.
     process: Option<ProcessKind>,
     /// The mean time between an answer and the next call, in microseconds.
     pause: u64,
@@ -52,7 +53,8 @@ pub(super) struct KvClient {
     /// The node that the client tries first.
     node: usize,
     pub(super) attempt: u64,
-    /// The range that the gateway reads in this attempt, unless it orders the read.
+    /// The state of the range read that the gateway makes for the current attempt; `None` if the request goes through
+    /// consensus instead.
     pub(super) reading: Option<GatewayRead>,
     current: Option<PendingCall>,
     /// Whether the store has answered a command that the client began after the faults had ended.
@@ -130,7 +132,7 @@ impl KvClient {
         self.requests.next(&mut self.rng)
     }
 
-    /// How long a request or an answer takes.
+    /// Draws the network delay of a request or an answer, in microseconds.
     pub(super) fn delay(&mut self) -> u64 {
         self.rng.between(50, 400)
     }

@@ -27,7 +27,7 @@ pub(super) struct Eavesdropper {
     generator: Generator,
     /// The index that was committed when the eavesdropper's node started.
     started: Index,
-    /// The node's first read point since its start.
+    /// The index at which the eavesdropper's first linearizable read since the node's start was served.
     first: Option<Index>,
     attempt: Option<WatchAttempt>,
     pub(super) sights: Vec<Sight>,
@@ -38,25 +38,27 @@ struct WatchAttempt {
     credential: Credential,
     /// The keys of each watch. A watch's id is its position plus one.
     keys: Vec<KeyRange>,
-    /// The index of the oldest state that may decide whether the attempt is permitted.
+    /// The lowest log index whose state the node may use to check this attempt's permissions.
     since: Index,
     stage: AttemptStage,
 }
 
 #[derive(Debug)]
 enum AttemptStage {
-    /// The eavesdropper waits for a read point.
+    /// The eavesdropper waits for a linearizable read, which tells how far the node must catch up before it checks
+    /// permissions.
     Reading,
     CatchingUp(Index),
-    /// The check has passed, and the watch is created the next time that the stream is served.
+    /// The permission check has passed. The watch is created the next time that the stream is served.
     Admitted(WatchCheck),
     Watching(Watches, WatchAccess),
 }
 
-/// Changes that an eavesdropper was sent.
+/// A record that an [`Eavesdropper`] was sent changes. It is used later to verify that the eavesdropper was permitted
+/// to see them.
 #[derive(Debug)]
 pub(super) struct Sight {
-    /// Asks whether the eavesdropper may watch the keys.
+    /// A read request that succeeds only if the eavesdropper may watch the keys.
     question: Read,
     /// The revision of the last change that was sent.
     revision: i64,
@@ -92,7 +94,8 @@ impl Eavesdropper {
         self.attempt = None;
     }
 
-    /// Begins an attempt. Returns whether it needs a read point.
+    /// Begins an attempt to watch random keys with a random credential. Returns whether a linearizable read must come
+    /// before the permission check.
     fn begin(&mut self, committed: Index) -> bool {
         let Self { rng, generator, .. } = self;
         let keys = vec![draw_keys(generator, rng)];
@@ -114,7 +117,8 @@ impl Eavesdropper {
         read_point.is_none()
     }
 
-    /// The read for the eavesdropper's attempt has ended.
+    /// Handles the reply to the linearizable read that precedes the permission check. Abandons the attempt if the read
+    /// failed.
     pub(super) fn on_read_point(&mut self, reply: Option<&Reply>) {
         let Some(Ok(Response::Auth(AuthResponse { result: AuthResult::Status(status), .. }))) = reply else {
             self.attempt = None;
@@ -124,8 +128,8 @@ impl Eavesdropper {
         self.attempt.iter_mut().for_each(|attempt| attempt.stage = AttemptStage::CatchingUp(status.applied));
     }
 
-    /// Checks that a stream which is not due for a check still has its permissions. `events` must be as new as the
-    /// store.
+    /// Checks that, if the eavesdropper has lost a permission, its watch stream is due to be authorized again. `events`
+    /// must be as new as the store.
     pub(super) fn check_access(&self, store: &Store, events: &EventBuffer) -> CheckResult {
         let Some(WatchAttempt { credential, stage: AttemptStage::Watching(watches, access), .. }) =
             &self.attempt
@@ -219,7 +223,7 @@ impl Eavesdropper {
     }
 }
 
-/// The sights for which no permission has been found yet, in descending order of revisions.
+/// The deliveries to eavesdroppers ([`Sight`]s) that are not yet known to have been permitted, highest revision first.
 pub(super) struct OpenSights<'a>(Vec<&'a Sight>);
 
 impl<'a> OpenSights<'a> {
@@ -229,7 +233,8 @@ impl<'a> OpenSights<'a> {
         Self(sights)
     }
 
-    /// Judges the open sights by the model's state after the slot at `index`.
+    /// Removes the deliveries that `model`, the state after slot `index`, permits. Fails if a delivery is still not
+    /// permitted at the last index that could justify it.
     pub(super) fn judge(&mut self, model: &mut Model, index: Index) -> CheckResult {
         for sight in self.0.split_off(self.0.partition_point(|sight| sight.revision > model.revision())) {
             if index >= sight.since && model.read(&sight.question, &Err(KvError::Malformed)).is_ok() {

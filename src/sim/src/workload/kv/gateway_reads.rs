@@ -12,18 +12,23 @@ use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::voting_clients::ProcessKind;
 
-/// A read in one attempt of a client.
+/// A range read that the BFT gateway makes for a client, by asking the voters directly and comparing their answers.
 #[derive(Debug)]
 pub(super) struct GatewayRead {
     range: RangeRequest,
-    /// The command to order if the voters do not agree, the node at which it would begin, and its deadline.
+    /// The fallback if the voters' answers disagree: the encoded command that sends the read through consensus, the
+    /// node at which the call starts, and the deadline.
     fallback: (Bytes, usize, u64),
-    /// The agreement on the range, and the voters that take part. Set once the barrier is answered.
+    /// The comparison of the voters' answers, and the ids of these voters; `None` until the gateway has learned the
+    /// revision to read at.
     agreement: Option<(ReadAgreement, Vec<NodeId>)>,
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// The command that the gateway orders: a barrier if `command` reads a range, and otherwise `command` itself.
+    /// Returns the command that the gateway sends through consensus for client `c`.
+    ///
+    /// For a range read, this is a barrier: a read of only the current revision, after which the gateway fetches the
+    /// range from the voters. Any other `command` is returned unchanged.
     pub(super) fn begin_read(
         &mut self,
         c: usize,
@@ -37,7 +42,8 @@ impl<P: Simulated> World<P, Kv> {
         Command { session: None, op: Op::Range(RangeRequest::only_revision()) }
     }
 
-    /// Handles the answer to a client's command, which may be a barrier.
+    /// Handles the answer to client `c`'s command. During a range read through the gateway, the answer holds only the
+    /// current revision, and the gateway goes on to ask the voters for the range.
     pub(super) fn on_reply(&mut self, c: usize, attempt: u64, answer: AttemptResult<Reply>) {
         let members = self.clients.members_of_gateway();
         let client = &mut self.workload.clients[c];
@@ -57,7 +63,7 @@ impl<P: Simulated> World<P, Kv> {
         self.continue_read(c, step);
     }
 
-    /// A voter has read the range.
+    /// Handles voter `n`'s answer to the gateway's range read. The answer of a Byzantine voter may be falsified first.
     pub(super) fn on_summary(
         &mut self,
         (c, attempt): (usize, u64),
@@ -118,7 +124,7 @@ impl<P: Simulated> World<P, Kv> {
     }
 }
 
-/// Changes a reply in one way, or not at all.
+/// Randomly falsifies a reply, as a Byzantine replica would. The reply may also stay unchanged.
 fn lie(mut reply: Reply, rng: &mut Rng) -> Option<Reply> {
     match (rng.below(10), &mut reply) {
         (0, _) => return None,

@@ -16,11 +16,12 @@ const REPORT_BYTES: usize = 1 << 20;
 /// changes for each report.
 const MOST_REPORTS: usize = 20;
 
-/// What the gateway has accepted, and its watches at the current members.
+/// The BFT gateway's watch of all keys: its watches at the individual members, and the changes that it has accepted
+/// from them.
 #[derive(Debug, Default)]
 pub(super) struct GatewayWatch {
     current: Option<ReplicaWatches>,
-    /// What the gateway has accepted, in spans without gaps. The last span is still growing.
+    /// The changes that the gateway has accepted, in spans of consecutive revisions. The last span is still growing.
     spans: Vec<WatchSpan>,
     /// The highest revision before which the gateway believes everything to be compacted.
     compacted: i64,
@@ -121,7 +122,8 @@ impl<P: Simulated> World<P, Kv> {
         Some(has_more)
     }
 
-    /// The violation if the gateway lacks changes although at most f of its replicas are missing from `nodes`.
+    /// Returns a violation if the gateway's watch lacks changes although `nodes` includes all but at most f of its
+    /// replicas.
     pub(super) fn uninformed_gateway(&self, nodes: &[usize]) -> Option<Violation> {
         if self.clients.gateway_lacks_proof() {
             return Some(Violation::new(
@@ -138,7 +140,7 @@ impl<P: Simulated> World<P, Kv> {
     }
 }
 
-/// Changes a report in one way, or not at all.
+/// Randomly falsifies a replica's report of changes, as a Byzantine replica would. The report may also stay unchanged.
 fn lie(mut report: Changes, rng: &mut Rng) -> Result<Changes, ReportEnd> {
     // Revisions with several changes are rare, so their first or last one is often left out.
     let several = report.changes.chunk_by(|a, b| a.revision() == b.revision()).find(|all| all.len() > 1);

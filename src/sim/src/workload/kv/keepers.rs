@@ -23,16 +23,17 @@ const FIRST_MEMBER_ID: u64 = 2000;
 /// By how many seconds a member's vote on the time may differ from its clock.
 const TIME_TOLERANCE_SECONDS: u64 = 3600;
 
-/// The tasks of a node since its start, and what the simulator has seen of them.
+/// A node's background tasks, the [`LeaseKeeper`] and the [`Maintainer`], with the data needed to check their
+/// proposals. A restart resets them.
 #[derive(Debug)]
 pub(super) struct Keepers {
     leases: LeaseKeeper,
     maintainer: Maintainer,
     limits: MemberLimits,
     pub(super) times: LeaseTimes,
-    /// The store's revision at each check of the maintainer.
+    /// The time and the store's revision at each periodic run of the [`Maintainer`].
     revisions: Vec<(Time, i64)>,
-    /// Whether the cluster's settings have ever replaced the time in `limits`.
+    /// Whether a cluster-wide setting has ever overridden the history retention time in `limits`.
     had_other_time: bool,
     /// Whether the lease keeper waits for the outcome of a proposal.
     is_expiring: bool,
@@ -58,7 +59,7 @@ impl Keepers {
         }
     }
 
-    /// Whether the member's settings and clock give it a reason for a vote.
+    /// Whether a maintenance vote, such as one for a compaction, is consistent with the member's settings and clock.
     fn is_justified(&self, vote: &Maintenance, store: &Store, now: Time, wall: WallTime) -> bool {
         let history = self.limits.history.overridden_by(store.settings());
         match *vote {
@@ -78,7 +79,8 @@ impl Keepers {
         }
     }
 
-    /// What a member has failed to do, if its maintainer has nothing to propose.
+    /// Describes the maintenance action that member `id` is overdue for, if any. Called when its [`Maintainer`]
+    /// proposes nothing.
     fn omission(&self, id: NodeId, store: &Store, now: Time, wall: WallTime) -> Option<&'static str> {
         let vote = store.vote_of(id);
         let seconds = wall.0 / 1000;
@@ -109,7 +111,8 @@ impl Keepers {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// The interval of a node's tasks has passed. A Byzantine node votes to expire all leases at once.
+    /// Runs node `n`'s periodic tasks and client programs, and schedules the next tick. An attacking node instead votes
+    /// to expire all leases.
     pub(super) fn on_tick(&mut self, n: usize) -> CheckResult {
         self.later(n, CHECK_INTERVAL.as_micros() as u64, StageStep::Task(Task::Tick));
         self.report_to_gateway(n);
@@ -192,7 +195,8 @@ impl<P: Simulated> World<P, Kv> {
         self.request(n, caller, ClientRequest::Command(Payload::Maintenance(maintenance).to_bytes()));
     }
 
-    /// The lease keeper's proposal was ordered, or not.
+    /// Handles the outcome of a node's proposal to expire leases. `is_ordered` is whether the proposal went through
+    /// consensus.
     pub(super) fn on_expiry_outcome(&mut self, n: usize, is_ordered: bool) -> CheckResult {
         let keepers = &mut self.workload.programs[n].keepers;
         keepers.is_expiring = false;
@@ -202,7 +206,7 @@ impl<P: Simulated> World<P, Kv> {
         if keepers.leases.on_outcome(is_ordered) { self.check_leases(n) } else { Ok(()) }
     }
 
-    /// The maintainer's proposal got this reply, or none.
+    /// Handles the outcome of a proposal of the node's [`Maintainer`]. `reply` is `None` if there was no reply.
     pub(super) fn on_maintenance_outcome(&mut self, n: usize, reply: Option<&Reply>) {
         let keepers = &mut self.workload.programs[n].keepers;
         let next = keepers.maintainer.on_outcome(reply);
@@ -212,7 +216,8 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// What these nodes, whose states are equal, still have to do. Nobody keeps leases alive at the end of a run.
+    /// Returns a violation if `nodes`, whose states are equal, have maintenance left to do at the end of a run. This
+    /// includes expiring leases, which nobody renews by then.
     pub(super) fn unfinished_maintenance(&self, nodes: &[usize]) -> Option<Violation> {
         let store = self.store(*nodes.first()?);
         let settings = &self.workload.settings;

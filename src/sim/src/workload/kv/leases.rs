@@ -108,21 +108,23 @@ impl<P: Simulated> World<P, Kv> {
     }
 }
 
-/// The simulator's own measure of a node's leases.
+/// The simulator's independent record of when a node should expire each lease. It is used to check the node's
+/// [`LeaseKeeper`].
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimes {
     /// The node's time without a leader, as of the last check.
     leaderless: Duration,
     /// Whether the node leaves the expiry votes to its leader, as of the last check.
     abstains: bool,
-    /// When all leases last got their full time again.
+    /// When the countdown of every lease was last reset to its full TTL.
     since: Time,
     /// The number of the last renewal that has been noted.
     noted: u64,
     /// When the node first executed each renewal, by its own clock. When its state is repaired, the node executes the
     /// latest renewals again.
     executed: BTreeMap<ExpiryVote, Time>,
-    /// By when the node must vote to expire each renewal that its keeper has seen.
+    /// For each lease renewal that the [`LeaseKeeper`] has seen, the time by which the node must vote to expire the
+    /// lease.
     deadlines: BTreeMap<ExpiryVote, Time>,
     /// The number of the latest renewal that the keeper has seen.
     seen: u64,
@@ -146,7 +148,10 @@ impl LeaseTimes {
         self.deadlines.clear();
     }
 
-    /// Time without a leader postpones the end of all leases that the keeper has seen.
+    /// Postpones the expected expiry of leases by the time that the node has spent without a leader since the last
+    /// call.
+    ///
+    /// `leaderless` is the total of such time. `abstains` is whether the node leaves expiry votes to its leader.
     pub(crate) fn follow(&mut self, leaderless: Duration, abstains: bool) {
         let outage = leaderless.saturating_sub(self.leaderless);
         self.leaderless = leaderless;
@@ -157,8 +162,8 @@ impl LeaseTimes {
         }
     }
 
-    /// The keeper has looked at the leases, and proposes these votes. Checks that the keeper lets no lease outlive its
-    /// TTL, and knows how much of each TTL is left.
+    /// Checks that `keeper` lets no lease outlive its TTL, and reports each lease's remaining time correctly. `votes`
+    /// is what the keeper has just proposed.
     pub(crate) fn check_deadlines(
         &mut self,
         now: Time,
@@ -224,7 +229,7 @@ pub(crate) fn expiry_vote(renewal: Renewal) -> ExpiryVote {
     ExpiryVote { lease: renewal.lease, renewal: renewal.number }
 }
 
-/// The expiry votes in the agreed order.
+/// Tracks the committed votes to expire leases, to check that Byzantine nodes cannot end a lease on their own.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryVotes {
     adversaries: BTreeSet<NodeId>,

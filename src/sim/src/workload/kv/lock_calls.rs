@@ -1,5 +1,7 @@
-//! The [`QueueCall`]s that nodes run for the [`Locker`](super::lockers::Locker)s, as etcd's `Lock` and `Election`
-//! services do. A call may outlive its caller's interest, and its requests may be late.
+//! The server side of etcd's `Lock` and `Election` services: the [`QueueCall`]s that nodes run for the
+//! [`Locker`](super::lockers::Locker)s.
+//!
+//! A call may continue after its caller has given up, and its requests to the store may be delayed.
 
 use consensusctl_check::{Consistency, Invocation, Ticket};
 use consensusctl_coordination::{QueueCall, QueueStep, Withdrawal};
@@ -19,10 +21,10 @@ const LATE_WRITES: u64 = 120;
 /// The longest time for which a write for a lock is held up, in microseconds.
 const MAX_LATENESS: u64 = 1_500_000;
 
-/// How often a caller leaves during a step although its timeout has not passed, per mille.
+/// The probability, per mille, that a caller cancels a lock call during one of its steps, before the timeout.
 const EARLY_CANCELLATIONS: u64 = 40;
 
-/// A call in progress at a node.
+/// A call of the `Lock` or `Election` service that a node is serving.
 #[derive(Debug)]
 pub(super) struct NodeCall {
     /// The position of the program that has called.
@@ -128,7 +130,7 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// A request on behalf of a program gets a reply, or none.
+    /// Handles the outcome of a request that was made for a program that competes for the lock. There may be no reply.
     pub(super) fn on_lock_reply(
         &mut self,
         program: usize,
@@ -163,14 +165,13 @@ impl<P: Simulated> World<P, Kv> {
         Ok(())
     }
 
-    /// Lets the calls that sleep at a node notice new changes, and callers that have left.
+    /// Wakes the lock calls that wait at a node, so that they notice changed keys and cancellations.
     pub(super) fn wake_lock_calls(&mut self, node: usize) -> CheckResult {
         let sleeping = std::mem::take(&mut self.workload.programs[node].sleeping);
         sleeping.into_iter().try_for_each(|running| self.advance_lock_call(running))
     }
 
-    /// Checks that no call sleeps through its turn: once a call has seen all changes of its node, its reason to wait
-    /// must still hold.
+    /// Checks for lost wake-ups: no lock call at `node` may still wait for the deletion of a key that is already gone.
     pub(super) fn check_sleep(&self, node: usize) -> CheckResult {
         let store = self.store(node);
         for running in &self.workload.programs[node].sleeping {

@@ -1,10 +1,11 @@
-//! Programs that compete for a lock through the [`WaitQueue`] of etcd's `Lock` and `Election` services, and what must hold: a program gets
-//! the lock only as the first in the queue, no two have it at the same time, and none sleeps through its turn.
+//! Client programs that compete for a lock through the [`WaitQueue`] of etcd's `Lock` and `Election` services.
 //!
-//! A program believes only the answers that it gets. It relies on its lease for the lease's time to live, measured from
-//! when it sent the last renewal that was answered.
+//! The simulator checks that only the first program in the queue gets the lock, that no two programs hold it at once,
+//! and that no waiter misses its wake-up.
 //!
-//! A program gives a call up after a timeout, and repeats it at another node with the same lease.
+//! A program knows only the answers that it gets. It relies on its lease for the lease's time to live, measured from
+//! when it sent the last renewal that was answered. After a timeout, it repeats a call at another node with the same
+//! lease.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ const GRANT_TIMEOUT_US: u64 = 2_000_000;
 /// The longest timeout of a call, in microseconds.
 const MAX_TIMEOUT: u64 = 1_500_000;
 
-/// A program on the host of a node. It does nothing while that node is down.
+/// A client program that competes for the lock. It runs on a node's host, and does nothing while that node is down.
 #[derive(Debug)]
 pub(super) struct Locker {
     pub(super) rng: Rng,
@@ -41,13 +42,14 @@ pub(super) struct Locker {
     calls: u64,
     /// How many times the program has got the lock.
     pub(super) taken: u64,
-    /// What the answers imply about the queue, each at a revision.
+    /// What the replies to this program imply about the lock's wait queue, each with the revision at which it must
+    /// hold.
     beliefs: Vec<(i64, Belief)>,
 }
 
 #[derive(Debug)]
 enum Belief {
-    /// The oldest key was created at this revision, or there is none.
+    /// The creation revision of the oldest key in the lock's queue; `None` if the queue is empty.
     Oldest(Option<i64>),
     /// Whether the given key, created at the given revision, exists.
     Exists(Bytes, i64, bool),
@@ -72,7 +74,8 @@ struct AwaitedCall {
     deadline: u64,
 }
 
-/// The calls of a program. Each number is the creation revision that the call names.
+/// The `Lock` and `Election` calls that a program makes. `Proclaim` and `Resign` carry the creation revision of the
+/// program's key.
 #[derive(Clone, Copy, Debug)]
 enum Method {
     Acquire,
@@ -103,7 +106,8 @@ impl Locker {
         }
     }
 
-    /// Since and until when the program relies on the lock, if it does now.
+    /// If the program believes that it holds the lock at `now`, returns when its lease was last renewed and when the
+    /// lease expires, in microseconds.
     fn held(&self, now: u64) -> Option<(u64, u64)> {
         let lease = self.lease.as_ref().filter(|lease| lease.holding.is_some())?;
         Some((lease.renewed, lease.renewed + lease.ttl)).filter(|(_, until)| now < *until)
@@ -201,8 +205,8 @@ impl Locker {
         is_granted
     }
 
-    /// Checks that all that the program was told is true. So each time that the program got the lock, its key was the
-    /// oldest one.
+    /// Checks all replies that the program got against the store's actual `changes`. In particular, whenever the
+    /// program got the lock, its key must have been the oldest in the queue.
     pub(super) fn judge(&self, node: &str, changes: &[Change]) -> CheckResult {
         let mut changes =
             changes.iter().filter(|change| self.queue.keys().contains(&change.kv.key)).peekable();
@@ -271,8 +275,9 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// A program gets the reply to its call. While the program has the lock, no other program may have it, unless a
-    /// clock was wrong and ended the other program's lease early.
+    /// Delivers the reply to a lock call to the program at node `n`, and checks that no two programs hold the lock.
+    ///
+    /// An overlap is allowed if a node's clock was wrong, because that can end the previous holder's lease early.
     pub(super) fn on_queue_reply(&mut self, n: usize, reply: QueueReply) -> CheckResult {
         let locker = &mut self.workload.programs[n].locker;
         let is_granted = locker.on_reply(reply);

@@ -15,7 +15,8 @@ type Login = (&'static str, u8, u64, u64, u64, NodeId);
 
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    /// All delegations so far, each with the public key of the password that made it. Signing is slow.
+    /// A cache of the signed login proofs ([`Delegation`]s), because signing is slow. Each is stored with the public
+    /// key of the password that made it.
     made: BTreeMap<Login, (Arc<Delegation>, [u8; 32])>,
 }
 
@@ -24,7 +25,8 @@ impl Logins {
         self.made.values()
     }
 
-    /// What a user gets who logs in at a node now, with the password that this node knows.
+    /// Logs `user` in at `node` with the user's current password in `store`, and returns the credential. The credential
+    /// is anonymous while auth is disabled.
     pub(super) fn log_in(
         &mut self,
         user: &'static str,
@@ -37,8 +39,8 @@ impl Logins {
         })
     }
 
-    /// A credential that may or may not work: none, a name, a guessed password, or a delegation from the log,
-    /// which may have been altered.
+    /// Draws a credential that an attacker might try: none, a bare user name, a guessed password, or a login proof that
+    /// was copied from the log and perhaps altered.
     pub(super) fn abuse(&mut self, node: NodeId, store: &Store, now: WallTime, rng: &mut Rng) -> Credential {
         let user = if rng.chance(500) { ROOT } else { rng.pick(&Generator::USERS) };
         match (rng.below(8), challenge(store, user)) {

@@ -64,7 +64,8 @@ pub(crate) struct Kv {
     summaries: Summaries,
 }
 
-/// The programs that use a node, and the node's tasks that serve them. The tasks start over with the node.
+/// The simulated client programs at one node, and the node's tasks that serve them. The tasks are reset when the node
+/// restarts.
 #[derive(Debug)]
 struct Programs {
     watcher: Watcher,
@@ -104,7 +105,7 @@ pub(crate) enum Task {
     Tick,
     /// The lease keeper learns whether its proposal was ordered.
     ExpiryOutcome(bool),
-    /// The maintainer gets a reply, or none.
+    /// The node's maintenance task gets the reply to its proposal; `None` if there was no reply.
     MaintenanceOutcome(Option<Box<Reply>>),
     /// The client that watches keys is served.
     Watches,
@@ -112,7 +113,10 @@ pub(crate) enum Task {
     PastRead(Box<Result<Changes, Compacted>>),
 }
 
-/// A reply as the history has it. The checker's store has the default limits, so it would not give some of the errors.
+/// Converts a reply into the outcome that the clients' history records.
+///
+/// Errors that the history checker cannot reproduce are recorded as refusals. For example, the checker's store has the
+/// default size limits, and a simulated store may have lower ones.
 fn outcome_of(reply: Reply) -> CallOutcome {
     match reply {
         Ok(response) => CallOutcome::Ok(response),

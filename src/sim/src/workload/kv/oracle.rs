@@ -32,7 +32,8 @@ use crate::world::{CLUSTER_ID, World};
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     commands: BTreeMap<RequestId, (Bytes, Option<AttemptResult<Reply>>)>,
-    /// The reads without an answer, by the position of their node, each with the index that it must see or has seen.
+    /// The unanswered reads, by node position and read id. The index is the lowest at which the read may be served;
+    /// once it has been served, it is the actual index.
     waiting: BTreeMap<(usize, ReadId), (Read, Index)>,
     reads: BTreeMap<Index, Vec<(Read, Reply)>>,
 }
@@ -64,7 +65,7 @@ impl Answers {
         Ok(())
     }
 
-    /// A read is served from the state after this slot.
+    /// Records that a read is served from the state at index `applied`, and checks that this state is recent enough.
     pub(super) fn served(&mut self, node: usize, id: ReadId, applied: Index) -> CheckResult {
         let Some((_, index)) = self.waiting.get_mut(&(node, id)) else { return Ok(()) };
         let committed = std::mem::replace(index, applied);
@@ -204,8 +205,8 @@ impl Oracle<'_> {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// Executes the agreed slots once more and judges all answers. Returns the command behind each revision, and what
-    /// watches must have been sent.
+    /// Replays the committed slots, and checks all answers against the reference model. Returns the operation that
+    /// created each revision, and the changes that watches should have received.
     pub(super) fn replay(&self) -> CheckResult<(Witness, Expected)> {
         let participants = &self.plan.participants;
         let bootstrap = Configuration::without_addresses(participants.bootstrap());

@@ -15,7 +15,8 @@ use consensusctl_kv::{
 
 use super::settings::WorkloadSettings;
 
-/// How many keys a transaction writes to fill the store. The protocols' small limit for requests allows this.
+/// How many keys a transaction writes to fill the store. So many keys still fit within the small request size limit of
+/// simulated nodes.
 pub(super) const BULK_KEYS: usize = 50;
 
 /// Draws the requests of one client.
@@ -26,7 +27,7 @@ pub(super) struct Requests {
     /// The weights of: puts, reads, serializable reads, compare-and-swaps, any operation on keys, bulk puts, compactions,
     /// leases, users, alarms, the end of alarms, rare requests.
     weights: [u32; 12],
-    /// What the client asks for before anything else, the last one first.
+    /// A stack of operations that the client sends before it draws random ones.
     planned: Vec<Op>,
     written: u64,
     /// The last key that the client read, with its revision and value.
@@ -125,7 +126,8 @@ impl Requests {
         Op::Txn(TxnRequest { compare: Vec::new(), success, failure: Vec::new() })
     }
 
-    /// A write that must be undone if the listing after it is too large.
+    /// A transaction that writes a key and then reads a range. If the result is too large, the store must roll the
+    /// write back.
     fn put_and_list(&mut self, rng: &mut Rng) -> Op {
         let put =
             PutRequest { key: self.generator.key(rng), value: self.value(rng), ..PutRequest::default() };

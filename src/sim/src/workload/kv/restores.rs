@@ -19,10 +19,12 @@ use super::Kv;
 use super::leases::expiry_vote;
 use crate::world::{CLUSTER_ID, World};
 
-/// The incarnation of the former cluster's nodes. No wall clock of a run gets that far.
+/// The incarnation number of the nodes of the [`FormerCluster`]. Incarnations normally follow the wall clock, and no
+/// simulated clock reaches this value.
 const FORMER_INCARNATION: u64 = 1 << 60;
 
-/// What the former cluster has done. Its nodes had the ids of the bootstrap members.
+/// The history of the cluster from whose backup the run starts. Its nodes had the same ids as the run's initial
+/// members.
 #[derive(Debug, Default)]
 pub(super) struct FormerCluster {
     /// The slots that the backup covers.
@@ -48,7 +50,7 @@ impl FormerCluster {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// Runs the former cluster, and returns the state with which the new one starts.
+    /// Simulates an earlier cluster, and returns the state of its backup, from which the run's cluster is restored.
     pub(super) fn run_former_cluster(&mut self, rng: &mut Rng) -> State<Store> {
         let mut state = self.empty_state();
         let clients = self.workload.clients.len() as u64;

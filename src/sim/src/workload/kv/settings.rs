@@ -39,7 +39,7 @@ pub(super) struct WorkloadSettings {
     /// Whether the clients begin their calls at the same moments, so that slots have several commands.
     pub(super) is_bursty: bool,
     pub(super) usual: MemberLimits,
-    /// A member that would keep no history, and allow no data.
+    /// The member, if any, that is deliberately misconfigured to keep no history and to allow no data.
     pub(super) misconfigured: Option<NodeId>,
 }
 
@@ -100,7 +100,8 @@ impl WorkloadSettings {
         }
     }
 
-    /// Leaves out whatever would refuse the writes and locks that the steps of a scenario wait for.
+    /// Turns off the features and limits that could make the store refuse the writes and locks that `scenario` waits
+    /// for.
     pub(super) fn fit(&mut self, scenario: &Scenario) {
         self.has_users = false;
         self.has_alarms = false;

@@ -7,13 +7,14 @@ use consensusctl_kv::{
     EventBuffer, KeyRange, WatchError, WatchLimits, WatchRequest, WatchResponseKind, Watches,
 };
 
-/// A client and its stream. It never reads changes, so the stream sends nothing but answers.
+/// A client that sends arbitrary create and cancel requests on a watch stream, and checks the responses. It is never
+/// sent any changes.
 #[derive(Debug)]
 pub(super) struct CarelessClient {
     watches: Watches,
     max_watches: usize,
     ids: BTreeSet<i64>,
-    /// The last id that the node has chosen.
+    /// The watch id that the node last assigned automatically.
     chosen: i64,
 }
 

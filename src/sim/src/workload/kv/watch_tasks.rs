@@ -36,7 +36,8 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// Passes on what the store has changed.
+    /// Moves the store's new changes into node `n`'s watch buffer, and wakes the watch stream and the waiting lock
+    /// calls.
     pub(super) fn publish(&mut self, n: usize) -> CheckResult {
         let programs = &mut self.workload.programs[n];
         let Some(stream) = &mut programs.stream else { return Ok(()) };
@@ -56,7 +57,7 @@ impl<P: Simulated> World<P, Kv> {
         self.wake_stream(n, 0);
     }
 
-    /// Changes were read for a watch.
+    /// Hands the result of reading past changes to node `n`'s watch stream, and wakes the stream.
     pub(super) fn past_read(&mut self, n: usize, result: Result<Changes, Compacted>) {
         if let Some(stream) = &mut self.workload.programs[n].stream {
             stream.past = Some(result);
@@ -126,8 +127,8 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// The first of these nodes whose client does not know that it has seen everything. All such clients ask,
-    /// or wait for a notification.
+    /// Returns the first of `nodes` whose watching client has no confirmation yet that it has seen the latest revision.
+    /// Also triggers a progress notification for every such client.
     pub(crate) fn uninformed(&mut self, nodes: &[usize]) -> Option<usize> {
         let mut first = None;
         for n in nodes.iter().copied() {

@@ -33,7 +33,7 @@ pub(crate) struct WatchStream {
     pub(crate) past: Option<Result<Changes, Compacted>>,
     /// Whether the stream will be served soon.
     pub(crate) is_due: bool,
-    /// A careless client, with a stream of its own at the same node.
+    /// A second client, which sends arbitrary create and cancel requests on its own stream to the same node.
     pub(super) careless: CarelessClient,
 }
 
@@ -45,7 +45,7 @@ impl WatchStream {
     }
 }
 
-/// What the commands changed, in the order that the nodes agreed on.
+/// The changes and compactions that the committed commands caused. The output of watches is checked against these.
 #[derive(Debug, Default)]
 pub(crate) struct Expected {
     /// All changes, in order.
@@ -62,7 +62,7 @@ pub(crate) struct Watcher {
     watches: Vec<Watched>,
     /// The revisions that were compacted, according to the node.
     compactions: Vec<i64>,
-    /// The size of a fragment with several changes, at most.
+    /// The maximum size in bytes of a response fragment that holds more than one change.
     fragment_bytes: usize,
 }
 
@@ -78,7 +78,7 @@ struct Watched {
     parts: Vec<WatchSpan>,
 }
 
-/// What a watch was sent, without gaps.
+/// The changes that a watch received for one range of consecutive revisions.
 #[derive(Debug, Default)]
 pub(super) struct WatchSpan {
     /// The first revision; 0 until the node has determined it.
@@ -269,8 +269,8 @@ impl Watcher {
 }
 
 impl Expected {
-    /// Compares what a watch was sent with what it asked for. The key before a change may be missing if the change's
-    /// revision `is_compacted`.
+    /// Checks that a watch received exactly the changes that its request selects. A change may lack the key's previous
+    /// value if `is_compacted` holds for its revision.
     pub(super) fn compare(
         &self,
         request: &WatchRequest,

@@ -19,7 +19,8 @@ const DIGEST_EVERY: u64 = 64;
 /// hand-over and for reads of single keys.
 const MAX_DELAY: u64 = 100_000;
 
-/// How long a step of unfinished work takes, in microseconds: long enough for slots to overtake a checkpoint.
+/// How long one step of the executor's incremental work takes, in microseconds. This is long enough that later slots
+/// are executed while a checkpoint is still being computed.
 const STEP_US: u64 = 500;
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -113,7 +114,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.agreement.digest(id, index, digest)
     }
 
-    /// The apply thread is done with a piece of work: its results leave, and it begins the next one.
+    /// Completes the apply thread's current piece of work: delivers its results, and begins the next piece.
     pub(super) fn executed(&mut self, n: usize) -> CheckResult {
         let mut done = std::mem::take(&mut self.replica(n).apply.done);
         for (ticket, reply) in done.answers.drain(..) {
@@ -138,7 +139,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.execute(n)
     }
 
-    /// Reports to the core in the same order as in production.
+    /// Reports the results of execution to the core (the thread that runs the protocol), in the same order as a real
+    /// node.
     fn report_executed(&mut self, n: usize, done: &mut Executed<W::Machine>) -> CheckResult {
         let id = self.nodes[n].id;
         let byzantine = self.nodes[n].byzantine;

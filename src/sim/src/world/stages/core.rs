@@ -1,4 +1,5 @@
-//! The core: messages, requests, timers and reports.
+//! The core, which is the thread that runs a node's protocol. It handles messages, client requests, timers, and the
+//! results of the other threads.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use crate::world::voting_clients::CLIENT;
 use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The
-    /// messages of one sender are checked one after another.
+    /// Verifies a message that has arrived, and passes it to the protocol after the simulated time for checking its
+    /// signatures. The messages of one sender are verified one after another.
     pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> CheckResult {
         let from = sent.by;
         let client = P::client_of(&message);
@@ -74,7 +75,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Whether a key has been replaced, and the node `n` has a later configuration than the configuration at `known`.
+    /// Whether node `n` may know keys that the configuration at index `known` lacks. This is so if `n` has a later
+    /// configuration, and any key was replaced during the run.
     fn may_know_newer_keys(&self, n: usize, known: Index) -> bool {
         let Some(replica) = &self.nodes[n].replica else { return false };
         let is_ahead = replica.sequencer.protocol().configuration().index > known;
@@ -487,8 +489,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
 /// How long a message proves that a leader can reach its sender: twice the longest election timeout.
 const REACHABILITY_WINDOW: Duration = Duration::from_millis(1200);
 
-/// How many times the timer of a leader without a quorum may expire. A new leader may wait for answers for an election
-/// timeout, and not all of these times are heartbeats.
+/// How many times in a row a leader's timer may expire without contact to a quorum before the leader must have
+/// resigned.
+///
+/// The limit is generous: a new leader may wait a whole election timeout for answers, and the timer does not fire only
+/// for heartbeats.
 const TIMEOUTS_ALONE: u32 = 40;
 
 /// The maximum number of bytes that a record takes in a segment in addition to its own: a batch header and padding.

@@ -82,8 +82,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// After each round of the log thread, a segment may have to be prepared, and more records may be waiting. Records
-    /// that did not fit wait for the next segment, or until the full disk is tried again.
+    /// Ends a round of the log thread: starts preparing the next segment if needed, and wakes the thread again if it
+    /// has more work.
+    ///
+    /// `wrote` is whether the round wrote anything. If not, queued records wait for the next segment, or for the retry
+    /// of a full disk.
     pub(super) fn end_of_round(&mut self, n: usize, wrote: bool) {
         let replica = self.replica(n);
         replica.log.busy = false;

@@ -1,5 +1,5 @@
-//! The work of a node's tasks and threads in production, one event at a time: they carry the results of one stage to
-//! the next.
+//! Simulates a node's tasks and threads, one event at a time. They pass results between the stages of the engine: the
+//! protocol, the log, execution and the snapshot store.
 //!
 //! Each result is delayed by a random time, which is often zero. The node may crash between any two effects of a stage.
 
@@ -50,7 +50,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The stages of a running node. Steps of nodes that are down have been dropped.
+    /// The in-memory state of node `n`, which must be running.
     pub(crate) fn replica(&mut self, n: usize) -> &mut Replica<P, W> {
         self.nodes[n].replica.as_mut().expect("steps reach only running nodes")
     }

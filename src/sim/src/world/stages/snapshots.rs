@@ -9,7 +9,7 @@ use super::FULL_DISK_RETRY_US;
 use crate::world::event::StageStep;
 use crate::world::{Workload, World};
 
-/// The longest time for work of the snapshot store that reads or writes no piece, in microseconds.
+/// The longest duration of a snapshot store operation that reads or writes no snapshot data, in microseconds.
 const QUICK_WORK_US: u64 = 50;
 
 impl<P: Simulated, W: Workload> World<P, W> {

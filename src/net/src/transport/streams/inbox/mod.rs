@@ -17,8 +17,10 @@ use crate::transport::endpoint::MAX_MESSAGE_BYTES;
 /// queue at the other end.
 const SENDER_BYTES: usize = MAX_MESSAGE_BYTES;
 
-/// How many messages are taken from one sender before it is the next sender's turn. This fits the votes for a slot and
-/// what comes with them, and limits how long a sender with a full queue can make the others wait.
+/// How many messages are taken from one sender before it is the next sender's turn.
+///
+/// This is enough for a sender's messages about one log slot, yet keeps a flooding sender from delaying the others for
+/// long.
 const MESSAGES_PER_TURN: usize = 16;
 
 /// How many messages of one sender a single call of [`Inbox::recv_many`] takes. Messages that arrive in the meantime
@@ -136,8 +138,8 @@ impl<M: Message> InboxSender<M> {
         Ok(())
     }
 
-    /// Takes the message, unless its sender's queue is full. For a full queue, returns a `Notify` that fires when there
-    /// is room.
+    /// Moves the message out of `received` into its sender's queue, and returns `None`. If the queue is full, leaves
+    /// the message, and returns a `Notify` that fires when there is room.
     fn try_send(&self, received: &mut Option<Received<M>>) -> Result<Option<Arc<Notify>>, Closed> {
         let mut state = self.0.lock();
         if state.closed {

@@ -12,8 +12,8 @@ use tonic::Status;
 use crate::transport::counters::TransportCounters;
 use crate::transport::endpoint::MAX_MESSAGE_BYTES;
 
-/// The limits of a queue whose receiver is connected but reads slowly or not at all. A single message may exceed the
-/// limit in bytes, as long as it can be received.
+/// The limits of an outgoing queue while its receiver is connected. A single message may exceed the byte limit, up to
+/// the maximum message size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueLimits {
     pub(crate) messages: usize,
@@ -23,12 +23,13 @@ pub(crate) struct QueueLimits {
 /// The queue limits for a peer. A protocol keeps less in flight, so only a peer that stops reading reaches the limits.
 pub(crate) const PEER_QUEUE: QueueLimits = QueueLimits { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
 
-/// How many messages a lane keeps for a disconnected peer: enough for the vote requests of a cluster that is starting.
+/// How many messages each outgoing queue keeps for a disconnected peer: enough for the vote requests of a cluster that
+/// is starting.
 const DISCONNECTED_MESSAGES: usize = 16;
-/// How many bytes a lane keeps for a disconnected peer.
+/// How many bytes each outgoing queue keeps for a disconnected peer.
 const DISCONNECTED_BYTES: usize = 1024 * 1024;
 
-/// A lane's queue. Cheap to clone; all clones share one queue.
+/// The bounded queue of outgoing messages for one stream. Cheap to clone; all clones share one queue.
 #[derive(Clone)]
 pub(crate) struct Queue<M> {
     inner: Arc<Mutex<Inner<M>>>,

@@ -12,7 +12,7 @@ use crate::message::{Message, Signed, Stable, View, ViewChange};
 const VARIANT: u64 = 1;
 const JUMP: u64 = 2;
 
-/// How far the views of the adversary's unsolicited VIEW-CHANGEs may be apart.
+/// The possible increments of the view number from one unsolicited VIEW-CHANGE to the next.
 const JUMPS: [u64; 4] = [1, 1, 5, 1000];
 
 /// A replica whose VIEW-CHANGEs contain forged certificates, certificates with too few voters or a duplicate one, old
@@ -79,7 +79,7 @@ impl BadViewChange {
         me.sign(body)
     }
 
-    /// A VIEW-CHANGE that nothing requires, for a higher view each time.
+    /// Creates a VIEW-CHANGE although there is no reason to change the view. Each call asks for a higher view.
     fn unsolicited(&mut self, me: &FaultyReplica, to: NodeId) -> Outgoing<Message> {
         let jump = JUMPS[me.choose(JUMPS.len() as u64, &[JUMP, self.asked.0]) as usize];
         self.asked = View(self.asked.max(me.view).0 + jump);

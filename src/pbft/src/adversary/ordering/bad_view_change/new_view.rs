@@ -10,8 +10,10 @@ use crate::state::views::Plan;
 /// Domain separators for [`FaultyReplica::choose`].
 const VARIANT: u64 = 21;
 
-/// Corrupts a NEW-VIEW: in the same way for all receivers, and each time that it is sent. Half of the corrupted
-/// NEW-VIEWs have a wrong O, the others an invalid V. The signature is valid.
+/// Corrupts a NEW-VIEW and signs the result.
+///
+/// In half of the cases its PRE-PREPAREs are made wrong, and otherwise its VIEW-CHANGEs. The corruption is the same for
+/// all receivers and for each retransmission.
 pub(super) fn corrupted(me: &FaultyReplica, mut body: NewView) -> Signed<NewView> {
     match me.choose(6, &[VARIANT, body.view.0]) {
         // Too few VIEW-CHANGEs.

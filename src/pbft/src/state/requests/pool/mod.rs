@@ -16,11 +16,11 @@ use super::fair_queue::{FairQueue, StartTag};
 use crate::message::{Request, Sequence, Signed};
 use crate::options::Options;
 
-/// The divisor of `max_pending_bytes` that gives the share of one client. A single request may exceed the share. Large
-/// requests of one client must not crowd out other clients.
+/// Limits each client to `max_pending_bytes / CLIENT_SHARE` bytes of waiting requests, so that it cannot crowd out
+/// other clients. A single request may exceed this limit.
 const CLIENT_SHARE: usize = 4;
 
-/// The approximate number of bytes that the indexes take for a command.
+/// The approximate memory overhead of one command in the pool's lookup tables, in bytes.
 const COMMAND_BYTES: usize = 256;
 
 /// The longest pause between two relays of a request, as a multiple of the first pause: a few minutes.
@@ -32,23 +32,25 @@ pub(crate) struct Pool {
     waiting: BTreeMap<Signature, Waiting>,
     /// The waiting requests that contain each command.
     by_id: BTreeMap<RequestId, BTreeSet<Signature>>,
-    /// The commands that the store is being asked about. The store is asked once, no matter how many requests contain
-    /// the command.
+    /// The commands for which a lookup is pending in the store, to learn whether they were already executed. The store
+    /// is asked once, no matter how many requests contain the command.
     asking: BTreeSet<RequestId>,
     /// The number of waiting requests of each client, and their bytes.
     clients: BTreeMap<NodeId, (usize, usize)>,
     bytes: usize,
-    /// The requests known to be neither executed nor handed to the store, in the order in which this replica started to
-    /// time them.
+    /// The requests whose timer is running, oldest first. These are known to be neither executed nor handed to the
+    /// store.
     timed: BTreeMap<u64, Signature>,
-    /// The timed requests that are in no slot of this view, in the order in which a primary takes them.
+    /// The requests in `timed` that have not been proposed in this view, in the order in which a primary would propose
+    /// them.
     unordered: BTreeMap<StartTag, Signature>,
     tickets: u64,
     fair_queue: FairQueue,
-    /// For how long in total the primary had room for another slot while this replica could judge it: see
-    /// `observers::pace`.
+    /// A clock that runs only while this replica sees that the primary is free to propose another batch. It measures
+    /// the delays for which the primary is to blame: see `observers::pace`.
     room: Duration,
-    /// The primary's total time with room (`room`), as of the last slot that had no space for the next request.
+    /// The value of `room` when the primary last proposed a full batch. Waiting before that point was due to load, and
+    /// is not blamed on the primary.
     room_at_full_slot: Duration,
     /// Requests in slots of this view that have not been handed to the store yet. Bounded by the window.
     ordered: BTreeMap<Signature, Sequence>,
@@ -63,13 +65,13 @@ struct Waiting {
     request: Signed<Request>,
     /// The commands that have not been executed, as far as known.
     open: BTreeSet<u64>,
-    /// The commands that the store has been asked about and has not answered yet.
+    /// The counters of the commands for which the store has yet to report whether they were already executed.
     asked: BTreeSet<u64>,
     /// The store's answers for the commands that it had already executed.
     results: Results,
-    /// The request's position among the timed requests.
+    /// The request's key in [`Pool::timed`]; `None` while its timer is not running.
     ticket: Option<u64>,
-    /// The request's position among the unordered requests.
+    /// The request's place in the fair queue: its key in [`Pool::unordered`].
     tag: StartTag,
     /// When the request's timer started in this view.
     since: Time,
@@ -86,10 +88,11 @@ struct Waiting {
 enum Certainty {
     /// The store says that the request has not been executed, or this replica has seen everything that was executed.
     Certain,
-    /// The request's counters are higher than all that were seen. This holds if the client counts upwards.
+    /// The request's counters are above all that this replica saw executed. So it is new, unless a faulty client uses
+    /// its counters out of order.
     Likely,
-    /// The store is being asked, because the request has timed out. The request keeps its ticket: otherwise younger
-    /// requests would be timed out first, one after the other.
+    /// The request has timed out, and the store is being asked whether it was already executed. `ticket` preserves its
+    /// place as the oldest request, so that younger requests do not time out first.
     Checking { ticket: u64 },
 }
 
@@ -107,7 +110,7 @@ pub(crate) enum Admission {
     Refused(&'static str),
 }
 
-/// What is known about a request once the store has answered.
+/// The result of looking up all commands of a request in the store, to see which were already executed.
 #[derive(Debug)]
 pub(crate) struct Settled {
     pub(crate) name: Signature,
@@ -131,7 +134,7 @@ impl Pool {
         self.executed.note_gap();
     }
 
-    /// Adds to the time during which the primary had room for another slot.
+    /// Adds to the total time during which the primary was free to propose another batch.
     pub(crate) fn add_room(&mut self, time: Duration) {
         self.room += time;
     }
@@ -305,9 +308,11 @@ impl Pool {
         self.waiting.get(self.timed.values().next()?).map(|waiting| waiting.since)
     }
 
-    /// The commands of the oldest request, if the store must be asked about them before the primary is blamed: after a
-    /// gap, a client that does not count upwards can make an executed request look new. The request is not timed until
-    /// the store has answered.
+    /// Returns the commands of the oldest request if it is uncertain whether they were already executed, and otherwise
+    /// nothing. The caller must look them up in the store before blaming the primary.
+    ///
+    /// After a restart or state transfer, a faulty client can make an executed request look new. The request's timer is
+    /// suspended until the store has answered.
     pub(crate) fn doubt_oldest(&mut self) -> Vec<RequestId> {
         let Some((ticket, name)) = self.timed.first_key_value().map(|(ticket, name)| (*ticket, *name)) else {
             return Vec::new();
@@ -344,10 +349,11 @@ impl Pool {
         self.waiting.len()
     }
 
-    /// Returns a request that should be relayed to the primary, unless a slot holds it or it was relayed recently. The
-    /// first pause between two relays is `pause`, and each one is twice as long as the one before: a replica that
-    /// cannot follow the cluster, because its disk has stalled for example, would otherwise send the same requests all
-    /// the time.
+    /// Returns the request `name` if it should be relayed to the primary now; `None` if it is already proposed or was
+    /// relayed recently.
+    ///
+    /// The delay between relays starts at `pause` and doubles each time, so that a replica that is stuck does not keep
+    /// sending the same requests.
     pub(crate) fn relay(&mut self, name: &Signature, now: Time, pause: Duration) -> Option<Signed<Request>> {
         let waiting = self.waiting.get_mut(name)?;
         let (times, due) = waiting.relayed;

@@ -34,9 +34,10 @@ impl Pool {
         batch
     }
 
-    /// Notes that a slot of this view holds these requests. Returns the longest wait of any of the requests, or `None`
-    /// if none was known here. A wait counts only while the primary had room, and only since the last slot that was too
-    /// full.
+    /// Marks the requests in `batch` as proposed at `sequence`. Returns the longest time that the primary kept one of
+    /// them waiting, or `None` if none was waiting here.
+    ///
+    /// Only time in which the primary was free to propose counts, and only since its last full batch.
     pub(crate) fn note_ordered(
         &mut self,
         batch: &Batch,

@@ -17,7 +17,8 @@ use crate::proof::{Validated, VerifiedConfiguration, are_distinct_members, check
 pub(crate) struct Plan {
     /// The latest stable checkpoint that the VIEW-CHANGEs (V) prove. Its sequence number is the paper's min-s.
     pub(crate) stable: Stable,
-    /// The batches proposed again, from min-s + 1 to max-s without gaps: what prepared there, or the null request.
+    /// The sequence number and batch digest of each slot that the new view proposes again, consecutively from the
+    /// stable checkpoint. A slot in which nothing prepared gets the null request.
     pub(crate) pre_prepares: Vec<(Sequence, Digest)>,
 }
 
@@ -39,7 +40,8 @@ impl Plan {
         Self { stable, pre_prepares }
     }
 
-    /// max-s: the last sequence number that is proposed again, or min-s if there is none.
+    /// The last sequence number that the new view proposes again (the paper's max-s), or that of the stable checkpoint
+    /// if there is none.
     pub(crate) fn last(&self) -> Sequence {
         self.pre_prepares.last().map_or(self.stable.sequence(), |(sequence, _)| *sequence)
     }
@@ -95,8 +97,8 @@ impl ViewChange {
 }
 
 impl NewView {
-    /// Checks the structure of the NEW-VIEW: it must come from the primary of its view, and contain VIEW-CHANGEs for
-    /// that view from Q different replicas, and the O that follows from them.
+    /// Checks the structure of the NEW-VIEW. It must come from the primary of its view, and contain a quorum of
+    /// VIEW-CHANGEs for that view and exactly the PRE-PREPAREs that follow from them.
     pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Validated {
         let quorum = &members.quorum;
         // Implied: V is for the same view.
