@@ -9,6 +9,7 @@ use tonic::Status;
 use super::SharedService;
 use super::caller::Caller;
 use crate::admission::fair_queue::Permit;
+use crate::admission::queues::AnsweredBy;
 use crate::api::errors::{store_error, store_error_of};
 use crate::api::flow::Flow;
 use crate::observe::{audit, printable};
@@ -172,5 +173,9 @@ impl CallerAccess for ServedCaller<'_> {
 
     async fn authorize(&self, action: Action) -> Result<(), Status> {
         self.service.authorize(self.caller, action).await
+    }
+
+    async fn admit(&self, op: &Op, bytes: usize) -> Result<Ticket, Status> {
+        self.service.admit(self.caller, op, bytes, AnsweredBy::Cluster).await
     }
 }

@@ -6,9 +6,8 @@
 use consensusctl_client::proto::Header;
 use consensusctl_coordination::Freshness;
 use consensusctl_kv::{
-    AuthOp, AuthResponse, AuthResult, Command, KvError, Op, RangeRequest, RangeResponse, Response, validate,
+    AuthOp, AuthResponse, AuthResult, Command, KvError, Op, RangeResponse, Response, validate,
 };
-use futures_util::FutureExt as _;
 use tonic::Status;
 
 use super::SharedService;
@@ -42,11 +41,11 @@ impl SharedService {
             return Ok(answer);
         }
         let _held = caller.hold_decoded(&op);
+        let access = self.access_of(caller);
         if caller.flow.is_some()
-            && let Op::Range(range) = &op
-            && let Some(result_bytes) = self.upstream.bytes_to_reserve(range)
+            && let Some(read) = self.upstream.take_over_read(&access, &op, bytes)
         {
-            return Box::pin(self.read_with_reservation(caller, range, bytes, result_bytes)).await;
+            return read.await;
         }
         let ticket = self.admit(caller, &op, bytes, AnsweredBy::Cluster).await?;
         if ticket.identity.is_read_only {
@@ -59,7 +58,7 @@ impl SharedService {
 
     /// Reads state that may be old. If the upstream offers only the current state, the read is linearizable.
     pub(super) async fn read_serializable(&self, caller: &Caller, op: Op, bytes: usize) -> ExecuteResult {
-        if !self.upstream.freshness_levels().contains(&Freshness::SinceStart) {
+        if !self.upstream.offers_serializable_reads() {
             return Box::pin(self.read(caller, op, bytes)).await;
         }
         let _held = caller.hold_decoded(&op);
@@ -71,7 +70,7 @@ impl SharedService {
     }
 
     /// Authenticates the caller, validates their operation, and waits in the fair queue.
-    async fn admit(
+    pub(super) async fn admit(
         &self,
         caller: &Caller,
         op: &Op,
@@ -85,33 +84,6 @@ impl SharedService {
             None => None,
         };
         Ok(Ticket { identity, bytes, permit })
-    }
-
-    /// Reads a range whose result may take up to `result_bytes`, and reserves that much memory for it. A read whose
-    /// result turns out to be small does not wait for the reservation.
-    ///
-    /// Without reservations, many concurrent large results would exhaust the server's memory, and all time out.
-    async fn read_with_reservation(
-        &self,
-        caller: &Caller,
-        range: &RangeRequest,
-        bytes: usize,
-        result_bytes: usize,
-    ) -> ExecuteResult {
-        let flow = self.flow(caller).await?;
-        let op = Op::Range(range.clone());
-        let reserve = || self.queues.fetches.acquire_many(&flow, result_bytes);
-        let _reservation = if let Some(reservation) = reserve().now_or_never() {
-            reservation
-        } else {
-            let ticket = self.admit(caller, &op, bytes, AnsweredBy::Cluster).await?;
-            if let Some(answer) = self.upstream.read_unreserved(range.clone(), ticket).await? {
-                return Ok(answer);
-            }
-            reserve().await
-        };
-        let ticket = self.admit(caller, &op, bytes, AnsweredBy::Cluster).await?;
-        self.upstream.read(op, ticket).await
     }
 
     /// Answers a request that needs no login: for a login challenge, the auth status, or the current revision.

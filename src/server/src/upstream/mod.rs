@@ -29,9 +29,10 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::{Bearer, Header};
 use consensusctl_coordination::{Availability, Freshness};
 use consensusctl_core::transport::Subject;
-use consensusctl_kv::{Action, Alarm, Changes, Command, KeyRange, Op, RangeRequest, Renewal, Response};
+use consensusctl_kv::{Action, Alarm, Changes, Command, KeyRange, Op, Renewal};
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::AlarmReport;
+use futures_util::future::BoxFuture;
 use identity::UserIdentity;
 use maintenance::MaintenanceOps;
 use read_points::ReadPoints;
@@ -90,6 +91,10 @@ pub(crate) trait CallerAccess: Sync {
     /// Refuses the caller unless they may perform `action`. A node may allow the action based on its own, possibly
     /// stale, replica.
     async fn authorize(&self, action: Action) -> Result<(), Status>;
+
+    /// Authenticates the caller, validates `op`, and waits in the fair queue for requests to the cluster. `bytes` is the
+    /// size of the request.
+    async fn admit(&self, op: &Op, bytes: usize) -> Result<Ticket, Status>;
 }
 
 /// The backend through which a server reaches the store: a node's own replica, or a gateway's client of the cluster.
@@ -118,16 +123,17 @@ pub(crate) trait Upstream: Send + Sync {
     /// stale; call [`catch_up`](Self::catch_up) first to limit that.
     async fn read_nearest(&self, op: Op, ticket: Ticket) -> ExecuteResult;
 
-    /// How many bytes must be reserved to receive the result of a range; `None` if the read needs no reservation.
-    fn bytes_to_reserve(&self, range: &RangeRequest) -> Option<usize>;
+    /// Lets the upstream serve a linearizable read that needs more than one pass through the queues. The upstream then
+    /// calls [`CallerAccess::admit`] itself. Returns `None` if [`read`](Self::read) should serve the request.
+    fn take_over_read<'a>(
+        &'a self,
+        caller: &'a dyn CallerAccess,
+        op: &'a Op,
+        bytes: usize,
+    ) -> Option<BoxFuture<'a, ExecuteResult>>;
 
-    /// Reads a range linearizably without reserving memory for its result. Returns `None` if the result is large, and
-    /// so needs a reservation.
-    async fn read_unreserved(
-        &self,
-        range: RangeRequest,
-        ticket: Ticket,
-    ) -> Result<Option<(Response, Header)>, Status>;
+    /// Whether callers may ask for state that is possibly stale. Otherwise, all their reads are linearizable.
+    fn offers_serializable_reads(&self) -> bool;
 
     /// The remaining time of a lease.
     async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status>;

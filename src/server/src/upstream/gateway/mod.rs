@@ -26,12 +26,14 @@ use consensusctl_coordination::{Availability, Freshness};
 use consensusctl_core::transport::Subject;
 use consensusctl_kv::{
     Action, Alarm, AlarmOp, AuthOp, Command, Credential, KeyRange, MAX_RESULT_BYTES, Op, RangeRequest,
-    Renewal, Response,
+    Renewal,
 };
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::AlarmReport;
 use feed::Feed;
 use forwarder::{Forwarder, GatewayConfig};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{StreamExt as _, unfold};
 use maintenance::GatewayMaintenance;
 use observer::GatewayObserver;
@@ -80,6 +82,42 @@ impl GatewayUpstream {
         Self { forwarder, queues, feed, read_points, space_alarm: SpaceAlarm::default() }
     }
 
+    /// How many bytes must be reserved to receive the result of a range; `None` if the read needs no reservation.
+    fn bytes_to_reserve(&self, range: &RangeRequest) -> Option<usize> {
+        let may_be_large = !range.range_end.is_empty() && !range.count_only && range.limit != 1;
+        let max_keys = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let max_bytes = max_keys.saturating_mul(self.forwarder.config.settings.max_request_bytes);
+        may_be_large.then_some(max_bytes.min(MAX_RESULT_BYTES))
+    }
+
+    /// Reads a range whose result may take up to `result_bytes`, and reserves that much memory for it. A read whose
+    /// result turns out to be small does not wait for the reservation.
+    ///
+    /// Without reservations, many concurrent large results would exhaust the gateway's memory, and all time out.
+    async fn read_with_reservation(
+        &self,
+        caller: &dyn CallerAccess,
+        range: &RangeRequest,
+        bytes: usize,
+        result_bytes: usize,
+    ) -> ExecuteResult {
+        let flow = caller.flow().await?;
+        let op = Op::Range(range.clone());
+        let reserve = || self.queues.fetches.acquire_many(&flow, result_bytes);
+        let _reservation = if let Some(reservation) = reserve().now_or_never() {
+            reservation
+        } else {
+            let Ticket { identity, permit, .. } = caller.admit(&op, bytes).await?;
+            if let Some(answer) = self.forwarder.read_if_small(&identity, range.clone()).await? {
+                return Ok(answer);
+            }
+            drop(permit);
+            reserve().await
+        };
+        let ticket = caller.admit(&op, bytes).await?;
+        self.read(op, ticket).await
+    }
+
     /// Authenticates a caller, and returns the client that acts for the caller.
     async fn client_of(&self, caller: &dyn CallerAccess) -> Result<Client, Status> {
         let identity = caller.identity().await?;
@@ -120,20 +158,19 @@ impl Upstream for GatewayUpstream {
         self.read(op, ticket).await
     }
 
-    fn bytes_to_reserve(&self, range: &RangeRequest) -> Option<usize> {
-        let may_be_large = !range.range_end.is_empty() && !range.count_only && range.limit != 1;
-        let max_keys = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let max_bytes = max_keys.saturating_mul(self.forwarder.config.settings.max_request_bytes);
-        may_be_large.then_some(max_bytes.min(MAX_RESULT_BYTES))
+    fn take_over_read<'a>(
+        &'a self,
+        caller: &'a dyn CallerAccess,
+        op: &'a Op,
+        bytes: usize,
+    ) -> Option<BoxFuture<'a, ExecuteResult>> {
+        let Op::Range(range) = op else { return None };
+        let result_bytes = self.bytes_to_reserve(range)?;
+        Some(Box::pin(self.read_with_reservation(caller, range, bytes, result_bytes)))
     }
 
-    async fn read_unreserved(
-        &self,
-        range: RangeRequest,
-        ticket: Ticket,
-    ) -> Result<Option<(Response, Header)>, Status> {
-        let Ticket { identity, permit: _permit, .. } = ticket;
-        self.forwarder.read_if_small(&identity, range).await
+    fn offers_serializable_reads(&self) -> bool {
+        false
     }
 
     async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {

@@ -15,12 +15,12 @@ use consensusctl_coordination::{Availability, AvailabilityJudge, Freshness, Read
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{self as consensus, Encode as _, FaultModel, Time};
 use consensusctl_kv::{
-    Action, Alarm, AlarmKind, AuthOp, Command, Credential, KeyRange, Op, Payload, RangeRequest, Renewal,
-    Response, SystemPrincipal,
+    Action, Alarm, AlarmKind, AuthOp, Command, Credential, KeyRange, Op, Payload, Renewal, SystemPrincipal,
 };
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::{AlarmReport, NodeStatus, SILENCE};
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{StreamExt as _, unfold};
 use maintenance::NodeMaintenance;
 use metrics::add_node;
@@ -117,17 +117,18 @@ impl Upstream for NodeUpstream {
         requests::read_serializable(&node, ticket.identity.credential, op).await
     }
 
-    fn bytes_to_reserve(&self, _range: &RangeRequest) -> Option<usize> {
-        // A result shares its keys and values with the store.
+    fn take_over_read<'a>(
+        &'a self,
+        _caller: &'a dyn CallerAccess,
+        _op: &'a Op,
+        _bytes: usize,
+    ) -> Option<BoxFuture<'a, ExecuteResult>> {
+        // A result shares its keys and values with the store, so no memory must be reserved.
         None
     }
 
-    async fn read_unreserved(
-        &self,
-        range: RangeRequest,
-        ticket: Ticket,
-    ) -> Result<Option<(Response, Header)>, Status> {
-        self.read(Op::Range(range), ticket).await.map(Some)
+    fn offers_serializable_reads(&self) -> bool {
+        true
     }
 
     async fn remaining_time(&self, caller: &dyn CallerAccess, renewal: Renewal) -> Result<Duration, Status> {
