@@ -3,6 +3,7 @@
 use super::connection_slots::ConnectionSlots;
 use super::fair_queue::{FairQueue, Permit};
 use super::forwarded::ForwardedCalls;
+use super::key_turns::KeyTurns;
 use super::logins::LoginThrottle;
 use super::result_queue::capacity_for_results;
 use super::streams::StreamLimits;
@@ -74,6 +75,7 @@ pub(crate) struct Queues {
     /// place in the current or the next batch.
     pub(crate) lease_questions: FairQueue,
     pub(crate) forwarded: ForwardedCalls,
+    pub(crate) key_turns: KeyTurns,
     pub(crate) logins: LoginThrottle,
     pub(crate) streams: StreamLimits,
 }
@@ -93,6 +95,7 @@ impl Queues {
             translations: FairQueue::new(MAX_TRANSLATIONS),
             lease_questions: FairQueue::new(2 * LEASE_QUESTIONS_PER_ROUND),
             forwarded: ForwardedCalls::new(),
+            key_turns: KeyTurns::default(),
             logins: LoginThrottle::new(),
             streams: StreamLimits::new(),
         }

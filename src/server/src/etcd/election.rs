@@ -1,7 +1,6 @@
 //! etcd's `Election` service.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::v3electionpb::election_server::Election;
@@ -12,13 +11,13 @@ use consensusctl_client::proto::pb::v3electionpb::{
 use consensusctl_coordination::{QueueCall, WaitQueue};
 use consensusctl_kv::RangeResponse;
 use futures_util::stream::BoxStream;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::wait_queue::{acquire, lease_for, read, run};
+use crate::admission::key_turns::Turn;
 use crate::admission::stream_limit::StreamHolder;
-use crate::api::flow::Principal;
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 use crate::service::subscription::Subscription;
@@ -27,49 +26,17 @@ use crate::service::subscription::Subscription;
 #[derive(Clone)]
 pub(crate) struct ElectionService {
     service: Arc<SharedService>,
-    turns: KeyTurns,
 }
 
 impl ElectionService {
     pub(crate) fn new(service: Arc<SharedService>) -> Self {
-        Self { service, turns: KeyTurns::default() }
+        Self { service }
     }
-}
 
-/// Mutexes that serialize an election leader's writes to its key. The writes are conditional, so concurrent calls would
-/// make each other fail. Cheap to clone.
-#[derive(Clone, Default)]
-struct KeyTurns(Arc<Mutex<BTreeMap<Writer, Arc<AsyncMutex<()>>>>>);
-
-/// Identifies a mutex in [`KeyTurns`]: the caller's user or address, and the election key. Including the caller keeps
-/// unauthorized callers from delaying the real leader.
-type Writer = (Principal, Bytes);
-
-/// A call's claim on the mutex that serializes the writes of one [`Writer`].
-struct Turn {
-    turns: KeyTurns,
-    writer: Writer,
-    guard: Option<OwnedMutexGuard<()>>,
-}
-
-impl KeyTurns {
-    async fn take(&self, service: &SharedService, caller: &Caller, key: &Bytes) -> Result<Turn, Status> {
-        let writer = (service.flow(caller).await?.principal, key.clone());
-        let mut turn = Turn { turns: self.clone(), writer: writer.clone(), guard: None };
-        let lock =
-            Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(writer).or_default());
-        turn.guard = Some(lock.lock_owned().await);
-        Ok(turn)
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        self.guard = None;
-        let mut locks = self.turns.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if locks.get(&self.writer).is_some_and(|lock| Arc::strong_count(lock) == 1) {
-            locks.remove(&self.writer);
-        }
+    /// Waits until no other call of the same user or address writes to `key`.
+    async fn take_turn(&self, caller: &Caller, key: &Bytes) -> Result<Turn, Status> {
+        let principal = self.service.flow(caller).await?.principal;
+        Ok(self.service.queues.key_turns.take(principal, key.clone()).await)
     }
 }
 
@@ -94,7 +61,7 @@ impl Election for ElectionService {
         let caller = self.service.caller_of(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, .. } = leader.ok_or_else(no_key)?;
-        let _turn = self.turns.take(&self.service, &caller, &key).await?;
+        let _turn = self.take_turn(&caller, &key).await?;
         let (replaced, header) = run(&self.service, &caller, QueueCall::proclaim(key, rev, value)).await?;
         if !replaced.succeeded {
             return Err(not_leader());
@@ -141,7 +108,7 @@ impl Election for ElectionService {
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let caller = self.service.caller_of(&request);
         let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
-        let _turn = self.turns.take(&self.service, &caller, &key).await?;
+        let _turn = self.take_turn(&caller, &key).await?;
         let (_, header) = run(&self.service, &caller, QueueCall::resign(key, rev)).await?;
         Ok(Response::new(ResignResponse { header: Some(header) }))
     }

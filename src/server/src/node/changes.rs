@@ -12,22 +12,20 @@ use std::sync::Arc;
 
 use consensusctl_kv::{Changes, Compacted, KeyRange, Store, Update, WATCH_RESPONSE_BYTES};
 use consensusctl_node::{Handle, NodeError};
-use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot};
+use tokio::sync::{mpsc as async_mpsc, oneshot};
 
 use super::fanout::Fanout;
+use crate::admission::past_reads::PastReads;
 
 /// The maximum number of updates that are published together.
 const MAX_BATCH: usize = 1024;
-
-/// How many reads of past changes may be in progress. Further reads wait, so that they do not delay other reads.
-const MAX_PAST_READS: usize = 2;
 
 /// Publishes the changes of a node's store to its watch streams and other subscribers.
 #[derive(Clone, Debug)]
 pub(crate) struct Publisher {
     /// Passes changes to the subscribers. A new subscriber is up to date only after a [`sync`](Self::sync).
     pub(crate) fanout: Arc<Fanout>,
-    past_reads: Arc<Semaphore>,
+    past_reads: PastReads,
     /// The channel to the task that publishes changes, [`run_hub`]. The sender is weak, so that the task ends when the
     /// apply thread does.
     hub: async_mpsc::WeakUnboundedSender<ToHub>,
@@ -35,7 +33,7 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(hub: async_mpsc::WeakUnboundedSender<ToHub>) -> Self {
-        Self { fanout: Arc::default(), past_reads: Arc::new(Semaphore::new(MAX_PAST_READS)), hub }
+        Self { fanout: Arc::default(), past_reads: PastReads::of_store(), hub }
     }
 
     /// Waits until everything that the store had executed before the call has been published.

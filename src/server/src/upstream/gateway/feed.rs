@@ -12,18 +12,16 @@ use consensusctl_client::{Client, WatchEnd};
 use consensusctl_kv::{
     AuthOp, AuthResult, Change, Changes, EventBuffer, KeyRange, Update, WATCH_RESPONSE_BYTES,
 };
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::admission::past_reads::PastReads;
 use crate::api::errors::deadline_exceeded;
 use crate::node::fanout::{Fanout, Subscriber};
 use crate::upstream::{PastChanges, Synced};
 
 /// How long a gateway waits to receive what the cluster has executed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How many reads of past changes may be in progress. Each read takes a stream of every replica.
-const MAX_PAST_READS: usize = 16;
 
 /// How many batches of changes may be held back while the gateway checks whether permissions have changed. At this
 /// limit, the gateway stops reading its watch of the cluster.
@@ -37,14 +35,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Feed {
     client: Client,
     publisher: Arc<Fanout>,
-    past_reads: Arc<Semaphore>,
+    past_reads: PastReads,
     /// Whether a task is publishing changes.
     is_running: Arc<Mutex<bool>>,
 }
 
 impl Feed {
     pub(crate) fn new(client: Client) -> Self {
-        let past_reads = Arc::new(Semaphore::new(MAX_PAST_READS));
+        let past_reads = PastReads::of_cluster();
         Self { client, publisher: Arc::default(), past_reads, is_running: Arc::default() }
     }
 
@@ -125,7 +123,7 @@ impl Feed {
     /// watch response.
     pub(crate) fn past(&self, keys: KeyRange, from: i64, until: i64) -> PastChanges {
         let client = self.client.clone();
-        let past_reads = Arc::clone(&self.past_reads);
+        let past_reads = self.past_reads.clone();
         Box::pin(async move {
             let _permit = past_reads.acquire().await.map_err(|_| deadline_exceeded(false, false))?;
             Ok(read_past(&client, &keys, from, until).await)

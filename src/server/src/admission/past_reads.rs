@@ -1,0 +1,32 @@
+//! [`PastReads`]: limits the reads of past changes, which watches need to catch up.
+
+use std::sync::Arc;
+
+use tokio::sync::{AcquireError, Semaphore, SemaphorePermit};
+
+/// How many reads of past changes a node runs at a time. Further reads wait, so that they do not delay other reads.
+const MAX_FROM_STORE: usize = 2;
+
+/// How many reads of past changes a gateway runs at a time. Each read takes a stream of every replica.
+const MAX_FROM_CLUSTER: usize = 16;
+
+/// The queue in which reads of past changes wait, in the order of arrival. Clones share the queue.
+#[derive(Clone, Debug)]
+pub(crate) struct PastReads(Arc<Semaphore>);
+
+impl PastReads {
+    /// Creates the queue for reads from a node's own store.
+    pub(crate) fn of_store() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_FROM_STORE)))
+    }
+
+    /// Creates the queue for a gateway's reads from the cluster.
+    pub(crate) fn of_cluster() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_FROM_CLUSTER)))
+    }
+
+    /// Waits until a read may begin. Cancel safe.
+    pub(crate) async fn acquire(&self) -> Result<SemaphorePermit<'_>, AcquireError> {
+        self.0.acquire().await
+    }
+}
