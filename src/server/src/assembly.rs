@@ -106,8 +106,14 @@ pub fn serve(
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.replica.peer_routes(), &service, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));
+    let monitoring = service.availability.stop_on_drop();
     let parts = ServerParts { service, routes, replica, tasks, stop };
-    serve_ports(parts, ports, Box::pin(shutdown), DRAIN_TIMEOUT)
+    let serving = serve_ports(parts, ports, Box::pin(shutdown), DRAIN_TIMEOUT);
+    Box::pin(async move {
+        let result = serving.await;
+        drop(monitoring);
+        result
+    })
 }
 
 /// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS
@@ -124,6 +130,7 @@ pub async fn serve_gateway(
     let queues = Arc::new(Queues::new(MAX_EXECUTING));
     let upstream = Arc::new(GatewayUpstream::start(config, Arc::clone(&queues)));
     let service = SharedService::start(upstream, queues, settings, Arc::default());
+    let _monitoring = service.availability.stop_on_drop();
     let stop = watch::Sender::new(false);
     let routes = with_clients(Routes::default(), &service, &stop);
     let clients = if tls.as_ref().is_some_and(ServerTls::checks_callers) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
+use tokio::task::AbortHandle;
 
 /// One measurement.
 pub(crate) struct Sample<T> {
@@ -24,7 +24,16 @@ pub(crate) struct Sampler<T> {
     /// The latest measurement. It is reset to `None` when measuring pauses for lack of callers.
     latest: watch::Sender<Option<T>>,
     wanted: Arc<Notify>,
-    _task: JoinSet<()>,
+    task: StopOnDrop,
+}
+
+/// Stops the measurements of a [`Sampler`] when dropped.
+pub(crate) struct StopOnDrop(AbortHandle);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 impl<T: Clone + PartialEq + Send + Sync + 'static> Sampler<T> {
@@ -33,8 +42,14 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Sampler<T> {
     pub(crate) fn start(samples: BoxStream<'static, Sample<T>>, at_once: bool) -> Self {
         let latest = watch::Sender::new(None);
         let wanted = Arc::new(Notify::new());
-        let task = JoinSet::from_iter([Self::run(samples, at_once, latest.clone(), Arc::clone(&wanted))]);
-        Self { latest, wanted, _task: task }
+        let task = tokio::spawn(Self::run(samples, at_once, latest.clone(), Arc::clone(&wanted)));
+        Self { latest, wanted, task: StopOnDrop(task.abort_handle()) }
+    }
+
+    /// Returns a guard that stops the measurements even if the sampler lives on. After that, [`get`](Self::get) may wait
+    /// forever.
+    pub(crate) fn stop_on_drop(&self) -> StopOnDrop {
+        StopOnDrop(self.task.0.clone())
     }
 
     async fn run(

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use crate::api::errors::{no_connection, no_leader, not_keeping_up, stopped, with_unknown_outcome};
-use crate::observe::sampler::Sampler;
+use crate::observe::sampler::{Sampler, StopOnDrop};
 use crate::upstream::Upstream;
 use crate::upstream::availability::RECOVERY_INTERVAL;
 
@@ -56,6 +56,11 @@ impl AvailabilityMonitor {
     pub(super) fn start(upstream: Arc<dyn Upstream>) -> Self {
         let sampler = Arc::clone(&upstream).observe_availability();
         Self { sampler, upstream, started: Instant::now() }
+    }
+
+    /// Returns a guard that ends the monitoring. Detached tasks may keep the monitor alive after the ports have closed.
+    pub(crate) fn stop_on_drop(&self) -> StopOnDrop {
+        self.sampler.stop_on_drop()
     }
 
     /// Returns whether this server currently keeps up with the cluster, and if not, why. Used by health checks.
