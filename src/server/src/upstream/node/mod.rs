@@ -15,7 +15,8 @@ use consensusctl_coordination::{Availability, AvailabilityJudge, Freshness, Read
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{self as consensus, Encode as _, FaultModel, Time};
 use consensusctl_kv::{
-    Action, Alarm, AlarmKind, AuthOp, Command, Credential, KeyRange, Op, Payload, Renewal, SystemPrincipal,
+    Action, Alarm, AlarmKind, AuthOp, Command, Credential, KeyRange, Op, Payload, Renewal, Store,
+    SystemPrincipal,
 };
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::{AlarmReport, NodeStatus, SILENCE};
@@ -34,6 +35,7 @@ use super::maintenance::MaintenanceOps;
 use super::no_space::SpaceAlarm;
 use super::read_points::{ReadPointSource, ReadPoints};
 use super::{CallerAccess, PastChanges, SummarySigner, Synced, Ticket, Upstream};
+use crate::admission::fair_queue::Permit;
 use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, node_error};
 use crate::api::flow::Flow;
@@ -70,6 +72,12 @@ impl NodeUpstream {
         Header { cluster_id: self.node.cluster_id(), member_id: self.node.id(), epoch: status.replica.epoch }
     }
 
+    /// Returns a handle whose requests keep `permit` until the node has finished them.
+    fn node_holding(&self, permit: Option<Permit>) -> consensusctl_node::Handle<Store> {
+        let node: &consensusctl_node::Handle<Store> = &self.node;
+        permit.map_or_else(|| node.clone(), |permit| node.holding(permit))
+    }
+
     /// The node's status with its measurements, and whether the node has a leader.
     async fn observe(&self) -> (NodeStatus, bool) {
         let ask = async {
@@ -98,7 +106,7 @@ impl Upstream for NodeUpstream {
 
     async fn execute(&self, command: Command, ticket: Ticket) -> ExecuteResult {
         // The node keeps the permit even if the caller gives up.
-        let node = self.node.holding(ticket.permit);
+        let node = self.node_holding(ticket.permit);
         let credential = ticket.identity.credential;
         if self.space_alarm.concerns(&command.op) {
             self.space_alarm.check(|op| requests::read(&node, credential.clone(), op)).await?;
@@ -108,12 +116,12 @@ impl Upstream for NodeUpstream {
     }
 
     async fn read(&self, op: Op, ticket: Ticket) -> ExecuteResult {
-        let node = self.node.holding(ticket.permit);
+        let node = self.node_holding(ticket.permit);
         requests::read(&node, ticket.identity.credential, op).await
     }
 
     async fn read_nearest(&self, op: Op, ticket: Ticket) -> ExecuteResult {
-        let node = self.node.holding(ticket.permit);
+        let node = self.node_holding(ticket.permit);
         requests::read_serializable(&node, ticket.identity.credential, op).await
     }
 
