@@ -72,6 +72,8 @@ impl From<TcpListener> for Listeners {
 /// Serves peers, clients and control until `shutdown`. Calls in progress then have a moment to finish. If
 /// the future is dropped instead, all connections break immediately. The future does not borrow the node, which may be
 /// stopped or killed in the meantime.
+///
+/// The limits on requests, streams and logins apply per call of this function: all of `listeners` share them.
 pub fn serve(
     node: &Node,
     clients: ClientPolicy,

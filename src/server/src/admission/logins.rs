@@ -15,11 +15,11 @@ use super::fair_queue::{FairQueue, Permit};
 use crate::api::errors::stopped;
 use crate::api::flow::Flow;
 
-/// How many passwords or tokens a port works on at the same time. A password takes 19 MiB of memory and a processor for
+/// How many passwords or tokens a server works on at the same time. A password takes 19 MiB of memory and a processor for
 /// a while.
 const MAX_LOGINS: usize = 2;
 
-/// How long a failed login keeps occupying one of the [`MAX_LOGINS`] permits. This limits a port to ten password
+/// How long a failed login keeps occupying one of the [`MAX_LOGINS`] permits. This limits a server to ten password
 /// guesses a second.
 const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 

@@ -33,7 +33,7 @@ const MAX_DETACHED: usize = 64;
 /// because the thread itself works in the order of arrival.
 const MAX_DIGESTS: usize = 2;
 
-/// How many hashes a port computes at the same time. Each computation takes a processor, and keeps an old state in
+/// How many hashes a server computes at the same time. Each computation takes a processor, and keeps an old state in
 /// memory.
 const MAX_HASHES: usize = 2;
 

@@ -10,23 +10,23 @@ use super::stream_limit::{Share, StreamHolder, StreamLimit};
 use crate::api::errors::too_many_streams;
 use crate::api::is_for_peers;
 
-/// The maximum number of watch streams on a port. For a client that does not read, up to one watch response stays in
+/// The maximum number of watch streams on a server. For a client that does not read, up to one watch response stays in
 /// memory, so this limits all such responses to 512 MiB.
 const MAX_WATCH_STREAMS: usize = 4096;
 
-/// The maximum number of streams of keep-alives on a port.
+/// The maximum number of streams of keep-alives on a server.
 const MAX_KEEP_ALIVE_STREAMS: usize = 16_384;
 
-/// The maximum number of streams of etcd's `Election.Observe` on a port.
+/// The maximum number of streams of etcd's `Election.Observe` on a server.
 const MAX_OBSERVER_STREAMS: usize = 4096;
 
-/// The maximum number of streams of one method on a port. Addresses share the limit fairly.
+/// The maximum number of streams of one method on a server. Addresses share the limit fairly.
 const MAX_METHOD_STREAMS: usize = 4096;
 
-/// How many snapshots a port sends at the same time. Each snapshot keeps an old state in memory.
+/// How many snapshots a server sends at the same time. Each snapshot keeps an old state in memory.
 const MAX_SNAPSHOTS: usize = 4;
 
-/// How much memory the keys of all watches of a port may take, in units of [`WATCH_UNIT_BYTES`]: 256 MiB.
+/// How much memory the keys of all watches of a server may take, in units of [`WATCH_UNIT_BYTES`]: 256 MiB.
 const MAX_WATCH_UNITS: usize = 512 * 1024;
 
 /// The size of a unit of the memory for watches, in bytes. A watch takes one unit, and one more for each unit that its
