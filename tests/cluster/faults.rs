@@ -146,7 +146,7 @@ fn invalid_links_and_partitions_are_refused() {
         "error: raft has no message type Gossip\n\
          hint: its message types are PreVote, RequestVote, PreVoteResponse, RequestVoteResponse, AppendEntries, \
          AppendEntriesResponse, InstallSnapshot, InstallSnapshotResponse, TimeoutNow, Forward, ForwardRejected, \
-         ReadIndex, ReadIndexResponse, Recovery, RecoveryResponse",
+         ReadIndex, ReadIndexResponse",
     );
     set(&["1", "2", "--cut", "--jitter", "1s"])
         .fails(2, "error: the argument '--cut' cannot be used with '--jitter <TIME>'");
