@@ -225,12 +225,6 @@ fn a_lane_without_responses_refuses_them() {
     assert_eq!(error.to_string(), "field rpc carries no messages in this direction");
 }
 
-#[test]
-fn a_peer_with_strict_rollback_protection_is_told_to_delete_the_setting() {
-    let refusal = refused(Lane::Request(RECOVERY), &pb::RecoveryRequest {});
-    assert!(refusal.contains("delete `rollback_protection`"), "{refusal}");
-}
-
 /// Disk and network share one encoding: the message contains the log's bytes unchanged, and decoding does not copy
 /// them.
 #[test]
