@@ -35,7 +35,7 @@
 //! On its way to a replica that has some of the buckets, a piece may be *abridged*: `u32 0 | list of fragments`, each of
 //! which is either bytes of the piece, or names a node of such a bucket. The receiver completes it before it checks it.
 //!
-//! This module and `store` import each other, because a command can pin a snapshot, which is then a part of the state.
+//! This module and `store` import each other, because a command can pin a snapshot, which the store then holds.
 
 mod bootstrap;
 mod layout;
