@@ -220,10 +220,10 @@ function reportText(event, lanes, protocol) {
   const { type, text } = event;
   if (lanes[0] == null) return type === "scheduled" ? required(event.detail) : text;
   if (lanes[0] === CLIENT) return `${event.place} ${text}`;
-  if (type === "convicted") return `node ${event.accused} is convicted: it signed ${event.charge}`;
 
   const nodes = nodesText(lanes);
   const isShared = lanes.length > 1;
+  if (type === "convicted") return `node ${event.accused} is convicted by ${nodes}: it signed ${event.charge}`;
   if (!NODE_ACTIONS.has(type) || event.earlier_us != null) {
     return isShared ? `each of ${nodes}: ${text}` : `${nodes}: ${text}`;
   }
