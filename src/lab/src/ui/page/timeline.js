@@ -39,7 +39,8 @@ export function reportKey(event) {
   if (type === "convicted") return `convicted ${accused}`;
   // Each candidate counts its own votes.
   if (quorum) return slots ? `${quorumKey(quorum)} ${slots}` : `election ${lane} ${epoch} ${quorum.elects}`;
-  return JSON.stringify([type, role, epoch, index, event.peers, event.detail, event.earlier_us]);
+  const { peers, to, file, offset, detail, earlier_us } = event;
+  return JSON.stringify([type, role, epoch, index, peers, to, file, offset, detail, earlier_us]);
 }
 
 /**

@@ -117,6 +117,9 @@ interface FactFields {
   note: string;
   fault: string;
   attack: string;
+  to: NodeId | null;
+  file: string;
+  offset: number;
 }
 
 /** `telemetry::DecisionCause`. */
