@@ -75,14 +75,11 @@ export function summaryOf(steps) {
 }
 
 /**
- * Merges the plain steps about messages that have the same text.
+ * Merges the plain steps about messages that tell the same facts.
  * @param {StoryStep[]} steps
  */
 function mergeRepeats(steps) {
-  const groups = groupsOf(steps, (step) => {
-    const mayMerge = step.kind === "plain" && "arrow" in step.parts[0];
-    return mayMerge ? step.text : step;
-  });
+  const groups = groupsOf(steps, (step) => step.repeatKey ?? step);
   return groups.map((repeats) => {
     const [first] = repeats;
     if (repeats.length === 1) return first;
@@ -252,12 +249,26 @@ function sharedQuorumText({ quorum, slots }, protocol) {
 function tellRound(round, layout, view) {
   const { arrows, title } = round;
   if (arrows.length === 0) return [];
-  if (arrows[0].isStale) return [plain(`messages that were sent earlier reach ${receiversText(arrows)}`, arrows)];
-  if (arrows[0].arrow.key == null) return arrows.map((call) => plain(callText(call.arrow), [call]));
+  if (arrows[0].isStale) {
+    return [
+      plain(`messages that were sent earlier reach ${receiversText(arrows)}`, arrows, ["stale", ends(arrows, "to")]),
+    ];
+  }
+  if (arrows[0].arrow.key == null) {
+    return arrows.map((call) => plain(callText(call.arrow), [call], callFacts(call.arrow)));
+  }
 
   const sentences = [];
   const answers = arrows.filter(({ arrow }) => arrow.to === CLIENT);
-  if (answers.length > 0) sentences.push(plain(`the client gets a ${title} from ${sendersText(answers)}`, answers));
+  if (answers.length > 0) {
+    sentences.push(
+      plain(`the client gets a ${title} from ${sendersText(answers)}`, answers, [
+        "answer",
+        title,
+        ends(answers, "from"),
+      ]),
+    );
+  }
   for (const sent of groupsOf(arrows, ({ arrow }) => arrow.from)) {
     sentences.push(tellSender(sent, round, layout, view), tellDelay(sent));
   }
@@ -283,7 +294,8 @@ function tellSender(sent, round, layout, view) {
   // One sentence covers all nodes that pass the proposal on.
   if (sent[0] !== round.arrows[0]) return null;
   const proposal = `the ${round.title} of node ${proposals[0].arrow.from}${forSlots(round.arrows, view)}`;
-  return plain(`${proposal} is passed on by ${sendersText(round.arrows)}`, round.arrows);
+  const facts = ["relay", round.title, proposals[0].arrow.from, slotBounds(round.arrows), ends(round.arrows, "from")];
+  return plain(`${proposal} is passed on by ${sendersText(round.arrows)}`, round.arrows, facts);
 }
 
 /**
@@ -296,7 +308,7 @@ function tellClient(sent) {
     const text = `the client disputes the reply of node ${received.disputed}, which the others contradict`;
     return { kind: "refusal", text, parts: sent };
   }
-  return plain(`a client sends its ${title} to ${receiversText(sent)}`, sent);
+  return plain(`a client sends its ${title} to ${receiversText(sent)}`, sent, ["request", title, ends(sent, "to")]);
 }
 
 /**
@@ -334,9 +346,10 @@ function tellProposal(sent, view) {
   const text = `node ${from} sends ${title}${forSlots(sent, view)}${commandNote(sent, view)} to ${receiversText(sent)}`;
   const lost = sent.filter(({ arrow }) => arrow.lost);
   if (lost.length === sent.length) return { kind: "lost", text: `${text}, but none arrives`, parts: sent };
-  if (lost.length > 0) return plain(`${text}; it is lost on the way to ${receiversText(lost)}`, sent);
-  if (!slots) return plain(`${text}, to confirm that it still leads`, sent);
-  return plain(text, sent);
+  const facts = ["proposal", from, title, slotBounds(sent), commandOf(sent, view), ends(sent, "to"), ends(lost, "to")];
+  if (lost.length > 0) return plain(`${text}; it is lost on the way to ${receiversText(lost)}`, sent, facts);
+  if (!slots) return plain(`${text}, to confirm that it still leads`, sent, ["heartbeat", ...facts]);
+  return plain(text, sent, facts);
 }
 
 /**
@@ -370,10 +383,28 @@ function refusalSteps({ arrows }) {
 /**
  * @param {string} text
  * @param {PlacedArrow[]} parts
+ * @param {unknown[]} facts The data that the text tells. Sentences with equal facts are repeats.
  * @returns {Sentence}
  */
-function plain(text, parts) {
-  return { kind: "plain", text, parts };
+function plain(text, parts, facts) {
+  return { kind: "plain", text, parts, repeatKey: JSON.stringify(facts) };
+}
+
+/**
+ * The distinct senders or receivers of some messages, sorted.
+ * @param {PlacedArrow[]} arrows
+ * @param {"from" | "to"} end
+ */
+function ends(arrows, end) {
+  return unique(arrows.map(({ arrow }) => arrow[end])).sort();
+}
+
+/** @param {Arrow} call */
+function callFacts({ from, to, sent }) {
+  const event = required(sent);
+  const { type, operation, summary, request } = event;
+  if (from === CLIENT) return ["call", to, operation ?? summary ?? request?.id ?? reportKey(event)];
+  return type === "rejected" ? ["rejection", from, request?.is_read] : ["result", from];
 }
 
 /** @param {Arrow} call */
@@ -391,10 +422,27 @@ function callText({ from, to, sent }) {
  * @param {DiagramView} view
  */
 function forSlots(arrows, { protocol }) {
+  const bounds = slotBounds(arrows);
+  return bounds.length === 0 ? "" : ` for ${protocol.index} ${bounds.join("–")}`;
+}
+
+/**
+ * The lowest and, if it differs, the highest slot of some messages; empty if they have no slots.
+ * @param {PlacedArrow[]} arrows
+ */
+function slotBounds(arrows) {
   const indices = arrows.flatMap(({ arrow }) => arrow.slots ?? []).filter((index) => index > 0);
-  if (indices.length === 0) return "";
-  const bounds = unique([Math.min(...indices), Math.max(...indices)]);
-  return ` for ${protocol.index} ${bounds.join("–")}`;
+  return indices.length === 0 ? [] : unique([Math.min(...indices), Math.max(...indices)]);
+}
+
+/**
+ * The command of some proposals, if all have the same known command.
+ * @param {PlacedArrow[]} proposals
+ * @param {DiagramView} view
+ */
+function commandOf(proposals, { contents }) {
+  const { digest } = proposals[0].arrow;
+  return digest && proposals.every(({ arrow }) => arrow.digest === digest) ? contents.get(digest) : undefined;
 }
 
 /**
@@ -402,10 +450,9 @@ function forSlots(arrows, { protocol }) {
  * @param {PlacedArrow[]} proposals
  * @param {DiagramView} view
  */
-function commandNote(proposals, { contents }) {
-  const { digest } = proposals[0].arrow;
-  const command = digest && contents.get(digest);
-  if (!command || proposals.some(({ arrow }) => arrow.digest !== digest)) return "";
+function commandNote(proposals, view) {
+  const command = commandOf(proposals, view);
+  if (!command) return "";
   return command.purpose === "probe" ? " (the probe with which a new client begins)" : ` (${command.text})`;
 }
 

@@ -151,6 +151,8 @@ type StepKind =
 
 /** One sentence of the story, with the arrows or marks that it is about. */
 interface Sentence {
+  /** Identifies the facts of a sentence that may be merged with its repeats. */
+  repeatKey?: string;
   kind: StepKind;
   text: string;
   parts: (PlacedArrow | Mark)[];
