@@ -18,8 +18,8 @@ use tonic::Status;
 
 use crate::api::flow::{Flow, Principal};
 
-/// A limit on a resource that the streams of a server share, such as stream slots or memory, measured in units. Cheap to
-/// clone.
+/// A limit on a resource that the streams of a server share, such as stream slots or memory, measured in units. Cheap
+/// to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamLimit(Arc<Mutex<Holdings>>);
 

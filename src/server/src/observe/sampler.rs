@@ -46,8 +46,8 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Sampler<T> {
         Self { latest, wanted, task: StopOnDrop(task.abort_handle()) }
     }
 
-    /// Returns a guard that stops the measurements even if the sampler lives on. After that, [`get`](Self::get) may wait
-    /// forever.
+    /// Returns a guard that stops the measurements even if the sampler lives on. After that, [`get`](Self::get) may
+    /// wait forever.
     pub(crate) fn stop_on_drop(&self) -> StopOnDrop {
         StopOnDrop(self.task.0.clone())
     }

@@ -92,8 +92,8 @@ pub(crate) trait CallerAccess: Sync {
     /// stale, replica.
     async fn authorize(&self, action: Action) -> Result<(), Status>;
 
-    /// Authenticates the caller, validates `op`, and waits in the fair queue for requests to the cluster. `bytes` is the
-    /// size of the request.
+    /// Authenticates the caller, validates `op`, and waits in the fair queue for requests to the cluster. `bytes` is
+    /// the size of the request.
     async fn admit(&self, op: &Op, bytes: usize) -> Result<Ticket, Status>;
 }
 
