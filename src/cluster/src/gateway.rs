@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::config::ClusterConfig;
 use crate::pki::gateway::{GatewayTls, follow_trust};
-use crate::pki::keys::{self, Claim};
+use crate::pki::keys::{self, KeyClaim};
 use crate::{Access, ClusterDir, Connector, Error, Result};
 
 /// A connector to the cluster of `config` as a client that no other process on this machine uses. Takes the first
@@ -24,7 +24,7 @@ pub fn gateway_connector(
     config: &ClusterConfig,
     dir: Option<&ClusterDir>,
     access: Access,
-) -> Result<(Connector, Option<Claim>)> {
+) -> Result<(Connector, Option<KeyClaim>)> {
     if !config.entry().signs {
         // No key is read, so its path does not matter.
         return Ok((Connector::open(config, NodeId::FIRST_CLIENT, &PathBuf::new(), access)?, None));

@@ -117,7 +117,7 @@ pub use observe::live_members::follow_live_members;
 pub use observe::status;
 pub use observe::status::{ClusterStatus, Condition, ObservedNode, StatusCollector, SuspectedNode};
 pub use os::files::open_log;
-pub use os::lock::{Attempt, Lock};
+pub use os::lock::{Lock, LockAttempt};
 pub use os::memory::usable_memory;
 pub use os::paths::{ClusterDir, KEYS, StateDir};
 pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sockets};

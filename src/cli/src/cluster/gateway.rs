@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use consensusctl_client::Options;
 use consensusctl_cluster::config::{ClusterConfig, LogConfig};
-use consensusctl_cluster::keys::Claim;
+use consensusctl_cluster::keys::KeyClaim;
 use consensusctl_cluster::{Connector, GatewayTlsSource, gateway_connector, keys, listen, serve_gateway};
 use consensusctl_server::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
 use serde_json::json;
@@ -81,7 +81,7 @@ struct Upstream {
     /// The cluster's name, or its addresses.
     cluster: String,
     /// Keeps other gateways from using the key.
-    _claim: Option<Claim>,
+    _claim: Option<KeyClaim>,
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResult {

@@ -18,7 +18,7 @@ use crate::os::files::{create_private, replace};
 use crate::{Error, Result, StateDir};
 
 /// The folder with the records. No cluster in a state directory can have this name.
-const FOLDER: &str = ".first-starts";
+const RECORDS_FOLDER: &str = ".first-starts";
 
 /// The records of this host. The default has no place for them, and so refuses nothing.
 #[derive(Clone, Debug, Default)]
@@ -27,7 +27,7 @@ pub struct FirstStarts {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Record {
+struct FirstStart {
     cluster_id: u64,
     node: NodeId,
     /// The member's address for clients. Clients cannot tell two clusters at the same address apart.
@@ -55,7 +55,7 @@ impl Revisions {
     }
 }
 
-impl Record {
+impl FirstStart {
     fn new(config: &ClusterConfig, node: NodeId, restore: Option<Revisions>) -> Self {
         let client_address =
             config.member(node).map(|member| member.client_address().to_owned()).unwrap_or_default();
@@ -71,12 +71,12 @@ impl FirstStarts {
     /// The records in the state directory, and next to each of `files`, such as a configuration or a rollback marker.
     pub fn new<'a>(state: Option<&'a StateDir>, files: impl IntoIterator<Item = &'a Path>) -> Self {
         let places = files.into_iter().filter_map(Path::parent).chain(state.map(StateDir::path));
-        Self { folders: places.map(|place| place.join(FOLDER)).collect() }
+        Self { folders: places.map(|place| place.join(RECORDS_FOLDER)).collect() }
     }
 
     /// Refuses to give a member the empty data of a new cluster if it has had data before.
     pub fn check_creation(&self, config: &ClusterConfig, node: NodeId) -> Result<()> {
-        let new = Record::new(config, node, None);
+        let new = FirstStart::new(config, node, None);
         self.refuse(
             |earlier| earlier.is_of_same_member(&new),
             &format!("node {node} of this cluster has had data before, and would forget its promises"),
@@ -91,7 +91,7 @@ impl FirstStarts {
         node: NodeId,
         revisions: Revisions,
     ) -> Result<()> {
-        let new = Record::new(config, node, Some(revisions));
+        let new = FirstStart::new(config, node, Some(revisions));
         self.refuse(
             |earlier| earlier.is_of_same_member(&new) && earlier.restore.is_some(),
             &format!("node {node} of this cluster was restored before, so revisions would repeat"),
@@ -113,14 +113,14 @@ impl FirstStarts {
 
     /// Records that a member has the data of a new, empty cluster.
     pub fn record_creation(&self, config: &ClusterConfig, node: NodeId) {
-        self.write(&Record::new(config, node, None));
+        self.write(&FirstStart::new(config, node, None));
     }
 
     pub(super) fn record_restore(&self, config: &ClusterConfig, node: NodeId, revisions: Revisions) {
-        self.write(&Record::new(config, node, Some(revisions)));
+        self.write(&FirstStart::new(config, node, Some(revisions)));
     }
 
-    fn refuse(&self, conflicts: impl Fn(&Record) -> bool, problem: &str, remedy: &str) -> Result<()> {
+    fn refuse(&self, conflicts: impl Fn(&FirstStart) -> bool, problem: &str, remedy: &str) -> Result<()> {
         let entries = self.folders.iter().flat_map(fs::read_dir).flatten().flatten();
         let files: Vec<_> = entries
             .map(|entry| entry.path())
@@ -136,7 +136,7 @@ impl FirstStarts {
 
     /// Writes a record to each place, and tolerates failures. A place may be read-only, as in containers, and that must
     /// not prevent a recovery.
-    fn write(&self, record: &Record) {
+    fn write(&self, record: &FirstStart) {
         let name = format!("node-{}-of-{:016x}", record.node, record.cluster_id);
         let text = serde_json::to_string(record).expect("a record has only numbers and strings");
         for folder in &self.folders {
@@ -147,6 +147,6 @@ impl FirstStarts {
     }
 }
 
-fn read(file: &Path) -> Option<Record> {
+fn read(file: &Path) -> Option<FirstStart> {
     serde_json::from_slice(&fs::read(file).ok()?).ok()
 }

@@ -26,7 +26,7 @@ use crate::pki::keys;
 use crate::{ClusterDir, Error, Result};
 
 /// The slot after which the state of a new cluster begins. Any slot but the first would do.
-const FIRST: Index = Index(1);
+const RESTORED_INDEX: Index = Index(1);
 
 const NEW_ID: &str =
     "restore it to a new cluster: `cluster new --replace-id FILE` makes one with the same members and CA";
@@ -112,7 +112,7 @@ pub fn restore(
     }
     let entry = config.entry();
     let bootstrap = config.bootstrap();
-    let mut store = backup.state.machine.for_new_cluster(config.cluster_id, FIRST);
+    let mut store = backup.state.machine.for_new_cluster(config.cluster_id, RESTORED_INDEX);
     store.skip_to(revisions.first, bump.marks_compacted());
     let mut backup = Backup { state: store.into(), ..backup };
     // Members compare this before they connect.

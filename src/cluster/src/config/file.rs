@@ -31,7 +31,7 @@ const JSON_HINT: &str = "write it as TOML: `protocol = \"raft\"` and, for each n
                          all settings";
 
 /// The settings outside the protocols' sections that are numbers.
-const NUMBERS: [&str; 11] = [
+const NUMERIC_SETTINGS: [&str; 11] = [
     "cluster_id",
     "nodes",
     "base_port",
@@ -305,9 +305,10 @@ fn client_policy(section: &FileClientTls, members: &[MemberConfig]) -> Result<Cl
     }
 }
 
-/// Checks the [`NUMBERS`]. Quotes around a number are left to [`not_valid`], which shows how to write it.
+/// Checks the [`NUMERIC_SETTINGS`]. Quotes around a number are left to [`not_valid`], which shows how to write it.
 fn check_numbers(settings: &DeTable<'_>) -> Result<(), ParseError> {
-    for (key, value) in settings.iter().filter(|(key, _)| NUMBERS.contains(&key.get_ref().as_ref())) {
+    for (key, value) in settings.iter().filter(|(key, _)| NUMERIC_SETTINGS.contains(&key.get_ref().as_ref()))
+    {
         // This type holds no numbers above `i64::MAX`, but a cluster id may be one.
         let Ok(given) = toml::Value::deserialize(ValueDeserializer::from(value.clone())) else { continue };
         let is_quoted_number = given.as_str().is_some_and(|text| text.parse::<u64>().is_ok());

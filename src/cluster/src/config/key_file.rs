@@ -21,7 +21,7 @@ use consensusctl_core::{Digest, Scheme, SecretKey, unhex};
 use zeroize::Zeroizing;
 
 /// The start of the line with the key.
-const SCHEME: &str = "ed25519:";
+const KEY_PREFIX: &str = "ed25519:";
 /// The maximum size of a file that is read, in bytes: more than any key file or certificate has.
 const MAX_BYTES: u64 = 1 << 20;
 /// The permission bits of everyone but the owner.
@@ -60,7 +60,7 @@ pub fn create(path: &Path, owner: &str) -> Result<SecretKey, KeyFileError> {
     let seed = Digest(key.seed());
     let text = format!(
         "# consensusctl private key of {owner}\n# public key: {}\n\
-         # Anyone who can read this file can sign as its owner.\n{SCHEME} {seed}\n",
+         # Anyone who can read this file can sign as its owner.\n{KEY_PREFIX} {seed}\n",
         key.public()
     );
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
@@ -104,9 +104,10 @@ pub fn read_private(path: &Path) -> Result<Zeroizing<String>, KeyFileError> {
 fn parse(text: &str) -> Result<SecretKey, String> {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let (Some(line), None) = (lines.next(), lines.next()) else {
-        return Err(format!("it must have exactly one line `{SCHEME} SEED`, not counting comments"));
+        return Err(format!("it must have exactly one line `{KEY_PREFIX} SEED`, not counting comments"));
     };
-    let seed = line.strip_prefix(SCHEME).ok_or_else(|| format!("the key does not start with `{SCHEME}`"))?;
+    let seed =
+        line.strip_prefix(KEY_PREFIX).ok_or_else(|| format!("the key does not start with `{KEY_PREFIX}`"))?;
     let seed = unhex(seed.trim()).map_err(|error| error.to_string())?;
     Ok(SecretKey::from_seed(Scheme::Ed25519, seed))
 }

@@ -16,7 +16,7 @@ use super::{ClientConfig, ClusterConfig, MemberConfig};
 pub(crate) const MAKE_KEYS: &str = "generate keys with: consensusctl keys generate --config FILE --out DIR";
 
 /// The name that replaces the operator's id in files and on the command line.
-const OPERATOR: &str = "operator";
+const OPERATOR_NAME: &str = "operator";
 
 /// A client in the file.
 #[derive(Deserialize)]
@@ -104,18 +104,21 @@ impl KeyReader {
 
 /// Parses `operator`, or the id of a client.
 pub fn parse_key_owner(text: &str) -> Result<NodeId, String> {
-    if text == OPERATOR {
+    if text == OPERATOR_NAME {
         return Ok(NodeId::OPERATOR);
     }
     let id = text.parse::<u32>().map(|id| NodeId(id.into())).ok().filter(|id| *id >= NodeId::FIRST_CLIENT);
     id.ok_or_else(|| {
-        format!("expected `{OPERATOR}` or the id of a client, which is at least {}", NodeId::FIRST_CLIENT)
+        format!(
+            "expected `{OPERATOR_NAME}` or the id of a client, which is at least {}",
+            NodeId::FIRST_CLIENT
+        )
     })
 }
 
 /// The opposite of [`parse_key_owner`].
 pub(super) fn key_owner(id: NodeId) -> String {
-    if id == NodeId::OPERATOR { OPERATOR.to_owned() } else { id.to_string() }
+    if id == NodeId::OPERATOR { OPERATOR_NAME.to_owned() } else { id.to_string() }
 }
 
 /// Checks that either all members have a key, or none has one because the keys are not generated yet.

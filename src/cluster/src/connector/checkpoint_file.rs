@@ -28,7 +28,7 @@ pub(crate) struct CheckpointFiles {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Saved {
+struct SavedCheckpoint {
     cluster_id: u64,
     index: u64,
     digest: String,
@@ -51,7 +51,7 @@ impl CheckpointFiles {
     /// The client's own checkpoint, and the index of the operator's checkpoint from which it follows. A key can outlive
     /// its cluster, so the file may belong to another cluster.
     fn saved(&self) -> Option<(TrustedCheckpoint, Index)> {
-        let Saved { cluster_id, index, digest, given } =
+        let SavedCheckpoint { cluster_id, index, digest, given } =
             serde_json::from_slice(&fs::read(&self.own).ok()?).ok()?;
         let saved =
             TrustedCheckpoint { index: Index(index), digest: Digest(unhex(&digest).ok()?), ..self.given };
@@ -72,7 +72,7 @@ impl CheckpointStore for CheckpointFiles {
     }
 
     fn save(&self, TrustedCheckpoint { index, digest, .. }: TrustedCheckpoint) {
-        let saved = Saved {
+        let saved = SavedCheckpoint {
             cluster_id: self.cluster_id,
             index: index.0,
             digest: digest.to_string(),

@@ -18,30 +18,30 @@ use crate::{CredentialSource, Error, KEYS, Result, StateDir};
 /// The CA of all clusters of this user whose peer URLs are `http`, in the state directory.
 const SHARED_CA: &str = "etcd-peers.key";
 
-const CA: &str = "keys/ca.crt";
-const NODE: &str = "keys/node.pem";
-const OPERATOR: &str = "keys/operator.pem";
+const CA_FILE: &str = "keys/ca.crt";
+const NODE_FILE: &str = "keys/node.pem";
+const OPERATOR_FILE: &str = "keys/operator.pem";
 
 /// Where the certificates of the members come from.
 #[derive(PartialEq)]
-enum Peers {
+enum PeerCertificates {
     None,
     Loopback,
     Certified,
 }
 
 impl EtcdFlags {
-    fn peers(&self, config: &ClusterConfig) -> Result<Peers> {
+    fn peers(&self, config: &ClusterConfig) -> Result<PeerCertificates> {
         if config.members.len() == 1 {
-            return Ok(Peers::None);
+            return Ok(PeerCertificates::None);
         }
         if self.urls("listen-peer-urls")?.uses_tls {
-            return Ok(Peers::Certified);
+            return Ok(PeerCertificates::Certified);
         }
         let all =
             config.members.iter().flat_map(|member| member.endpoints.listen.iter().chain([&member.address]));
         match all.flat_map(|it| it.split(',')).find(|address| !is_local(address)) {
-            None => Ok(Peers::Loopback),
+            None => Ok(PeerCertificates::Loopback),
             Some(address) => Err(Error::usage(format!(
                 "peers without certificates must all be on loopback, but {address} is not: anyone could pose as a member"
             ))
@@ -64,7 +64,7 @@ impl EtcdFlags {
     }
 
     pub(super) fn pki(&self, config: &ClusterConfig) -> Result<Table> {
-        let members = if self.peers(config)? == Peers::Certified {
+        let members = if self.peers(config)? == PeerCertificates::Certified {
             let members = toml! {
                 ca = (self.file("peer-trusted-ca-file")?)
                 cert = (self.file("peer-cert-file")?)
@@ -75,18 +75,18 @@ impl EtcdFlags {
             self.with_crl(members, "peer-crl-file")?
         } else {
             toml! {
-                ca = CA
-                cert = NODE
-                key = NODE
+                ca = CA_FILE
+                cert = NODE_FILE
+                key = NODE_FILE
                 subject = (format!("node-{ID}{SUBJECT_DOMAIN}"))
             }
         };
         let mut pki = toml! {
             members = members
             [operators]
-            ca = CA
-            cert = OPERATOR
-            key = OPERATOR
+            ca = CA_FILE
+            cert = OPERATOR_FILE
+            key = OPERATOR_FILE
             subjects = [(format!("dns:{}", Subject::Operator.name()))]
         };
         if config.client_tls != ClientPolicy::Optional || !self.text("cert-file").is_empty() {
@@ -116,7 +116,7 @@ impl EtcdFlags {
         state: Option<&StateDir>,
     ) -> Result<()> {
         let peers = self.peers(config)?;
-        let ca = if peers == Peers::Loopback {
+        let ca = if peers == PeerCertificates::Loopback {
             shared_ca(
                 state
                     .ok_or_else(|| {
@@ -130,9 +130,9 @@ impl EtcdFlags {
         create_private(&dir.join(KEYS))?;
         let node = ca.issue_to_node(id, config.member(id).map(MemberConfig::host));
         let files = [
-            (CA, ca.certificate().to_owned()),
-            (NODE, node.map_err(|error| cannot_issue(&error))?),
-            (OPERATOR, ca.issue_to_operator().map_err(|error| cannot_issue(&error))?),
+            (CA_FILE, ca.certificate().to_owned()),
+            (NODE_FILE, node.map_err(|error| cannot_issue(&error))?),
+            (OPERATOR_FILE, ca.issue_to_operator().map_err(|error| cannot_issue(&error))?),
         ];
         let written = files.iter().try_for_each(|(file, text)| replace(&dir.join(file), text));
         let source = CredentialSource::new(config, id, dir);
@@ -143,7 +143,7 @@ impl EtcdFlags {
         }
         source.read()?;
         source.load().map(drop).map_err(|error| match subjects(&config.members).get(&id.to_string()) {
-            Some(name) if peers == Peers::Certified => error.hint(format!(
+            Some(name) if peers == PeerCertificates::Certified => error.hint(format!(
                 "--peer-cert-file must chain to --peer-trusted-ca-file, allow client and server authentication, \
                  and have {name} among its alternative names, but no other member; and each key must fit its certificate"
             )),

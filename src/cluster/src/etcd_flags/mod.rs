@@ -45,11 +45,11 @@ pub struct EtcdNode {
 }
 
 /// The first line of the configuration in a data directory.
-const HEADING: &str = "# Written from etcd's flags at each start.";
+const CONFIG_HEADING: &str = "# Written from etcd's flags at each start.";
 
 /// Whether a configuration is that of a node which runs with etcd's flags.
 pub(crate) fn is_from_etcd_flags(file: &Path) -> bool {
-    std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(HEADING))
+    std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(CONFIG_HEADING))
 }
 
 impl EtcdFlags {
@@ -92,7 +92,7 @@ impl EtcdFlags {
         self.add_addresses(&mut config, id)?;
         let bump = self.bump(&config)?;
         let pki = self.pki(&config)?;
-        let text = format!("{HEADING}\n{}\n{pki}", config.to_toml());
+        let text = format!("{CONFIG_HEADING}\n{}\n{pki}", config.to_toml());
         let config = Draft::parse(&text, &file, None)
             .map_err(|error| Error::usage(format!("the flags do not fit together: {}", error.message)))?
             .into_new();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::{Error, Result};
 
 /// The flags that take effect: name, default and help. Flags with the default `false` are switches.
-const HONOURED: &[(&str, &str, &str)] = &[
+const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("name", "default", "The name of this member"),
     ("data-dir", "", "Its directory [default: NAME.etcd]"),
     ("listen-client-urls", "http://localhost:2379", "Where it listens for clients"),
@@ -53,7 +53,7 @@ const HONOURED: &[(&str, &str, &str)] = &[
 ];
 
 /// Flags that mean nothing here, with and without a value. `*` stands for any ending.
-const IGNORED: &str = "auth-token backend-* bcrypt-cost bootstrap-defrag-threshold-megabytes cipher-suites \
+const IGNORED_FLAGS: &str = "auth-token backend-* bcrypt-cost bootstrap-defrag-threshold-megabytes cipher-suites \
     compact-hash-check-time compaction-* corrupt-check-time cors discovery-* distributed-tracing-* \
     downgrade-check-time enable-v2v3 feature-gates grpc-keepalive-* log-output log-outputs log-package-levels \
     log-rotation-config-json logger max-concurrent-streams max-learners max-snapshots max-wals metrics proxy-* \
@@ -66,7 +66,7 @@ const IGNORED_SWITCHES: &str = "compact-hash-check-enabled debug discovery-insec
     unsafe-no-fsync";
 
 /// Flags that it would be unsafe to ignore: their names, their harmless value, and what to do instead.
-const REFUSED: &[(&str, &str, &str)] = &[
+const REFUSED_FLAGS: &[(&str, &str, &str)] = &[
     (
         "force-new-cluster",
         "false",
@@ -97,7 +97,10 @@ fn lists(names: &str, name: &str) -> bool {
 
 /// The value of a flag that is not given; `None` if there is no such flag.
 fn default_of(name: &str) -> Option<&'static str> {
-    let mut all = HONOURED.iter().chain(REFUSED).chain(&[(IGNORED_SWITCHES, "false", ""), (IGNORED, "", "")]);
+    let mut all = HONOURED_FLAGS
+        .iter()
+        .chain(REFUSED_FLAGS)
+        .chain(&[(IGNORED_SWITCHES, "false", ""), (IGNORED_FLAGS, "", "")]);
     all.find(|(names, ..)| lists(names, name)).map(|(_, default, _)| *default)
 }
 
@@ -148,13 +151,13 @@ impl EtcdFlags {
                 _ => return Err(Error::usage(format!("--{name} must be true or false"))),
             };
         }
-        match REFUSED.iter().find(|(names, ..)| lists(names, name)) {
+        match REFUSED_FLAGS.iter().find(|(names, ..)| lists(names, name)) {
             Some((_, harmless, instead)) if value != *harmless && !value.is_empty() => {
                 return Err(Error::usage(format!(
                     "--{name} is not supported, and unsafe to ignore; {instead}"
                 )));
             }
-            None if HONOURED.iter().all(|(honoured, ..)| *honoured != name) => {
+            None if HONOURED_FLAGS.iter().all(|(honoured, ..)| *honoured != name) => {
                 self.warnings.push(format!("--{name} has no effect here"));
             }
             _ => {}
@@ -165,7 +168,7 @@ impl EtcdFlags {
 
     /// A line for each flag that takes effect.
     pub fn help() -> String {
-        HONOURED.iter().fold(String::new(), |mut text, (name, default, help)| {
+        HONOURED_FLAGS.iter().fold(String::new(), |mut text, (name, default, help)| {
             let default = if ["", "false"].contains(default) {
                 String::new()
             } else {

@@ -14,7 +14,7 @@ use tokio::net::unix::OwnedReadHalf;
 use super::progress::{ChangeProgress, OnProgress};
 use crate::config::ClusterConfig;
 use crate::observe::status::until;
-use crate::supervisor::rpc::{Call, VERSION};
+use crate::supervisor::rpc::{RPC_VERSION, VersionedRequest};
 use crate::{
     Access, AttackSpec, ClusterDir, ClusterStatus, Condition, DesiredMembers, DiskFault, Error, Fault, Info,
     KillSignal, LinkFault, Lock, NodeState, Partition, ProcessId, Reply, Request, Result, Roster, StateDir,
@@ -108,7 +108,8 @@ impl SupervisedCluster {
         let stream = connect(&self.dir).await?;
         let (read, mut write) = stream.into_split();
         let request = serde_json::to_value(request).unwrap_or_default();
-        let mut text = serde_json::to_string(&Call { version: VERSION, request }).unwrap_or_default();
+        let mut text =
+            serde_json::to_string(&VersionedRequest { version: RPC_VERSION, request }).unwrap_or_default();
         text.push('\n');
         write.write_all(text.as_bytes()).await.map_err(|error| {
             Error::unreachable(format!("the supervisor of the cluster {name} is gone: {error}"))
@@ -284,7 +285,7 @@ async fn sweep(dir: &ClusterDir) -> Result<bool> {
         return Ok(false);
     }
     let stale = dir.lock().exists();
-    let crate::Attempt::Locked(lock) = Lock::try_take(&dir.lock())? else { return Ok(false) };
+    let crate::LockAttempt::Locked(lock) = Lock::try_take(&dir.lock())? else { return Ok(false) };
     let reaped = reap(dir).await?;
     crate::os::files::remove_if_there(&dir.socket()?)?;
     drop(lock);

@@ -41,14 +41,14 @@ fn no_leader(status: &ClusterStatus, wait: &SuggestedCommand) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::status::samples::{Known, assessed, node};
+    use crate::observe::status::samples::{SampleNode, assessed, node};
 
     fn ids(text: &str, status: &ClusterStatus) -> Result<Vec<NodeId>> {
         let targets = Target::parse_list(text).map_err(Error::usage)?;
         resolve(&targets, status, &SuggestedCommand::new("wait")).map(|ids| ids.into_iter().collect())
     }
 
-    fn status_of(nodes: Vec<Known>) -> ClusterStatus {
+    fn status_of(nodes: Vec<SampleNode>) -> ClusterStatus {
         assessed(consensusctl_protocols::raft(), nodes, crate::Partition::default())
     }
 

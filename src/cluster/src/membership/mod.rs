@@ -32,7 +32,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to try to begin a change.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The progress polling interval.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Cluster {
     /// Waits a few seconds for a leader. Under BFT, replicas replace a leader only if it ignores a request, so this
@@ -114,7 +114,7 @@ impl Cluster {
                 };
                 return Err(Error::failed(format!("the members were not changed: {why}")));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             now = self.members().await?;
         }
         Ok(())
@@ -151,7 +151,7 @@ impl Cluster {
                 Some(RequestStep::Request(_) | RequestStep::Wait) | None => {}
             }
             progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -184,7 +184,7 @@ impl Cluster {
                 return Ok(());
             }
             progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -10,7 +10,7 @@ use consensusctl_core::{Index, MembershipChange, NodeId, PublicKey, SecretKey};
 use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 
-use super::POLL;
+use super::POLL_INTERVAL;
 use super::catch_up::CatchUpEstimator;
 use crate::config::write_checkpoint;
 use crate::faults::node_list;
@@ -23,7 +23,7 @@ use crate::{Cluster, ClusterStatus, Connector, Error, Result};
 /// changed in the meantime.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a step is taken before it is clear that the replicas ignore it.
-const ATTEMPTS: usize = 6;
+const MAX_STEP_ATTEMPTS: usize = 6;
 
 impl Cluster {
     /// Waits for [proven members](crate::observe::proven) whose index is at least `from`.
@@ -40,7 +40,7 @@ impl Cluster {
                 return Err(Error::unreachable(format!("no quorum can prove who the members are: {why}"))
                     .hint("start the nodes that are down, and give the same command again"));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -69,7 +69,7 @@ impl Cluster {
                 Ok(proven) => self.record(proven)?,
                 Err(why) => {
                     progress(ChangeProgress::Waits(why));
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
                 }
             };
@@ -93,13 +93,13 @@ impl Cluster {
                         )),
                         None => ChangeProgress::Waits(why),
                     });
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 ChangeStep::Done => return Ok(()),
                 ChangeStep::CatchUp(lacking) => {
                     let each = lacking.iter().map(|id| lag_of(&status, &mut catch_up, *id));
                     progress(ChangeProgress::Waits(each.collect::<Vec<_>>().join("; ")));
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 ChangeStep::Take(members) => {
                     let change = now.change_to(&members, desired, &self.listed()?).map_err(unlisted)?;
@@ -131,7 +131,7 @@ impl Cluster {
                 Ok(_) => progress(ChangeProgress::Waits(lag_of(&status, &mut catch_up, id))),
                 Err(why) => progress(ChangeProgress::Waits(why)),
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -152,7 +152,7 @@ impl Cluster {
         let change = change.sign(config.cluster_id, &secret);
         let connector = self.operator()?.0;
         let mut refusal = String::new();
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_STEP_ATTEMPTS {
             // There may be no answer, because the change can revoke the operator's own key.
             let request = async {
                 let sent = async {

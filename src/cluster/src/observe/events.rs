@@ -12,20 +12,20 @@ use tokio::task::JoinSet;
 use crate::{Access, NodeInfo, NodeState, Roster};
 
 /// How long a node may take to answer. A paused node must not delay the others.
-const TIMEOUT: Duration = Duration::from_millis(400);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Collects the events of a cluster's nodes, each event once.
 #[derive(Debug)]
 pub struct EventCollector {
     access: Access,
     /// The source of each member's events. A member that is down keeps its source, so that it continues where it was.
-    sources: BTreeMap<NodeId, Source>,
+    sources: BTreeMap<NodeId, EventSource>,
     clocks: Clocks,
     has_begun: bool,
 }
 
 #[derive(Debug)]
-struct Source {
+struct EventSource {
     address: String,
     client: ControlClient,
     position: Position,
@@ -122,9 +122,9 @@ impl EventCollector {
                 let has_older =
                     !self.has_begun && (node.state.may_answer() || node.state == NodeState::Paused);
                 let address = node.address.clone();
-                let client = client.with_timeout(TIMEOUT);
+                let client = client.with_timeout(ANSWER_TIMEOUT);
                 let state = node.state;
-                let source = Source {
+                let source = EventSource {
                     address,
                     client,
                     position: Position::default(),

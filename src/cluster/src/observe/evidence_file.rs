@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 use crate::config::ClusterConfig;
 
 /// The value of `format` in every file. The number changes with the format.
-const FORMAT: &str = "consensusctl evidence 1";
+const FORMAT_NAME: &str = "consensusctl evidence 1";
 
 /// The largest file that is read: room for the largest piece of evidence, in hexadecimal digits and as readable
 /// messages.
@@ -69,8 +69,8 @@ impl VerifiedEvidence {
     pub fn read(config: &ClusterConfig, text: &[u8]) -> Result<Self, String> {
         let header: EvidenceHeader =
             serde_json::from_slice(text).map_err(|error| format!("it is not an evidence file: {error}"))?;
-        if header.format != FORMAT {
-            return Err(format!("it does not have the format {FORMAT:?}"));
+        if header.format != FORMAT_NAME {
+            return Err(format!("it does not have the format {FORMAT_NAME:?}"));
         }
         if header.protocol != config.protocol || header.cluster_id != cluster_id(config) {
             return Err(format!(
@@ -95,7 +95,7 @@ impl VerifiedEvidence {
     pub fn to_file(&self, config: &ClusterConfig) -> String {
         let Judgement { accused, charge, provided, statements, .. } = &self.judgement;
         let file = EvidenceFile {
-            format: FORMAT,
+            format: FORMAT_NAME,
             protocol: config.protocol,
             cluster_id: cluster_id(config),
             accused: *accused,

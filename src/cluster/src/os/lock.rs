@@ -14,7 +14,7 @@ use crate::{Error, ProcessId, Result};
 
 /// How many times to retry before a lock counts as held. A process that [checks](Lock::holder) a lock left by a killed
 /// holder takes it for a moment, and a new holder needs a moment to write its pid into the file.
-const RETRIES: u32 = 50;
+const MAX_LOCK_RETRIES: u32 = 50;
 
 /// The pause between two attempts to take a lock.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
@@ -28,7 +28,7 @@ pub struct Lock {
 
 /// The result of an attempt to lock.
 #[derive(Debug)]
-pub enum Attempt {
+pub enum LockAttempt {
     /// The lock was taken.
     Locked(Lock),
     /// Another process holds the lock. The process is given if the lock file names it.
@@ -41,8 +41,8 @@ impl Lock {
         clippy::disallowed_methods,
         reason = "a process that only checks the lock does not signal when it is done"
     )]
-    pub fn try_take(path: &Path) -> Result<Attempt> {
-        let mut retries = RETRIES;
+    pub fn try_take(path: &Path) -> Result<LockAttempt> {
+        let mut retries = MAX_LOCK_RETRIES;
         loop {
             let doing = |error: &io::Error| Error::at("cannot lock", path, error);
             let mut file = OpenOptions::new()
@@ -58,7 +58,7 @@ impl Lock {
                 Err(TryLockError::WouldBlock) => {
                     let holder = read_holder(&mut file);
                     if holder.as_ref().is_some_and(ProcessId::is_alive) || retries == 0 {
-                        return Ok(Attempt::Held(holder));
+                        return Ok(LockAttempt::Held(holder));
                     }
                     retries -= 1;
                     thread::sleep(RETRY_INTERVAL);
@@ -72,7 +72,7 @@ impl Lock {
                 continue;
             }
             lock.write_holder().map_err(|error| doing(&error))?;
-            return Ok(Attempt::Locked(lock));
+            return Ok(LockAttempt::Locked(lock));
         }
     }
 
@@ -138,13 +138,17 @@ mod tests {
     fn a_lock_has_one_holder_at_a_time_and_removes_its_file() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("lock");
-        let Attempt::Locked(lock) = Lock::try_take(&path).unwrap() else { panic!("expected a free lock") };
-        let Attempt::Held(holder) = Lock::try_take(&path).unwrap() else { panic!("expected a held lock") };
+        let LockAttempt::Locked(lock) = Lock::try_take(&path).unwrap() else {
+            panic!("expected a free lock")
+        };
+        let LockAttempt::Held(holder) = Lock::try_take(&path).unwrap() else {
+            panic!("expected a held lock")
+        };
         assert_eq!(holder, Some(ProcessId::current()));
         assert_eq!(Lock::holder(&path).unwrap(), Some(ProcessId::current()));
         drop(lock);
         assert!(!path.exists());
-        assert!(matches!(Lock::try_take(&path).unwrap(), Attempt::Locked(_)));
+        assert!(matches!(Lock::try_take(&path).unwrap(), LockAttempt::Locked(_)));
     }
 
     #[test]
@@ -158,7 +162,7 @@ mod tests {
         thread::scope(|scope| {
             let taken = scope.spawn(|| Lock::try_take(&path).unwrap());
             checker.unlock().unwrap();
-            assert!(matches!(taken.join().unwrap(), Attempt::Locked(_)));
+            assert!(matches!(taken.join().unwrap(), LockAttempt::Locked(_)));
         });
     }
 
@@ -169,6 +173,6 @@ mod tests {
         // As after SIGKILL: the file exists, the kernel's lock does not, and the pid belongs to another process.
         fs::write(&path, serde_json::to_string(&ProcessId::current()).unwrap()).unwrap();
         assert_eq!(Lock::holder(&path).unwrap(), None);
-        assert!(matches!(Lock::try_take(&path).unwrap(), Attempt::Locked(_)));
+        assert!(matches!(Lock::try_take(&path).unwrap(), LockAttempt::Locked(_)));
     }
 }

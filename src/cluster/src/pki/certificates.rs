@@ -40,14 +40,14 @@ const CA_CERTIFICATE: &str = "authority.crt";
 /// The name of the file with the private key of the CA that will replace the current one.
 const NEXT_KEY: &str = "next-authority.key";
 /// The name of the file with the certificate of the CA that was replaced, while some nodes may still need it.
-const PREVIOUS: &str = "previous-authority.crt";
+const PREVIOUS_CA_FILE: &str = "previous-authority.crt";
 /// The beginning of the names of clients' certificates.
 const CLIENT_PREFIX: &str = "client-";
 /// The name of the file that has a line `SERIAL NAME` for each certificate of a client, and a line with [`REVOKED`] for
 /// each revoked certificate.
-const CLIENTS: &str = "clients.txt";
+const CLIENTS_FILE: &str = "clients.txt";
 /// The command that issues certificates.
-const CERTIFY: &str = "consensusctl keys certify";
+const CERTIFY_COMMAND: &str = "consensusctl keys certify";
 
 /// What new certificates should say.
 #[derive(Clone, Debug, Default)]
@@ -166,14 +166,14 @@ pub enum Rotation {
 
 /// Whether the CA of the cluster in `dir` is being replaced.
 pub fn is_rotating(dir: &Path) -> bool {
-    [NEXT_KEY, PREVIOUS].iter().any(|name| dir.join(KEYS).join(name).exists())
+    [NEXT_KEY, PREVIOUS_CA_FILE].iter().any(|name| dir.join(KEYS).join(name).exists())
 }
 
 /// Takes the next step of replacing the CA, and issues new certificates; see [`certify`].
 pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<Rotation> {
     let key = dir.join(KEYS).join(CA_KEY);
     let next = dir.join(KEYS).join(NEXT_KEY);
-    let previous = dir.join(KEYS).join(PREVIOUS);
+    let previous = dir.join(KEYS).join(PREVIOUS_CA_FILE);
     let current = load_ca(dir, terms)?;
     // If this was interrupted between two files, both exist, and the old CA is still in use.
     let step = if next.exists() {
@@ -232,14 +232,14 @@ pub(crate) fn adopt_revocations<'a>(dir: &Path, reports: impl Iterator<Item = &'
 }
 
 fn clients(dir: &Path) -> Result<String> {
-    let file = dir.join(KEYS).join(CLIENTS);
+    let file = dir.join(KEYS).join(CLIENTS_FILE);
     match std::fs::read_to_string(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         text => text.map_err(|error| Error::at("cannot read", &file, &error)),
     }
 }
 
-/// Adds lines to [`CLIENTS`].
+/// Adds lines to [`CLIENTS_FILE`].
 fn record(dir: &Path, new: impl Iterator<Item = String>) -> Result<()> {
     // The directory is locked, because the file is replaced.
     let keys = dir.join(KEYS);
@@ -248,7 +248,7 @@ fn record(dir: &Path, new: impl Iterator<Item = String>) -> Result<()> {
         .map_err(|error| Error::at("cannot lock", &keys, &error))?;
     let lines: BTreeSet<_> =
         clients(dir)?.lines().map(str::to_owned).chain(new).map(|line| line + "\n").collect();
-    replace(&keys.join(CLIENTS), &String::from_iter(lines))
+    replace(&keys.join(CLIENTS_FILE), &String::from_iter(lines))
 }
 
 pub(crate) fn generate_ca(key_file: &Path) -> Result<()> {
@@ -262,7 +262,7 @@ fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority>
     let keys = dir.join(KEYS);
     let key_file = keys.join(CA_KEY);
     let next = keys.join(NEXT_KEY);
-    let previous = keys.join(PREVIOUS);
+    let previous = keys.join(PREVIOUS_CA_FILE);
     if !key_file.exists() {
         return Err(Error::usage(format!("there is no CA key {}", key_file.display())).hint(
             "run this where `cluster new` or `cluster up` has written the configuration and its keys",
@@ -317,7 +317,7 @@ impl CredentialSource {
             Some(pki) => pki.read(self.id),
             None if matches!(self.file.try_exists(), Ok(false)) => {
                 Err(Error::usage(format!("there is no certificate {}", self.file.display())).hint(format!(
-                    "issue certificates with `{CERTIFY} --config FILE`, and copy each to the host of its node"
+                    "issue certificates with `{CERTIFY_COMMAND} --config FILE`, and copy each to the host of its node"
                 )))
             }
             None => CredentialFiles::issued(&read_private(&self.file)?).map_err(|why| self.invalid(why)),
@@ -342,7 +342,7 @@ pub(crate) fn is_certificate(name: &str) -> bool {
     let name = final_name(name);
     let owner = name.strip_suffix(".pem").unwrap_or_default();
     let id = owner.strip_prefix("node-").map(str::parse::<NodeId>);
-    [CA_CERTIFICATE, CA_KEY, CLIENTS, NEXT_KEY, PREVIOUS].contains(&name)
+    [CA_CERTIFICATE, CA_KEY, CLIENTS_FILE, NEXT_KEY, PREVIOUS_CA_FILE].contains(&name)
         || owner == "operator"
         || owner.starts_with(CLIENT_PREFIX)
         || matches!(id, Some(Ok(_)))

@@ -38,7 +38,7 @@ pub struct GatewayTlsSource {
 
 /// The contents of the files of a [`GatewayTlsSource`].
 #[derive(Clone, PartialEq)]
-struct Files {
+struct TlsFileContents {
     own: Zeroizing<String>,
     client_ca: Option<String>,
 }
@@ -48,7 +48,7 @@ pub struct GatewayTls {
     pub(crate) port: ServerTls,
     source: GatewayTlsSource,
     /// The last files that could be used.
-    files: Files,
+    files: TlsFileContents,
     /// The revocations that the nodes have reported; `None` until the nodes have answered.
     revocations: Option<Revocations>,
 }
@@ -62,12 +62,12 @@ impl GatewayTlsSource {
         Ok(GatewayTls { port, source: self, files, revocations: None })
     }
 
-    fn read(&self) -> Result<Files> {
+    fn read(&self) -> Result<TlsFileContents> {
         let client_ca = self.client_ca.as_deref().map(read_public).transpose()?;
-        Ok(Files { own: read_pair(&self.certificate, &self.key)?, client_ca })
+        Ok(TlsFileContents { own: read_pair(&self.certificate, &self.key)?, client_ca })
     }
 
-    fn policy(&self, files: &Files, revocations: Option<&Revocations>) -> Option<TrustPolicy> {
+    fn policy(&self, files: &TlsFileContents, revocations: Option<&Revocations>) -> Option<TrustPolicy> {
         let ca = files.client_ca.as_ref()?;
         Some(TrustPolicy {
             client_ca: Some(ca.clone()),
@@ -113,7 +113,7 @@ impl GatewayTls {
         self.apply(files?, self.revocations.clone())
     }
 
-    fn apply(&mut self, files: Files, revocations: Option<Revocations>) -> Result<()> {
+    fn apply(&mut self, files: TlsFileContents, revocations: Option<Revocations>) -> Result<()> {
         if files != self.files || revocations != self.revocations {
             let policy = self.source.policy(&files, revocations.as_ref());
             self.port

@@ -21,8 +21,8 @@ use crate::pki::certificates::{CertificateTerms, certify};
 use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
-    Adversaries, Attempt, ClusterDir, Error, FirstStarts, Info, LaunchOptions, Lock, Result, RevisionBump,
-    ServeWebUi, Supervisor, SupervisorSetup, outside_fault_model, reap, wipe,
+    Adversaries, ClusterDir, Error, FirstStarts, Info, LaunchOptions, Lock, LockAttempt, Result,
+    RevisionBump, ServeWebUi, Supervisor, SupervisorSetup, outside_fault_model, reap, wipe,
 };
 
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
@@ -64,8 +64,8 @@ pub async fn run(
     keep_inherited_files();
     boot.create_dir()?;
     let lock = match Lock::try_take(&boot.dir.lock())? {
-        Attempt::Locked(lock) => lock,
-        Attempt::Held(holder) => return Err(held(&boot.dir, holder.map(|holder| holder.pid))),
+        LockAttempt::Locked(lock) => lock,
+        LockAttempt::Held(holder) => return Err(held(&boot.dir, holder.map(|holder| holder.pid))),
     };
     if !boot.tethered {
         // If a lesson has left it behind, it is an ordinary cluster from now on.

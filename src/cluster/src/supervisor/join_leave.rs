@@ -14,7 +14,7 @@ use consensusctl_wal::{
 };
 use tokio::time::Instant;
 
-use super::operations::{POLL, Progress};
+use super::operations::{POLL_INTERVAL, Progress};
 use super::plan::check_addresses;
 use crate::config::{ClusterConfig, Draft, MAX_NODES, MemberConfig};
 use crate::faults::node_list;
@@ -186,7 +186,7 @@ impl Supervisor {
             if settled(&status) || Instant::now() >= limit {
                 return status;
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -14,13 +14,13 @@ use crate::faults::plan::{FaultPlan, FaultPlanner, LinkForm, Recipients};
 use crate::{Error, Fault, KillSignal, NodeInfo, NodeState, Request, Result, Supervisor};
 
 /// How long a node may take to exit, including the time for a clean shutdown.
-const END: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a restarted node may take to catch up before a rolling restart gives up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a control call may take.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to poll nodes while waiting for them.
-pub(crate) const POLL: Duration = Duration::from_millis(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reports the progress of a long operation.
 pub(crate) type Progress<'a> = &'a (dyn Fn(String) + Send + Sync);
@@ -80,7 +80,7 @@ impl Supervisor {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            if tokio::time::timeout(END, gone).await.is_err() {
+            if tokio::time::timeout(EXIT_TIMEOUT, gone).await.is_err() {
                 return Err(Error::failed(format!("node {id} does not exit"))
                     .hint("its process may be stuck in the kernel, for example because of a broken disk"));
             }
@@ -103,7 +103,8 @@ impl Supervisor {
         self.require_running(ids, done)?;
         for id in ids {
             let Some(watch) = self.order(*id, order, None) else { continue };
-            let reached = tokio::time::timeout(END, node_handle::wait(watch, |state| state == wanted)).await;
+            let reached =
+                tokio::time::timeout(EXIT_TIMEOUT, node_handle::wait(watch, |state| state == wanted)).await;
             if !reached.is_ok_and(|reached| reached == *wanted) {
                 return Err(Error::failed(format!(
                     "node {id} could not be {done}: it has exited or does not respond"
@@ -196,7 +197,7 @@ impl Supervisor {
                     return;
                 }
                 last = status.why.join("; ");
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         if tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await.is_err() {

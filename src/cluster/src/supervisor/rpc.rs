@@ -1,6 +1,6 @@
 //! The protocol between the supervisor and its clients: JSON lines over a Unix socket.
 //!
-//! A client sends one [`Call`] per connection. The supervisor answers with any number of [`Reply::Progress`], followed
+//! A client sends one [`VersionedRequest`] per connection. The supervisor answers with any number of [`Reply::Progress`], followed
 //! by one [`Reply::Done`] or [`Reply::Failed`].
 
 use std::collections::BTreeSet;
@@ -15,12 +15,12 @@ use crate::{Error, Fault, LinkFault, NodeInfo, Partition, Roster};
 
 /// The version of this protocol. A supervisor may outlive an update of the program, so it refuses clients of other
 /// versions.
-pub const VERSION: u32 = 8;
+pub const RPC_VERSION: u32 = 8;
 
 /// A request with the client's version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Call {
-    /// The client's [`VERSION`].
+pub struct VersionedRequest {
+    /// The client's [`RPC_VERSION`].
     pub version: u32,
     /// The request, as JSON that every version can parse.
     pub request: serde_json::Value,

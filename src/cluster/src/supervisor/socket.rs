@@ -13,7 +13,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::rpc::{Call, VERSION};
+use super::rpc::{RPC_VERSION, VersionedRequest};
 use crate::os::files::remove_if_there;
 use crate::{ClusterDir, Error, Reply, Request, Result, Supervisor};
 
@@ -102,10 +102,10 @@ async fn answer(stream: UnixStream, supervisor: Arc<Supervisor>, down: watch::Re
 fn parse(line: &str, dir: &ClusterDir) -> Result<Request> {
     let invalid =
         |error: serde_json::Error| Error::usage(format!("invalid request to the supervisor: {error}"));
-    let call: Call = serde_json::from_str(line).map_err(invalid)?;
-    if call.version != VERSION {
+    let call: VersionedRequest = serde_json::from_str(line).map_err(invalid)?;
+    if call.version != RPC_VERSION {
         let versions = format!(
-            "the supervisor uses protocol version {VERSION}, but this program uses version {}",
+            "the supervisor uses protocol version {RPC_VERSION}, but this program uses version {}",
             call.version
         );
         let down = dir.command("cluster down");

@@ -15,7 +15,7 @@ use consensusctl_core::text::counted;
 use consensusctl_kv::RangeRequest;
 
 use super::node_handle::{self, RunState};
-use super::operations::POLL;
+use super::operations::POLL_INTERVAL;
 use crate::{ClusterStatus, Connector, Error, ErrorKind, NodeState, Result, Supervisor};
 
 /// How long nodes may take to start, as they may have to read a long log.
@@ -28,7 +28,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The nodes that could not be started, with the reasons.
-pub(crate) type Failed = BTreeMap<NodeId, String>;
+pub(crate) type StartFailures = BTreeMap<NodeId, String>;
 
 impl Supervisor {
     /// Starts as many nodes as possible, and waits until the cluster serves.
@@ -51,8 +51,8 @@ impl Supervisor {
 
     /// Starts nodes in parallel, unless they are already running, and waits until they serve. Returns the nodes that
     /// failed.
-    pub(crate) async fn start(self: &Arc<Self>, ids: &BTreeSet<NodeId>) -> Failed {
-        let mut failed = Failed::new();
+    pub(crate) async fn start(self: &Arc<Self>, ids: &BTreeSet<NodeId>) -> StartFailures {
+        let mut failed = StartFailures::new();
         for id in ids {
             if let Err(error) = self.spawn_node(*id) {
                 failed.insert(*id, error.message);
@@ -81,7 +81,7 @@ impl Supervisor {
     }
 
     /// Returns an error if any node failed. `wanted` is the number of nodes that should have started.
-    pub(crate) fn all_started(&self, failed: &Failed, wanted: usize) -> Result<()> {
+    pub(crate) fn all_started(&self, failed: &StartFailures, wanted: usize) -> Result<()> {
         let name = &self.setup.config.name;
         let mut reasons = failed.iter();
         let (message, hint) = match (reasons.next(), reasons.len()) {
@@ -121,7 +121,7 @@ impl Supervisor {
         let served = async {
             loop {
                 let status = collector.collect(&self.info().into(), false).await;
-                let failed: Failed = status
+                let failed: StartFailures = status
                     .nodes
                     .iter()
                     .filter(|node| ids.contains(&node.id) && node.state == NodeState::Failed)
@@ -150,7 +150,7 @@ impl Supervisor {
                     return Ok(collector.collect(&self.info().into(), false).await);
                 }
                 last = Some(status);
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         if let Ok(served) = tokio::time::timeout(limit, served).await {

@@ -9,10 +9,10 @@ use crate::roster::{NodeInfo, NodeState};
 use crate::{Partition, Roster};
 
 /// What is known about a node: its info, and its answer if it was asked.
-pub type Known = (NodeInfo, Option<StatusReply>);
+pub type SampleNode = (NodeInfo, Option<StatusReply>);
 
 /// The info and report of a running node. It leads if `leader` is its id.
-pub fn node(id: u64, leader: Option<u64>) -> Known {
+pub fn node(id: u64, leader: Option<u64>) -> SampleNode {
     let info = NodeInfo {
         id: NodeId(id),
         address: format!("127.0.0.1:{}", 5000 + id),
@@ -40,7 +40,7 @@ pub fn node(id: u64, leader: Option<u64>) -> Known {
     (info, Some(Ok(report)))
 }
 
-pub fn assessed(entry: &Entry, nodes: Vec<Known>, partition: Partition) -> ClusterStatus {
+pub fn assessed(entry: &Entry, nodes: Vec<SampleNode>, partition: Partition) -> ClusterStatus {
     let roster = Roster {
         name: "lab".to_owned(),
         protocol: entry.name.to_owned(),
@@ -54,13 +54,13 @@ pub fn assessed(entry: &Entry, nodes: Vec<Known>, partition: Partition) -> Clust
     assess(entry, &roster, &answers, goal)
 }
 
-pub fn in_state(id: u64, state: NodeState, why: Option<&str>) -> Known {
+pub fn in_state(id: u64, state: NodeState, why: Option<&str>) -> SampleNode {
     let (mut info, _) = node(id, None);
     info.state = state;
     info.why = why.map(str::to_owned);
     (info, None)
 }
 
-pub fn report(node: &mut Known) -> &mut NodeStatus {
+pub fn report(node: &mut SampleNode) -> &mut NodeStatus {
     node.1.as_mut().and_then(|answer| answer.as_mut().ok()).expect("the node has answered")
 }

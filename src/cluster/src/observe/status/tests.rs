@@ -5,11 +5,11 @@ use consensusctl_telemetry::LinkReport;
 use super::samples::*;
 use super::*;
 
-fn status_of(nodes: Vec<Known>) -> ClusterStatus {
+fn status_of(nodes: Vec<SampleNode>) -> ClusterStatus {
     status_under(nodes, Partition::default())
 }
 
-fn status_under(nodes: Vec<Known>, partition: Partition) -> ClusterStatus {
+fn status_under(nodes: Vec<SampleNode>, partition: Partition) -> ClusterStatus {
     assessed(raft(), nodes, partition)
 }
 
@@ -195,7 +195,7 @@ fn unknown_conditions_are_refused_with_the_known_ones() {
 }
 
 /// Four nodes of a protocol that tolerates one adversary. The adversaries report that they have done little.
-fn with_adversaries(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Known])) -> ClusterStatus {
+fn with_adversaries(leader: u64, adversaries: &[u64], change: impl Fn(&mut [SampleNode])) -> ClusterStatus {
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(leader))).collect();
     for adversary in adversaries {
         let lying = &mut nodes[*adversary as usize - 1];
@@ -230,7 +230,7 @@ fn an_adversary_uses_up_a_tolerated_fault_but_is_not_waited_for() {
 
 #[test]
 fn an_adversary_does_not_make_up_for_an_honest_node() {
-    let down = |nodes: &mut [Known]| nodes[1] = in_state(2, NodeState::Failed, Some("killed"));
+    let down = |nodes: &mut [SampleNode]| nodes[1] = in_state(2, NodeState::Failed, Some("killed"));
     let status = with_adversaries(1, &[4], down);
     assert_eq!(status.leader, None, "three of four are a quorum, and only two of them are honest");
     assert_eq!(status.why[0], "no quorum: 2 of 3 honest nodes reachable, 3 needed");
@@ -240,7 +240,7 @@ fn an_adversary_does_not_make_up_for_an_honest_node() {
 
 #[test]
 fn the_claim_of_an_adversary_to_lead_is_ignored_without_a_quorum() {
-    let claims = |nodes: &mut [Known]| {
+    let claims = |nodes: &mut [SampleNode]| {
         let report = report(&mut nodes[3]);
         report.replica.leader = Some(NodeId(4));
         report.replica.epoch = 9;
@@ -274,11 +274,11 @@ fn an_unknown_adversary_cannot_make_the_others_look_bad() {
 
 #[test]
 fn honest_nodes_are_compared_with_each_other_when_the_leader_lies() {
-    let differs = |nodes: &mut [Known]| report(&mut nodes[2]).digest = Some("ef".to_owned());
+    let differs = |nodes: &mut [SampleNode]| report(&mut nodes[2]).digest = Some("ef".to_owned());
     let status = with_adversaries(1, &[1], differs);
     assert!(!status.healthy && !holds("converged", &status));
     assert!(status.why.iter().any(|why| why.contains("its state differs from node 4's")), "{:?}", status.why);
-    let trails = |nodes: &mut [Known]| report(&mut nodes[2]).replica.applied = 7;
+    let trails = |nodes: &mut [SampleNode]| report(&mut nodes[2]).replica.applied = 7;
     let status = with_adversaries(1, &[1], trails);
     assert_eq!(status.why, ["node 3: 3 indices behind"]);
 }
@@ -292,7 +292,7 @@ fn too_many_adversaries_cause_a_warning_and_the_other_nodes_are_still_judged() {
 
 #[test]
 fn the_status_includes_what_a_node_reports_about_itself() {
-    let says = |nodes: &mut [Known]| {
+    let says = |nodes: &mut [SampleNode]| {
         let report = report(&mut nodes[1]);
         report.attack = Some(Attack::new("equivocate", 7));
         report.replica.details.insert("low_water_mark".into(), 128);
@@ -353,7 +353,7 @@ fn accusations_of_honest_nodes_are_combined_and_those_of_adversaries_ignored() {
 
 #[test]
 fn deliberate_silence_is_not_suspicious() {
-    let suspect = |nodes: &mut [Known]| {
+    let suspect = |nodes: &mut [SampleNode]| {
         for (_, answer) in nodes.iter_mut() {
             let Some(Ok(report)) = answer else { continue };
             if report.id == NodeId(2) {

@@ -94,7 +94,7 @@ pub struct ObservedNode {
 }
 
 /// The fields of a report for which the observed node or its cluster has a field of its own.
-const SUPERSEDED: [&str; 10] = [
+const SUPERSEDED_FIELDS: [&str; 10] = [
     "name",
     "id",
     "pid",
@@ -116,8 +116,11 @@ fn serialize_report<S: Serializer>(report: &Option<NodeStatus>, serializer: S) -
     let is_kept = |value: &Value| {
         report.is_some() || value.is_array() || value.as_object().is_some_and(serde_json::Map::is_empty)
     };
-    let fields =
-        json.as_object().into_iter().flatten().filter(|(name, _)| !SUPERSEDED.contains(&name.as_str()));
+    let fields = json
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| !SUPERSEDED_FIELDS.contains(&name.as_str()));
     serializer.collect_map(fields.map(|(name, value)| (name, is_kept(value).then_some(value))))
 }
 

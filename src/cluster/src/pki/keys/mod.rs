@@ -93,17 +93,17 @@ pub(crate) fn secret_of(config: &ClusterConfig, id: NodeId, file: &Path) -> Resu
 
 /// Reserves a private key for one process on this machine, as long as it is held.
 #[derive(Debug)]
-pub struct Claim {
+pub struct KeyClaim {
     _file: File,
 }
 
 /// Reserves the private key in `file` for this process. Returns `None` if another process has reserved it. This is
 /// advisory: a process that does not check can still use the key.
-pub fn claim(file: &Path) -> Result<Option<Claim>> {
+pub fn claim(file: &Path) -> Result<Option<KeyClaim>> {
     let unusable = |error: &io::Error| Error::io(format!("key file {}", file.display()), error);
     let opened = File::open(file).map_err(|error| unusable(&error))?;
     match opened.try_lock() {
-        Ok(()) => Ok(Some(Claim { _file: opened })),
+        Ok(()) => Ok(Some(KeyClaim { _file: opened })),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(unusable(&error)),
     }

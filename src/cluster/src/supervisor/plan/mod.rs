@@ -17,7 +17,7 @@ use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, MAX_NODES, 
 use crate::os::files::remove_if_there;
 use crate::os::ports::check_free;
 use crate::pki::keys;
-use crate::{Adversaries, AdversaryChoice, Attempt, ClusterDir, Error, Lock, ProcessId, Result};
+use crate::{Adversaries, AdversaryChoice, ClusterDir, Error, Lock, LockAttempt, ProcessId, Result};
 
 /// How long a process may take to exit after SIGKILL.
 const REAP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -327,7 +327,7 @@ fn is_node(name: &str) -> bool {
 /// Removes a cluster that is not running, with its directory. If the user has put other files there, these and the
 /// directory stay.
 pub async fn remove(dir: &ClusterDir) -> Result<()> {
-    let Attempt::Locked(lock) = Lock::try_take(&dir.lock())? else {
+    let LockAttempt::Locked(lock) = Lock::try_take(&dir.lock())? else {
         return Err(Error::failed(format!("the cluster {} is running", dir.name()))
             .hint(format!("take it down first: {}", dir.command("cluster down"))));
     };
