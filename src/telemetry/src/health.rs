@@ -14,7 +14,7 @@ use crate::{DialError, NodeStatus};
 
 /// How long a peer may be silent before it counts as lost, and a disk before it counts as stalled. TCP retransmits
 /// three times within this time.
-pub const SILENCE: Duration = Duration::from_secs(2);
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The least ratio that the protocol's timeout should have to the time of a round trip or a sync (Raft paper, §5.6).
 const TIMEOUT_FACTOR: u64 = 10;
@@ -39,7 +39,7 @@ pub struct Measurements {
 impl Measurements {
     /// Whether the node has been running for long enough that its peers should hear it.
     pub fn is_settled(&self) -> bool {
-        Duration::from_millis(self.uptime_ms) >= SILENCE
+        Duration::from_millis(self.uptime_ms) >= SILENCE_TIMEOUT
     }
 }
 
@@ -117,7 +117,7 @@ pub struct Advertised {
 impl LinkReport {
     /// Whether heartbeats arrive.
     pub fn is_heard(&self) -> bool {
-        Duration::from_millis(self.silent_ms) < SILENCE
+        Duration::from_millis(self.silent_ms) < SILENCE_TIMEOUT
     }
 
     /// Whether the clocks of this node and of the peer differ too much.
@@ -247,7 +247,7 @@ impl NodeStatus {
                 link.is_skewed().then(|| format!("the clock of node {peer} differs by {seconds:+.1} s")),
             );
         }
-        if Duration::from_millis(disk.busy_ms) >= SILENCE {
+        if Duration::from_millis(disk.busy_ms) >= SILENCE_TIMEOUT {
             report(
                 ProblemKind::StalledDisk,
                 Some(format!("its disk has stalled for {} s", disk.busy_ms / 1000)),

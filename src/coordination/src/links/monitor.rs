@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use consensusctl_core::{Time, WallTime};
-use consensusctl_telemetry::{Latency, LinkReport, SILENCE};
+use consensusctl_telemetry::{Latency, LinkReport, SILENCE_TIMEOUT};
 
 /// How long a sample counts towards the loss rate of a link.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
@@ -78,7 +78,7 @@ impl LinkMonitor {
 
     /// Records a heartbeat. Returns the round-trip time, if the heartbeat shows it.
     pub fn on_heartbeat(&mut self, now: Time, wall: WallTime, heartbeat: Heartbeat) -> Option<Duration> {
-        if now.since(std::mem::replace(&mut self.heard, now)) >= SILENCE {
+        if now.since(std::mem::replace(&mut self.heard, now)) >= SILENCE_TIMEOUT {
             self.returned = now;
         }
         if now.since(self.returned) < BACKLOG_TIME {
@@ -102,7 +102,7 @@ impl LinkMonitor {
 
     /// The [echo](Heartbeat::echo) for a heartbeat to the peer.
     pub fn echo(&self, now: Time) -> Option<Time> {
-        let last = self.samples.back().filter(|last| now.since(last.arrived) < SILENCE)?;
+        let last = self.samples.back().filter(|last| now.since(last.arrived) < SILENCE_TIMEOUT)?;
         Some(Time::from_origin(last.heartbeat.sent.since_origin().saturating_add(now.since(last.arrived))))
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use consensusctl_core::{NodeId, Role};
 use consensusctl_kv::{AuthOp, Credential, Op, Read};
 use consensusctl_node::NodeError;
-use consensusctl_telemetry::SILENCE;
+use consensusctl_telemetry::SILENCE_TIMEOUT;
 
 use super::Handle;
 
@@ -85,7 +85,7 @@ async fn resign(node: &Handle) {
 pub(crate) async fn hand_over_if_unreachable(node: Handle) -> Result<(), NodeError> {
     let mut was_unreachable = false;
     loop {
-        tokio::time::sleep(SILENCE / 2).await;
+        tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
         let is_unreachable = !node.hears_quorum().await?;
         if was_unreachable && is_unreachable {
             tracing::warn!("its followers respond, but too few of them can connect to it");

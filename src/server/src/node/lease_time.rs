@@ -14,7 +14,7 @@ use consensusctl_client::proto::pb::control::{GetLeaseTimeRequest, GetLeaseTimeR
 use consensusctl_coordination::LeaseTimePoll;
 use consensusctl_core::NodeId;
 use consensusctl_kv::Renewal;
-use consensusctl_telemetry::SILENCE;
+use consensusctl_telemetry::SILENCE_TIMEOUT;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot};
@@ -185,8 +185,10 @@ impl Peers {
         }
         let endpoint = Endpoint::from_shared(format!("https://{address}")).ok()?;
         let timeout = node.request_timeout();
-        let endpoint =
-            endpoint.connect_timeout(timeout).http2_keep_alive_interval(SILENCE).keep_alive_timeout(timeout);
+        let endpoint = endpoint
+            .connect_timeout(timeout)
+            .http2_keep_alive_interval(SILENCE_TIMEOUT)
+            .keep_alive_timeout(timeout);
         let (endpoint, distrusted) = node.credentials().to_node(*id, endpoint).ok()?;
         let channel = endpoint.connect_lazy();
         channels.insert(

@@ -6,7 +6,7 @@ use std::time::Duration;
 use consensusctl_core::Time;
 use consensusctl_core::text::joined;
 use consensusctl_node::NodeError;
-use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, SILENCE};
+use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, SILENCE_TIMEOUT};
 
 use super::Handle;
 use crate::observe::HEALTH;
@@ -25,7 +25,7 @@ pub(crate) async fn log_problems(node: Handle) -> Result<(), NodeError> {
         let status = node.full_status(false).await?;
         let now = node.now();
         let (gap, before) = last.map(|(then, before)| (now.since(then), before)).unzip();
-        if let Some(gap) = gap.filter(|gap| *gap >= SILENCE) {
+        if let Some(gap) = gap.filter(|gap| *gap >= SILENCE_TIMEOUT) {
             // All peers seem lost until their heartbeats have been read.
             tracing::warn!(target: HEALTH, "this node was frozen for {:.1} s: its process was paused or got no processor time", gap.as_secs_f64());
         } else {
@@ -97,7 +97,7 @@ impl Episodes {
                 let lasted = seen.since(began);
                 ended.push(match kind {
                     ProblemKind::PeerLost(peer) => {
-                        format!("node {peer} is back after {:.0?}", lasted + SILENCE)
+                        format!("node {peer} is back after {:.0?}", lasted + SILENCE_TIMEOUT)
                     }
                     _ => format!("over after {lasted:.0?}: {text}"),
                 });

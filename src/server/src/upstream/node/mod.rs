@@ -19,7 +19,7 @@ use consensusctl_kv::{
     SystemPrincipal,
 };
 use consensusctl_node::NodeError;
-use consensusctl_telemetry::{AlarmReport, NodeStatus, SILENCE};
+use consensusctl_telemetry::{AlarmReport, NodeStatus, SILENCE_TIMEOUT};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{StreamExt as _, unfold};
@@ -86,7 +86,7 @@ impl NodeUpstream {
             Some((status, self.has_leader().await))
         };
         // A node that has stopped, or whose core does not answer, has no leader.
-        timeout(SILENCE, ask).await.ok().flatten().unwrap_or_default()
+        timeout(SILENCE_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
     }
 }
 
