@@ -18,9 +18,24 @@ pub fn problem(error: &(dyn Error + 'static)) -> Option<TlsProblem> {
         if let Some(tls) = tls {
             return Some(classify(tls));
         }
+        if let Some(alert) = error.downcast_ref::<io::Error>().and_then(flattened_alert) {
+            return Some(classify(&alert));
+        }
         next = error.source();
     }
     None
+}
+
+/// Recovers a TLS alert from an I/O error that has passed through h2, which keeps only an error's kind and text.
+///
+/// In TLS 1.3, the alert that refuses a client's certificate arrives after the handshake, when h2 owns the connection.
+fn flattened_alert(error: &io::Error) -> Option<rustls::Error> {
+    if error.kind() != io::ErrorKind::InvalidData {
+        return None;
+    }
+    let text = error.to_string();
+    let mut alerts = (0..=u8::MAX).map(AlertDescription::from).map(rustls::Error::AlertReceived);
+    alerts.find(|alert| alert.to_string() == text)
 }
 
 pub(super) fn classify(error: &rustls::Error) -> TlsProblem {

@@ -311,6 +311,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_alert_is_recognized_after_h2_has_reduced_it_to_text() {
+        let alert = rustls::Error::AlertReceived(rustls::AlertDescription::CertificateExpired);
+        let flattened = io::Error::new(io::ErrorKind::InvalidData, alert.to_string());
+        assert_eq!(classify(&failed_to_connect(flattened)), DialError::Tls(TlsProblem::OwnExpired));
+        assert_eq!(tls::problem(&Status::unavailable(alert.to_string())), None);
+    }
+
+    #[test]
     fn errors_are_classified_by_their_types_and_not_by_their_texts() {
         let closed = io::Error::new(io::ErrorKind::ConnectionRefused, "x");
         assert_eq!(classify(&failed_to_connect(closed)), DialError::PortClosed);
