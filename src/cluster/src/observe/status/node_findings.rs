@@ -57,9 +57,10 @@ fn absence_of(node: &ObservedNode, status: &ClusterStatus) -> Absence {
     if let Some(denial) = node.no_answer.as_ref().filter(|it| it.silence == Silence::Denied) {
         // If the peers accept the node, the caller's own files are more likely to be wrong. But links that are open
         // outlast the end of a certificate.
-        let is_fault_of_node = |problem: &TlsProblem| {
-            matches!(problem, TlsProblem::Expired | TlsProblem::CaExpired)
-                || problem.is_about_certificate() && !is_heard
+        let is_fault_of_node = |problem: &TlsProblem| match problem {
+            TlsProblem::Expired | TlsProblem::CaExpired => true,
+            TlsProblem::OwnRejected | TlsProblem::OwnExpired | TlsProblem::OwnRevoked => false,
+            _ => problem.is_about_certificate() && !is_heard,
         };
         return match denial.tls.clone().filter(is_fault_of_node) {
             Some(problem) => Absence::Untrusted { address, problem },
