@@ -91,7 +91,9 @@ fn undo(finding: &Finding, roster: &Roster) -> Option<Remedy> {
 
 /// The remedy for a finding that no injected fault explains.
 fn repair(finding: &Finding, status: &ClusterStatus) -> Remedy {
-    if finding.is_fault_of_data() && !status.has_quorum_of_files() {
+    // Files in another format are intact, however many nodes have them.
+    let is_intact = finding.file().is_some_and(|file| file.kind == StorageFaultKind::OtherFormat);
+    if finding.is_fault_of_data() && !is_intact && !status.has_quorum_of_files() {
         return rescue(status);
     }
     match finding {
