@@ -101,7 +101,7 @@ pub struct Conviction {
 pub struct Suspicion {
     /// The suspected replica.
     pub id: NodeId,
-    /// The kind of suspicion, such as `silent`.
+    /// The kind of suspicion, such as `silent`: a stable identifier, which the protocol defines.
     pub what: Cow<'static, str>,
     /// What was observed, and since when.
     pub why: String,
@@ -112,6 +112,11 @@ pub struct Suspicion {
 impl Suspicion {
     /// The kind of suspicion against a replica that sends nothing.
     pub const SILENT: &str = "silent";
+
+    /// Whether the replica is suspected only because it sends nothing.
+    pub fn is_silence(&self) -> bool {
+        self.what == Self::SILENT
+    }
 }
 
 /// The role of a replica.

@@ -53,7 +53,7 @@ fn log_changes(before: &NodeStatus, now: &NodeStatus) {
         tracing::info!(target: HEALTH, "the members are {}", joined(members));
     }
     // Suspicions last for a while, so they need no rate limit.
-    for new in now.replica.suspicions.iter().filter(|it| it.what != consensusctl_core::Suspicion::SILENT) {
+    for new in now.replica.suspicions.iter().filter(|it| !it.is_silence()) {
         if !before.replica.suspicions.iter().any(|old| (old.id, &old.what) == (new.id, &new.what)) {
             tracing::warn!(target: HEALTH, "suspects node {}: {}", new.id, new.why);
         }

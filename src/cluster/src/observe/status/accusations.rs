@@ -39,7 +39,7 @@ pub(super) fn suspected(nodes: &[ObservedNode]) -> Vec<SuspectedNode> {
         let down = node(report.id).is_some_and(|node| {
             matches!(node.state, NodeState::Stopped | NodeState::Paused | NodeState::Failed)
         });
-        report.what == Suspicion::SILENT && (cut_off || down)
+        report.is_silence() && (cut_off || down)
     };
     let reports = reports_of_honest(nodes, |replica| &replica.suspicions);
     for (holder, report) in reports.filter(|(holder, report)| !explained(*holder, report)) {
