@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{ClusterDir, Lock, RevisionBump, salvage};
-use consensusctl_core::text::{counted, joined, shell_path};
-use consensusctl_core::{Incomplete, NodeId, Tally};
+use consensusctl_core::text::{counted, joined};
+use consensusctl_core::{Incomplete, NodeId, SuggestedCommand, Tally};
 use consensusctl_engine::Salvage;
 use consensusctl_kv::Store;
 use consensusctl_wal::{RealDisk, directory_owner, in_use};
@@ -102,16 +102,19 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
 }
 
 fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {
-    let dir = if names_dirs { " --data-dir DIR" } else { "" };
-    let config = shell_path(config);
-    let backup = shell_path(backup);
+    let replace_id = SuggestedCommand::new("cluster new --replace-id").arg(config.display());
+    let restore = SuggestedCommand::new("backup restore")
+        .arg(backup.display())
+        .option("--config", config.display())
+        .option_for_each("--data-dir", names_dirs.then_some("DIR"));
+    let install = SuggestedCommand::new("node install").option("--restore", backup.display());
     format!(
         "to continue with the same members and CA:\n  \
          1. stop all nodes for good, and move their data directories and rollback markers aside\n  \
-         2. once, on your own copy of the file: consensusctl cluster new --replace-id {config}\n  \
-         3. copy both files to each host, and run there: consensusctl backup restore {backup} --config {config}{dir}\n  \
+         2. once, on your own copy of the file: {replace_id}\n  \
+         3. copy both files to each host, and run there: {restore}\n  \
          4. start the nodes with the new configuration\n\
-         for services, instead of 3 and 4, in a new copy of each host's folder: consensusctl node install --restore {backup}"
+         for services, instead of 3 and 4, in a new copy of each host's folder: {install}"
     )
 }
 

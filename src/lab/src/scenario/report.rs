@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use consensusctl_check::{Explanation, Summary, Verdict};
+use consensusctl_core::SuggestedCommand;
 use consensusctl_scenario::Failure;
 use serde::Serialize;
 
@@ -205,7 +206,8 @@ impl ScenarioReport {
         }
         if let Some(history) = &self.history {
             let path = history.display();
-            let _ = writeln!(text, "history:  {path}\ncheck it: consensusctl check {path}");
+            let check = SuggestedCommand::new("check").arg(history.display());
+            let _ = writeln!(text, "history:  {path}\ncheck it: {check}");
         }
         text.extend(self.page.iter().map(|page| format!("report:   {}\n", page.display())));
         text
