@@ -7,8 +7,7 @@ use std::sync::{Arc, Once};
 
 use consensusctl_check::History;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Probe, ProbeKind, Simulated, Violation};
-use consensusctl_core::text::shell_word;
-use consensusctl_core::{FaultModel, Index, NodeId, Scheme};
+use consensusctl_core::{FaultModel, Index, NodeId, Scheme, SuggestedCommand};
 use consensusctl_scenario::Scenario;
 use consensusctl_telemetry::Event;
 use consensusctl_telemetry::scene::{Charge, Scene};
@@ -124,50 +123,46 @@ impl RunOptions {
 
     /// The command that repeats the run.
     pub fn command(&self, protocol: &str) -> String {
+        let sim = SuggestedCommand::new("sim");
         if let Some(link) = &self.link {
-            return format!("consensusctl sim --link {}", shell_word(&link.to_string()));
+            return sim.option("--link", link).to_string();
         }
-        let variant = if self.variant == 0 { String::new() } else { format!(" --variant {}", self.variant) };
-        let nodes = self.nodes.map_or_else(String::new, |nodes| format!(" --nodes {nodes}"));
-        let malicious =
-            self.malicious.as_ref().map_or_else(String::new, |adversaries| match adversaries.as_slice() {
-                [] => " --malicious none".to_owned(),
-                adversaries => {
-                    let one =
-                        |(id, attack_kind): &(NodeId, String)| format!(" --malicious {id}={attack_kind}");
-                    adversaries.iter().map(one).collect::<Vec<_>>().concat()
-                }
-            });
         let signatures = match self.signatures {
-            Scheme::Tag => "",
-            Scheme::Ed25519 => " --signatures ed25519",
+            Scheme::Tag => None,
+            Scheme::Ed25519 => Some("ed25519"),
         };
-        let faults = if self.faults == FaultMix::default() {
-            String::new()
-        } else {
-            format!(" --faults={}", self.faults)
-        };
-        let keep = self.keep.as_ref().map_or_else(String::new, |keep| {
-            let list: Vec<_> = keep.iter().map(ToString::to_string).collect();
-            let list = if list.is_empty() { "none".to_owned() } else { list.join(",") };
-            format!(" --keep={list}")
-        });
-        if let Some(scenario) = &self.scenario {
-            let name = shell_word(&scenario.name);
-            let keep = if self.schedule.is_some() { &*keep } else { "" };
-            return format!(
-                "consensusctl sim --protocol {protocol} --scenario {name} --seed {}{variant}{signatures}{keep}",
-                self.seed
-            );
+        let keep = self.keep.as_ref().map(|keep| or_none(keep.iter().map(ToString::to_string)).join(","));
+        let run = sim
+            .option("--protocol", protocol)
+            .option_for_each("--scenario", self.scenario.as_ref().map(|scenario| &scenario.name))
+            .option("--seed", self.seed)
+            .option_for_each("--variant", (self.variant != 0).then_some(self.variant));
+        if self.scenario.is_some() {
+            return run
+                .option_for_each("--signatures", signatures)
+                .option_for_each("--keep", keep.filter(|_| self.schedule.is_some()))
+                .to_string();
         }
-        format!(
-            "consensusctl sim --protocol {protocol} --seed {}{variant}{nodes}{malicious}{signatures} --clients {} --rate {} --time {}ms{faults}{keep}",
-            self.seed,
-            self.clients,
-            self.rate,
-            self.time_us / 1000
-        )
+        let malicious = self
+            .malicious
+            .as_ref()
+            .map(|adversaries| or_none(adversaries.iter().map(|(id, attack)| format!("{id}={attack}"))));
+        run.option_for_each("--nodes", self.nodes)
+            .option_for_each("--malicious", malicious.unwrap_or_default())
+            .option_for_each("--signatures", signatures)
+            .option("--clients", self.clients)
+            .option("--rate", self.rate)
+            .option("--time", format!("{}ms", self.time_us / 1000))
+            .option_for_each("--faults", (self.faults != FaultMix::default()).then_some(&self.faults))
+            .option_for_each("--keep", keep)
+            .to_string()
     }
+}
+
+/// The values of an option, or the single value `none` in place of an empty list.
+fn or_none(values: impl Iterator<Item = String>) -> Vec<String> {
+    let values: Vec<String> = values.collect();
+    if values.is_empty() { vec!["none".to_owned()] } else { values }
 }
 
 /// The result of a run.
