@@ -163,7 +163,8 @@ pub use backoff::Backoff;
 pub use bytes;
 pub use byzantine::attack::{Attack, AttackKind, Proof};
 pub use byzantine::evidence::{
-    FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster,
+    FieldRole, FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, StatementField,
+    TrustedCluster,
 };
 pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};
 pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_core::machine::OperationSummary;
 use consensusctl_core::{
-    AttackKind, FullProtocol, InspectedSlot, InspectedTimer, Inspection, Judgement, Message as _,
+    AttackKind, FieldRole, FullProtocol, InspectedSlot, InspectedTimer, Inspection, Judgement, Message as _,
     MessageKind, NodeId, Status, Vocabulary,
 };
 use serde::{Deserialize, Serialize};
@@ -219,15 +219,30 @@ pub struct Charge {
     pub index: Option<u64>,
     /// The nodes that hold this piece.
     pub held_by: Vec<NodeId>,
-    /// The messages that contradict each other: the kind of each, and the names and values of its fields.
-    pub messages: Vec<(&'static str, Vec<(&'static str, String)>)>,
+    /// The messages that contradict each other: the kind and the fields of each message.
+    pub messages: Vec<(&'static str, Vec<ChargeField>)>,
+}
+
+/// A field of a signed message in a [`Charge`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ChargeField {
+    /// The field's label, such as `view`.
+    pub name: &'static str,
+    /// What the field means when messages are compared.
+    pub role: FieldRole,
+    /// The field's value as text.
+    pub value: String,
 }
 
 impl Charge {
     /// Describes what a piece of evidence proves.
     pub fn new(judgement: Judgement, held_by: Vec<NodeId>) -> Self {
         let messages = judgement.statements.into_iter().map(|statement| {
-            let fields = statement.fields.into_iter().map(|(name, value)| (name, value.to_string()));
+            let fields = statement.fields.into_iter().map(|field| ChargeField {
+                name: field.name,
+                role: field.role,
+                value: field.value.to_string(),
+            });
             (statement.title, fields.collect())
         });
         Self {

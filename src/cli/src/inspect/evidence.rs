@@ -258,9 +258,10 @@ fn print(context: &mut Context<'_>, config: &ClusterConfig, evidence: &VerifiedE
     }
     for statement in &judgement.statements {
         context.out.line(&format!("\n{}", statement.title))?;
-        for (name, field) in &statement.fields {
+        for field in &statement.fields {
+            let name = field.name;
             let mut line = |value: &str| context.out.line(&format!("  {name:<10} {value}"));
-            match field {
+            match &field.value {
                 FieldValue::One(value) => line(value)?,
                 FieldValue::List(values) if values.is_empty() => line("none")?,
                 FieldValue::List(values) => values.iter().try_for_each(|value| line(value))?,

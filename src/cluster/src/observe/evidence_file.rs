@@ -5,7 +5,7 @@
 //! every change.
 
 use bytes::Bytes;
-use consensusctl_core::{FieldValue, Judgement, Keys, NodeId, Statement, TrustedCluster};
+use consensusctl_core::{FieldValue, Judgement, Keys, NodeId, Statement, StatementField, TrustedCluster};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
@@ -136,8 +136,8 @@ impl Serialize for JsonStatement<'_> {
         let Statement { title, fields } = self.0;
         let mut map = serializer.serialize_map(Some(fields.len() + 1))?;
         map.serialize_entry("message", title)?;
-        for (name, words) in fields {
-            match words {
+        for StatementField { name, value, .. } in fields {
+            match value {
                 FieldValue::One(value) => map.serialize_entry(name, value)?,
                 FieldValue::List(values) => map.serialize_entry(name, values)?,
             }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use serde::Serialize;
 
 use crate::{Configuration, Keys, NodeId, TrustedCheckpoint};
 
@@ -59,8 +60,34 @@ pub struct Judgement {
 pub struct Statement {
     /// The kind of message, such as `PREPARE`.
     pub title: &'static str,
-    /// The names and values of the message's fields, in order.
-    pub fields: Vec<(&'static str, FieldValue)>,
+    /// The message's fields, in order.
+    pub fields: Vec<StatementField>,
+}
+
+/// A field of a signed message, for display.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StatementField {
+    /// The field's label, such as `view`.
+    pub name: &'static str,
+    /// What the field means when messages are compared.
+    pub role: FieldRole,
+    /// The field's value.
+    pub value: FieldValue,
+}
+
+/// What a field of a signed message means. The web UI uses the role to highlight where two messages contradict each
+/// other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FieldRole {
+    /// A position in the log, such as a sequence number or the last stable checkpoint.
+    Position,
+    /// The digest of the batch or state that the signer vouches for.
+    Digest,
+    /// The message's signature. Different signatures are no contradiction.
+    Signature,
+    /// Any other part of the message.
+    Other,
 }
 
 /// The value of a field, for display.

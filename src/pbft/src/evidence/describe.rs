@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Decode as _, Digest, Encode as _, FieldValue, Judgement, NodeId, Signature, Statement, TrustedCluster,
+    Decode as _, Digest, Encode as _, FieldRole, FieldValue, Judgement, NodeId, Signature, Statement,
+    StatementField, TrustedCluster,
 };
 
 use super::judge::Verdict;
@@ -56,7 +57,15 @@ fn describe_statement(statement: &SignedStatement) -> Statement {
     Statement { title: statement.kind(), fields: fields(statement) }
 }
 
-type Fields = Vec<(&'static str, FieldValue)>;
+type Fields = Vec<StatementField>;
+
+fn field(name: &'static str, role: FieldRole, value: FieldValue) -> StatementField {
+    StatementField { name, role, value }
+}
+
+fn signature_field(signature: &Signature) -> StatementField {
+    field("signature", FieldRole::Signature, FieldValue::One(hex::encode(signature.0)))
+}
 
 fn one(value: &impl ToString) -> FieldValue {
     FieldValue::One(value.to_string())
@@ -65,12 +74,16 @@ fn one(value: &impl ToString) -> FieldValue {
 fn vote_fields(vote: SlotVote, signature: &Signature) -> Fields {
     let SlotVote { view, sequence, digest, replica } = vote;
     let mut fields = slot(view, sequence, digest);
-    fields.extend([("replica", one(&replica)), ("signature", FieldValue::One(hex::encode(signature.0)))]);
+    fields.extend([field("replica", FieldRole::Other, one(&replica)), signature_field(signature)]);
     fields
 }
 
 fn slot(view: View, sequence: Sequence, digest: Digest) -> Fields {
-    vec![("view", one(&view)), ("sequence", one(&sequence)), ("digest", one(&digest))]
+    vec![
+        field("view", FieldRole::Other, one(&view)),
+        field("sequence", FieldRole::Position, one(&sequence)),
+        field("digest", FieldRole::Digest, one(&digest)),
+    ]
 }
 
 fn fields(statement: &SignedStatement) -> Fields {
@@ -81,19 +94,23 @@ fn fields(statement: &SignedStatement) -> Fields {
             statement.vote().map(|vote| vote_fields(vote, signature)).unwrap_or_default()
         }
         SignedStatement::Checkpoint(Signed { body, signature }) => vec![
-            ("sequence", one(&body.sequence)),
-            ("digest", one(&body.digest)),
-            ("replica", one(&body.replica)),
-            ("signature", FieldValue::One(hex::encode(signature.0))),
+            field("sequence", FieldRole::Position, one(&body.sequence)),
+            field("digest", FieldRole::Digest, one(&body.digest)),
+            field("replica", FieldRole::Other, one(&body.replica)),
+            signature_field(signature),
         ],
         SignedStatement::ViewChange(signed) => {
             let ViewChange { view, stable, prepared, replica } = &signed.body;
             vec![
-                ("view", one(&view)),
-                ("stable", one(&checkpoint(stable))),
-                ("prepared", FieldValue::List(prepared.iter().map(certificate).collect())),
-                ("replica", one(&replica)),
-                ("signature", FieldValue::One(hex::encode(signed.signature.0))),
+                field("view", FieldRole::Other, one(&view)),
+                field("stable", FieldRole::Position, one(&checkpoint(stable))),
+                field(
+                    "prepared",
+                    FieldRole::Other,
+                    FieldValue::List(prepared.iter().map(certificate).collect()),
+                ),
+                field("replica", FieldRole::Other, one(&replica)),
+                signature_field(&signed.signature),
             ]
         }
         SignedStatement::NewView(signed) => {
@@ -102,16 +119,24 @@ fn fields(statement: &SignedStatement) -> Fields {
                 format!("sequence {}: {}", signed.body.sequence, signed.body.digest)
             };
             vec![
-                ("view", one(&view)),
-                ("V", FieldValue::List(view_changes.iter().map(view_change).collect())),
-                ("O", FieldValue::List(pre_prepares.iter().map(pre_prepare).collect())),
-                ("replica", one(&replica)),
-                ("signature", FieldValue::One(hex::encode(signed.signature.0))),
+                field("view", FieldRole::Other, one(&view)),
+                field(
+                    "V",
+                    FieldRole::Other,
+                    FieldValue::List(view_changes.iter().map(view_change).collect()),
+                ),
+                field(
+                    "O",
+                    FieldRole::Other,
+                    FieldValue::List(pre_prepares.iter().map(pre_prepare).collect()),
+                ),
+                field("replica", FieldRole::Other, one(&replica)),
+                signature_field(&signed.signature),
             ]
         }
         SignedStatement::Certificate(prepared) => {
             let mut fields = slot(prepared.view(), prepared.sequence(), prepared.digest());
-            fields.push(("signed by", FieldValue::List(signers(prepared))));
+            fields.push(field("signed by", FieldRole::Other, FieldValue::List(signers(prepared))));
             fields
         }
     }

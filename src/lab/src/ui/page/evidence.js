@@ -3,7 +3,7 @@
 import { counted, el, groupsOf, lastOf, nodesText, unique } from "./dom.js";
 
 /** @import { Timeline } from "./timeline.js" */
-/** @typedef {{ title: string, fields: Map<string, string> }} SignedMessage */
+/** @typedef {{ title: string, fields: ChargeField[] }} SignedMessage */
 
 /** The number of hexadecimal digits by which events and logs name a digest. */
 const SHORT_DIGEST_LENGTH = 8;
@@ -66,11 +66,11 @@ function drawCharge([first, ...repeats], isFirst, timeline) {
  * @param {Timeline} timeline
  */
 function drawComparison(charge, timeline) {
-  const messages = charge.messages.map(([title, fields]) => ({ title, fields: new Map(fields) }));
-  const names = unique(messages.flatMap(({ fields }) => [...fields.keys()]));
+  const messages = charge.messages.map(([title, fields]) => ({ title, fields }));
+  const names = unique(messages.flatMap(({ fields }) => fields.map(({ name }) => name)));
   const rows = names.map((name) => drawFieldRow(name, fieldValues(messages, name), contradictIn(messages, name)));
 
-  const digests = fieldValues(messages, "digest");
+  const digests = messages.map(signedDigest);
   const contents = digests.map((digest) => digest && timeline.contents.get(digest.slice(0, SHORT_DIGEST_LENGTH))?.text);
   if (digests.every(Boolean) && contents.some(Boolean)) {
     const batches = contents.map((text) => text ?? "another one");
@@ -88,7 +88,15 @@ function drawComparison(charge, timeline) {
  * @param {string} name
  */
 function fieldValues(messages, name) {
-  return messages.map(({ fields }) => fields.get(name));
+  return messages.map(({ fields }) => fields.find((field) => field.name === name)?.value);
+}
+
+/**
+ * The digest that a message vouches for, if any.
+ * @param {SignedMessage} message
+ */
+function signedDigest({ fields }) {
+  return fields.find(({ role }) => role === "digest")?.value;
 }
 
 /**
@@ -98,11 +106,12 @@ function fieldValues(messages, name) {
  */
 function contradictIn(messages, name) {
   const values = fieldValues(messages, name);
-  if (name === "signature" || unique(values).length === 1) return false;
-  if (fieldValues(messages, "digest").every(Boolean)) return name === "digest";
+  const role = messages.flatMap(({ fields }) => fields).find((field) => field.name === name)?.role;
+  if (role === "signature" || unique(values).length === 1) return false;
+  if (messages.every(signedDigest)) return role === "digest";
   // Messages of one kind contradict each other where they differ. Otherwise, a digest is missing from a list.
   if (messages[0].title === lastOf(messages).title) return true;
-  return name !== "stable" && name !== "sequence" && values.includes(undefined);
+  return role !== "position" && values.includes(undefined);
 }
 
 /**
@@ -123,12 +132,12 @@ function drawFieldRow(name, values, isMarked = false) {
  * @param {Charge} charge
  * @param {Timeline} timeline
  */
-function receiversOf({ title, fields }, { accused, epoch, index }, timeline) {
+function receiversOf(message, { accused, epoch, index }, timeline) {
   const receivers = [];
   for (const { arrow } of timeline.notable) {
-    if (!arrow?.digest || arrow.from !== String(accused) || arrow.title !== title) continue;
+    if (!arrow?.digest || arrow.from !== String(accused) || arrow.title !== message.title) continue;
     const isSameSlot = (arrow.epoch ?? null) === epoch && arrow.slots?.[1] === index;
-    if (isSameSlot && fields.get("digest")?.startsWith(arrow.digest)) receivers.push(arrow.to);
+    if (isSameSlot && signedDigest(message)?.startsWith(arrow.digest)) receivers.push(arrow.to);
   }
   return receivers;
 }

@@ -239,7 +239,14 @@ interface Charge {
   epoch: number | null;
   index: number | null;
   held_by: NodeId[];
-  messages: [title: string, fields: [name: string, value: string][]][];
+  messages: [title: string, fields: ChargeField[]][];
+}
+
+/** `telemetry::scene::ChargeField`. */
+interface ChargeField {
+  name: string;
+  role: "position" | "digest" | "signature" | "other";
+  value: string;
 }
 
 /** `telemetry::scene::KeyQuery`. */
