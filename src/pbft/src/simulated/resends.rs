@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{Configuration, NodeId};
+use consensusctl_core::{Configuration, Index, NodeId};
 
 use super::voter_sets::VoterSets;
 use crate::message::{Message, Sequence, Status, ViewChange};
@@ -82,7 +82,7 @@ impl Resends {
             "node {to} has reported {} times that it is at sequence {}, and node {node} has repeated its COMMITs each time",
             link.repeats, link.committed
         );
-        Err(Violation::new("repeats-are-rare", detail))
+        Err(Violation::new("repeats-are-rare", detail).at(Index(link.committed.0)))
     }
 
     fn sent_view_change(&mut self, node: NodeId, to: NodeId, sent: &ViewChange) -> CheckResult {

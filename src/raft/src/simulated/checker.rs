@@ -88,26 +88,27 @@ impl InvariantChecker<Raft> for RaftInvariants {
         self.quorums.sent(node, to, message)?;
         let view = &self.views[node.prev().0 as usize];
         let held = view.durable.last_index().max(view.snapshot.0);
-        let missing = match &message.body {
+        let violation = match &message.body {
             Body::RequestVoteResponse(response) if response.granted && !response.pre_vote => {
                 let voted = self.votes.get(&(term, node, view.data)) == Some(&to);
-                (!voted).then(|| format!("grants its vote in term {term} to node {to}"))
+                (!voted).then(|| Self::missing(node, &format!("grants its vote in term {term} to node {to}")))
             }
             // Entries acknowledged in an earlier term may have been replaced since.
             Body::AppendEntriesResponse(response) => match response.outcome {
                 AppendOutcome::Matched(index) if view.durable.term == term && index > held => {
-                    Some(format!("acknowledges entries up to {index}"))
+                    Some(Self::missing(node, &format!("acknowledges entries up to {index}")).at(index))
                 }
                 _ => None,
             },
             Body::InstallSnapshotResponse(response)
                 if response.outcome == InstallOutcome::Done && response.index > held =>
             {
-                Some(format!("acknowledges the snapshot at index {}", response.index))
+                let what = format!("acknowledges the snapshot at index {}", response.index);
+                Some(Self::missing(node, &what).at(response.index))
             }
             _ => None,
         };
-        missing.map_or(Ok(()), |what| Err(Self::missing(node, &what)))
+        violation.map_or(Ok(()), Err)
     }
 
     fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {

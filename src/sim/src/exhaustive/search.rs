@@ -289,7 +289,7 @@ impl SearchPath {
                     if index == at && this != that =>
                 {
                     let detail = format!("nodes {other} and {node} execute different slots at index {index}");
-                    return Err(Violation::new("state-machine-safety", detail));
+                    return Err(Violation::new("state-machine-safety", detail).at(index));
                 }
                 (SafetyClaim::Leads(epoch), SafetyClaim::Leads(led)) if epoch == led && node != *other => {
                     let detail = format!("nodes {other} and {node} both lead epoch {epoch}");

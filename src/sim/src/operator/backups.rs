@@ -137,7 +137,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let (flaw, forged) = forge(pieces.clone(), &self.operator.last_backup, rng);
             if restored(&forged).is_some_and(|found| Some(found) != genuine) {
                 let detail = format!("the state at index {} is accepted with {flaw}", snapshot.index());
-                return Err(Violation::new("lies-are-refused", detail));
+                return Err(Violation::new("lies-are-refused", detail).at(snapshot.index()));
             }
             self.observed.stats.lies_refused += 1;
         }
@@ -229,13 +229,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let (_, last) = best.last;
         let committed = self.observed.agreement.last();
         let is_complete = best.incomplete.is_none();
-        let fails = |what: String| {
-            Err(Violation::new("recovery-loses-nothing", format!("the data of node {} {what}", best.id)))
+        let violation = |what: String| {
+            Violation::new("recovery-loses-nothing", format!("the data of node {} {what}", best.id))
         };
         if is_complete && last < committed {
-            return fails(format!(
-                "ends at index {last} and is said to be complete, but {committed} was committed"
-            ));
+            let what =
+                format!("ends at index {last} and is said to be complete, but {committed} was committed");
+            return Err(violation(what).at(last));
         }
         // A Byzantine replica's word is all there is if too few others have the same.
         let is_vouched = !self.nodes[best.id.position()].byzantine || is_complete;
@@ -247,9 +247,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 apply_slot(&mut state, slot, P::FAULT_MODEL, &mut ());
             }
             if state.digest() != best.digest {
-                return fails(format!(
-                    "leads to another state at index {last} than the one that the cluster had"
-                ));
+                let what =
+                    format!("leads to another state at index {last} than the one that the cluster had");
+                return Err(violation(what).at(last));
             }
         }
         // The slots after the last committed one are not known here. A new key makes the table forget a client.
@@ -257,7 +257,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let mut proposals =
             order.iter().filter(|slot| is_complete && slot.index > since).flat_map(|slot| &slot.proposals);
         match proposals.find(|it| best.state.clients.request_status(it.id) == RequestStatus::NotExecuted) {
-            Some(missing) => fails(format!("is said to be complete, but lacks the command {}", missing.id)),
+            Some(missing) => {
+                Err(violation(format!("is said to be complete, but lacks the command {}", missing.id)))
+            }
             None => Ok(()),
         }
     }

@@ -176,7 +176,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
                 let detail = format!(
                     "no state from slot {after} to {until} gives the reply to {what}, called at {seconds:.3} s"
                 );
-                return Err(Violation::new("linearizability", detail));
+                return Err(Violation::new("linearizability", detail).at(*after));
             }
         }
         Ok(())
