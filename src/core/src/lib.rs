@@ -60,7 +60,7 @@
 //!     fn configuration(&self) -> &Arc<Configuration> { &self.members }
 //!
 //!     fn status(&self) -> Status {
-//!         let leader = self.members.ids().next().map(|id| id.0);
+//!         let leader = self.members.ids().next();
 //!         Status { role: Role::Leader, leader, committed: self.committed.0, ..Status::default() }
 //!     }
 //! }
