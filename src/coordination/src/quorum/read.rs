@@ -17,7 +17,7 @@ use consensusctl_core::machine::Hasher;
 use consensusctl_core::{Decode, Digest, Encode, probe};
 use consensusctl_kv::{Command, KvError, Op, RangeRequest, RangeResponse, Reply, Response};
 
-/// The domain separator for a replica's signature of a [`Summary`].
+/// The domain separator for a replica's signature of a [`ReadSummary`].
 const DOMAIN: &[u8] = b"consensusctl summary 1";
 
 /// The domain separator for hashing the result of a read.
@@ -61,7 +61,7 @@ impl ReadSummary {
 /// What the client does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadStep {
-    /// Ask the listed replicas for a [`Summary`], and wait for answers. The list may be empty. The second field is the
+    /// Ask the listed replicas for a [`ReadSummary`], and wait for answers. The list may be empty. The second field is the
     /// largest result to return whole, in bytes.
     Ask(Vec<usize>, usize),
     /// Return this reply to the caller.

@@ -110,7 +110,7 @@ impl Bucket {
         &self.slots
     }
 
-    /// For each block of [`BLOCK`] histories, the digest of all earlier blocks in the bucket.
+    /// For each block of [`HISTORIES_PER_BLOCK`] histories, the digest of all earlier blocks in the bucket.
     pub(crate) fn before_blocks(&self) -> Vec<Digest> {
         // The digest after the last block is that of the bucket, and is not needed.
         let blocks = self.slots.len().div_ceil(HISTORIES_PER_BLOCK);

@@ -278,7 +278,7 @@ impl SearchPath {
         self.claims.iter().map(index).max().unwrap_or_default()
     }
 
-    /// Records a node's [`Claim`], such as a committed slot. Fails if it contradicts an earlier claim.
+    /// Records a node's [`SafetyClaim`], such as a committed slot. Fails if it contradicts an earlier claim.
     fn add(&mut self, node: NodeId, claim: SafetyClaim, read_floor: Index) -> CheckResult {
         if let SafetyClaim::ReadPoint(at) = claim {
             return Agreement::read_point(node, at, read_floor);

@@ -13,7 +13,7 @@ use crate::defect::Defect;
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 
-/// The granularity of the log's in-memory index: how many [`Span`]s a segment is divided into. With the default segment
+/// The granularity of the log's in-memory index: how many [`BatchSpan`]s a segment is divided into. With the default segment
 /// size, a span covers about 64 KiB. Each span takes 56 bytes of memory.
 const SPANS_PER_SEGMENT: u64 = 128;
 
@@ -107,7 +107,7 @@ impl LogReader {
     }
 
     /// Returns an iterator that rereads and verifies the batches of a segment that is still in use. Each step reads one
-    /// [`Span`], and yields its size in bytes.
+    /// [`BatchSpan`], and yields its size in bytes.
     #[cfg(unix)]
     pub(crate) fn reread(
         &self,
@@ -121,7 +121,7 @@ impl LogReader {
         wanted.into_iter().map(move |span| reader.read_span(&span).map(|_| span.bytes.end - span.bytes.start))
     }
 
-    /// Reads record `lsn` together with the other records of its [`Span`]. The result is empty if the record is not in
+    /// Reads record `lsn` together with the other records of its [`BatchSpan`]. The result is empty if the record is not in
     /// the log.
     fn read_around(&self, lsn: Lsn) -> Result<Vec<(Lsn, Bytes)>, WalError> {
         let Some(span) = self.span_of(lsn) else { return Ok(Vec::new()) };
