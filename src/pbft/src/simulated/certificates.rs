@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::simulation::{CheckResult, Violation};
+use consensusctl_core::text::joined;
 use consensusctl_core::{Configuration, Digest, NodeId};
 
-use super::promises::{Fact, Promises};
+use super::promises::{Promise, Promises};
 use super::voter_sets::VoterSets;
 use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
 
@@ -93,16 +94,19 @@ impl Certificates {
             && voters.len() == certificate.prepares.len()
             && !voters.contains(&primary)
             && pre_prepare.replica == primary;
-        let fact = Fact::Accepted(view, sequence, digest);
+        let promise = Promise::Accepted(view, sequence, digest);
         let made_up = voters
             .iter()
             .chain([&primary])
-            .find(|voter| self.is_honest(**voter) && !promises.holds(**voter, &fact));
+            .find(|voter| self.is_honest(**voter) && !promises.holds(**voter, &promise));
         match made_up {
             None if enough => Ok(()),
             None => Err(not_a_quorum(
                 node,
-                &format!("counts {voters:?} and the primary as a quorum at {sequence} in view {view}"),
+                &format!(
+                    "counts [{}] and the primary as a quorum at {sequence} in view {view}",
+                    joined(&voters)
+                ),
             )),
             Some(voter) => Err(not_a_quorum(
                 node,
@@ -184,7 +188,7 @@ impl Certificates {
     /// CHECKPOINTs.
     pub(super) fn stable(&self, node: NodeId, stable: &Stable, promises: &Promises) -> CheckResult {
         let Some(digest) = stable.digest() else { return Ok(()) };
-        let fact = Fact::Checkpoint(stable.sequence(), digest);
+        let promise = Promise::Checkpoint(stable.sequence(), digest);
         let voters: BTreeSet<NodeId> = stable
             .checkpoints
             .iter()
@@ -192,17 +196,20 @@ impl Certificates {
             .map(|vote| vote.body.replica)
             .collect();
         let made_up = voters.iter().find(|voter| {
-            self.is_honest(**voter) && !promises.had_memory_error(**voter) && !promises.holds(**voter, &fact)
+            self.is_honest(**voter)
+                && !promises.had_memory_error(**voter)
+                && !promises.holds(**voter, &promise)
         });
         let ordering = View::first_after(self.voter_sets.ordering(stable.sequence()));
         if voters.len() >= self.voter_sets.thresholds(ordering).quorum && made_up.is_none() {
             return Ok(());
         }
         let detail = format!(
-            "node {node} considers the state {} at {} stable because of CHECKPOINTs from {voters:?}; \
-                 not sent: {made_up:?}",
+            "node {node} considers the state {} at {} stable because of CHECKPOINTs from [{}]; not sent: [{}]",
             digest.short(),
-            stable.sequence()
+            stable.sequence(),
+            joined(&voters),
+            joined(made_up)
         );
         Err(Violation::new("stable-is-backed", detail))
     }

@@ -205,15 +205,17 @@ impl InvariantChecker<Raft> for RaftInvariants {
             found = matches(&disk, replica, newest);
         }
         if !found || newest.0 < view.snapshot.0 {
+            let show_vote =
+                |vote: Option<NodeId>| vote.map_or_else(|| "none".to_owned(), |id| id.to_string());
             let detail = format!(
-                "node {node} restarts with term {}, vote {:?}, entries up to {} and snapshot {}, but these were \
-                     durable: term {}, vote {:?}, entries up to {}@{:?} and snapshot {}",
+                "node {node} restarts with term {}, vote {}, entries up to {} and snapshot {}, but these were \
+                     durable: term {}, vote {}, entries up to {}@{:?} and snapshot {}",
                 replica.term(),
-                replica.voted_for(),
+                show_vote(replica.voted_for()),
                 replica.last_index(),
                 newest.0,
                 view.durable.term,
-                view.durable.voted_for,
+                show_vote(view.durable.voted_for),
                 view.durable.last_index(),
                 view.durable.term_at(view.durable.last_index()),
                 view.snapshot.0

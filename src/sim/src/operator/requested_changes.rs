@@ -2,6 +2,7 @@
 
 use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::text::joined;
 use consensusctl_core::{Configuration, Goal, MemberRole, MembershipChange, MembershipRequest, NodeId};
 
 use crate::world::links::address_of;
@@ -57,10 +58,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         };
         if !is_right {
-            let detail = format!(
-                "a command for {:?} answers {step:?} to configuration {}",
-                desired.members, now.index
-            );
+            let answer = match &step {
+                RequestStep::Request(_) => "sends a request",
+                RequestStep::Wait => "waits",
+                RequestStep::Done => "reports success",
+                RequestStep::Superseded => "reports that it was superseded",
+            };
+            let members = describe_members(desired);
+            let detail =
+                format!("a command for the members {members} {answer} at configuration {}", now.index);
             return Err(Violation::new("changes-are-as-requested", detail));
         }
         match step {
@@ -105,6 +111,12 @@ fn is_complete(now: &Configuration, desired: &DesiredMembers) -> bool {
         && now.members().all(|(id, member)| Some(member.role()) == role(id))
 }
 
+/// Lists the desired members, as in `1, 2, 3 (learner)`.
+fn describe_members(desired: &DesiredMembers) -> String {
+    let roles = desired.roles().into_iter();
+    joined(roles.map(|(id, votes)| if votes { id.to_string() } else { format!("{id} (learner)") }))
+}
+
 fn goal_of(votes: bool) -> Goal {
     if votes { Goal::Voter } else { Goal::Learner }
 }
@@ -126,7 +138,12 @@ fn checked_change(
             && desired.members.iter().all(has_address)
     };
     at(now.index).ok().filter(|change| is_right(change) && at(now.index.next()).is_err()).ok_or_else(|| {
-        let detail = format!("{request:?} does not lead to {:?}, or ignores its index", desired.members);
+        let detail = format!(
+            "the request to set [{}] and remove [{}] does not lead to the members {}, or ignores its index",
+            joined(request.set.iter().map(|member| member.id)),
+            joined(&request.remove),
+            describe_members(desired)
+        );
         Violation::new("changes-are-as-requested", detail)
     })
 }
