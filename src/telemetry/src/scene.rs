@@ -61,8 +61,8 @@ pub struct Scene {
     pub headline: String,
     /// What is wrong, and why: one sentence each.
     pub problems: Vec<String>,
-    /// Whether the cluster has no supervisor, so that its nodes cannot be killed, paused or started.
-    pub is_unsupervised: bool,
+    /// Whether the web UI can kill, pause and start the nodes.
+    pub controls_processes: bool,
     /// The node that a quorum follows.
     pub leader: Option<NodeId>,
     /// The groups of the injected partition; empty if there is none. A node in several groups is a bridge.
@@ -113,7 +113,7 @@ pub struct SceneNode {
     pub facts: Vec<(&'static str, String)>,
 }
 
-/// An [`Inspection`] in words.
+/// The end of a replica's log, its timer and its vote: an [`Inspection`] formatted for the web UI.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogView {
@@ -127,7 +127,7 @@ pub struct LogView {
     pub voted_for: Option<NodeId>,
 }
 
-/// An [`InspectedSlot`] in words.
+/// One slot of a replica's log: an [`InspectedSlot`] formatted for the web UI.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SlotView {
@@ -196,7 +196,7 @@ pub struct Sample {
     pub totals: Totals,
 }
 
-/// What a node answers when it is inspected.
+/// A node's answer to an inspection request: the end of its log, and recent samples of its counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeInspection {
@@ -206,7 +206,7 @@ pub struct NodeInspection {
     pub samples: Vec<Sample>,
 }
 
-/// A verified piece of evidence.
+/// Verified evidence that a node is Byzantine, formatted for the web UI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Charge {
     /// The node that signed the messages.

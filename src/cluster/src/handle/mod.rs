@@ -202,8 +202,8 @@ impl Cluster {
         Ok((Self::unsupervised(roster, access, None), silent))
     }
 
-    /// The nodes of the cluster and their faults. Without a supervisor, these are as of the last
-    /// [status](Self::status).
+    /// The nodes of the cluster and their injected faults. Without a supervisor, the result dates from the last call of
+    /// [`status`](Self::status).
     pub async fn roster(&self) -> Result<Roster> {
         match &self.0 {
             Supervised(cluster) => Ok(cluster.info().await?.into()),
@@ -280,6 +280,11 @@ impl Cluster {
             cluster.inject(restart).await?;
         }
         Ok(done)
+    }
+
+    /// Whether [`inject`](Self::inject) can kill, pause, resume and restart the cluster's nodes.
+    pub fn controls_processes(&self) -> bool {
+        matches!(self.0, Supervised(_))
     }
 
     /// The nodes whose faults are unknown, because no supervisor records the faults and the nodes did not answer.

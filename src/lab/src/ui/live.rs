@@ -107,7 +107,7 @@ impl Live {
             self.cluster = None;
             return vec![message("down", &json!({"error": error.message, "hint": error.hint}))];
         }
-        let Some(Followed { events: collector, known: Some((status, roster)), is_new, .. }) =
+        let Some(Followed { cluster, events: collector, known: Some((status, roster)), is_new }) =
             &mut self.cluster
         else {
             return Vec::new();
@@ -133,7 +133,7 @@ impl Live {
                 logs.insert(id, log);
                 samples.extend((!new.is_empty()).then_some((id, new)));
             }
-            let scene = scene(status, roster, logs, &collector.clocks().leads());
+            let scene = scene(cluster, status, roster, logs, &collector.clocks().leads());
             updates.push(message("scene", &json!({"scene": scene, "samples": samples})));
         }
         (self.busy, self.burst) = if is_busy {

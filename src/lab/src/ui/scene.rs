@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_cluster::status::Health;
 use consensusctl_cluster::{
-    ClusterStatus, DiskFault, LinkEffect, LinkFault, NodeState, ObservedNode, Roster,
+    Cluster, ClusterStatus, DiskFault, LinkEffect, LinkFault, NodeState, ObservedNode, Roster,
 };
 use consensusctl_core::NodeId;
 use consensusctl_server::registry::Entry;
@@ -24,6 +24,7 @@ pub(super) fn protocol_info(entry: &Entry) -> ProtocolInfo {
 /// Builds the scene of a real cluster. `clock_leads_us` is how far the clock of each place is at least ahead of the
 /// slowest clock.
 pub(super) fn scene(
+    cluster: &Cluster,
     status: &ClusterStatus,
     roster: &Roster,
     mut logs: BTreeMap<NodeId, LogView>,
@@ -67,7 +68,7 @@ pub(super) fn scene(
         },
         headline: status.headline.clone(),
         problems: problems(status),
-        is_unsupervised: roster.nodes.iter().all(|node| node.state == NodeState::Unknown),
+        controls_processes: cluster.controls_processes(),
         leader: status.leader,
         partition: status.partition.groups.clone(),
         links: roster.links.iter().map(link).collect(),

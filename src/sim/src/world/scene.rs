@@ -47,7 +47,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             health,
             headline: leader.map_or_else(|| format!("no {word}"), |id| format!("{word} {id}, {health}")),
             problems,
-            is_unsupervised: false,
+            controls_processes: true,
             leader,
             partition: self.partition().groups,
             links: self.injected.links.iter().map(scene_link).collect(),

@@ -74,7 +74,7 @@ export class Details {
     render(byId("controls"), [id, state, attack, disk, scene.leader, ids, protocol.name], () => {
       const canLead = isAlive(node) && scene.leader !== id;
       const buttons = [
-        !scene.is_unsupervised && this.#processButtons(node),
+        scene.controls_processes && this.#processButtons(node),
         this.#button("Cut off", isolateRequest(id, scene), "Cut all its links", ids.length > 1),
         protocol.chooses_successor &&
           this.#button("Let it lead", { do: "lead", id }, "Transfer the leadership", canLead),
@@ -338,7 +338,7 @@ class MemberList {
  * @typedef {object} Experiment
  * @property {string} title
  * @property {string} help
- * @property {boolean} [needsSupervisor]
+ * @property {boolean} [actsOnProcesses]
  * @property {(leader: NodeId, follower: NodeId) => ActionRequest[]} requests
  */
 
@@ -366,7 +366,7 @@ export class Suggestions {
   update(scene, protocol) {
     this.#scene = scene;
     const targets = experimentTargets(scene, protocol);
-    const data = [protocol.name, targets, scene.is_unsupervised];
+    const data = [protocol.name, targets, scene.controls_processes];
     render(byId("cards"), data, () => this.#drawCards(protocol, targets));
     render(byId("first-cards"), data, () => this.#drawCards(protocol, targets).slice(0, 2));
   }
@@ -377,8 +377,8 @@ export class Suggestions {
    */
   #drawCards(protocol, targets) {
     const cards = [drawCard("Write a key", "Follow one put to a quorum and back.", () => this.act(this.putRequest()))];
-    for (const { title, help, needsSupervisor, requests } of this.#experiments(protocol)) {
-      const isPossible = targets && !(needsSupervisor && this.#scene.is_unsupervised);
+    for (const { title, help, actsOnProcesses, requests } of this.#experiments(protocol)) {
+      const isPossible = targets && (!actsOnProcesses || this.#scene.controls_processes);
       const onClick = isPossible ? () => this.act(...requests(targets.leader, targets.follower)) : null;
       cards.push(drawCard(title, help, onClick));
     }
@@ -399,7 +399,7 @@ export class Suggestions {
     const kill = {
       title: `Kill the ${protocol.leader}`,
       help: `See who takes over in the next ${protocol.epoch}, and with whose votes.`,
-      needsSupervisor: true,
+      actsOnProcesses: true,
       // A leader that may lie is judged by whether it orders requests.
       requests: (leader, follower) =>
         attack ? [killRequest(leader), this.putRequest(follower)] : [killRequest(leader)],

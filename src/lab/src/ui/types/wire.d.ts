@@ -152,7 +152,7 @@ interface Scene {
   health: "healthy" | "degraded" | "unavailable" | "unknown";
   headline: string;
   problems: string[];
-  is_unsupervised: boolean;
+  controls_processes: boolean;
   leader: NodeId | null;
   partition: NodeId[][];
   links: SceneLink[];
