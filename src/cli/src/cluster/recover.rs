@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{ClusterDir, Lock, RevisionBump, salvage};
+use consensusctl_cluster::{RevisionBump, salvage};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Incomplete, NodeId, SuggestedCommand, Tally};
 use consensusctl_engine::Salvage;
@@ -14,9 +14,9 @@ use consensusctl_kv::Store;
 use consensusctl_wal::{RealDisk, directory_owner, in_use};
 
 use super::launch::{NewClusterArgs, write_new, write_temporary};
+use crate::shell::cluster_files::ClusterFiles;
 use crate::shell::files::NewFile;
-use crate::shell::select::default_data_dir;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -51,19 +51,14 @@ pub(crate) struct RecoverArgs {
     bump: RevisionBump,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliResult {
-    let dir = context.local_dir()?;
-    if let Some(dir) = &dir
-        && Lock::holder(&dir.lock())?.is_some()
-    {
-        return Err(CliError::failed(format!("the cluster {} is running", dir.name())).hint(format!(
-            "if a quorum of its nodes can be started, it needs no new cluster; otherwise, stop it first: {}",
-            dir.command("cluster down")
-        )));
-    }
-    let file = dir.as_ref().map_or_else(|| context.config_file(), |dir| Ok(dir.config()))?;
+pub(crate) async fn run(context: &mut CliContext<'_>, args: &RecoverArgs) -> CliResult {
+    let files = ClusterFiles::chosen(context)?;
+    files.refuse_running(
+        "if a quorum of its nodes can be started, it needs no new cluster; otherwise, stop it first",
+    )?;
+    let file = files.config_file(context)?;
     let config = ClusterConfig::load(&file)?;
-    let stays_here = dir.is_some() || args.new_name.is_some() || args.new != NewClusterArgs::default();
+    let stays_here = files.are_all_here() || args.new_name.is_some() || args.new != NewClusterArgs::default();
     let out = args.out.as_deref().or((!stays_here).then_some(Path::new("recovered.backup")));
     if out.is_some() && args.bump != RevisionBump::default() {
         return Err(CliError::usage(
@@ -72,9 +67,9 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     }
     args.bump.warning().inspect(|text| context.out.warn(text));
     let new = out.map(|out| args.new.refuse().and_then(|()| NewFile::begin(out, context.out))).transpose()?;
-    let found = search(context, dir.as_ref(), &config, args)?;
+    let found = search(context, &files, &config, args)?;
     context.out.note(&what_may_be_missing(&config, &found));
-    if dir.is_none() && found.incomplete.is_none() {
+    if !files.are_all_here() && found.incomplete.is_none() {
         context
             .out
             .note("this holds only if no directory is an older copy, and none was copied while its node ran");
@@ -89,14 +84,14 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
         context
             .out
             .result(&serde_json::json!({"file": out, "revision": revision, "complete": complete}), &text)?;
-        if dir.is_none() {
+        if !files.are_all_here() {
             context.out.note(&next_steps(&file, out, !args.data_dir.is_empty()));
         }
         return Ok(());
     }
     let backup = write_temporary(&found.origin, found.state)?;
     spinner.finish_and_clear();
-    let old = dir.as_ref().map_or(config.name.as_str(), ClusterDir::name);
+    let old = files.cluster_name(&config);
     context.select.cluster = Some(args.new_name.clone().unwrap_or_else(|| format!("{old}-recovered")));
     args.new.start(context, (backup.path(), args.bump), config.protocol).await.map(drop)
 }
@@ -120,20 +115,20 @@ fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {
 
 /// Reads the chosen data directories.
 fn search(
-    context: &mut Context<'_>,
-    dir: Option<&ClusterDir>,
+    context: &mut CliContext<'_>,
+    files: &ClusterFiles,
     config: &ClusterConfig,
     args: &RecoverArgs,
 ) -> CliResult<Salvage<Store>> {
     let candidates = match &args.data_dir[..] {
-        [] => candidates(context, dir, config, args.from)?,
+        [] => candidates(context, files, config, args.from)?,
         named => owners(config, named)?,
     };
     for (id, _) in candidates.iter().filter(|(_, dir)| in_use(&RealDisk, dir).unwrap_or(false)) {
         context.out.warn(&format!("node {id} is running: whatever it stores from now on will be missing"));
     }
     let bar = context.out.progress(candidates.len() as u64, "reading data directories");
-    let best = salvage(config, dir, &candidates, &mut |id, salvaged| {
+    let best = salvage(config, files.dir(), &candidates, &mut |id, salvaged| {
         bar.inc(1);
         bar.suspend(|| match salvaged {
             Ok(data) => context.out.note(&describe(config, data)),
@@ -143,19 +138,19 @@ fn search(
     // A node that has lost its disk starts with an empty directory.
     best.filter(|data| data.last.1.0 > 0).ok_or_else(|| {
         let backup = "if there is a backup, start a new cluster from it with `backup restore`";
-        CliError::failed(format!("no data of the cluster {} can be used", config.name)).hint(match dir {
-            Some(_) => backup.to_owned(),
-            None => {
-                format!("name a directory with --data-dir, and stop its node if that is busy; or, {backup}")
-            }
-        })
+        let hint = if files.are_all_here() {
+            backup.to_owned()
+        } else {
+            format!("name a directory with --data-dir, and stop its node if that is busy; or, {backup}")
+        };
+        CliError::failed(format!("no data of the cluster {} can be used", config.name)).hint(hint)
     })
 }
 
 /// The default data directory of the given node, or those of all nodes that have one here.
 fn candidates(
-    context: &Context<'_>,
-    dir: Option<&ClusterDir>,
+    context: &mut CliContext<'_>,
+    files: &ClusterFiles,
     config: &ClusterConfig,
     from: Option<NodeId>,
 ) -> CliResult<BTreeMap<NodeId, PathBuf>> {
@@ -166,12 +161,12 @@ fn candidates(
     }
     let mut found = BTreeMap::new();
     for id in members {
-        let path = dir.map_or_else(|| default_data_dir(context, config, id), |dir| Ok(dir.node_dir(id)))?;
+        let path = files.data_dir(context, id)?;
         if from.map_or(path.is_dir(), |from| from == id) {
             found.insert(id, path);
         }
     }
-    if dir.is_some() {
+    if files.are_all_here() {
         return Ok(found);
     }
     // Clusters with the same name have the same default directories.
@@ -179,7 +174,8 @@ fn candidates(
     owners(config, &found.into_values().collect::<Vec<_>>())
 }
 
-/// Data directories by their nodes. Two copies of one directory must not count as two nodes of a quorum.
+/// Maps each node's id to its data directory among `dirs`. Two copies of one directory must not count as two nodes of a
+/// quorum.
 fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<NodeId, PathBuf>> {
     let mut owners = BTreeMap::new();
     for dir in dirs {

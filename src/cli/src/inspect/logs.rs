@@ -12,8 +12,9 @@ use consensusctl_cluster::{SupervisedCluster, Target};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 
+use crate::shell::cluster_files::ClusterFiles;
 use crate::shell::files;
-use crate::{CliError, CliResult, Context, interrupted};
+use crate::{CliContext, CliError, CliResult, interrupted};
 
 /// How often files are checked for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +48,7 @@ pub(crate) struct LogsArgs {
     lines: usize,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: LogsArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: LogsArgs) -> CliResult {
     if args.follow && args.files.iter().any(|file| files::is_standard(file)) {
         return Err(CliError::usage("--follow cannot be used with standard input"));
     }
@@ -85,8 +86,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: LogsArgs) -> CliResult 
 }
 
 /// The logs of a target. Ids also work for a cluster that is down; roles need a running one.
-async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<LogFile>> {
-    let dir = context.local_dir()?.ok_or_else(|| {
+async fn logs_of(context: &mut CliContext<'_>, target: &str) -> CliResult<Vec<LogFile>> {
+    let dir = ClusterFiles::chosen(context)?.dir().cloned().ok_or_else(|| {
         cluster::needs_supervisor().hint(
             "read the logs on the hosts, for example with `journalctl`; to merge copies of them, use --file",
         )
@@ -157,7 +158,7 @@ fn time_of(line: &str) -> Option<SystemTime> {
     humantime::parse_rfc3339(line.trim_start_matches("{\"timestamp\":\"").split([' ', '"']).next()?).ok()
 }
 
-fn show(context: &mut Context<'_>, name: &str, line: &str, several: bool) -> CliResult {
+fn show(context: &mut CliContext<'_>, name: &str, line: &str, several: bool) -> CliResult {
     if context.out.is_json() {
         return context.out.object(&serde_json::json!({"log": name, "line": line}));
     }

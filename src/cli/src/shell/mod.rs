@@ -1,6 +1,7 @@
 //! What all commands share: global options, output, errors, logging and completions.
 
 pub(crate) mod candidates;
+pub(crate) mod cluster_files;
 pub(crate) mod complete;
 pub(crate) mod context;
 pub(crate) mod error;

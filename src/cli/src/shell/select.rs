@@ -18,7 +18,7 @@ use consensusctl_cluster::{Access, Cluster, ClusterDir, SupervisedCluster, needs
 use consensusctl_core::{CommandOption, NodeId};
 
 use super::candidates;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 /// The configuration that is used if it is in the working directory.
 const DEFAULT_FILE: &str = "cluster.toml";
@@ -116,7 +116,8 @@ impl SelectArgs {
         self.config.clone().unwrap_or_else(|| variable("CONFIG").as_deref().unwrap_or(DEFAULT_FILE).into())
     }
 
-    /// The CA's certificate, and the client's own. Options override both variables.
+    /// The paths given with `--cacert` and `--cert`, in this order. Their environment variables are used only if
+    /// neither option is given.
     fn tls_files(&self) -> [Option<PathBuf>; 2] {
         match [self.cacert.clone(), self.cert.clone()] {
             [None, None] => ["CACERT", "CERT"].map(|name| variable(name).map(PathBuf::from)),
@@ -130,8 +131,8 @@ impl SelectArgs {
         Ok(Access::with_files(ca.as_deref(), own.as_deref())?)
     }
 
-    /// How to connect according to the options alone, if there are any. The environment variables are meant neither for
-    /// a cluster of this machine nor for another system.
+    /// The TLS settings from `--cacert` and `--cert`, or `None` if neither is given. Ignores the environment variables,
+    /// which are not meant for local clusters or for other systems.
     pub(crate) fn given_access(&self) -> CliResult<Option<Access>> {
         (self.cacert.is_some() || self.cert.is_some()).then(|| self.access()).transpose()
     }
@@ -160,7 +161,7 @@ impl SelectArgs {
     }
 }
 
-impl Context<'_> {
+impl CliContext<'_> {
     /// The chosen cluster. It is chosen only once, so that a command does not turn to another cluster when a cluster
     /// starts or stops.
     pub(crate) fn selection(&mut self) -> CliResult<Selection> {
@@ -195,8 +196,8 @@ impl Context<'_> {
         Ok(Selection::File(file.to_owned()))
     }
 
-    /// Fails if `./cluster.toml` was chosen over a cluster that is down, for a command that is meant for a stopped
-    /// cluster.
+    /// Fails if the user named no cluster, and could mean either `./cluster.toml` or a stopped local cluster. Called by
+    /// commands that act on stopped clusters.
     pub(crate) fn refuse_ambiguity(&mut self) -> CliResult {
         let is_file = self.select.given()?.is_none() && matches!(self.selection()?, Selection::File(_));
         if is_file && !self.local_clusters().is_empty() {
@@ -212,8 +213,10 @@ impl Context<'_> {
         self.state().ok().and_then(|state| state.own_clusters().ok()).unwrap_or_default()
     }
 
-    /// The cluster in the state directory that this file describes. A rehearsal with `cluster up --config FILE --port N`
-    /// has the same id, but not the same addresses.
+    /// Finds the cluster in the state directory that the configuration `file` describes.
+    ///
+    /// The cluster id and at least one member's address must match, because a trial copy started with `cluster up
+    /// --config FILE --port N` has the same id.
     fn local_twin(&self, file: &Path) -> Option<ClusterDir> {
         let config = ClusterConfig::load(file).ok()?;
         let is_same = |local: ClusterConfig| {
@@ -256,7 +259,7 @@ impl Context<'_> {
     }
 
     /// The directory of the chosen cluster if it was started by `cluster up`, running or not.
-    pub(crate) fn local_dir(&mut self) -> CliResult<Option<ClusterDir>> {
+    pub(super) fn local_dir(&mut self) -> CliResult<Option<ClusterDir>> {
         Ok(match self.selection()? {
             Selection::Local(name) => Some(self.state()?.choose(name.as_deref())?),
             Selection::File(file) => ClusterConfig::load(&file).map(|_| self.local_twin(&file))?,
@@ -280,7 +283,7 @@ impl Context<'_> {
         }
     }
 
-    /// Takes a file that was named in an older way as if it had been named with `--config`.
+    /// Treats `file`, the value of a legacy argument such as `--keys`, as if it had been given with `--config`.
     pub(crate) fn adopt_config(&mut self, file: Option<&Path>) -> CliResult {
         if let Some(file) = file {
             self.select.refuse(&["--config"], "another configuration is named, too")?;
@@ -292,7 +295,7 @@ impl Context<'_> {
 
 /// The default data directory of a node of this configuration.
 pub(crate) fn default_data_dir(
-    context: &Context<'_>,
+    context: &CliContext<'_>,
     config: &ClusterConfig,
     id: NodeId,
 ) -> CliResult<PathBuf> {

@@ -23,7 +23,7 @@ use site::Site;
 
 use super::status::headline;
 use crate::shell::files::NewFile;
-use crate::{CliError, CliResult, Context, Exit, Page, Span, Tone};
+use crate::{CliContext, CliError, CliResult, Exit, Page, Span, Tone};
 
 /// How many times `doctor` looks at a problem that may be over in a moment, such as an election.
 const MAX_LOOKS: usize = 5;
@@ -52,7 +52,7 @@ pub(crate) struct DoctorArgs {
     log_file: Vec<PathBuf>,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliResult {
     let archive = args.bundle.as_deref().map(|file| NewFile::begin(file, context.out)).transpose()?;
     let mut page = Page::default();
     let width = context.out.screen().map(|(columns, _)| columns);
@@ -114,8 +114,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
 
 /// The faults in the files of the chosen cluster. `None` unless the cluster was started by `cluster up`, is down, and
 /// has such a fault.
-fn damage_of_stopped_cluster(context: &mut Context<'_>) -> Option<Vec<Diagnosis>> {
-    let dir = context.local_dir().ok()??;
+fn damage_of_stopped_cluster(context: &mut CliContext<'_>) -> Option<Vec<Diagnosis>> {
+    let dir = context.dir().ok()?;
     Some(storage::examine_stopped_cluster(&dir)).filter(|found| !found.is_empty())
 }
 
@@ -124,8 +124,8 @@ fn own_certificate(access: &Access) -> Option<Finding> {
     Some(Finding::OwnCertificateDue { days })
 }
 
-/// The first status that is either without faults, or has more than the symptoms of a busy machine; or else the last
-/// status.
+/// Fetches the cluster's status, and retries while all its faults may be transient, such as a missing quorum on a busy
+/// machine. Makes at most `MAX_LOOKS` attempts.
 async fn settled_status(cluster: &mut Cluster) -> CliResult<ClusterStatus> {
     use FindingKind::{NoQuorum, NodeUnobserved, NodeUnwell, Unknown};
     for _ in 1..MAX_LOOKS {

@@ -4,18 +4,16 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::Lock;
-use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_core::text::counted;
-use consensusctl_core::{Lsn, NodeId, SuggestedCommand};
+use consensusctl_core::{Lsn, SuggestedCommand};
 use consensusctl_wal::{
     BatchState, DataDirContents, DirectoryReport, InspectOptions, InspectedEntry, RealDisk, clean,
-    directory_owner, file_owners, holds_data, in_use, inspect, list_data_dir, verify,
+    directory_owner, file_owners, in_use, inspect, list_data_dir, verify,
 };
 use serde::Serialize;
 
-use crate::shell::select::default_data_dir;
-use crate::{CliError, CliResult, Context, Output};
+use crate::shell::cluster_files::ClusterFiles;
+use crate::{CliContext, CliError, CliResult, Output};
 
 mod render;
 mod repair;
@@ -79,7 +77,7 @@ pub(crate) struct CleanArgs {
     dry_run: bool,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, command: WalCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: WalCommand) -> CliResult {
     match command {
         WalCommand::Inspect(args) => inspect_all(context, &args),
         WalCommand::Verify(args) => verify_all(context, &args),
@@ -89,7 +87,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: WalCommand) -> CliRe
 }
 
 /// The directories given on the command line, or those of the chosen cluster, if this user may read them.
-fn directories(context: &mut Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
+fn directories(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
     let dirs = chosen(context, args)?;
     for dir in &dirs {
         std::fs::read_dir(dir).map_err(|error| cluster::Error::at("cannot read", dir, &error))?;
@@ -97,7 +95,7 @@ fn directories(context: &mut Context<'_>, args: &DirArgs) -> CliResult<Vec<PathB
     Ok(dirs)
 }
 
-fn chosen(context: &mut Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
+fn chosen(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
     if !args.dirs.is_empty() {
         context.select.refuse(&["--config", "--endpoints"], "the directories are named")?;
         if let Some(missing) = args.dirs.iter().find(|dir| !dir.is_dir()) {
@@ -105,56 +103,7 @@ fn chosen(context: &mut Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> 
         }
         return Ok(args.dirs.clone());
     }
-    let Some(dir) = context.local_dir()? else {
-        let file = context.config_file()?;
-        return of_config(context, &file);
-    };
-    let mut nodes: Vec<(NodeId, PathBuf)> = std::fs::read_dir(dir.path())
-        .map_err(|error| CliError::cannot("list", dir.path(), error))?
-        .filter_map(|entry| {
-            let entry = entry.ok()?;
-            let id = entry.file_name().to_str()?.strip_prefix("node-")?.parse().ok()?;
-            entry.path().is_dir().then(|| (id, entry.path()))
-        })
-        .collect();
-    // A member's directory counts even if it is empty, because that is a problem.
-    let config = ClusterConfig::load(&dir.config());
-    nodes.retain(|(id, path)| {
-        holds_data(&RealDisk, path) || config.as_ref().is_ok_and(|it| it.member(*id).is_some())
-    });
-    nodes.sort();
-    Ok(nodes.into_iter().map(|(_, path)| path).collect())
-}
-
-fn of_config(context: &Context<'_>, file: &Path) -> CliResult<Vec<PathBuf>> {
-    let config = ClusterConfig::load(file)?;
-    let all = config.members.iter().map(|member| default_data_dir(context, &config, member.id));
-    let all: Vec<PathBuf> = all.collect::<CliResult<_>>()?;
-    let here: Vec<PathBuf> = all.iter().filter(|dir| dir.is_dir()).cloned().collect();
-    if here.is_empty() {
-        let looked: Vec<String> = all.iter().map(|dir| dir.display().to_string()).collect();
-        return Err(CliError::failed(format!("no node of {} has its data on this machine", config.name))
-            .hint(format!(
-                "looked for {}; to use other directories, pass them instead of --config",
-                looked.join(", ")
-            )));
-    }
-    for dir in &here {
-        let identity = directory_owner(&RealDisk, dir).ok().flatten();
-        if let Some(other) =
-            identity.map(|identity| identity.cluster_id).filter(|id| *id != config.cluster_id)
-        {
-            return Err(CliError::usage(format!(
-                "{} holds data of another cluster: its id is {other:016x}, but that of {} in {} is {:016x}",
-                dir.display(),
-                config.name,
-                file.display(),
-                config.cluster_id
-            ))
-            .hint("to use these directories anyway, pass them instead of --config"));
-        }
-    }
-    Ok(here)
+    ClusterFiles::chosen(context)?.data_dirs(context)
 }
 
 /// An entry and its directory: what `inspect` prints as JSON.
@@ -165,7 +114,7 @@ struct Located<'a> {
     entry: &'a InspectedEntry,
 }
 
-fn inspect_all(context: &mut Context<'_>, args: &InspectArgs) -> CliResult {
+fn inspect_all(context: &mut CliContext<'_>, args: &InspectArgs) -> CliResult {
     for dir in directories(context, &args.dirs)? {
         let identity = list_data_dir(&RealDisk, &dir).ok().and_then(|contents| contents.identity);
         let render = renderer(&identity.map(|identity| identity.protocol).unwrap_or_default());
@@ -225,7 +174,7 @@ fn show_entry(out: &mut Output, dir: &Path, entry: &InspectedEntry) -> CliResult
     })
 }
 
-fn verify_all(context: &mut Context<'_>, args: &DirArgs) -> CliResult {
+fn verify_all(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult {
     let mut reports = Vec::new();
     let dirs = directories(context, args)?;
     let bar = context.out.progress(dirs.len() as u64, "verifying data directories");
@@ -267,22 +216,16 @@ pub(super) fn describe(report: &DirectoryReport) -> String {
     text
 }
 
-fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
+fn clean_all(context: &mut CliContext<'_>, args: &CleanArgs) -> CliResult {
     if args.dirs.dirs.is_empty() {
         context.refuse_ambiguity()?;
     }
     let dirs = directories(context, &args.dirs)?;
-    let cluster = if args.dirs.dirs.is_empty() { context.local_dir()? } else { None };
-    if let Some(cluster) = &cluster
-        && Lock::holder(&cluster.lock())?.is_some()
-    {
-        return Err(CliError::failed(format!("the cluster {} is running", cluster.name()))
-            .hint(format!("stop it first: {}", cluster.command("cluster down"))));
-    }
+    let files =
+        if args.dirs.dirs.is_empty() { ClusterFiles::chosen(context)? } else { ClusterFiles::UNMANAGED };
+    files.refuse_running("stop it first")?;
     // Check all directories before touching the first.
-    if let Some(cluster) = &cluster {
-        cluster.refuse_foreign_files()?;
-    }
+    files.refuse_foreign_files()?;
     let mut held = Vec::new();
     for dir in &dirs {
         if in_use(&RealDisk, dir)? {
@@ -297,10 +240,7 @@ fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
         for dir in &dirs {
             clean(&RealDisk, dir)?;
         }
-        if let Some(cluster) = &cluster {
-            // Without this marker, the nodes may start with empty directories again.
-            let _ = std::fs::remove_file(cluster.served());
-        }
+        files.allow_empty_start();
     }
     show_cleaned(context.out, &held, args.dry_run)
 }

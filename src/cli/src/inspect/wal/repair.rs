@@ -15,8 +15,8 @@ use consensusctl_wal::{
 use serde_json::json;
 
 use super::render::renderer;
-use crate::shell::select::default_data_dir;
-use crate::{CliError, CliResult, Context};
+use crate::shell::cluster_files::ClusterFiles;
+use crate::{CliContext, CliError, CliResult};
 
 /// How many characters of a record are shown. `wal inspect --records` shows all of them.
 const SHOWN_CHARS: usize = 200;
@@ -34,10 +34,11 @@ pub(crate) struct RepairArgs {
     dry_run: bool,
 }
 
-pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResult {
+pub(super) async fn run(context: &mut CliContext<'_>, args: &RepairArgs) -> CliResult {
     let id = args.id;
-    let dir = data_dir(context, args)?;
-    let start_empty = start_empty(context, args)?;
+    let files = ClusterFiles::chosen(context)?;
+    let dir = data_dir(context, &files, args)?;
+    let start_empty = files.how_to_start_empty(context, id)?;
     let spinner = context.out.spinner("reading the log");
     let found = read(&dir, &start_empty)?;
     spinner.finish_and_clear();
@@ -92,33 +93,12 @@ async fn signing_key(cluster: &mut Cluster, id: NodeId) -> CliResult<Option<Publ
     })
 }
 
-fn data_dir(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> {
-    let dir = if let Some(dir) = &args.data_dir {
-        dir.clone()
-    } else if let Some(cluster) = context.local_dir()? {
-        cluster.node_dir(args.id)
-    } else {
-        let config = ClusterConfig::load(&context.config_file()?)?;
-        default_data_dir(context, &config, args.id)?
+fn data_dir(context: &mut Context<'_>, files: &ClusterFiles, args: &RepairArgs) -> CliResult<PathBuf> {
+    let dir = match &args.data_dir {
+        Some(dir) => dir.clone(),
+        None => files.data_dir(context, args.id)?,
     };
     std::path::absolute(&dir).map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))
-}
-
-/// How to bring back a node whose log cannot be repaired.
-fn start_empty(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<String> {
-    if let Some(dir) = context.local_dir()? {
-        return Ok(format!("start it empty: {}", dir.command("member recover").arg(args.id)));
-    }
-    let Ok(file) = &context.config_file() else {
-        return Ok(format!("start it empty: consensusctl member recover {} --config FILE", args.id));
-    };
-    if ClusterConfig::load(file)?.entry().signs {
-        return Ok(format!(
-            "give it a new key, where the operator's key is: consensusctl member recover {} --config FILE",
-            args.id
-        ));
-    }
-    Ok("move its data aside, and start it with --join; a service needs only a restart".to_owned())
 }
 
 /// Checks that the data belongs to node `id` of the chosen cluster. The quorum of another cluster would say nothing
@@ -161,7 +141,7 @@ fn read(dir: &Path, start_empty: &str) -> CliResult<Readable> {
 }
 
 /// Prints the damage, and every record that would be lost.
-fn show(context: &mut Context<'_>, dir: &Path, found: &Readable, damage: &Damage) -> CliResult {
+fn show(context: &mut CliContext<'_>, dir: &Path, found: &Readable, damage: &Damage) -> CliResult {
     let render = renderer(&found.identity.protocol);
     if context.out.is_json() {
         let record = |(lsn, bytes): &(consensusctl_core::Lsn, bytes::Bytes)| json!({ "lsn": lsn.0, "text": render(bytes) });
@@ -202,8 +182,8 @@ async fn require_quorum_without(cluster: &mut Cluster, id: NodeId) -> CliResult 
          is lost for good, use `cluster recover`"))
 }
 
-/// Where the changed files are kept: next to the data directory, like what `member recover` moves aside. Older copies
-/// stay.
+/// Returns the path at which a repair preserves the original log files. Creates a new directory `node-ID-lost` for them
+/// next to `dir`, with a numeric suffix if that name is taken.
 fn keep_in(dir: &Path, id: NodeId) -> CliResult<PathBuf> {
     let mut lost = dir.with_file_name(format!("node-{id}-lost"));
     for number in 2.. {

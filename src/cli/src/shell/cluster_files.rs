@@ -1,0 +1,165 @@
+//! [`ClusterFiles`]: the files of the chosen cluster, for commands that also work while the cluster is down.
+//!
+//! A cluster of `cluster up` has one directory with the files of all nodes. Any other cluster has a configuration file,
+//! and only some of its data directories may be on this machine.
+
+use std::path::{Path, PathBuf};
+
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{ClusterDir, Lock};
+use consensusctl_core::NodeId;
+use consensusctl_wal::{RealDisk, directory_owner, holds_data};
+
+use super::select::default_data_dir;
+use crate::{CliError, CliResult, Context};
+
+/// The files that a cluster has on this machine.
+#[derive(Debug)]
+pub(crate) struct ClusterFiles {
+    /// The cluster's directory, if `cluster up` has started the cluster.
+    dir: Option<ClusterDir>,
+}
+
+impl ClusterFiles {
+    /// Files that no supervisor is known to manage, such as directories that the user has named.
+    pub(crate) const UNMANAGED: Self = Self { dir: None };
+
+    /// The files of the chosen cluster.
+    pub(crate) fn chosen(context: &mut Context<'_>) -> CliResult<Self> {
+        Ok(Self { dir: context.local_dir()? })
+    }
+
+    /// The directory with the files of all nodes, if the cluster has such a directory.
+    pub(crate) fn dir(&self) -> Option<&ClusterDir> {
+        self.dir.as_ref()
+    }
+
+    /// Whether all nodes keep their files on this machine, so that no data has to be copied from or to other hosts.
+    pub(crate) fn are_all_here(&self) -> bool {
+        self.dir.is_some()
+    }
+
+    /// The name that the cluster has on this machine.
+    pub(crate) fn cluster_name<'a>(&'a self, config: &'a ClusterConfig) -> &'a str {
+        self.dir().map_or(config.name.as_str(), ClusterDir::name)
+    }
+
+    /// The configuration file that the nodes use.
+    pub(crate) fn config_file(&self, context: &mut Context<'_>) -> CliResult<PathBuf> {
+        match &self.dir {
+            Some(dir) => Ok(dir.config()),
+            None => context.config_file(),
+        }
+    }
+
+    /// The path of a node's data directory, which need not exist.
+    pub(crate) fn data_dir(&self, context: &mut Context<'_>, id: NodeId) -> CliResult<PathBuf> {
+        if let Some(dir) = &self.dir {
+            return Ok(dir.node_dir(id));
+        }
+        let config = ClusterConfig::load(&context.config_file()?)?;
+        default_data_dir(context, &config, id)
+    }
+
+    /// The cluster's data directories that exist on this machine.
+    pub(crate) fn data_dirs(&self, context: &mut Context<'_>) -> CliResult<Vec<PathBuf>> {
+        if let Some(dir) = &self.dir {
+            return data_dirs_in(dir);
+        }
+        let file = context.config_file()?;
+        data_dirs_of_config(context, &file)
+    }
+
+    /// Fails if a supervisor is using the files. The hint is `advice`, followed by the command that stops the cluster.
+    pub(crate) fn refuse_running(&self, advice: &str) -> CliResult {
+        if let Some(dir) = &self.dir
+            && Lock::holder(&dir.lock())?.is_some()
+        {
+            return Err(CliError::failed(format!("the cluster {} is running", dir.name()))
+                .hint(format!("{advice}: {}", dir.command("cluster down"))));
+        }
+        Ok(())
+    }
+
+    /// Fails if the cluster's directory contains files of another cluster.
+    pub(crate) fn refuse_foreign_files(&self) -> CliResult {
+        if let Some(dir) = &self.dir {
+            dir.refuse_foreign_files()?;
+        }
+        Ok(())
+    }
+
+    /// Lets a supervisor start the nodes with empty data directories again.
+    pub(crate) fn allow_empty_start(&self) {
+        if let Some(dir) = &self.dir {
+            let _ = std::fs::remove_file(dir.served());
+        }
+    }
+
+    /// How to bring back a node whose log cannot be repaired.
+    fn start_empty(context: &mut CliContext<'_>, args: &RepairArgs) -> CliResult<String> {
+        if let Some(dir) = &self.dir {
+            return Ok(format!("start it empty: {}", dir.command("member recover").arg(id)));
+        }
+        let Ok(file) = &context.config_file() else {
+            return Ok(format!("start it empty: consensusctl member recover {id} --config FILE"));
+        };
+        if ClusterConfig::load(file)?.entry().signs {
+            return Ok(format!(
+                "give it a new key, where the operator's key is: consensusctl member recover {id} --config FILE"
+            ));
+        }
+        Ok("move its data aside, and start it with --join; a service needs only a restart".to_owned())
+    }
+}
+
+/// The data directories in a cluster's directory, in the order of the node ids.
+fn data_dirs_in(dir: &ClusterDir) -> CliResult<Vec<PathBuf>> {
+    let mut nodes: Vec<(NodeId, PathBuf)> = std::fs::read_dir(dir.path())
+        .map_err(|error| CliError::cannot("list", dir.path(), error))?
+        .filter_map(|entry| {
+            let entry = entry.ok()?;
+            let id = entry.file_name().to_str()?.strip_prefix("node-")?.parse().ok()?;
+            entry.path().is_dir().then(|| (id, entry.path()))
+        })
+        .collect();
+    // A member's directory counts even if it is empty, because that is a problem.
+    let config = ClusterConfig::load(&dir.config());
+    nodes.retain(|(id, path)| {
+        holds_data(&RealDisk, path) || config.as_ref().is_ok_and(|it| it.member(*id).is_some())
+    });
+    nodes.sort();
+    Ok(nodes.into_iter().map(|(_, path)| path).collect())
+}
+
+/// The default data directories of the members in a configuration `file`, as far as they exist on this machine.
+fn data_dirs_of_config(context: &CliContext<'_>, file: &Path) -> CliResult<Vec<PathBuf>> {
+    let config = ClusterConfig::load(file)?;
+    let all = config.members.iter().map(|member| default_data_dir(context, &config, member.id));
+    let all: Vec<PathBuf> = all.collect::<CliResult<_>>()?;
+    let here: Vec<PathBuf> = all.iter().filter(|dir| dir.is_dir()).cloned().collect();
+    if here.is_empty() {
+        let looked: Vec<String> = all.iter().map(|dir| dir.display().to_string()).collect();
+        return Err(CliError::failed(format!("no node of {} has its data on this machine", config.name))
+            .hint(format!(
+                "looked for {}; to use other directories, pass them instead of --config",
+                looked.join(", ")
+            )));
+    }
+    for dir in &here {
+        let identity = directory_owner(&RealDisk, dir).ok().flatten();
+        if let Some(other) =
+            identity.map(|identity| identity.cluster_id).filter(|id| *id != config.cluster_id)
+        {
+            return Err(CliError::usage(format!(
+                "{} holds data of another cluster: its id is {other:016x}, but that of {} in {} is {:016x}",
+                dir.display(),
+                config.name,
+                file.display(),
+                config.cluster_id
+            ))
+            .hint("to use these directories anyway, pass them instead of --config"));
+        }
+    }
+    Ok(here)
+}
