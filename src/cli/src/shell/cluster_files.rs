@@ -11,7 +11,7 @@ use consensusctl_core::NodeId;
 use consensusctl_wal::{RealDisk, directory_owner, holds_data};
 
 use super::select::default_data_dir;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 /// The files that a cluster has on this machine.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl ClusterFiles {
     pub(crate) const UNMANAGED: Self = Self { dir: None };
 
     /// The files of the chosen cluster.
-    pub(crate) fn chosen(context: &mut Context<'_>) -> CliResult<Self> {
+    pub(crate) fn chosen(context: &mut CliContext<'_>) -> CliResult<Self> {
         Ok(Self { dir: context.local_dir()? })
     }
 
@@ -45,7 +45,7 @@ impl ClusterFiles {
     }
 
     /// The configuration file that the nodes use.
-    pub(crate) fn config_file(&self, context: &mut Context<'_>) -> CliResult<PathBuf> {
+    pub(crate) fn config_file(&self, context: &mut CliContext<'_>) -> CliResult<PathBuf> {
         match &self.dir {
             Some(dir) => Ok(dir.config()),
             None => context.config_file(),
@@ -53,7 +53,7 @@ impl ClusterFiles {
     }
 
     /// The path of a node's data directory, which need not exist.
-    pub(crate) fn data_dir(&self, context: &mut Context<'_>, id: NodeId) -> CliResult<PathBuf> {
+    pub(crate) fn data_dir(&self, context: &mut CliContext<'_>, id: NodeId) -> CliResult<PathBuf> {
         if let Some(dir) = &self.dir {
             return Ok(dir.node_dir(id));
         }
@@ -62,7 +62,7 @@ impl ClusterFiles {
     }
 
     /// The cluster's data directories that exist on this machine.
-    pub(crate) fn data_dirs(&self, context: &mut Context<'_>) -> CliResult<Vec<PathBuf>> {
+    pub(crate) fn data_dirs(&self, context: &mut CliContext<'_>) -> CliResult<Vec<PathBuf>> {
         if let Some(dir) = &self.dir {
             return data_dirs_in(dir);
         }
@@ -97,7 +97,7 @@ impl ClusterFiles {
     }
 
     /// How to bring back a node whose log cannot be repaired.
-    fn start_empty(context: &mut CliContext<'_>, args: &RepairArgs) -> CliResult<String> {
+    pub(crate) fn how_to_start_empty(&self, context: &mut CliContext<'_>, id: NodeId) -> CliResult<String> {
         if let Some(dir) = &self.dir {
             return Ok(format!("start it empty: {}", dir.command("member recover").arg(id)));
         }

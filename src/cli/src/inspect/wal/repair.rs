@@ -93,7 +93,7 @@ async fn signing_key(cluster: &mut Cluster, id: NodeId) -> CliResult<Option<Publ
     })
 }
 
-fn data_dir(context: &mut Context<'_>, files: &ClusterFiles, args: &RepairArgs) -> CliResult<PathBuf> {
+fn data_dir(context: &mut CliContext<'_>, files: &ClusterFiles, args: &RepairArgs) -> CliResult<PathBuf> {
     let dir = match &args.data_dir {
         Some(dir) => dir.clone(),
         None => files.data_dir(context, args.id)?,
