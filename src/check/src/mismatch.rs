@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consensusctl_kv::{KeyValue, Op, RangeRequest, RangeResponse, Reply, Response, Store};
 
 use crate::classify::knowledge::Knowledge;
-use crate::classify::run::{ClassifiedHistory, Place, PlacedOp};
+use crate::classify::run::{ClassifiedHistory, PlacedOp, Placement};
 use crate::evidence::{Footprint, Observations, WriteEffect};
 use crate::explain::{Explanation, Rule, key_value, name, response, show};
 use crate::passes::watches::Difference;
@@ -154,7 +154,7 @@ fn wrong_reply(
 /// The state of `key` according to the reply of the operation `index`; `None` if the reply does not show the key.
 fn claimed(run: &ClassifiedHistory<'_>, index: usize, key: &Bytes) -> Option<KeyValue> {
     let operation = run.operation(index);
-    let wrote = matches!(run.ops[index].place, Place::Write(_));
+    let wrote = matches!(run.ops[index].place, Placement::Write(_));
     let observations = Observations::of(&operation.op, operation.response()?, wrote);
     observations.present.into_iter().map(|seen| seen.kv).find(|kv| kv.key == key)
 }
@@ -200,19 +200,19 @@ fn unexplained(run: &ClassifiedHistory<'_>, knowledge: &Knowledge, gap: i64) -> 
         })
     };
     // An operation that is known to have been executed, or not to have been, says more than one that may have been.
-    let same = run.ops.iter().filter(wrote_the_same).min_by_key(|op| op.place == Place::MaybeWrite);
+    let same = run.ops.iter().filter(wrote_the_same).min_by_key(|op| op.place == Placement::MaybeWrite);
     let mut rule = Rule::UnexplainedRevision;
     if let Some(same) = same {
         let line = name(same.operation);
         match same.place {
-            Place::Write(revision) => {
+            Placement::Write(revision) => {
                 rule = Rule::ExactlyOnce;
                 let _ = write!(
                     story,
                     "; {line} wrote that value but is known to have created revision {revision}: it was executed twice"
                 );
             }
-            Place::MaybeWrite => {
+            Placement::MaybeWrite => {
                 let _ = write!(
                     story,
                     "; {line} may have, but it was called too late or created another revision"

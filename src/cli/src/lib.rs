@@ -53,7 +53,7 @@ use lab::{bench, check, learn, sim, test};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use security::{keys, users};
-use shell::context::Context;
+use shell::context::CliContext;
 use shell::error::{CliError, CliResult};
 use shell::exit::Exit;
 use shell::output::{Format, Output, Page, Span, Tone};
@@ -62,7 +62,7 @@ use shell::{complete, logging, man};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// What distinguishes one binary with this command line from another.
+/// The parameters that a binary passes to this crate's command line: its protocols and its source commit.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {
     /// The binary's protocols, each with its simulator if it has one. The first is the default.
@@ -156,7 +156,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
     let _ = signal(SignalKind::from_raw(Signal::SIGXFSZ as i32));
     raise_descriptor_limit();
     forbid_core_dumps();
-    let mut context = Context::new(&cli.global, output)?;
+    let mut context = CliContext::new(&cli.global, output)?;
     let (unused, why) = cli.command.unused_options();
     context.select.refuse(unused, why)?;
     match cli.command {

@@ -21,7 +21,7 @@ use crate::message::{Checkpoint, Message, Sequence, Stable, View, largest_record
 use crate::options::Options;
 use crate::proof::{ConfigurationChain, Quorum, Signer, encode_chain};
 use crate::replica::Replica;
-use crate::state::context::Context;
+use crate::state::context::ReplicaContext;
 use crate::state::record::Record;
 
 /// A PBFT replica, which can be made Byzantine for tests.
@@ -61,7 +61,7 @@ impl Protocol for Pbft {
     }
 
     fn checker(&self) -> Checker {
-        let Context { configurations, options, .. } = self.replica.context();
+        let ReplicaContext { configurations, options, .. } = self.replica.context();
         Checker::new(configurations.clone(), options)
     }
 
@@ -209,7 +209,7 @@ impl ByzantineFaults for Pbft {
     }
 
     fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
-        let Context { signer, quorum, options, configurations, .. } = self.replica.context();
+        let ReplicaContext { signer, quorum, options, configurations, .. } = self.replica.context();
         let adversary = |attack: Attack| {
             Adversary::new(&attack, signer.clone(), quorum.clone(), options.clone())
                 .map(|adversary| adversary.knowing(configurations.clone()))

@@ -16,7 +16,7 @@ use crate::admission::queues::{AnsweredBy, Queues};
 use crate::api::flow::Flow;
 use crate::node::{Node, StoreLimits};
 use crate::upstream::node::NodeUpstream;
-use crate::upstream::{Ticket, Upstream};
+use crate::upstream::{RequestTicket, Upstream};
 
 /// How long any step may take on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     node.replica.pause();
     let command =
         Command { session: None, op: Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() }) };
-    let ticket = Ticket { permit: Some(admit().await), ..Ticket::default() };
+    let ticket = RequestTicket { permit: Some(admit().await), ..RequestTicket::default() };
     assert!(upstream.execute(command, ticket).now_or_never().is_none());
     assert!(admit().now_or_never().is_none());
     node.replica.resume();

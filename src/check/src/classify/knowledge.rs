@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_kv::KeyRange;
 
-use super::run::{ClassifiedHistory, Place};
+use super::run::{ClassifiedHistory, Placement};
 use crate::evidence::{Footprint, Observation, Observations};
 
 /// Evidence of what a gap wrote: a reply shows a key that was created or modified at that revision.
@@ -62,7 +62,7 @@ impl Knowledge {
         let mut knowledge = Self {
             gaps: (2..=last).filter(|revision| !run.writers.contains_key(revision)).collect(),
             maybe_writes: run
-                .at(Place::MaybeWrite)
+                .at(Placement::MaybeWrite)
                 .map(|index| (index, run.ends.footprint(&run.operation(index).op)))
                 .collect(),
             ..Self::default()
@@ -72,7 +72,7 @@ impl Knowledge {
         }
         for (index, op) in run.ops.iter().enumerate() {
             if let (Some(revision), Some(response)) = (op.place.revision(), op.operation.response()) {
-                let wrote = matches!(op.place, Place::Write(_));
+                let wrote = matches!(op.place, Placement::Write(_));
                 knowledge.learn(index, revision, Observations::of(&op.operation.op, response, wrote));
             }
         }

@@ -11,7 +11,7 @@ use crate::history::{CallOutcome, Consistency, History, Operation};
 
 /// The place of an operation in the order of revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Placement {
     /// The operation created this revision.
     Write(i64),
     /// The operation changed nothing, and comes after this revision and before the next. Compactions count as reads.
@@ -26,7 +26,7 @@ pub(crate) enum Place {
     NoEffect,
 }
 
-impl Place {
+impl Placement {
     /// The revision, if it is known.
     pub(crate) fn revision(self) -> Option<i64> {
         match self {
@@ -40,14 +40,14 @@ impl Place {
 #[derive(Debug)]
 pub(crate) struct PlacedOp<'a> {
     pub(crate) operation: &'a Operation,
-    pub(crate) place: Place,
+    pub(crate) place: Placement,
     /// When the operation's command was first called.
     pub(crate) invoked: u64,
     /// When the operation's reply first arrived; `u64::MAX` if it never did.
     pub(crate) completed: u64,
 }
 
-/// A history in which each operation is annotated with its [`Place`] in the order of revisions.
+/// A history in which each operation is annotated with its [`Placement`] in the order of revisions.
 #[derive(Debug)]
 pub(crate) struct ClassifiedHistory<'a> {
     /// All operations, in the order of their calls, and the ends of leases.
@@ -76,7 +76,7 @@ impl<'a> ClassifiedHistory<'a> {
     }
 
     /// The indices of all operations with this place.
-    pub(crate) fn at(&self, place: Place) -> impl Iterator<Item = usize> {
+    pub(crate) fn at(&self, place: Placement) -> impl Iterator<Item = usize> {
         self.ops.iter().enumerate().filter(move |(_, op)| op.place == place).map(|(index, _)| index)
     }
 
@@ -115,19 +115,19 @@ impl<'a> ClassifiedHistory<'a> {
         let completed = answered.iter().map(|&call| self.ops[call].completed).min().unwrap_or(u64::MAX);
         let invoked = self.ops[calls[0]].invoked;
         for &call in calls.iter().filter(|&&call| call != survivor) {
-            self.ops[call].place = Place::NoEffect;
+            self.ops[call].place = Placement::NoEffect;
         }
         let op = &mut self.ops[survivor];
         op.invoked = invoked;
         op.completed = completed;
         if answered.is_empty() && calls.iter().any(|&call| may_have_run(self.operation(call))) {
-            self.ops[survivor].place = Place::MaybeWrite;
+            self.ops[survivor].place = Placement::MaybeWrite;
         }
         Ok(())
     }
 
     fn is_answered(&self, index: usize) -> bool {
-        matches!(self.ops[index].place, Place::Write(_) | Place::Read(_) | Place::Serializable(_))
+        matches!(self.ops[index].place, Placement::Write(_) | Placement::Read(_) | Placement::Serializable(_))
     }
 
     fn index(&mut self) -> Result<(), Verdict> {
@@ -139,16 +139,16 @@ impl<'a> ClassifiedHistory<'a> {
                 return Err(Verdict::Unknown(why));
             }
             match op.place {
-                Place::Write(revision) => {
+                Placement::Write(revision) => {
                     if let Some(other) = self.writers.insert(revision, index) {
                         let other = self.ops[other].operation;
                         return Err(Verdict::Violated(one_revision_twice(revision, other, operation)));
                     }
                 }
-                Place::Read(revision) | Place::Serializable(revision) => {
+                Placement::Read(revision) | Placement::Serializable(revision) => {
                     self.readers.entry(revision).or_default().push(index);
                 }
-                Place::Floating | Place::MaybeWrite | Place::NoEffect => {}
+                Placement::Floating | Placement::MaybeWrite | Placement::NoEffect => {}
             }
         }
         Ok(())
@@ -156,7 +156,7 @@ impl<'a> ClassifiedHistory<'a> {
 
     fn sessions_are_opened_once(&self) -> Result<(), Verdict> {
         let mut opened = BTreeMap::new();
-        for op in self.ops.iter().filter(|op| op.place != Place::NoEffect) {
+        for op in self.ops.iter().filter(|op| op.place != Placement::NoEffect) {
             if let Some(Response::OpenSession(reply)) = op.operation.response()
                 && let Some(other) = opened.insert(reply.session, op.operation)
             {
@@ -171,14 +171,14 @@ impl<'a> ClassifiedHistory<'a> {
 
 fn classify(operation: &Operation) -> PlacedOp<'_> {
     let place = match &operation.outcome {
-        CallOutcome::Ok(response) if wrote(response) => Place::Write(response.revision()),
+        CallOutcome::Ok(response) if wrote(response) => Placement::Write(response.revision()),
         CallOutcome::Ok(response) if operation.consistency == Consistency::Serializable => {
-            Place::Serializable(response.revision())
+            Placement::Serializable(response.revision())
         }
-        CallOutcome::Ok(response) => Place::Read(response.revision()),
-        CallOutcome::Error(error) if error.never_executed() => Place::Floating,
-        CallOutcome::Unknown(_) | CallOutcome::Error(_) if may_have_run(operation) => Place::MaybeWrite,
-        CallOutcome::Refused(_) | CallOutcome::Unknown(_) | CallOutcome::Error(_) => Place::NoEffect,
+        CallOutcome::Ok(response) => Placement::Read(response.revision()),
+        CallOutcome::Error(error) if error.never_executed() => Placement::Floating,
+        CallOutcome::Unknown(_) | CallOutcome::Error(_) if may_have_run(operation) => Placement::MaybeWrite,
+        CallOutcome::Refused(_) | CallOutcome::Unknown(_) | CallOutcome::Error(_) => Placement::NoEffect,
     };
     let completed = match operation.outcome {
         CallOutcome::Ok(_) | CallOutcome::Error(_) => operation.completed.unwrap_or(u64::MAX),

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use consensusctl_kv::{KvError, Op};
 
 use super::order::LatestCall;
-use crate::classify::run::{ClassifiedHistory, Place};
+use crate::classify::run::{ClassifiedHistory, Placement};
 use crate::evidence::Footprint;
 use crate::explain::{Explanation, Rule, Verdict, name};
 use crate::history::CallOutcome;
@@ -58,7 +58,7 @@ fn compactions(run: &ClassifiedHistory<'_>) -> Result<Vec<Compaction>, Verdict> 
         .ops
         .iter()
         .enumerate()
-        .filter(|(_, op)| matches!(op.place, Place::Read(_)))
+        .filter(|(_, op)| matches!(op.place, Placement::Read(_)))
         .filter_map(|(index, op)| match &op.operation.op {
             Op::Compact(request) => Some(Compaction { index, below: request.revision, until: Vec::new() }),
             _ => None,
@@ -87,7 +87,9 @@ fn compactions(run: &ClassifiedHistory<'_>) -> Result<Vec<Compaction>, Verdict> 
 /// report false violations.
 fn served(run: &ClassifiedHistory<'_>) -> Vec<(usize, i64, i64)> {
     let numbered = run.ops.iter().enumerate().filter_map(|(index, op)| match (&op.operation.op, op.place) {
-        (Op::Range(request), Place::Read(at)) if request.revision > 0 => Some((index, at, request.revision)),
+        (Op::Range(request), Placement::Read(at)) if request.revision > 0 => {
+            Some((index, at, request.revision))
+        }
         _ => None,
     });
     numbered.collect()

@@ -12,7 +12,7 @@ use consensusctl_core::text::counted;
 use consensusctl_kv::Op;
 
 use crate::classify::knowledge::Knowledge;
-use crate::classify::run::{ClassifiedHistory, Place};
+use crate::classify::run::{ClassifiedHistory, Placement};
 use crate::explain::{Explanation, Rule, Verdict, name, seconds};
 use crate::mismatch::Mismatch;
 
@@ -56,10 +56,10 @@ pub(crate) fn check(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
 /// Two kinds of writes count: known writes up to that revision, and writes with unknown outcomes that were called
 /// before the reply arrived.
 fn revisions_exist(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
-    let maybe: Vec<u64> = run.at(Place::MaybeWrite).map(|index| run.ops[index].invoked).collect();
+    let maybe: Vec<u64> = run.at(Placement::MaybeWrite).map(|index| run.ops[index].invoked).collect();
     let seen = run.ops.iter().enumerate().filter_map(|(index, op)| {
         let revision = op.place.revision()?;
-        Some((revision, op.place != Place::Write(revision), index))
+        Some((revision, op.place != Placement::Write(revision), index))
     });
     let mut seen: Vec<(i64, bool, usize)> = seen.collect();
     seen.sort_unstable();
@@ -118,12 +118,15 @@ fn order_in_time(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
             if let Some(other) = writes.contradicts(run, reader) {
                 return Err(from_the_future(run, reader, other));
             }
-            let linearizable = run.ops[reader].place == Place::Read(revision);
+            let linearizable = run.ops[reader].place == Placement::Read(revision);
             if let Some(other) = all.contradicts(run, reader).filter(|_| linearizable) {
                 return Err(went_back(run, reader, other));
             }
         }
-        readers.iter().filter(|&&r| run.ops[r].place == Place::Read(revision)).for_each(|&r| all.add(run, r));
+        readers
+            .iter()
+            .filter(|&&r| run.ops[r].place == Placement::Read(revision))
+            .for_each(|&r| all.add(run, r));
     }
     Ok(())
 }
@@ -137,7 +140,7 @@ fn went_back(run: &ClassifiedHistory<'_>, early: usize, late: usize) -> Verdict 
     let high = high.unwrap_or_default();
     let low = low.unwrap_or_default();
     let kind = match (run.ops[late].place, &second.op) {
-        (Place::Write(_), _) => "write",
+        (Placement::Write(_), _) => "write",
         (_, Op::Range(_)) => "stale read",
         _ => "operation",
     };

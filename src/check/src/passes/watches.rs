@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use consensusctl_kv::{Change, KeyRange, KeyValue, Op, Store};
 
-use crate::classify::run::{ClassifiedHistory, Place};
+use crate::classify::run::{ClassifiedHistory, Placement};
 use crate::evidence::Footprint;
 use crate::explain::{Explanation, Rule, key_value, keys, name, show};
 use crate::history::{History, Notification, Operation, WatchRecord};
@@ -63,7 +63,7 @@ impl<'a> Watches<'a> {
     /// contradict each other.
     pub(crate) fn new(history: &'a History, run: &ClassifiedHistory<'_>) -> Self {
         let seen = run.writers.keys().chain(run.readers.keys()).copied().max().unwrap_or(1);
-        let possible = seen.saturating_add(run.at(Place::MaybeWrite).count() as i64);
+        let possible = seen.saturating_add(run.at(Placement::MaybeWrite).count() as i64);
         let uncertain = history.operations.iter().filter(|it| it.outcome.is_uncertain());
         let compactions = uncertain
             .chain(history.operations.iter().filter(|it| it.response().is_some()))

@@ -3,7 +3,7 @@
 
 use consensusctl_kv::KvError;
 
-use crate::classify::run::{ClassifiedHistory, Place};
+use crate::classify::run::{ClassifiedHistory, Placement};
 use crate::history::{CallOutcome, Consistency};
 
 /// An error reply, and the range of revisions in which it may have occurred. The model must return the same error for
@@ -24,11 +24,11 @@ pub(crate) fn windows(run: &ClassifiedHistory<'_>) -> Vec<ErrorWindow> {
     let mut called = Vec::new();
     for op in &run.ops {
         match op.place {
-            Place::Write(revision) => {
+            Placement::Write(revision) => {
                 returned.push((op.completed, revision));
                 called.push((op.invoked, revision - 1));
             }
-            Place::Read(revision) => {
+            Placement::Read(revision) => {
                 returned.push((op.completed, revision));
                 called.push((op.invoked, revision));
             }
@@ -48,9 +48,9 @@ pub(crate) fn windows(run: &ClassifiedHistory<'_>) -> Vec<ErrorWindow> {
         lowest = lowest.min(*revision);
         *revision = lowest;
     }
-    let first_maybe = run.at(Place::MaybeWrite).map(|index| run.ops[index].invoked).min();
+    let first_maybe = run.at(Placement::MaybeWrite).map(|index| run.ops[index].invoked).min();
     let errors = run.ops.iter().enumerate().filter_map(|(index, op)| match op.operation.outcome {
-        CallOutcome::Error(error) if op.place == Place::Floating && depends_on_keys(error) => {
+        CallOutcome::Error(error) if op.place == Placement::Floating && depends_on_keys(error) => {
             let earlier = returned.partition_point(|(completed, _)| *completed < op.invoked);
             let later = called.partition_point(|(invoked, _)| *invoked <= op.completed);
             let first = if op.operation.consistency == Consistency::Serializable || earlier == 0 {

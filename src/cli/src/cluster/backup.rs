@@ -26,9 +26,9 @@ use crate::kv::connect::ConnectArgs;
 use crate::kv::failure::{KvFailure, explained};
 use crate::shell::files::{self, NewFile};
 use crate::shell::parse::positive_duration;
-use crate::{CliError, CliResult, Context, interrupted};
+use crate::{CliContext, CliError, CliResult, interrupted};
 
-/// How many states a save tries to download under BFT.
+/// The maximum number of attempts that `backup save` makes to download a snapshot from a BFT cluster.
 const MAX_DOWNLOAD_ATTEMPTS: usize = 5;
 
 const EXAMPLES: &str = "\
@@ -84,7 +84,7 @@ pub(crate) enum BackupCommand {
     },
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: BackupCommand) -> CliResult {
     match command {
         BackupCommand::Save { from: Some(id), timeout, file, .. } => {
             save_from(context, id, timeout, &file).await
@@ -135,7 +135,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
 /// Reads a backup, drops its history if `anew`, and disables auth if `disable_auth`. Returns the resulting file, and
 /// the protocol that the backup comes from.
 fn prepare(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     file: &Path,
     anew: bool,
     disable_auth: bool,
@@ -159,7 +159,12 @@ fn prepare(
 
 /// Downloads a backup to a temporary file, and checks the backup. Only then renames the file to `file`, unless another
 /// file has taken that name in the meantime.
-async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duration, file: &Path) -> CliResult {
+async fn save(
+    context: &mut CliContext<'_>,
+    connector: &Connector,
+    timeout: Duration,
+    file: &Path,
+) -> CliResult {
     let interrupted = interrupted()?;
     let new = NewFile::begin(file, context.out)?;
     let bar = context.out.byte_progress(0, "saving");
@@ -190,8 +195,8 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     describe(context, "saved ", file, &backup, &signers)
 }
 
-/// Saves the state of one node, which no quorum confirms.
-async fn save_from(context: &mut Context<'_>, id: NodeId, timeout: Duration, file: &Path) -> CliResult {
+/// Saves the state of node `id` as a backup. No quorum confirms this state, so it may be out of date.
+async fn save_from(context: &mut CliContext<'_>, id: NodeId, timeout: Duration, file: &Path) -> CliResult {
     let interrupted = interrupted()?;
     let mut cluster = context.cluster().await?;
     let status = cluster.status(true).await?;
@@ -233,8 +238,10 @@ fn truncate(part: &NamedTempFile) -> CliResult {
         .map_err(|error| CliError::cannot("write", part.path(), error))
 }
 
-/// Downloads the state from the first node that has the right state. The inner error is that of the last node, if no
-/// node has sent the state.
+/// Downloads a backup into the temporary file `part`, trying one node after another.
+///
+/// The outer error means that the download could not begin. The inner error means that no node sent a valid backup, and
+/// is the last node's error.
 async fn download(
     connector: &Connector,
     timeout: Duration,
@@ -302,7 +309,7 @@ async fn fetch(
 }
 
 fn describe(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     done: &str,
     file: &Path,
     backup: &Backup<Store>,

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::kv::failure::explained;
 use crate::security::users::AuthArgs;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_help = "\
@@ -69,7 +69,7 @@ fn value_of(setting: Setting, text: &str) -> CliResult<u64> {
     })
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: AuthArgs<ConfigCommand>) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: AuthArgs<ConfigCommand>) -> CliResult {
     let change = match args.command {
         ConfigCommand::Show => return show(context).await,
         ConfigCommand::Set { name, value } => {
@@ -102,7 +102,7 @@ struct Row<'a> {
     nodes: Vec<NodeId>,
 }
 
-async fn show(context: &mut Context<'_>) -> CliResult {
+async fn show(context: &mut CliContext<'_>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let status = cluster.status(false).await?;
     let rows = rows(&status);

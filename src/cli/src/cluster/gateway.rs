@@ -18,7 +18,7 @@ use crate::shell::logging;
 use crate::shell::parse::positive_duration;
 use crate::shell::password::log_in_as;
 use crate::shell::select::Selection;
-use crate::{CliError, CliResult, Context, interrupted};
+use crate::{CliContext, CliError, CliResult, interrupted};
 
 /// The default log filter: a gateway logs little.
 const LOG: &str = "info";
@@ -84,7 +84,7 @@ struct Upstream {
     _claim: Option<KeyClaim>,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: GatewayArgs) -> CliResult {
     let interrupted = interrupted()?;
     let _log = logging::start(
         context.log.as_deref(),
@@ -110,7 +110,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResu
 
 impl GatewayArgs {
     /// Chooses the cluster, and the key to use there.
-    async fn upstream(&self, context: &mut Context<'_>) -> CliResult<Upstream> {
+    async fn upstream(&self, context: &mut CliContext<'_>) -> CliResult<Upstream> {
         // The cluster need not be running yet.
         let dir = match context.selection()? {
             Selection::Endpoints(endpoints) => {
@@ -159,7 +159,7 @@ fn tls_source(certificate: &Path, args: &GatewayArgs) -> GatewayTlsSource {
 }
 
 /// Prints the only line on standard output. From then on, clients can connect.
-fn announce(context: &mut Context<'_>, upstream: &Upstream, listener: &TcpListener) -> CliResult {
+fn announce(context: &mut CliContext<'_>, upstream: &Upstream, listener: &TcpListener) -> CliResult {
     let address = listener.local_addr().map_err(cannot_listen)?.to_string();
     let Upstream { cluster, connector, .. } = upstream;
     let client = connector.client();

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 
 use crate::shell::files::NewFile;
 use crate::shell::parse;
-use crate::{CliError, CliResult, Context, interrupted};
+use crate::{CliContext, CliError, CliResult, interrupted};
 
 /// How to start a new cluster with existing data.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(crate) struct NewClusterArgs {
 }
 
 impl NewClusterArgs {
-    /// Refuses these options where no cluster is started.
+    /// Fails if any option for a new cluster was given. Called by commands that will not start a cluster.
     pub(crate) fn refuse(&self) -> CliResult {
         if *self == Self::default() {
             return Ok(());
@@ -47,7 +47,7 @@ impl NewClusterArgs {
     /// Starts the cluster with the data in `backup`, which comes from a cluster with the protocol `before`.
     pub(crate) async fn start(
         &self,
-        context: &mut Context<'_>,
+        context: &mut CliContext<'_>,
         (backup, bump): (&Path, RevisionBump),
         before: &str,
     ) -> CliResult<ClusterDir> {
@@ -72,8 +72,8 @@ impl NewClusterArgs {
     }
 }
 
-/// A cluster with these options, as processes.
-pub(crate) fn boot(context: &Context<'_>, options: LaunchOptions) -> CliResult<Boot> {
+/// Builds the parameters for a supervisor that launches a cluster with `options`, with one process for each node.
+pub(crate) fn boot(context: &CliContext<'_>, options: LaunchOptions) -> CliResult<Boot> {
     let program = this_program()?;
     let name = match context.select.new_name() {
         Some(name) => name,
@@ -85,7 +85,7 @@ pub(crate) fn boot(context: &Context<'_>, options: LaunchOptions) -> CliResult<B
 }
 
 /// Starts a cluster if it is not running, and prints notes about it.
-pub(crate) async fn start(context: &mut Context<'_>, boot: &Boot) -> CliResult<UpOutcome> {
+pub(crate) async fn start(context: &mut CliContext<'_>, boot: &Boot) -> CliResult<UpOutcome> {
     let interrupted = interrupted()?;
     let spinner = context.out.spinner(&format!("starting the cluster {}", boot.dir.name()));
     let mut notes = Vec::new();

@@ -12,7 +12,7 @@ use consensusctl_telemetry::{ConfigurationReport, MemberReport};
 use indicatif::ProgressBar;
 
 use crate::shell::parse;
-use crate::{CliError, CliResult, Context, Output, interrupted};
+use crate::{CliContext, CliError, CliResult, Output, interrupted};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -121,7 +121,7 @@ fn new_member(text: &str) -> Result<NewMember, String> {
     Ok(NewMember { id, address: Some(address.to_owned()) })
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: MemberArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
     let edit = match args.command {
         MemberCommand::Recover { id } => return recover(context, cluster, id, args.options.timeout).await,
@@ -142,14 +142,14 @@ pub(crate) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResul
 }
 
 /// `cluster scale`: adds or removes nodes until the cluster has `nodes` voters.
-pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
+pub(crate) async fn scale(context: &mut CliContext<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
     let cluster = Cluster::from(context.supervised().await?);
     change(context, cluster, &MemberEdit::Scale { voters: nodes }, options).await
 }
 
 /// Makes a membership change, or continues the change if a command with the same `edit` was interrupted.
 async fn change(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     mut cluster: Cluster,
     edit: &MemberEdit,
     ChangeOptions { force, if_config, timeout }: ChangeOptions,
@@ -254,7 +254,7 @@ fn quorums(entry: &Entry, now: &ConfigurationReport, desired: &BTreeSet<NodeId>)
 }
 
 async fn recover(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     mut cluster: Cluster,
     id: NodeId,
     timeout: Option<Duration>,
@@ -269,7 +269,7 @@ async fn recover(
     list(context, &mut cluster).await
 }
 
-async fn list(context: &mut Context<'_>, cluster: &mut Cluster) -> CliResult {
+async fn list(context: &mut CliContext<'_>, cluster: &mut Cluster) -> CliResult {
     let members = cluster.members().await?;
     if context.out.is_json() {
         return context.out.document(&members);

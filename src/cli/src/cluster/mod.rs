@@ -36,7 +36,7 @@ use upgrade::UpgradeArgs;
 use crate::inspect::{status, ui};
 use crate::shell::select::Selection;
 use crate::shell::{logging, parse};
-use crate::{CliError, CliResult, Context, Exit, interrupted};
+use crate::{CliContext, CliError, CliResult, Exit, interrupted};
 
 const UP_EXAMPLES: &str = "\
 Examples:
@@ -119,7 +119,8 @@ struct LaunchArgs {
 }
 
 impl LaunchArgs {
-    /// The options that have no effect on a running cluster, except the options that the cluster already satisfies.
+    /// The names of the given options that `cluster up` ignores because the cluster is already running. An option is
+    /// not listed if the cluster is known to match it.
     fn ignored(&self, boot: &Boot, running: &Info) -> Vec<&'static str> {
         let first = running.nodes.first().and_then(|node| node.address.rsplit(':').next()?.parse().ok());
         let all = [
@@ -134,8 +135,8 @@ impl LaunchArgs {
         all.into_iter().filter(|(_, ignored)| *ignored).map(|(name, _)| name).collect()
     }
 
-    /// The options, with an absolute path.
-    fn to_options(&self, context: &Context<'_>) -> CliResult<LaunchOptions> {
+    /// Converts the arguments to `LaunchOptions`, and makes the path of the configuration file absolute.
+    fn to_options(&self, context: &CliContext<'_>) -> CliResult<LaunchOptions> {
         let absolute = |path: &PathBuf| {
             std::path::absolute(path).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
         };
@@ -149,8 +150,8 @@ impl LaunchArgs {
         })
     }
 
-    /// The cluster to start.
-    fn to_boot(&self, context: &mut Context<'_>) -> CliResult<Boot> {
+    /// Builds the parameters with which the cluster's supervisor starts.
+    fn to_boot(&self, context: &mut CliContext<'_>) -> CliResult<Boot> {
         let boot = boot(context, self.to_options(context)?)?;
         if self.fresh && boot.dir.config().exists() && !boot.dir.is_running() {
             confirm_wipe(context, &boot.dir)?;
@@ -171,7 +172,7 @@ pub(crate) struct UpArgs {
     ui: bool,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, command: ClusterCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: ClusterCommand) -> CliResult {
     match command {
         ClusterCommand::Up(args) if args.foreground => foreground(context, &args).await,
         ClusterCommand::Up(args) => up(context, &args).await,
@@ -185,7 +186,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: ClusterCommand) -> C
     }
 }
 
-async fn up(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
+async fn up(context: &mut CliContext<'_>, args: &UpArgs) -> CliResult {
     let launch = &args.launch;
     let boot = launch.to_boot(context)?;
     let name = boot.dir.name().to_owned();
@@ -247,7 +248,7 @@ fn incomplete(status: &ClusterStatus, dir: &ClusterDir) -> Option<CliError> {
     Some(CliError::new(Exit::Partial, message).hint(format!("{hint}, run: {restart}")))
 }
 
-fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
+fn show_up(context: &mut CliContext<'_>, status: &ClusterStatus) -> CliResult {
     if context.out.is_json() {
         return context.out.document(status);
     }
@@ -269,7 +270,7 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
 }
 
 /// Prints how many faults the cluster tolerates, and what is wrong with it.
-fn note_faults(context: &mut Context<'_>, status: &ClusterStatus) {
+fn note_faults(context: &mut CliContext<'_>, status: &ClusterStatus) {
     let entry = status.entry();
     context.out.note(&format!(
         "{} ({})",
@@ -289,7 +290,7 @@ fn note_faults(context: &mut Context<'_>, status: &ClusterStatus) {
 }
 
 /// Runs the supervisor in this process.
-async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
+async fn foreground(context: &mut CliContext<'_>, args: &UpArgs) -> CliResult {
     let boot = args.launch.to_boot(context)?;
     let interrupted = interrupted()?;
     boot.create_dir()?;
@@ -327,7 +328,7 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
     shown
 }
 
-fn confirm_wipe(context: &mut Context<'_>, dir: &ClusterDir) -> CliResult {
+fn confirm_wipe(context: &mut CliContext<'_>, dir: &ClusterDir) -> CliResult {
     let name = dir.name();
     let path = dir.path().display();
     let bytes = HumanBytes(bytes_on_disk(dir.path()));
@@ -341,7 +342,7 @@ async fn has_last_copy_in_memory(dir: &ClusterDir) -> bool {
     matches!(tokio::time::timeout(STATUS_TIMEOUT, status).await, Ok(Ok(status)) if status.last_copies().next().is_some())
 }
 
-async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
+async fn down(context: &mut CliContext<'_>, wipe: bool) -> CliResult {
     // Ctrl-C ends only this command; the supervisor finishes what it has begun.
     let is_any = context.selection()? == Selection::Local(None);
     let dir = match context.dir() {
@@ -385,7 +386,7 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     Ok(())
 }
 
-async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
+async fn restart(context: &mut CliContext<'_>, args: RestartArgs) -> CliResult {
     let mut cluster = context.supervised().await?;
     let ids = cluster.resolve(&args.targets.concat()).await?;
     upgrade::keep_last_copy(&mut cluster, &ids).await?;
@@ -407,7 +408,7 @@ struct ClusterRow {
     directory: PathBuf,
 }
 
-async fn list(context: &mut Context<'_>) -> CliResult {
+async fn list(context: &mut CliContext<'_>) -> CliResult {
     let mut clusters = Vec::new();
     for dir in context.state()?.clusters()? {
         clusters.push(describe(dir).await);

@@ -20,7 +20,7 @@ use serde_json::json;
 
 use crate::security::keys::{Addresses, KeyPairs, placeholder_addresses};
 use crate::shell::{files, parse};
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -66,7 +66,7 @@ fn named_address(text: &str) -> Result<(Option<String>, String), String> {
 }
 
 impl NewArgs {
-    /// Adds the names and further ports to the sections of the members.
+    /// Adds each member's name, client address and metrics address to the TOML text of the `[[member]]` sections.
     fn with_endpoints(&self, sections: String) -> String {
         self.member.iter().fold(sections, |sections, (name, address)| {
             let at = |port: Option<u16>| Some(format!("{}:{}", address.rsplit_once(':')?.0, port?));
@@ -86,7 +86,7 @@ impl NewArgs {
     }
 }
 
-/// What the file now describes.
+/// The result of `cluster new`: a summary of the configuration file that was written.
 struct Written {
     id: u64,
     protocol: &'static str,
@@ -95,7 +95,7 @@ struct Written {
     message: String,
 }
 
-pub(crate) fn run(context: &mut Context<'_>, args: &NewArgs) -> CliResult {
+pub(crate) fn run(context: &mut CliContext<'_>, args: &NewArgs) -> CliResult {
     if files::is_standard(&args.file) {
         return Err(CliError::usage("the configuration must be a file, because its keys go next to it"));
     }
@@ -111,7 +111,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &NewArgs) -> CliResult {
 }
 
 /// Gives an existing configuration an id.
-fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
+fn identify(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
     let path = &args.file;
     let shown = args.file.display();
     let new = SuggestedCommand::new("cluster new").arg(path.display());
@@ -163,7 +163,7 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
 }
 
 /// Writes a new configuration, and the keys that it needs.
-fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
+fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
     let path = &args.file;
     let shown = args.file.display();
     if args.replace_id {

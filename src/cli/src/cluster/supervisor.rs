@@ -13,7 +13,7 @@ use super::node;
 use crate::inspect::ui;
 use crate::shell::logging;
 use crate::shell::signals::Signals;
-use crate::{CliResult, Context, interrupted};
+use crate::{CliContext, CliResult, interrupted};
 
 /// Runs a supervisor until it is asked to stop. Until the cluster serves, it reports progress on standard output, as
 /// replies of the supervisor's protocol, one per line.
@@ -54,7 +54,7 @@ pub(crate) async fn run(boot: Boot) -> CliResult {
 }
 
 /// Runs a node until it is stopped, or until its supervisor is gone.
-pub(crate) async fn run_node(context: &mut Context<'_>, node: SupervisedNode) -> CliResult {
+pub(crate) async fn run_node(context: &mut CliContext<'_>, node: SupervisedNode) -> CliResult {
     let signals = Signals::of_node()?;
     let SupervisedNode { config: file, log, log_file, start } = node;
     let load = || -> CliResult<ClusterConfig> {

@@ -9,7 +9,7 @@ use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
 
 use crate::inspect::status;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -33,7 +33,7 @@ pub(crate) struct UpgradeArgs {
     rolling: bool,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: UpgradeArgs) -> CliResult {
     let program = args.program.canonicalize();
     let program = program.map_err(|error| CliError::usage(format!("{}: {error}", args.program.display())))?;
     let mut cluster = context.supervised().await?;
@@ -54,7 +54,7 @@ pub(crate) async fn keep_last_copy(cluster: &mut SupervisedCluster, ids: &BTreeS
 
 /// Has the supervisor restart `nodes` nodes, with the same program or another one, and shows the status.
 pub(crate) async fn restart(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     mut cluster: SupervisedCluster,
     nodes: usize,
     request: Request,
@@ -67,7 +67,7 @@ pub(crate) async fn restart(
 }
 
 /// `version`: prints the version of this program.
-pub(crate) fn version(context: &mut Context<'_>) -> CliResult {
+pub(crate) fn version(context: &mut CliContext<'_>) -> CliResult {
     let version = consensusctl_server::version();
     let text = format!("consensusctl {}: {}, {}", version.release, version.wire, version.formats());
     context.out.result(&version, &text)

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::TargetArgs;
 use crate::inspect::status;
 use crate::shell::candidates;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 const SET_EXAMPLES: &str = "\
 Examples:
@@ -38,7 +38,7 @@ pub(crate) enum ByzantineCommand {
     Clear(TargetArgs),
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, command: ByzantineCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: ByzantineCommand) -> CliResult {
     match command {
         ByzantineCommand::List { protocol } => list(context, protocol.as_deref()),
         ByzantineCommand::Set(args) => apply(context, args.nodes.clone(), Some(args.attack())).await,
@@ -58,7 +58,7 @@ struct AttackRow {
     aim: Option<&'static str>,
 }
 
-fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
+fn list(context: &mut CliContext<'_>, protocol: Option<&str>) -> CliResult {
     let entries = match protocol {
         Some(name) => vec![byzantine_protocol(name)?],
         None => protocols().collect(),
@@ -100,7 +100,7 @@ fn byzantine_protocol(name: &str) -> CliResult<&'static Entry> {
 }
 
 /// Sets the attack of these nodes, or clears it, and prints the new state of the nodes that have changed.
-async fn apply(context: &mut Context<'_>, targets: Vec<Target>, attack: Option<AttackSpec>) -> CliResult {
+async fn apply(context: &mut CliContext<'_>, targets: Vec<Target>, attack: Option<AttackSpec>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let ids = cluster.resolve(&targets).await?;
     let before = cluster.roster().await?.nodes;

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use consensusctl_cluster::{Fault, Roster};
 use consensusctl_scenario::args::LinkArgs;
 
-use crate::{CliResult, Context};
+use crate::{CliContext, CliResult};
 
 const SET_EXAMPLES: &str = "\
 Examples:
@@ -29,7 +29,7 @@ pub(crate) enum LinkCommand {
     Heal,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, command: LinkCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: LinkCommand) -> CliResult {
     let mut cluster = context.cluster().await?;
     let info = match command {
         LinkCommand::Show => cluster.current_roster().await?,
@@ -46,7 +46,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: LinkCommand) -> CliR
     show(context, &info)
 }
 
-fn show(context: &mut Context<'_>, info: &Roster) -> CliResult {
+fn show(context: &mut CliContext<'_>, info: &Roster) -> CliResult {
     if context.out.is_json() {
         return context.out.document(&serde_json::json!({"name": info.name, "links": info.links}));
     }

@@ -11,19 +11,19 @@ use consensusctl_cluster::{
 use consensusctl_core::NodeId;
 pub(crate) use consensusctl_scenario::args::{DiskArgs, KillArgs, PartitionArgs, TargetArgs};
 
-use crate::{CliResult, Context};
+use crate::{CliContext, CliResult};
 
-pub(crate) async fn kill(context: &mut Context<'_>, args: KillArgs) -> CliResult {
+pub(crate) async fn kill(context: &mut CliContext<'_>, args: KillArgs) -> CliResult {
     let (cluster, ids) = processes(context, &args.nodes).await?;
     change(context, cluster, ids, "was already down", |ids| Fault::Kill { ids, signal: args.signal }).await
 }
 
-pub(crate) async fn pause(context: &mut Context<'_>, args: TargetArgs) -> CliResult {
+pub(crate) async fn pause(context: &mut CliContext<'_>, args: TargetArgs) -> CliResult {
     let (cluster, ids) = processes(context, &args).await?;
     change(context, cluster, ids, "was already paused", |ids| Fault::Pause { ids }).await
 }
 
-pub(crate) async fn resume(context: &mut Context<'_>, args: TargetArgs) -> CliResult {
+pub(crate) async fn resume(context: &mut CliContext<'_>, args: TargetArgs) -> CliResult {
     let (cluster, mut ids) = processes(context, &args).await?;
     if args.targets().contains(&Target::All) {
         // Here `all` stands for the nodes that can be resumed.
@@ -33,14 +33,14 @@ pub(crate) async fn resume(context: &mut Context<'_>, args: TargetArgs) -> CliRe
     change(context, cluster, ids, "was not paused", |ids| Fault::Resume { ids }).await
 }
 
-pub(crate) async fn disk(context: &mut Context<'_>, args: DiskArgs) -> CliResult {
+pub(crate) async fn disk(context: &mut CliContext<'_>, args: DiskArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
     let fault = args.fault();
     let ids = cluster.resolve(&args.nodes.targets()).await?;
     change(context, cluster, ids, "is unchanged", |ids| Fault::Disk { ids, fault }).await
 }
 
-pub(crate) async fn heal(context: &mut Context<'_>) -> CliResult {
+pub(crate) async fn heal(context: &mut CliContext<'_>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let spinner = context.out.spinner("healing");
     let done = cluster.heal().await;
@@ -51,7 +51,7 @@ pub(crate) async fn heal(context: &mut Context<'_>) -> CliResult {
     context.out.result(&serde_json::json!({"name": cluster.name(), "done": done}), &text)
 }
 
-fn warn_of_silent(context: &mut Context<'_>, cluster: &Cluster) {
+fn warn_of_silent(context: &mut CliContext<'_>, cluster: &Cluster) {
     let silent = cluster.nodes_with_unknown_faults();
     if !silent.is_empty() {
         context.out.warn(&format!(
@@ -62,13 +62,16 @@ fn warn_of_silent(context: &mut Context<'_>, cluster: &Cluster) {
 }
 
 /// The chosen cluster and nodes, for a command that needs a supervisor.
-async fn processes(context: &mut Context<'_>, args: &TargetArgs) -> CliResult<(Cluster, BTreeSet<NodeId>)> {
+async fn processes(
+    context: &mut CliContext<'_>,
+    args: &TargetArgs,
+) -> CliResult<(Cluster, BTreeSet<NodeId>)> {
     let mut cluster = Cluster::from(context.supervised().await?);
     let ids = cluster.resolve(&args.targets()).await?;
     Ok((cluster, ids))
 }
 
-pub(crate) async fn partition(context: &mut Context<'_>, args: PartitionArgs) -> CliResult {
+pub(crate) async fn partition(context: &mut CliContext<'_>, args: PartitionArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
     let before = cluster.current_roster().await?;
     warn_of_silent(context, &cluster);
@@ -84,7 +87,7 @@ pub(crate) async fn partition(context: &mut Context<'_>, args: PartitionArgs) ->
     show_partition(context, &info)
 }
 
-fn show_partition(context: &mut Context<'_>, info: &Roster) -> CliResult {
+fn show_partition(context: &mut CliContext<'_>, info: &Roster) -> CliResult {
     if context.out.is_json() {
         let blocked: Vec<_> = info
             .nodes
@@ -100,10 +103,10 @@ fn show_partition(context: &mut Context<'_>, info: &Roster) -> CliResult {
     context.out.line(&format!("partition: {}", info.partition))
 }
 
-/// Injects a fault, and prints the new state of the nodes that it has changed. If no node has changed, says of each
-/// node that it was `unchanged`.
+/// Injects a fault into the nodes `ids`, and prints the new state of each node that changed. If none changed, prints
+/// each node's id followed by the text `unchanged`.
 async fn change(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     mut cluster: Cluster,
     ids: BTreeSet<NodeId>,
     unchanged: &str,

@@ -13,7 +13,7 @@ use consensusctl_core::{Attack, FieldValue, NodeId};
 use serde::Serialize;
 
 use crate::shell::files;
-use crate::{CliError, CliResult, Context, Exit};
+use crate::{CliContext, CliError, CliResult, Exit};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EvidenceCommand {
@@ -107,7 +107,7 @@ struct UndetectedAdversary<'a> {
     attack: &'a Attack,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, command: EvidenceCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: EvidenceCommand) -> CliResult {
     match command {
         EvidenceCommand::List(args) => list(context, &args).await,
         EvidenceCommand::Show(args) => show(context, &args).await,
@@ -120,12 +120,12 @@ pub(crate) async fn run(context: &mut Context<'_>, command: EvidenceCommand) -> 
 }
 
 /// The cluster to ask, and its configuration.
-async fn select(context: &mut Context<'_>) -> CliResult<(ClusterConfig, Cluster)> {
+async fn select(context: &mut CliContext<'_>) -> CliResult<(ClusterConfig, Cluster)> {
     let cluster = context.cluster().await?;
     Ok((ClusterConfig::load(&context.config_file()?)?, cluster))
 }
 
-async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
+async fn list(context: &mut CliContext<'_>, args: &ListArgs) -> CliResult {
     let (config, mut cluster) = select(context).await?;
     let held = collect_evidence(&config, &mut cluster, |warning| context.out.warn(&warning)).await?;
     let status = cluster.status(false).await?;
@@ -187,7 +187,7 @@ fn conviction_row(held: &HeldEvidence) -> ConvictionRow<'_> {
 }
 
 fn save_all(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     dir: &Path,
     config: &ClusterConfig,
     held: &[HeldEvidence],
@@ -201,7 +201,7 @@ fn save_all(
 }
 
 fn save(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     path: &Path,
     config: &ClusterConfig,
     evidence: &VerifiedEvidence,
@@ -211,7 +211,7 @@ fn save(
     Ok(())
 }
 
-async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
+async fn show(context: &mut CliContext<'_>, args: &ShowArgs) -> CliResult {
     context.adopt_config(args.keys.as_deref())?;
     context.out.yield_to(&args.out)?;
     let file = Path::new(&args.which);
@@ -227,7 +227,7 @@ async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
 }
 
 /// Finds a piece of evidence among those that the nodes hold, by its number or id.
-async fn find(context: &mut Context<'_>, args: &ShowArgs) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
+async fn find(context: &mut CliContext<'_>, args: &ShowArgs) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
     let (config, mut cluster) = select(context).await?;
     let held = collect_evidence(&config, &mut cluster, |warning| context.out.warn(&warning)).await?;
     let numbered = args.which.parse::<usize>().ok().filter(|number| (1..=held.len()).contains(number));
@@ -247,7 +247,7 @@ async fn find(context: &mut Context<'_>, args: &ShowArgs) -> CliResult<(ClusterC
 }
 
 /// Prints a piece of evidence; with `--output json`, in the format of its file.
-fn print(context: &mut Context<'_>, config: &ClusterConfig, evidence: &VerifiedEvidence) -> CliResult {
+fn print(context: &mut CliContext<'_>, config: &ClusterConfig, evidence: &VerifiedEvidence) -> CliResult {
     if context.out.is_json() {
         return context.out.raw(evidence.to_file(config).as_bytes());
     }
@@ -272,7 +272,7 @@ fn print(context: &mut Context<'_>, config: &ClusterConfig, evidence: &VerifiedE
 }
 
 /// Reads a file and verifies it with the keys of the chosen cluster.
-fn verify(context: &mut Context<'_>, file: &Path) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
+fn verify(context: &mut CliContext<'_>, file: &Path) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
     let path =
         context.config_file().map_err(|error| error.hint("name the configuration with --config FILE"))?;
     let config = ClusterConfig::load(&path)?;

@@ -16,7 +16,7 @@ use consensusctl_telemetry::{Event, Place, ProtocolFact};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::shell::{files, parse};
-use crate::{CliError, CliResult, Context, interrupted};
+use crate::{CliContext, CliError, CliResult, interrupted};
 
 /// How often the nodes are asked for events. The nodes buffer far more events than occur in this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -105,14 +105,14 @@ impl TraceFormat {
     }
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, command: TraceCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: TraceCommand) -> CliResult {
     match command {
         TraceCommand::Record(args) => record(context, args).await,
         TraceCommand::Export(args) => export(context, &args),
     }
 }
 
-async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
+async fn record(context: &mut CliContext<'_>, args: RecordArgs) -> CliResult {
     let format = TraceFormat::of(args.format, &args.file)?;
     check_writable(&args.file)?;
     let interrupted = interrupted()?;
@@ -177,7 +177,7 @@ fn check_writable(file: &Path) -> CliResult {
     opened.map(drop).map_err(|error| CliError::cannot("write", file, error))
 }
 
-fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
+fn export(context: &mut CliContext<'_>, args: &ExportArgs) -> CliResult {
     let format = TraceFormat::of(args.format, &args.file)?;
     let spinner = context.out.spinner("reading the run");
     let text = files::open(&args.run)
@@ -203,7 +203,7 @@ fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
 }
 
 fn write(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     file: &Path,
     format: TraceFormat,
     caption: &Caption,

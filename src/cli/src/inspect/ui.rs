@@ -7,7 +7,7 @@ use consensusctl_cluster as cluster;
 use consensusctl_cluster::{Cluster, ClusterDir, SupervisedCluster};
 
 use crate::shell::select::Selection;
-use crate::{CliResult, Context, interrupted};
+use crate::{CliContext, CliResult, interrupted};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -27,7 +27,7 @@ pub(crate) struct UiArgs {
     port: u16,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: UiArgs) -> CliResult {
     let cluster = choose(context).await?;
     let serve_here = async |cluster: Cluster| -> CliResult<String> {
         Ok(consensusctl_lab::ui::serve_unsupervised(cluster, context.state()?.clone(), args.port).await?)
@@ -45,7 +45,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
 
 /// Opens the web UI with this cluster, and prints its address.
 pub(crate) async fn show(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     cluster: &SupervisedCluster,
     port: u16,
     in_browser: bool,
@@ -53,7 +53,7 @@ pub(crate) async fn show(
     announce(context, &cluster.serve_web_ui(port).await?, in_browser)
 }
 
-fn announce(context: &mut Context<'_>, address: &str, in_browser: bool) -> CliResult {
+fn announce(context: &mut CliContext<'_>, address: &str, in_browser: bool) -> CliResult {
     context.out.result(&serde_json::json!({"address": address}), address)?;
     if in_browser && open::that_detached(address).is_err() {
         context.out.note("no browser could be started: open this address in one");
@@ -62,7 +62,7 @@ fn announce(context: &mut Context<'_>, address: &str, in_browser: bool) -> CliRe
 }
 
 /// The chosen cluster. Without a choice, any running one will do, because the web UI shows all of them.
-async fn choose(context: &mut Context<'_>) -> CliResult<Cluster> {
+async fn choose(context: &mut CliContext<'_>) -> CliResult<Cluster> {
     if context.selection()? == Selection::Local(None) {
         for dir in context.state()?.own_clusters()? {
             if dir.is_running()

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::shell::password::log_in_as;
 use crate::shell::select::Selection;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 /// How long to wait for nodes to name their protocol. Only a note to the user depends on it.
 const PROTOCOL_TIMEOUT: Duration = Duration::from_millis(300);
@@ -35,12 +35,12 @@ pub(crate) struct ConnectArgs {
 
 impl ConnectArgs {
     /// The connector to the chosen cluster. Prints a note if it trusts single replicas of a BFT cluster.
-    pub(crate) async fn connector(&self, context: &mut Context<'_>) -> CliResult<Connector> {
+    pub(crate) async fn connector(&self, context: &mut CliContext<'_>) -> CliResult<Connector> {
         let user = self.user.as_deref().map(log_in_as).transpose()?;
         Ok(self.cluster(context).await?.as_user(user))
     }
 
-    async fn cluster(&self, context: &mut Context<'_>) -> CliResult<Connector> {
+    async fn cluster(&self, context: &mut CliContext<'_>) -> CliResult<Connector> {
         let (config, file, access) = match context.selection()? {
             Selection::Endpoints(endpoints) => {
                 return to_endpoints(context, endpoints, self.key.as_deref()).await;
@@ -75,7 +75,7 @@ impl ConnectArgs {
 
 /// A connector that trusts each of these nodes, and so has no use for a key. Prints a note under BFT.
 pub(crate) async fn to_endpoints(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     endpoints: Vec<String>,
     key: Option<&Path>,
 ) -> CliResult<Connector> {

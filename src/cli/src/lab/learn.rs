@@ -10,7 +10,7 @@ use consensusctl_lab::lessons::{Lesson, LessonRun, LessonStep, Question, Ran, bu
 
 use crate::inspect::ui;
 use crate::shell::files;
-use crate::{CliError, CliResult, Context, Page, Span, Tone, interrupted};
+use crate::{CliContext, CliError, CliResult, Page, Span, Tone, interrupted};
 
 /// The width of paragraphs without a terminal.
 const DEFAULT_COLUMNS: usize = 80;
@@ -36,7 +36,7 @@ pub(crate) struct LearnArgs {
     ui: bool,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: LearnArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: LearnArgs) -> CliResult {
     let Some(name) = &args.lesson else { return list(context) };
     let lesson = find(name)?;
     let program = this_program()?;
@@ -50,7 +50,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: LearnArgs) -> CliResult
     taught
 }
 
-fn list(context: &mut Context<'_>) -> CliResult {
+fn list(context: &mut CliContext<'_>) -> CliResult {
     if context.out.is_json() {
         let lessons: Vec<_> =
             built_in().map(|(name, lesson)| serde_json::json!({"name": name, "lesson": lesson})).collect();
@@ -76,7 +76,7 @@ fn find(name: &str) -> CliResult<Lesson> {
     Lesson::parse(&text).map_err(|why| CliError::usage(format!("{name}: {why}")))
 }
 
-async fn teach(context: &mut Context<'_>, lesson_run: &mut LessonRun, args: &LearnArgs) -> CliResult {
+async fn teach(context: &mut CliContext<'_>, lesson_run: &mut LessonRun, args: &LearnArgs) -> CliResult {
     let lesson = lesson_run.lesson().clone();
     say(context, &format!("{} ({})", lesson.title, lesson.length()), Tone::Good)?;
     say(context, &lesson.summary, Tone::Plain)?;
@@ -102,7 +102,7 @@ async fn teach(context: &mut Context<'_>, lesson_run: &mut LessonRun, args: &Lea
 }
 
 async fn take(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     lesson_run: &LessonRun,
     step: &LessonStep,
     is_demo: bool,
@@ -132,7 +132,7 @@ async fn take(
     }
 }
 
-async fn ask(context: &mut Context<'_>, question: &Question, right: &str, is_demo: bool) -> CliResult {
+async fn ask(context: &mut CliContext<'_>, question: &Question, right: &str, is_demo: bool) -> CliResult {
     say(context, &format!("\n{}", question.ask), Tone::Warning)?;
     for (letter, choice) in letters().zip(&question.choices) {
         say(context, &format!("  {letter}) {choice}"), Tone::Plain)?;
@@ -147,7 +147,11 @@ async fn ask(context: &mut Context<'_>, question: &Question, right: &str, is_dem
 }
 
 /// Reads answers until one is understood, and returns whether it is right; `None` at the end of the input.
-async fn read_answer(context: &mut Context<'_>, question: &Question, right: &str) -> CliResult<Option<bool>> {
+async fn read_answer(
+    context: &mut CliContext<'_>,
+    question: &Question,
+    right: &str,
+) -> CliResult<Option<bool>> {
     while let Some(given) = read_line(context, "your answer").await? {
         if let Some(is_right) = judge(&question.choices, right, &given) {
             return Ok(Some(is_right));
@@ -158,7 +162,7 @@ async fn read_answer(context: &mut Context<'_>, question: &Question, right: &str
     Ok(None)
 }
 
-fn say(context: &mut Context<'_>, text: &str, tone: Tone) -> CliResult {
+fn say(context: &mut CliContext<'_>, text: &str, tone: Tone) -> CliResult {
     let columns = context.out.screen().map_or(DEFAULT_COLUMNS, |(columns, _)| columns.min(100));
     let mut page = Page::default();
     page.prose(text, tone, columns);
@@ -166,7 +170,7 @@ fn say(context: &mut Context<'_>, text: &str, tone: Tone) -> CliResult {
 }
 
 /// Reads a line; `None` at the end of the input.
-async fn read_line(context: &mut Context<'_>, prompt: &str) -> CliResult<Option<String>> {
+async fn read_line(context: &mut CliContext<'_>, prompt: &str) -> CliResult<Option<String>> {
     if stdin().is_terminal() {
         context.out.note(&format!("[{prompt}]"));
     }

@@ -15,7 +15,7 @@ use consensusctl_core::text::counted;
 use serde_json::json;
 
 use crate::shell::parse;
-use crate::{CliError, CliResult, Context, Exit};
+use crate::{CliContext, CliError, CliResult, Exit};
 
 /// Arguments of all commands that issue certificates.
 #[derive(Debug, Default, Args)]
@@ -59,7 +59,7 @@ pub(super) fn client_name(text: &str) -> Result<String, String> {
 
 impl IssueArgs {
     /// The configuration, and its file.
-    fn load(&self, context: &mut Context<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
+    fn load(&self, context: &mut CliContext<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
         context
             .select
             .refuse(&["--cacert", "--cert"], "this command uses the keys next to the configuration")?;
@@ -77,11 +77,12 @@ impl IssueArgs {
         Ok((config, file))
     }
 
-    /// The configuration with the members that the nodes report, and its file. A member that a rotation left out would
-    /// be cut off.
+    /// Loads the configuration, updates its members from the running nodes, and returns it with its path.
+    ///
+    /// The members must be current, because a member that a CA rotation skips can no longer connect.
     async fn load_live(
         &self,
-        context: &mut Context<'_>,
+        context: &mut CliContext<'_>,
         needs_majority: bool,
     ) -> CliResult<(ClusterConfig, PathBuf)> {
         let (mut config, file) = self.load(context)?;
@@ -100,7 +101,10 @@ fn dir_of(file: &Path) -> &Path {
     file.parent().unwrap_or(Path::new(""))
 }
 
-pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: &CertifyArgs) -> CliResult {
+pub(crate) fn certify(
+    context: &mut CliContext<'_>,
+    CertifyArgs { issue, client }: &CertifyArgs,
+) -> CliResult {
     let (config, file) = issue.load(context)?;
     let dir = dir_of(&file);
     let terms = issue.terms(false);
@@ -132,7 +136,7 @@ pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: 
     ))
 }
 
-pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliResult {
+pub(crate) async fn renew(context: &mut CliContext<'_>, args: &IssueArgs) -> CliResult {
     let (config, file) = args.load_live(context, false).await?;
     let dir = dir_of(&file);
     let keys = dir_of(&file).join(KEYS);
@@ -150,7 +154,7 @@ pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliRes
     all_handed_out(&failed, &config, dir)
 }
 
-pub(crate) async fn revoke(context: &mut Context<'_>, name: &str) -> CliResult {
+pub(crate) async fn revoke(context: &mut CliContext<'_>, name: &str) -> CliResult {
     let args = IssueArgs::default();
     let (config, file) = args.load_live(context, false).await?;
     let dir = dir_of(&file);
@@ -176,7 +180,7 @@ fn all_handed_out(failed: &BTreeMap<NodeId, String>, config: &ClusterConfig, dir
 }
 
 pub(crate) async fn rotate(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     RotateArgs { issue, offline }: &RotateArgs,
 ) -> CliResult {
     let (config, file) = issue.load_live(context, !offline).await?;

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::certificates::{self, CertifyArgs, IssueArgs, RotateArgs};
 use super::rekey::{self, RekeyArgs};
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 /// The maximum number of clients: far more than any configuration written by hand has.
 const MAX_CLIENTS: u64 = 1000;
@@ -172,7 +172,7 @@ impl KeyPairs {
     }
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: &KeysCommand) -> CliResult {
     let args = match command {
         KeysCommand::Generate(args) => args,
         KeysCommand::Add(args) => return rekey::add(context, args).await,

@@ -8,7 +8,7 @@ use consensusctl_cluster::keys::owner;
 use consensusctl_core::NodeId;
 use serde_json::json;
 
-use crate::{CliResult, Context};
+use crate::{CliContext, CliResult};
 
 /// Arguments of `keys add` and `keys replace`.
 #[derive(Debug, Args)]
@@ -18,17 +18,17 @@ pub(crate) struct RekeyArgs {
     owner: NodeId,
 }
 
-pub(crate) async fn add(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
+pub(crate) async fn add(context: &mut CliContext<'_>, args: &RekeyArgs) -> CliResult {
     let file = context.cluster().await?.add_key(args.owner).await?;
     report(context, args.owner, &file, "the key")
 }
 
-pub(crate) async fn replace(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
+pub(crate) async fn replace(context: &mut CliContext<'_>, args: &RekeyArgs) -> CliResult {
     let file = context.cluster().await?.replace_key(args.owner).await?;
     report(context, args.owner, &file, "the old key is revoked, and the new one")
 }
 
-fn report(context: &mut Context<'_>, id: NodeId, file: &Path, key: &str) -> CliResult {
+fn report(context: &mut CliContext<'_>, id: NodeId, file: &Path, key: &str) -> CliResult {
     let owner = owner(id);
     if context.out.is_json() {
         return context.out.document(&json!({ "owner": owner, "key_file": file }));
@@ -38,7 +38,7 @@ fn report(context: &mut Context<'_>, id: NodeId, file: &Path, key: &str) -> CliR
     Ok(())
 }
 
-pub(crate) async fn revoke(context: &mut Context<'_>, id: NodeId) -> CliResult {
+pub(crate) async fn revoke(context: &mut CliContext<'_>, id: NodeId) -> CliResult {
     context.cluster().await?.revoke_key(id).await?;
     let owner = owner(id);
     context.out.result(&json!({ "owner": owner, "revoked": true }), &format!("{owner}: the key is revoked"))

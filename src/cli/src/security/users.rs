@@ -15,7 +15,7 @@ use crate::kv::failure::{KvFailure, explained};
 use crate::kv::span::span;
 use crate::shell::parse::positive_duration;
 use crate::shell::password::new_password;
-use crate::{CliResult, Context, Output};
+use crate::{CliContext, CliResult, Output};
 
 /// The options that these commands share, and the subcommand of one of them.
 #[derive(Args, Clone, Debug)]
@@ -153,7 +153,7 @@ impl From<AccessArg> for Access {
     }
 }
 
-pub(crate) async fn user(context: &mut Context<'_>, args: AuthArgs<UserCommand>) -> CliResult {
+pub(crate) async fn user(context: &mut CliContext<'_>, args: AuthArgs<UserCommand>) -> CliResult {
     let op = match args.command {
         UserCommand::Add { name, no_password: true } => AuthOp::AddUser { name, password: None },
         UserCommand::Add { name, .. } => {
@@ -173,7 +173,7 @@ pub(crate) async fn user(context: &mut Context<'_>, args: AuthArgs<UserCommand>)
     execute(context, &args.connect, args.timeout, op).await
 }
 
-pub(crate) async fn role(context: &mut Context<'_>, args: AuthArgs<RoleCommand>) -> CliResult {
+pub(crate) async fn role(context: &mut CliContext<'_>, args: AuthArgs<RoleCommand>) -> CliResult {
     let keys = |key: String, prefix| {
         let (key, range_end) = span(key.into_bytes().into(), prefix);
         KeyRange { key, range_end }
@@ -194,7 +194,7 @@ pub(crate) async fn role(context: &mut Context<'_>, args: AuthArgs<RoleCommand>)
     execute(context, &args.connect, args.timeout, op).await
 }
 
-pub(crate) async fn auth(context: &mut Context<'_>, args: AuthArgs<AuthCommand>) -> CliResult {
+pub(crate) async fn auth(context: &mut CliContext<'_>, args: AuthArgs<AuthCommand>) -> CliResult {
     let op = match args.command {
         AuthCommand::Enable => AuthOp::Enable,
         AuthCommand::Disable => AuthOp::Disable,
@@ -204,7 +204,7 @@ pub(crate) async fn auth(context: &mut Context<'_>, args: AuthArgs<AuthCommand>)
 }
 
 async fn execute(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     connect: &ConnectArgs,
     timeout: Duration,
     op: AuthOp,

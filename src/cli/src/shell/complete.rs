@@ -4,7 +4,7 @@ use clap::{Args, Command};
 use clap_complete::CompleteEnv;
 use clap_complete::env::Shells;
 
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 /// The variable with which a shell asks for completions.
 const VARIABLE: &str = "COMPLETE";
@@ -21,7 +21,7 @@ pub(crate) struct CompletionsArgs {
     shell: String,
 }
 
-pub(crate) fn run(context: &mut Context<'_>, args: &CompletionsArgs) -> CliResult {
+pub(crate) fn run(context: &mut CliContext<'_>, args: &CompletionsArgs) -> CliResult {
     let shells = Shells::builtins();
     let completer = shells.completer(&args.shell).expect("only supported shells are accepted");
     let name = "consensusctl";

@@ -33,7 +33,7 @@ pub(crate) struct GlobalArgs {
 }
 
 /// The context that every subcommand runs in.
-pub(crate) struct Context<'a> {
+pub(crate) struct CliContext<'a> {
     /// Prints results and messages.
     pub(crate) out: &'a mut Output,
     /// The state directory, or the error from looking for it, which only some commands care about.
@@ -48,7 +48,7 @@ pub(crate) struct Context<'a> {
     pub(crate) log: Option<String>,
 }
 
-impl<'a> Context<'a> {
+impl<'a> CliContext<'a> {
     pub(crate) fn new(global: &GlobalArgs, out: &'a mut Output) -> CliResult<Self> {
         logging::check(global.log.as_deref())?;
         out.asks &= !global.yes;

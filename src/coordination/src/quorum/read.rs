@@ -61,8 +61,8 @@ impl ReadSummary {
 /// What the client does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadStep {
-    /// Ask the listed replicas for a [`ReadSummary`], and wait for answers. The list may be empty. The second field is the
-    /// largest result to return whole, in bytes.
+    /// Ask the listed replicas for a [`ReadSummary`], and wait for answers. The list may be empty. The second field is
+    /// the largest result to return whole, in bytes.
     Ask(Vec<usize>, usize),
     /// Return this reply to the caller.
     Done(Reply),

@@ -10,7 +10,7 @@ use super::pool::{Added, EvidencePool};
 use crate::message::{
     Checkpoint, Evidence, Message, NewView, Prepared, Sequence, Signed, SignedStatement, Stable, ViewChange,
 };
-use crate::state::context::{Context, Handled, Out};
+use crate::state::context::{Handled, Out, ReplicaContext};
 use crate::state::record::Record;
 use crate::state::views::Views;
 
@@ -56,7 +56,13 @@ impl Detector {
     }
 
     /// Remembers the signed statements in a checked message, and looks for contradictions.
-    pub(crate) fn observe(&mut self, message: &Message, at: &Retained<'_>, ctx: &mut Context, out: &mut Out) {
+    pub(crate) fn observe(
+        &mut self,
+        message: &Message,
+        at: &Retained<'_>,
+        ctx: &mut ReplicaContext,
+        out: &mut Out,
+    ) {
         match message {
             Message::PrePrepare { pre_prepare, .. } => {
                 self.observe_vote(SignedStatement::PrePrepare(*pre_prepare), at, ctx, out);
@@ -89,7 +95,7 @@ impl Detector {
         &mut self,
         certificate: &Prepared,
         at: &Retained<'_>,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) {
         for evidence in self.memory.add_certificate(certificate, at.views.view()) {
@@ -101,7 +107,7 @@ impl Detector {
         &mut self,
         statement: SignedStatement,
         at: &Retained<'_>,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) {
         let Some(vote) = statement.vote() else { return };
@@ -123,7 +129,7 @@ impl Detector {
         &mut self,
         checkpoint: Signed<Checkpoint>,
         at: &Retained<'_>,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) {
         let Checkpoint { sequence, replica, .. } = checkpoint.body;
@@ -135,7 +141,13 @@ impl Detector {
         }
     }
 
-    fn observe_stable(&mut self, stable: &Stable, at: &Retained<'_>, ctx: &mut Context, out: &mut Out) {
+    fn observe_stable(
+        &mut self,
+        stable: &Stable,
+        at: &Retained<'_>,
+        ctx: &mut ReplicaContext,
+        out: &mut Out,
+    ) {
         stable.checkpoints.iter().for_each(|checkpoint| self.observe_checkpoint(*checkpoint, at, ctx, out));
     }
 
@@ -143,7 +155,7 @@ impl Detector {
         &mut self,
         certificate: &Prepared,
         at: &Retained<'_>,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) {
         if !at.remembered.contains(&certificate.sequence()) || self.memory.knows(certificate) {
@@ -161,7 +173,7 @@ impl Detector {
         &mut self,
         view_change: &Signed<ViewChange>,
         at: &Retained<'_>,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) {
         let body = &view_change.body;
@@ -190,7 +202,7 @@ impl Detector {
         &mut self,
         new_view: &Signed<NewView>,
         at: &Retained<'_>,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) {
         let body = &new_view.body;
@@ -207,7 +219,7 @@ impl Detector {
     }
 
     /// Keeps evidence that this replica found itself.
-    fn add_found(&mut self, evidence: &Evidence, ctx: &mut Context, out: &mut Out) {
+    fn add_found(&mut self, evidence: &Evidence, ctx: &mut ReplicaContext, out: &mut Out) {
         if let Err(why) = self.add(ctx.id, evidence, ctx, out) {
             out.trace.push(TraceEvent::Ignored { from: ctx.id, kind: "Evidence", why });
         }
@@ -219,7 +231,7 @@ impl Detector {
         &mut self,
         from: NodeId,
         evidence: &Evidence,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Handled {
         let accuses_itself = evidence.statements().iter().find_map(SignedStatement::signer) == Some(ctx.id);
@@ -245,7 +257,7 @@ impl Detector {
     }
 
     /// Writes all evidence to the log again, so that truncating the log does not remove it.
-    pub(crate) fn write_again(&self, ctx: &mut Context, out: &mut Out) {
+    pub(crate) fn write_again(&self, ctx: &mut ReplicaContext, out: &mut Out) {
         self.pool.all().flat_map(records).for_each(|record| ctx.write_again(record, out));
     }
 }

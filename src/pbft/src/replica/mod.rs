@@ -25,7 +25,7 @@ use crate::client::Client;
 use crate::evidence::{Detector, Retained};
 use crate::message::{Evidence, Message, Sequence, View};
 use crate::state::checkpoints::Checkpoints;
-use crate::state::context::{Context, Handled, Out, OwnVote, Position};
+use crate::state::context::{Handled, Out, OwnVote, Position, ReplicaContext};
 use crate::state::observers::{Disputes, Pace, Suspicions};
 use crate::state::ordering::Ordering;
 use crate::state::peers::Peers;
@@ -37,7 +37,7 @@ use crate::state::views::Views;
 /// An honest PBFT replica.
 #[derive(Debug)]
 pub(crate) struct Replica {
-    ctx: Context,
+    ctx: ReplicaContext,
     views: Views,
     ordering: Ordering,
     checkpoints: Checkpoints,
@@ -222,7 +222,7 @@ impl Replica {
 
 /// Accessors for the replica's view and progress.
 impl Replica {
-    pub(crate) fn context(&self) -> &Context {
+    pub(crate) fn context(&self) -> &ReplicaContext {
         &self.ctx
     }
 

@@ -18,8 +18,8 @@ use crate::message::{
 use crate::options::Options;
 use crate::proof::ConfigurationChain;
 use crate::state::checkpoints::Checkpoints;
-use crate::state::context::{Context, Position};
-use crate::state::disk::Disk;
+use crate::state::context::{Position, ReplicaContext};
+use crate::state::disk::ReplicaDisk;
 use crate::state::observers::{Disputes, Pace, Suspicions};
 use crate::state::ordering::{Accepted, Ordering, Slot, committed};
 use crate::state::peers::Peers;
@@ -207,7 +207,7 @@ impl Replica {
         let Recovered { snapshot, snapshot_size, records, next_lsn, mut execute } = recovered;
         let saved = snapshot.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into());
         let mut replay = LogReplay { executed: saved, ..LogReplay::default() };
-        let mut disk = Disk::new(next_lsn, setup.options.max_undurable_bytes, setup.now);
+        let mut disk = ReplicaDisk::new(next_lsn, setup.options.max_undurable_bytes, setup.now);
         for (lsn, record) in records {
             disk.note(lsn, &record);
             replay.read(lsn, record)?;
@@ -220,7 +220,7 @@ impl Replica {
         let bootstrap =
             ConfigurationChain::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
         let (configurations, began) = replay.members(bootstrap);
-        let mut ctx = Context::new(setup, configurations, disk);
+        let mut ctx = ReplicaContext::new(setup, configurations, disk);
         ctx.choose_checkpoint();
         // The saved state may have reached the disk before the record that the next members took over.
         let next = snapshot.as_ref().map(|meta| &meta.configuration);
@@ -263,7 +263,7 @@ impl Replica {
 }
 
 /// The client that acts for this node's own callers.
-fn client(setup: &Setup<Options>, ctx: &Context) -> Client {
+fn client(setup: &Setup<Options>, ctx: &ReplicaContext) -> Client {
     let client = ClientSetup {
         max_command_bytes: setup.options.max_request_bytes,
         id: setup.id,

@@ -10,7 +10,7 @@ use super::certificates::Certificates;
 use super::defences::Defences;
 use super::departures::Departures;
 use super::execution::Execution;
-use super::promises::{Fact, Promises};
+use super::promises::{Promise, Promises};
 use super::resends::Resends;
 use super::voter_sets::Thresholds;
 use crate::Pbft;
@@ -97,17 +97,17 @@ impl InvariantChecker<Pbft> for PbftInvariants {
             return Ok(());
         }
         self.departures.wrote(node, &record);
-        let Some(fact) = Fact::of(&record) else {
+        let Some(promise) = Promise::of(&record) else {
             self.accusations.wrote(node, lsn, &record);
             return Ok(());
         };
-        let is_new = self.promises.wrote(node, lsn, fact)?;
+        let is_new = self.promises.wrote(node, lsn, promise)?;
         if let Record::NewView(signed) = &record
             && signed.body.replica == node
         {
             // With its NEW-VIEW, the primary also accepts the PRE-PREPAREs in it.
             for pre_prepare in &signed.body.pre_prepares {
-                self.promises.wrote(node, lsn, Fact::accepted(&pre_prepare.body))?;
+                self.promises.wrote(node, lsn, Promise::accepted(&pre_prepare.body))?;
             }
         }
         if is_new { self.check_record(node, &record) } else { Ok(()) }
@@ -115,8 +115,8 @@ impl InvariantChecker<Pbft> for PbftInvariants {
 
     fn durable(&mut self, node: NodeId, up_to: Lsn) -> CheckResult {
         self.accusations.durable(node, up_to);
-        for fact in self.promises.durable(node, up_to) {
-            if let Fact::Prepared(view, sequence, digest) = fact {
+        for promise in self.promises.durable(node, up_to) {
+            if let Promise::Prepared(view, sequence, digest) = promise {
                 self.certificates.durable(node, view, sequence, digest)?;
             }
         }

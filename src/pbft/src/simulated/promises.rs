@@ -12,7 +12,7 @@ use crate::state::record::Record;
 /// What a log record commits a replica to, such as having accepted a PRE-PREPARE. Once the record is durable, the
 /// replica must never contradict it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fact {
+pub(super) enum Promise {
     /// The replica has accepted this PRE-PREPARE, and may send a matching PREPARE.
     Accepted(View, Sequence, Digest),
     /// The replica has the certificate, and may send a matching COMMIT.
@@ -31,8 +31,8 @@ pub(super) enum Fact {
     Members(View, u64),
 }
 
-impl Fact {
-    /// The fact in a record. `None` for evidence and COMMITs, which are about other replicas.
+impl Promise {
+    /// The promise in a record. `None` for evidence and COMMITs, which are about other replicas.
     pub(super) fn of(record: &Record) -> Option<Self> {
         Some(match record {
             Record::PrePrepare { pre_prepare, .. } => Self::accepted(&pre_prepare.body),
@@ -51,13 +51,13 @@ impl Fact {
         })
     }
 
-    /// The fact that a replica has accepted this PRE-PREPARE.
+    /// The promise that a replica has accepted this PRE-PREPARE.
     pub(super) fn accepted(pre_prepare: &PrePrepare) -> Self {
         Self::Accepted(pre_prepare.view, pre_prepare.sequence, pre_prepare.digest)
     }
 
-    /// What the fact is about: a tag for its kind, its view and its sequence number. Two different facts with the same
-    /// subject contradict each other.
+    /// What the promise is about: a tag for its kind, its view and its sequence number. Two different promises with the
+    /// same subject contradict each other.
     fn subject(self) -> (u8, View, Sequence) {
         match self {
             Self::Accepted(view, sequence, _) => (1, view, sequence),
@@ -72,28 +72,28 @@ impl Fact {
     }
 }
 
-/// The fact that must be durable before `node` sends this message. `None` if the message promises nothing, or if
+/// The promise that must be durable before `node` sends this message. `None` if the message promises nothing, or if
 /// another replica signed it.
-fn promise(message: &Message, node: NodeId) -> Option<Fact> {
+fn promise_in(message: &Message, node: NodeId) -> Option<Promise> {
     let own = |replica: NodeId| replica == node;
     match message {
         Message::PrePrepare { pre_prepare, .. } if own(pre_prepare.body.replica) => {
-            Some(Fact::accepted(&pre_prepare.body))
+            Some(Promise::accepted(&pre_prepare.body))
         }
         Message::Prepare(Signed { body, .. }) if own(body.replica) => {
-            Some(Fact::Accepted(body.view, body.sequence, body.digest))
+            Some(Promise::Accepted(body.view, body.sequence, body.digest))
         }
         Message::Commit(Signed { body, .. }) if own(body.replica) => {
-            Some(Fact::Prepared(body.view, body.sequence, body.digest))
+            Some(Promise::Prepared(body.view, body.sequence, body.digest))
         }
         Message::Checkpoint(signed) if own(signed.body.replica) => {
-            Some(Fact::Checkpoint(signed.body.sequence, signed.body.digest))
+            Some(Promise::Checkpoint(signed.body.sequence, signed.body.digest))
         }
         Message::ViewChange(signed) if own(signed.body.replica) => {
-            Some(Fact::ViewChange(signed.body.view, fingerprint(&signed.body)))
+            Some(Promise::ViewChange(signed.body.view, fingerprint(&signed.body)))
         }
         Message::NewView(signed) if own(signed.body.replica) => {
-            Some(Fact::NewView(signed.body.view, fingerprint(&signed.body)))
+            Some(Promise::NewView(signed.body.view, fingerprint(&signed.body)))
         }
         _ => None,
     }
@@ -109,17 +109,17 @@ fn fingerprint(body: &impl Encode) -> u64 {
 /// What the invariant checker knows about one replica's log records and sent messages.
 #[derive(Debug, Default)]
 struct ReplicaFacts {
-    /// The facts that were on disk when the replica started, and those that it has written since.
-    written: BTreeMap<(u8, View, Sequence), Fact>,
-    /// The facts on the replica's disk.
-    durable: BTreeSet<Fact>,
-    /// The facts that were on a disk that the replica has lost.
-    lost: BTreeSet<Fact>,
+    /// The promises that were on disk when the replica started, and those that it has written since.
+    written: BTreeMap<(u8, View, Sequence), Promise>,
+    /// The promises on the replica's disk.
+    durable: BTreeSet<Promise>,
+    /// The promises that were on a disk that the replica has lost.
+    lost: BTreeSet<Promise>,
     /// The newest configuration at the time when the replica lost its disk.
     lost_in: Option<Sequence>,
-    pending: VecDeque<(Lsn, Fact)>,
-    /// The facts in all messages that the replica has ever sent. Later messages must not contradict them.
-    sent: BTreeMap<(u8, View, Sequence), Fact>,
+    pending: VecDeque<(Lsn, Promise)>,
+    /// The promises in all messages that the replica has ever sent. Later messages must not contradict them.
+    sent: BTreeMap<(u8, View, Sequence), Promise>,
     /// The view that the replica is in or wants to enter, according to its records.
     view: View,
     /// The newest snapshot on the replica's disk.
@@ -151,21 +151,22 @@ impl Promises {
         self.memory_errors.contains(&node)
     }
 
-    /// Records that `node` has written a log record that states `fact`. Returns whether the fact is new.
-    pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, fact: Fact) -> CheckResult<bool> {
+    /// Records that `node` has written a log record that states `promise`. Returns whether the promise is new.
+    pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, promise: Promise) -> CheckResult<bool> {
         let had_memory_error = self.had_memory_error(node);
         let state = self.nodes.entry(node).or_default();
-        state.pending.push_back((lsn, fact));
-        let earlier = state.written.insert(fact.subject(), fact);
-        if earlier == Some(fact) {
+        state.pending.push_back((lsn, promise));
+        let earlier = state.written.insert(promise.subject(), promise);
+        if earlier == Some(promise) {
             return Ok(false);
         }
-        if let Some(earlier) = earlier.filter(|_| !(had_memory_error && matches!(fact, Fact::Checkpoint(..))))
+        if let Some(earlier) =
+            earlier.filter(|_| !(had_memory_error && matches!(promise, Promise::Checkpoint(..))))
         {
-            return Err(broken(node, &format!("writes {fact:?} after {earlier:?}")));
+            return Err(broken(node, &format!("writes {promise:?} after {earlier:?}")));
         }
-        state.check_view(node, fact)?;
-        state.compare_states(fact);
+        state.check_view(node, promise)?;
+        state.compare_states(promise);
         Ok(true)
     }
 
@@ -180,13 +181,13 @@ impl Promises {
         }
     }
 
-    /// The log is durable up to `up_to`. Returns the facts that are durable now and were not before.
-    pub(super) fn durable(&mut self, node: NodeId, up_to: Lsn) -> Vec<Fact> {
+    /// The log is durable up to `up_to`. Returns the promises that are durable now and were not before.
+    pub(super) fn durable(&mut self, node: NodeId, up_to: Lsn) -> Vec<Promise> {
         let state = self.nodes.entry(node).or_default();
         let mut news = Vec::new();
-        while let Some((_, fact)) = state.pending.pop_front_if(|(lsn, _)| *lsn <= up_to) {
-            if state.durable.insert(fact) {
-                news.push(fact);
+        while let Some((_, promise)) = state.pending.pop_front_if(|(lsn, _)| *lsn <= up_to) {
+            if state.durable.insert(promise) {
+                news.push(promise);
             }
         }
         news
@@ -202,7 +203,7 @@ impl Promises {
     pub(super) fn restarted(&mut self, node: NodeId) {
         let state = self.nodes.entry(node).or_default();
         state.pending.clear();
-        state.written = state.durable.iter().map(|fact| (fact.subject(), *fact)).collect();
+        state.written = state.durable.iter().map(|promise| (promise.subject(), *promise)).collect();
         state.view = state.durable_view();
         state.states.clear();
         state.damaged = None;
@@ -218,9 +219,11 @@ impl Promises {
         );
     }
 
-    /// Whether the fact is on the replica's disk, or was before the disk was replaced.
-    pub(super) fn holds(&self, node: NodeId, fact: &Fact) -> bool {
-        self.nodes.get(&node).is_some_and(|state| state.durable.contains(fact) || state.lost.contains(fact))
+    /// Whether the promise is on the replica's disk, or was before the disk was replaced.
+    pub(super) fn holds(&self, node: NodeId, promise: &Promise) -> bool {
+        self.nodes
+            .get(&node)
+            .is_some_and(|state| state.durable.contains(promise) || state.lost.contains(promise))
     }
 
     /// The certificates above a checkpoint that the replica has written.
@@ -230,8 +233,10 @@ impl Promises {
         stable: Sequence,
     ) -> impl Iterator<Item = (View, Sequence, Digest)> + '_ {
         let written = self.nodes.get(&node).into_iter().flat_map(|state| state.written.values());
-        written.filter_map(move |fact| match fact {
-            Fact::Prepared(view, sequence, digest) if *sequence > stable => Some((*view, *sequence, *digest)),
+        written.filter_map(move |promise| match promise {
+            Promise::Prepared(view, sequence, digest) if *sequence > stable => {
+                Some((*view, *sequence, *digest))
+            }
             _ => None,
         })
     }
@@ -244,31 +249,34 @@ impl Promises {
     /// Checks that an outgoing message contradicts no earlier message of `node`, and that the log record behind it is
     /// durable.
     pub(super) fn sent(&mut self, node: NodeId, message: &Message) -> CheckResult {
-        let Some(fact) = promise(message, node) else { return Ok(()) };
+        let Some(promise) = promise_in(message, node) else { return Ok(()) };
         let had_memory_error = self.had_memory_error(node);
         // The log has the COMMITs that have decided a slot. To pass them on is not a vote.
-        let is_passed_on =
-            matches!(fact, Fact::Prepared(_, at, digest) if self.holds(node, &Fact::Committed(at, digest)));
+        let is_passed_on = match promise {
+            Promise::Prepared(_, at, digest) => self.holds(node, &Promise::Committed(at, digest)),
+            _ => false,
+        };
         let state = self.nodes.entry(node).or_default();
-        if let Fact::Accepted(view, ..) | Fact::Prepared(view, ..) | Fact::ViewChange(view, _) = fact
+        if let Promise::Accepted(view, ..) | Promise::Prepared(view, ..) | Promise::ViewChange(view, _) =
+            promise
             && state.lost_in.is_some_and(|config_index| view.config_index() <= config_index)
         {
-            if is_passed_on && state.lost.contains(&fact) {
+            if is_passed_on && state.lost.contains(&promise) {
                 return Ok(());
             }
             let detail =
-                format!("node {node} sends {fact:?}, but has forgotten what it promised to these members");
+                format!("node {node} sends {promise:?}, but has forgotten what it promised to these members");
             return Err(Violation::new("spent-keys-are-unused", detail));
         }
         // A PREPARE and a PRE-PREPARE for the same slot have the same subject, because no replica sends both.
-        let earlier = *state.sent.entry(fact.subject()).or_insert(fact);
-        if earlier != fact && !(had_memory_error && matches!(fact, Fact::Checkpoint(..))) {
-            return Err(broken(node, &format!("sends {fact:?} after {earlier:?}")));
+        let earlier = *state.sent.entry(promise.subject()).or_insert(promise);
+        if earlier != promise && !(had_memory_error && matches!(promise, Promise::Checkpoint(..))) {
+            return Err(broken(node, &format!("sends {promise:?} after {earlier:?}")));
         }
-        if !state.durable.contains(&fact) {
-            return Err(broken(node, &format!("sends {fact:?}, which is not on its disk")));
+        if !state.durable.contains(&promise) {
+            return Err(broken(node, &format!("sends {promise:?}, which is not on its disk")));
         }
-        if let Fact::Checkpoint(sequence, _) = fact {
+        if let Promise::Checkpoint(sequence, _) = promise {
             return state.check_checkpoint(node, sequence);
         }
         Ok(())
@@ -278,20 +286,22 @@ impl Promises {
 impl ReplicaFacts {
     /// Checks that the replica's view never decreases, and that it accepts and prepares nothing in a view that it has
     /// left.
-    fn check_view(&mut self, node: NodeId, fact: Fact) -> CheckResult {
-        match fact {
-            Fact::Accepted(view, ..) | Fact::Prepared(view, ..) if view < self.view => {
-                Err(broken(node, &format!("writes {fact:?}, but is in view {}", self.view)))
+    fn check_view(&mut self, node: NodeId, promise: Promise) -> CheckResult {
+        match promise {
+            Promise::Accepted(view, ..) | Promise::Prepared(view, ..) if view < self.view => {
+                Err(broken(node, &format!("writes {promise:?}, but is in view {}", self.view)))
             }
-            Fact::ViewChange(view, _) | Fact::NewView(view, _) if view < self.view => Err(Violation::new(
-                "views-monotonic",
-                format!("node {node} goes from view {} back to {view}", self.view),
-            )),
-            Fact::ViewChange(view, _) | Fact::NewView(view, _) => {
+            Promise::ViewChange(view, _) | Promise::NewView(view, _) if view < self.view => {
+                Err(Violation::new(
+                    "views-monotonic",
+                    format!("node {node} goes from view {} back to {view}", self.view),
+                ))
+            }
+            Promise::ViewChange(view, _) | Promise::NewView(view, _) => {
                 self.view = view;
                 Ok(())
             }
-            Fact::Members(view, _) => {
+            Promise::Members(view, _) => {
                 self.view = view.max(self.view);
                 Ok(())
             }
@@ -300,10 +310,10 @@ impl ReplicaFacts {
     }
 
     /// Compares the replica's own state with the stable one, once both are known.
-    fn compare_states(&mut self, fact: Fact) {
-        match fact {
-            Fact::Checkpoint(at, own) => drop(self.states.insert(at, own)),
-            Fact::Stable(at, stable) if self.states.get(&at).is_some_and(|own| *own != stable) => {
+    fn compare_states(&mut self, promise: Promise) {
+        match promise {
+            Promise::Checkpoint(at, own) => drop(self.states.insert(at, own)),
+            Promise::Stable(at, stable) if self.states.get(&at).is_some_and(|own| *own != stable) => {
                 self.damaged = Some(at);
             }
             _ => {}
@@ -313,9 +323,9 @@ impl ReplicaFacts {
     /// A replica that sends a CHECKPOINT must be able to rebuild the state from its disk: from the log, or from a
     /// snapshot.
     fn check_checkpoint(&self, node: NodeId, sequence: Sequence) -> CheckResult {
-        let first = Fact::Committed(sequence, Digest([0; 32]));
+        let first = Promise::Committed(sequence, Digest([0; 32]));
         let next = self.durable.range(first..).next();
-        let logged = matches!(next, Some(Fact::Committed(at, _)) if *at == sequence);
+        let logged = matches!(next, Some(Promise::Committed(at, _)) if *at == sequence);
         if logged || self.snapshot >= sequence {
             return Ok(());
         }
@@ -323,8 +333,8 @@ impl ReplicaFacts {
     }
 
     fn durable_view(&self) -> View {
-        let views = self.durable.iter().map(|fact| match fact {
-            Fact::ViewChange(view, _) | Fact::NewView(view, _) | Fact::Members(view, _) => *view,
+        let views = self.durable.iter().map(|promise| match promise {
+            Promise::ViewChange(view, _) | Promise::NewView(view, _) | Promise::Members(view, _) => *view,
             _ => View::ZERO,
         });
         views.max().unwrap_or_default()

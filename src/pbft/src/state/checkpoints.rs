@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{Digest, Index, Lsn, NodeId, Release, SnapshotMeta, SnapshotSize, TraceEvent};
 
-use super::context::{Context, Out, OwnVote};
+use super::context::{Out, OwnVote, ReplicaContext};
 use super::record::Record;
 use crate::message::{Checkpoint, Message, Sequence, Signed, Stable, Status};
 
@@ -137,7 +137,7 @@ impl Checkpoints {
         &mut self,
         sequence: Sequence,
         digest: Digest,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) {
         self.own.insert(sequence, digest);
@@ -173,7 +173,7 @@ impl Checkpoints {
     /// state.
     ///
     /// Learners need this, because they sign no CHECKPOINT that would trigger the count.
-    pub(crate) fn confirmed(&self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
+    pub(crate) fn confirmed(&self, sequence: Sequence, ctx: &ReplicaContext) -> Option<Stable> {
         let digest = *self.own.get(&sequence)?;
         let configuration = ctx.configuration_digest(sequence);
         let own = Checkpoint { sequence, digest, configuration, replica: ctx.id };
@@ -190,14 +190,14 @@ impl Checkpoints {
 
     /// Counts this replica's own CHECKPOINT, now that it is durable. Returns the proof of a stable checkpoint if a
     /// quorum is reached.
-    pub(crate) fn count_own(&mut self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
+    pub(crate) fn count_own(&mut self, sequence: Sequence, ctx: &ReplicaContext) -> Option<Stable> {
         let (checkpoint, _) = self.signed.get(&sequence).copied()?;
         self.on_checkpoint(checkpoint, ctx)
     }
 
     /// Counts this replica's last durable CHECKPOINT up to slot `executed` again. Returns the proof of a stable
     /// checkpoint if the CHECKPOINT completes that proof.
-    pub(crate) fn recount_own(&mut self, executed: Sequence, ctx: &Context) -> Option<Stable> {
+    pub(crate) fn recount_own(&mut self, executed: Sequence, ctx: &ReplicaContext) -> Option<Stable> {
         let (sequence, _) =
             self.signed.range(..=executed).rfind(|(_, (_, lsn))| ctx.disk.is_durable(*lsn))?;
         self.count_own(*sequence, ctx)
@@ -205,7 +205,7 @@ impl Checkpoints {
 
     /// Compares this replica's own state with the stable state if both are known, and saves the state when a save is
     /// due. Returns whether the replica's state is wrong.
-    pub(crate) fn is_state_wrong(&mut self, ctx: &mut Context, out: &mut Out) -> bool {
+    pub(crate) fn is_state_wrong(&mut self, ctx: &mut ReplicaContext, out: &mut Out) -> bool {
         let sequence = self.low_water_mark();
         let (Some(own), Some(digest)) = (self.own.get(&sequence).copied(), self.stable.digest()) else {
             return false;
@@ -224,7 +224,7 @@ impl Checkpoints {
     }
 
     /// Writes a stable state to disk if enough has been written since the last save.
-    fn save(&mut self, sequence: Sequence, ctx: &mut Context, out: &mut Out) {
+    fn save(&mut self, sequence: Sequence, ctx: &mut ReplicaContext, out: &mut Out) {
         let enough = ctx.options.snapshot_bytes.max(ctx.disk.snapshot_size.next_snapshot_after());
         let due = ctx.disk.bytes() >= enough && sequence > self.saved();
         if due && self.saving.is_none() {
@@ -235,7 +235,12 @@ impl Checkpoints {
     }
 
     /// Handles a new size of the state on disk.
-    pub(crate) fn on_snapshot_size(&mut self, size: SnapshotSize, executed: Sequence, ctx: &mut Context) {
+    pub(crate) fn on_snapshot_size(
+        &mut self,
+        size: SnapshotSize,
+        executed: Sequence,
+        ctx: &mut ReplicaContext,
+    ) {
         let before = std::mem::replace(&mut ctx.disk.snapshot_size, size);
         let is_replaced = size.ends_shortage(before) && self.saved.is_some() && self.saving.take().is_some();
         if is_replaced {
@@ -276,7 +281,7 @@ impl Checkpoints {
 
     /// Appends the configuration certificates, the stable checkpoint and this replica's later CHECKPOINTs to the log
     /// again, so that they survive its truncation.
-    pub(crate) fn write_again(&self, ctx: &mut Context, out: &mut Out) {
+    pub(crate) fn write_again(&self, ctx: &mut ReplicaContext, out: &mut Out) {
         for certificate in ctx.configurations.later_than(Sequence::ZERO) {
             ctx.write_again(Record::Members(certificate), out);
         }
@@ -292,7 +297,11 @@ impl Checkpoints {
 /// The checkpoints of all replicas.
 impl Checkpoints {
     /// Keeps a CHECKPOINT. Returns the proof of a stable checkpoint if the CHECKPOINT completes that proof.
-    pub(crate) fn on_checkpoint(&mut self, checkpoint: Signed<Checkpoint>, ctx: &Context) -> Option<Stable> {
+    pub(crate) fn on_checkpoint(
+        &mut self,
+        checkpoint: Signed<Checkpoint>,
+        ctx: &ReplicaContext,
+    ) -> Option<Stable> {
         let body = checkpoint.body;
         let interval = ctx.options.checkpoint_interval;
         if body.sequence <= self.low_water_mark() {
@@ -314,7 +323,7 @@ impl Checkpoints {
         &mut self,
         stable: Stable,
         fetching: &BTreeSet<Sequence>,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Vec<NodeId> {
         let sequence = stable.sequence();
@@ -345,7 +354,7 @@ impl Checkpoints {
 
     /// Sends a peer the proof of the last stable checkpoint, if the peer lacks it. Also sends this replica's own
     /// CHECKPOINTs above the peer's last stable checkpoint.
-    pub(crate) fn help(&self, status: &Status, ctx: &Context, out: &mut Out) {
+    pub(crate) fn help(&self, status: &Status, ctx: &ReplicaContext, out: &mut Out) {
         let to = status.replica;
         if status.stable < self.low_water_mark() {
             ctx.send(to, Message::Stable(self.stable.clone()), Lsn::ZERO, out);

@@ -7,7 +7,7 @@ use consensusctl_core::{
     Configuration, Digest, Keys, Lsn, NodeId, Outgoing, Output, SecretKey, Setup, Time, TrustedCheckpoint,
 };
 
-use super::disk::Disk;
+use super::disk::ReplicaDisk;
 use super::record::Record;
 use crate::message::{
     Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, View,
@@ -23,7 +23,7 @@ pub(crate) type Handled<T = ()> = Result<T, &'static str>;
 
 /// What all parts of a replica share. Only the replica itself changes the time.
 #[derive(Debug)]
-pub(crate) struct Context {
+pub(crate) struct ReplicaContext {
     pub(crate) id: NodeId,
     /// The members that vote.
     pub(crate) quorum: Quorum,
@@ -47,7 +47,7 @@ pub(crate) struct Context {
     pub(crate) keys: Keys,
     /// The time of the last input.
     pub(crate) now: Time,
-    pub(crate) disk: Disk,
+    pub(crate) disk: ReplicaDisk,
     /// This replica's own votes that count once their records are durable.
     votes: VecDeque<(Lsn, OwnVote)>,
 }
@@ -84,7 +84,7 @@ impl Position {
     }
 
     /// Whether this replica is the primary of the view, and the view is installed.
-    pub(crate) fn is_primary(&self, ctx: &Context) -> bool {
+    pub(crate) fn is_primary(&self, ctx: &ReplicaContext) -> bool {
         self.active && ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()
     }
 
@@ -106,9 +106,9 @@ fn knows_owner(members: &VerifiedConfiguration, id: NodeId, keys: &Keys) -> bool
     own.is_some() && members.verifier.key(id).copied() == own
 }
 
-impl Context {
+impl ReplicaContext {
     /// Starts with all records on disk durable.
-    pub(crate) fn new(setup: &Setup<Options>, configurations: ConfigurationChain, disk: Disk) -> Self {
+    pub(crate) fn new(setup: &Setup<Options>, configurations: ConfigurationChain, disk: ReplicaDisk) -> Self {
         let latest = configurations.latest();
         Self {
             id: setup.id,

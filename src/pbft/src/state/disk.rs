@@ -11,7 +11,7 @@ use crate::message::Sequence;
 
 /// Numbers the records, and tracks which of them are durable and which are still needed.
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
+pub(crate) struct ReplicaDisk {
     /// The number of the next record. Never goes back (contract invariant 2).
     next: Lsn,
     /// The record up to which the log is durable.
@@ -43,7 +43,7 @@ pub(crate) struct Disk {
     pub(crate) retention_due: bool,
 }
 
-impl Disk {
+impl ReplicaDisk {
     /// Starts with all records below `next` durable.
     pub(crate) fn new(next: Lsn, limit: usize, now: Time) -> Self {
         Self { next, durable: next.prev(), answered: now, limit, ..Self::default() }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use consensusctl_core::{NodeId, Time};
 
-use super::context::{Context, Handled};
+use super::context::{Handled, ReplicaContext};
 use super::transfer::{PIECES_AT_ONCE, PIECES_PER_REPLICA};
 use crate::message::{Sequence, Status};
 
@@ -141,19 +141,19 @@ impl SlotLimit {
 }
 
 /// The maximum number of slots that a replica can use at once: those within its window.
-fn slots_at_once(ctx: &Context) -> usize {
+fn slots_at_once(ctx: &ReplicaContext) -> usize {
     SLOTS_AT_ONCE.min(ctx.options.window as usize)
 }
 
 impl Peers {
     /// Creates an entry for each peer, treating it as having just become reachable.
-    pub(crate) fn new(ctx: &Context) -> Self {
+    pub(crate) fn new(ctx: &ReplicaContext) -> Self {
         let others = ctx.others().map(|member| (member, PeerState::new(ctx.now))).collect();
         Self { others, status_due: ctx.now, reported: Sequence::ZERO, asked: ctx.id }
     }
 
     /// Handles a membership change: drops the peers that have left, and creates fresh entries for the `new` members.
-    pub(crate) fn reconfigure(&mut self, new: &[NodeId], ctx: &Context) {
+    pub(crate) fn reconfigure(&mut self, new: &[NodeId], ctx: &ReplicaContext) {
         self.others.retain(|id, _| ctx.is_peer(*id));
         self.others.extend(new.iter().map(|member| (*member, PeerState::new(ctx.now))));
     }
@@ -164,28 +164,28 @@ impl Peers {
     }
 
     /// The number of voters from which a message has arrived recently. This replica counts too, if it is a voter.
-    pub(crate) fn heard(&self, ctx: &Context) -> usize {
+    pub(crate) fn heard(&self, ctx: &ReplicaContext) -> usize {
         ctx.quorum.members().iter().filter(|id| self.hears(**id, ctx)).count()
     }
 
     /// Whether messages from a quorum, including this replica, arrive here.
-    pub(crate) fn hears_a_quorum(&self, ctx: &Context) -> bool {
+    pub(crate) fn hears_a_quorum(&self, ctx: &ReplicaContext) -> bool {
         self.heard(ctx) >= ctx.quorum.quorum()
     }
 
     /// Whether a replica was heard recently.
-    pub(crate) fn hears(&self, id: NodeId, ctx: &Context) -> bool {
+    pub(crate) fn hears(&self, id: NodeId, ctx: &ReplicaContext) -> bool {
         self.heard_within(id, ctx.options.status_interval() * HEARD_INTERVALS, ctx)
     }
 
     /// Whether a replica was heard less than `recent` ago.
-    pub(crate) fn heard_within(&self, id: NodeId, recent: Duration, ctx: &Context) -> bool {
+    pub(crate) fn heard_within(&self, id: NodeId, recent: Duration, ctx: &ReplicaContext) -> bool {
         let is_recent = |peer: &PeerState| peer.status.is_some() && ctx.now.since(peer.heard) < recent;
         id == ctx.id || self.others.get(&id).is_some_and(is_recent)
     }
 
     /// Notes that a message from a peer has arrived.
-    pub(crate) fn note_heard(&mut self, from: NodeId, ctx: &Context) {
+    pub(crate) fn note_heard(&mut self, from: NodeId, ctx: &ReplicaContext) {
         let away = ctx.options.status_interval() * AWAY_INTERVALS;
         if let Some(peer) = self.others.get_mut(&from) {
             if ctx.now.since(peer.heard) >= away {
@@ -204,7 +204,7 @@ impl Peers {
 
     /// The last slot that f + 1 others have reported as committed. One of these replicas is honest, so this replica can
     /// get the slot.
-    pub(crate) fn settled(&self, ctx: &Context) -> Sequence {
+    pub(crate) fn settled(&self, ctx: &ReplicaContext) -> Sequence {
         let voters = self.others.iter().filter(|(id, _)| ctx.quorum.contains(**id));
         let reported = voters.filter_map(|(_, peer)| peer.status);
         let mut committed: Vec<Sequence> = reported.map(|status| status.committed).collect();
@@ -213,7 +213,7 @@ impl Peers {
     }
 
     /// Whether this replica is so far behind that the others send it what it lacks.
-    pub(crate) fn is_behind(&self, executed: Sequence, ctx: &Context) -> bool {
+    pub(crate) fn is_behind(&self, executed: Sequence, ctx: &ReplicaContext) -> bool {
         self.settled(ctx).0 > executed.0 + LAG_THRESHOLD
     }
 
@@ -226,7 +226,7 @@ impl Peers {
     ///
     /// A checkpoint is left out once too much has been written since. This bounds the memory that a peer can tie up by
     /// pretending to fetch.
-    pub(crate) fn fetching(&self, ctx: &Context) -> BTreeSet<Sequence> {
+    pub(crate) fn fetching(&self, ctx: &ReplicaContext) -> BTreeSet<Sequence> {
         let most = KEPT_BYTES.max(ctx.disk.snapshot_size.0 / 2);
         let heard = self.others.iter().filter(|(id, _)| self.heard_within(**id, CATCH_UP_PERIOD, ctx));
         let fetching = heard.filter_map(|(_, peer)| Some(peer.status?.fetching));
@@ -237,7 +237,7 @@ impl Peers {
 
     /// The slot after which the log must be kept for the slowest peer; `None` if no peer needs it. Peers that are so
     /// far behind that they will fetch a snapshot are ignored.
-    pub(crate) fn oldest_needed(&self, ctx: &Context) -> Option<Sequence> {
+    pub(crate) fn oldest_needed(&self, ctx: &ReplicaContext) -> Option<Sequence> {
         let size = ctx.disk.snapshot_size;
         let needed = |(id, peer): (&NodeId, &PeerState)| {
             let needed = peer.status.map(|status| status.committed.max(status.fetching))?;
@@ -258,7 +258,7 @@ impl Peers {
         &mut self,
         status: Status,
         (stable, executed): (Sequence, Sequence),
-        ctx: &Context,
+        ctx: &ReplicaContext,
     ) -> Option<Help> {
         let most = slots_at_once(ctx);
         let peer = self.others.get_mut(&status.replica)?;
@@ -294,7 +294,7 @@ impl Peers {
 
     /// The next peer that is ahead, to ask for more slots. Returns a peer only if this replica has executed all that it
     /// was sent after its last STATUS.
-    pub(crate) fn next_to_ask(&mut self, executed: Sequence, ctx: &Context) -> Option<NodeId> {
+    pub(crate) fn next_to_ask(&mut self, executed: Sequence, ctx: &ReplicaContext) -> Option<NodeId> {
         if executed.0 < self.reported.0 + slots_at_once(ctx) as u64 {
             return None;
         }
@@ -319,7 +319,7 @@ impl Peers {
     }
 
     /// Starts the next status interval if it is due. Returns whether it was.
-    pub(crate) fn begin_interval(&mut self, ctx: &Context) -> bool {
+    pub(crate) fn begin_interval(&mut self, ctx: &ReplicaContext) -> bool {
         if self.status_due > ctx.now {
             return false;
         }

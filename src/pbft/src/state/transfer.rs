@@ -24,7 +24,7 @@ use consensusctl_core::{
     TraceEvent,
 };
 
-use super::context::{Context, Out};
+use super::context::{Out, ReplicaContext};
 use super::peers::SLOTS_AT_ONCE;
 use crate::message::{FetchState, Message, Sequence, State};
 
@@ -188,7 +188,7 @@ impl IncomingTransfer {
     ///
     /// If most peers time out, the timeout doubles, up to [`TURN_INTERVALS`]. Otherwise, with slow disks, each peer's
     /// pieces could arrive just after this replica has given up on that peer.
-    fn end_turn(&mut self, ctx: &Context) {
+    fn end_turn(&mut self, ctx: &ReplicaContext) {
         if self.turn <= ctx.now {
             self.too_slow = self.too_slow.saturating_sub(1);
             return;
@@ -201,7 +201,7 @@ impl IncomingTransfer {
     }
 
     /// Hands the pieces that have arrived to the store, in order.
-    fn hand_over(&mut self, pieces: u32, ctx: &Context, out: &mut Out) {
+    fn hand_over(&mut self, pieces: u32, ctx: &ReplicaContext, out: &mut Out) {
         let meta = SnapshotMeta {
             index: Index(self.sequence.0),
             epoch: crate::EPOCH,
@@ -264,7 +264,7 @@ impl StateTransfer {
         &mut self,
         at: &Situation,
         can_execute: impl Fn(Sequence) -> bool,
-        ctx: &Context,
+        ctx: &ReplicaContext,
         out: &mut Out,
     ) -> Next {
         let Situation { executed, stable, digest: Some(digest), diverged: repair } = *at else {
@@ -296,7 +296,14 @@ impl StateTransfer {
     /// Starts a transfer of the state at the last stable checkpoint, replacing any current transfer.
     ///
     /// If there was none and this is not a `repair`, the replica first tries to catch up from resent messages.
-    fn begin(&mut self, digest: Digest, repair: bool, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
+    fn begin(
+        &mut self,
+        digest: Digest,
+        repair: bool,
+        at: &Situation,
+        ctx: &ReplicaContext,
+        out: &mut Out,
+    ) -> Next {
         let waits = !repair && self.current.is_none();
         let source = ctx.next_peer(self.current.as_ref().map_or(ctx.id, |transfer| transfer.source));
         let deadline = if waits { after_gap_wait(ctx) } else { ctx.now };
@@ -327,7 +334,7 @@ impl StateTransfer {
 
     /// Handles the transfer's timeout, if it is due. Keeps waiting if the replica is catching up well from resent
     /// messages, and otherwise requests the snapshot from the next peer.
-    pub(crate) fn on_timer(&mut self, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
+    pub(crate) fn on_timer(&mut self, at: &Situation, ctx: &ReplicaContext, out: &mut Out) -> Next {
         let is_due = |transfer: &&mut IncomingTransfer| transfer.deadline().is_some_and(|due| due <= ctx.now);
         let Some(transfer) = self.current.as_mut().filter(is_due) else { return Next::Wait };
         if at.executed >= at.stable && !transfer.repair {
@@ -357,7 +364,7 @@ impl StateTransfer {
     }
 
     /// Asks the next replica for the missing pieces, or for all of them.
-    fn ask_next_source(&mut self, progress: StoredPieces, ctx: &Context, out: &mut Out) -> Next {
+    fn ask_next_source(&mut self, progress: StoredPieces, ctx: &ReplicaContext, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         let source = ctx.next_peer(transfer.source);
         transfer.deadline = after(transfer.patience, ctx);
@@ -384,7 +391,7 @@ impl StateTransfer {
 
     /// Requests the next pieces. At first this is only the manifest, until the source has reported the number of
     /// pieces.
-    pub(crate) fn ask_for_pieces(&mut self, ctx: &Context, out: &mut Out) {
+    pub(crate) fn ask_for_pieces(&mut self, ctx: &ReplicaContext, out: &mut Out) {
         let Some(transfer) = &mut self.current else { return };
         let end = match transfer.pieces {
             Some(pieces) => pieces.min(transfer.handed + PIECES_AT_ONCE),
@@ -407,7 +414,7 @@ impl StateTransfer {
         &mut self,
         from: NodeId,
         state: State,
-        ctx: &Context,
+        ctx: &ReplicaContext,
         out: &mut Out,
     ) -> Result<(), Refusal> {
         let State { sequence, pieces, number, data } = state;
@@ -439,7 +446,7 @@ impl StateTransfer {
 
     /// The source no longer has the state. If no replica has it, a newer state is fetched. If no newer state is known,
     /// this replica keeps asking once per status interval, until a STATUS brings the proof of a newer one.
-    pub(crate) fn on_gone(&mut self, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
+    pub(crate) fn on_gone(&mut self, at: &Situation, ctx: &ReplicaContext, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         transfer.refusals += 1;
         if !transfer.refusals.is_multiple_of(ctx.others().count().max(1)) {
@@ -454,12 +461,18 @@ impl StateTransfer {
     }
 
     /// The source sends invalid pieces: fetches the whole state from the next replica.
-    pub(crate) fn on_invalid(&mut self, ctx: &Context, out: &mut Out) -> Next {
+    pub(crate) fn on_invalid(&mut self, ctx: &ReplicaContext, out: &mut Out) -> Next {
         self.ask_next_source(StoredPieces::Lost, ctx, out)
     }
 
     /// The store has stored pieces, and expects `next`. If it has lost them, the transfer starts again.
-    pub(crate) fn on_stored(&mut self, sequence: Sequence, next: u32, ctx: &Context, out: &mut Out) -> Next {
+    pub(crate) fn on_stored(
+        &mut self,
+        sequence: Sequence,
+        next: u32,
+        ctx: &ReplicaContext,
+        out: &mut Out,
+    ) -> Next {
         let lost = |transfer: &IncomingTransfer| {
             transfer.sequence == sequence && next < transfer.handed && next == 0
         };
@@ -473,7 +486,13 @@ impl StateTransfer {
     }
 
     /// Records which `parts` of the snapshot this replica already has, and requests the rest.
-    pub(crate) fn on_shared(&mut self, sequence: Sequence, parts: Bytes, ctx: &Context, out: &mut Out) {
+    pub(crate) fn on_shared(
+        &mut self,
+        sequence: Sequence,
+        parts: Bytes,
+        ctx: &ReplicaContext,
+        out: &mut Out,
+    ) {
         if let Some(transfer) = self.uncompared(sequence) {
             transfer.shared = Some(parts);
             self.ask_for_pieces(ctx, out);
@@ -489,7 +508,7 @@ impl StateTransfer {
     /// The store cannot install the state. Pauses for a status interval before asking the next replica, because the
     /// cause may be this replica's own disk, which may be full for a while. Returns the replica that sent the state,
     /// unless parts of this replica's own state may have been at fault.
-    pub(crate) fn on_install_failed(&mut self, sequence: Sequence, ctx: &Context) -> Option<NodeId> {
+    pub(crate) fn on_install_failed(&mut self, sequence: Sequence, ctx: &ReplicaContext) -> Option<NodeId> {
         let transfer = self.current.as_mut().filter(|transfer| transfer.sequence == sequence)?;
         transfer.pieces = None;
         transfer.next = 0;
@@ -501,7 +520,7 @@ impl StateTransfer {
     }
 
     /// Ends the transfer, whose state has replaced the store's state. Returns whether the replaced state was wrong.
-    pub(crate) fn finish(&mut self, ctx: &Context) -> bool {
+    pub(crate) fn finish(&mut self, ctx: &ReplicaContext) -> bool {
         let Some(transfer) = self.current.take() else { return false };
         let until = (ctx.now + ctx.now.since(transfer.began)).min(after(TURN_INTERVALS, ctx));
         self.installed = Some((transfer.sequence, until));
@@ -532,13 +551,13 @@ impl StateTransfer {
 }
 
 /// The time after a number of status intervals.
-fn after(intervals: u32, ctx: &Context) -> Time {
+fn after(intervals: u32, ctx: &ReplicaContext) -> Time {
     ctx.now + ctx.options.status_interval() * intervals
 }
 
 /// The deadline of a wait for resent messages that starts now. Without enough progress by then, the replica fetches a
 /// snapshot.
-fn after_gap_wait(ctx: &Context) -> Time {
+fn after_gap_wait(ctx: &ReplicaContext) -> Time {
     after(GAP_INTERVALS + (ctx.disk.snapshot_size.0 / BYTES_PER_GAP_INTERVAL) as u32, ctx)
 }
 

@@ -28,7 +28,7 @@ use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
 use crate::server::reads::Reads;
 use crate::server::{ClientRequests, Election, Server, Snapshots};
-use crate::storage::disk::Disk;
+use crate::storage::disk::ServerDisk;
 use crate::storage::log::Log;
 use crate::storage::record::{Entry, Record, Term};
 
@@ -82,7 +82,7 @@ pub(crate) fn recover(
         now: setup.now,
         term,
         log,
-        disk: Disk::new(next_lsn, replay.hard_state_lsn, setup.now),
+        disk: ServerDisk::new(next_lsn, replay.hard_state_lsn, setup.now),
         commit_index,
         recorded_commit: commit_index,
         applied: commit_index,

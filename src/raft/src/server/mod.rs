@@ -38,7 +38,7 @@ use snapshot::IncomingSnapshot;
 
 use crate::message::{Body, Message, Rpc};
 use crate::options::Options;
-use crate::storage::disk::Disk;
+use crate::storage::disk::ServerDisk;
 use crate::storage::log::Log;
 use crate::storage::record::{Entry, Record, Term};
 
@@ -75,7 +75,7 @@ pub(crate) struct Server {
 
     pub(crate) term: Term,
     pub(crate) log: Log,
-    pub(crate) disk: Disk,
+    pub(crate) disk: ServerDisk,
     pub(crate) commit_index: Index,
     /// The commit index that a restart would find on disk.
     pub(crate) recorded_commit: Index,

@@ -9,7 +9,7 @@ use super::record::Record;
 
 /// Numbers the records, and tracks which of them are durable.
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
+pub(crate) struct ServerDisk {
     /// The number of the next record. Never goes back (contract invariant 2).
     next: Lsn,
     /// The record up to which all records are durable.
@@ -26,7 +26,7 @@ pub(crate) struct Disk {
     pub(crate) pressure: Pressure,
 }
 
-impl Disk {
+impl ServerDisk {
     /// Starts with all records below `next` durable, of which `hard_state` is the newest one of term and vote.
     pub(crate) fn new(next: Lsn, hard_state: Lsn, now: Time) -> Self {
         Self { next, durable: next.prev(), hard_state, answered: now, ..Self::default() }

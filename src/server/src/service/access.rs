@@ -14,7 +14,7 @@ use crate::api::errors::{store_error, store_error_of};
 use crate::api::flow::Flow;
 use crate::observe::{audit, printable};
 use crate::upstream::identity::UserIdentity;
-use crate::upstream::{CallerAccess, Ticket};
+use crate::upstream::{CallerAccess, RequestTicket};
 
 impl SharedService {
     /// The caller's identity. Refuses a caller without a login while auth is known to be enabled.
@@ -104,8 +104,11 @@ impl SharedService {
         let mut verdict = Err(store_error(KvError::PermissionDenied));
         for &freshness in self.upstream.freshness_levels() {
             self.upstream.catch_up(freshness).await?;
-            verdict =
-                self.upstream.read_nearest(op.clone(), Ticket::unqueued(identity.clone())).await.map(drop);
+            verdict = self
+                .upstream
+                .read_nearest(op.clone(), RequestTicket::unqueued(identity.clone()))
+                .await
+                .map(drop);
             if verdict.is_ok() {
                 break;
             }
@@ -175,7 +178,7 @@ impl CallerAccess for ServedCaller<'_> {
         self.service.authorize(self.caller, action).await
     }
 
-    async fn admit(&self, op: &Op, bytes: usize) -> Result<Ticket, Status> {
+    async fn admit(&self, op: &Op, bytes: usize) -> Result<RequestTicket, Status> {
         self.service.admit(self.caller, op, bytes, AnsweredBy::Cluster).await
     }
 }

@@ -27,7 +27,7 @@ use crate::api::errors::{ExecuteResult, mismatch, store_error, store_error_of};
 use crate::api::flow::Flow;
 use crate::upstream::identity::UserIdentity;
 use crate::upstream::read_points::RECHECK;
-use crate::upstream::{Ticket, Upstream};
+use crate::upstream::{RequestTicket, Upstream};
 
 /// How many valid tokens a port remembers, and how many invalid ones.
 const MAX_TOKENS: usize = 16_384;
@@ -220,7 +220,7 @@ impl Authenticator {
     /// Asks the store whether it accepts an identity.
     async fn verify(&self, identity: UserIdentity) -> Result<TokenStatus, Status> {
         let op = Op::Auth(AuthOp::Check(Action::LogIn));
-        match self.upstream.read_nearest(op, Ticket::unqueued(identity.clone())).await {
+        match self.upstream.read_nearest(op, RequestTicket::unqueued(identity.clone())).await {
             Ok(_) => Ok(TokenStatus::Valid(identity)),
             Err(status) if store_error_of(&status).is_some_and(KvError::is_denial) => {
                 Ok(TokenStatus::Refuted)

@@ -16,7 +16,7 @@ use crate::admission::queues::AnsweredBy;
 use crate::api::claim::UserClaim;
 use crate::api::errors::{ExecuteResult, store_error};
 use crate::observe::audit;
-use crate::upstream::Ticket;
+use crate::upstream::RequestTicket;
 use crate::upstream::read_points::ReadPoint;
 
 impl SharedService {
@@ -76,14 +76,14 @@ impl SharedService {
         op: &Op,
         bytes: usize,
         answered_by: AnsweredBy,
-    ) -> Result<Ticket, Status> {
+    ) -> Result<RequestTicket, Status> {
         let identity = self.identify(caller).await?;
         validate(op, &self.settings.limits()).map_err(store_error)?;
         let permit = match self.flow_of(caller, &identity) {
             Some(flow) => Some(self.queues.admit(&flow, bytes, answered_by).await),
             None => None,
         };
-        Ok(Ticket { identity, bytes, permit })
+        Ok(RequestTicket { identity, bytes, permit })
     }
 
     /// Answers a request that needs no login: for a login challenge, the auth status, or the current revision.

@@ -62,7 +62,7 @@ pub(crate) trait SummarySigner: Sync {
 /// The caller's identity, the size and the queue permit of a request on its way to the store. The default is for an
 /// anonymous request of the server itself.
 #[derive(Default)]
-pub(crate) struct Ticket {
+pub(crate) struct RequestTicket {
     /// The identity under which the store authorizes the request.
     pub(crate) identity: UserIdentity,
     /// The size of the request.
@@ -71,7 +71,7 @@ pub(crate) struct Ticket {
     pub(crate) permit: Option<Permit>,
 }
 
-impl Ticket {
+impl RequestTicket {
     /// The ticket for a small request that the server itself makes under a user's identity, without queueing.
     pub(crate) fn unqueued(identity: UserIdentity) -> Self {
         Self { identity, bytes: 0, permit: None }
@@ -94,7 +94,7 @@ pub(crate) trait CallerAccess: Sync {
 
     /// Authenticates the caller, validates `op`, and waits in the fair queue for requests to the cluster. `bytes` is
     /// the size of the request.
-    async fn admit(&self, op: &Op, bytes: usize) -> Result<Ticket, Status>;
+    async fn admit(&self, op: &Op, bytes: usize) -> Result<RequestTicket, Status>;
 }
 
 /// The backend through which a server reaches the store: a node's own replica, or a gateway's client of the cluster.
@@ -114,14 +114,14 @@ pub(crate) trait Upstream: Send + Sync {
     // Requests to the store.
 
     /// Orders and executes a command.
-    async fn execute(&self, command: Command, ticket: Ticket) -> ExecuteResult;
+    async fn execute(&self, command: Command, ticket: RequestTicket) -> ExecuteResult;
 
     /// Reads linearizably. `op` must not write.
-    async fn read(&self, op: Op, ticket: Ticket) -> ExecuteResult;
+    async fn read(&self, op: Op, ticket: RequestTicket) -> ExecuteResult;
 
     /// Reads the *nearest state*: a node's own replica, or for a gateway the cluster's current state. A replica may be
     /// stale; call [`catch_up`](Self::catch_up) first to limit that.
-    async fn read_nearest(&self, op: Op, ticket: Ticket) -> ExecuteResult;
+    async fn read_nearest(&self, op: Op, ticket: RequestTicket) -> ExecuteResult;
 
     /// Lets the upstream serve a linearizable read that needs more than one pass through the queues. The upstream then
     /// calls [`CallerAccess::admit`] itself. Returns `None` if [`read`](Self::read) should serve the request.

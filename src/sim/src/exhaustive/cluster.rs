@@ -138,8 +138,8 @@ struct Host<P: Simulated> {
     requests: u64,
     /// The last epoch that the node has led.
     led: Option<u64>,
-    /// A running hash of the node's log records, snapshots, [`SafetyClaim`]s and restarts. It covers the part of the node's
-    /// state that the sequencer's `Debug` output omits.
+    /// A running hash of the node's log records, snapshots, [`SafetyClaim`]s and restarts. It covers the part of the
+    /// node's state that the sequencer's `Debug` output omits.
     history: Fingerprint,
 }
 

@@ -85,7 +85,7 @@ struct VotingProcess<P: Simulated> {
     given: Index,
     /// The version of the operator's file that the process has read last.
     version: Option<u64>,
-    callers: BTreeMap<u64, Caller>,
+    callers: BTreeMap<u64, WaitingCaller>,
     timer_at: u64,
     /// How many of a thousand replies the process misses during the faults, so that calls stay open with too few
     /// replies.
@@ -94,7 +94,7 @@ struct VotingProcess<P: Simulated> {
     proposed_at: u64,
 }
 
-struct Caller {
+struct WaitingCaller {
     reply_to: ReplyTo,
     reads: bool,
     /// The id under which the caller's command was last proposed.
@@ -194,7 +194,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         let process = self.clients.running.get_mut(&pid).expect("it is running");
         let number = process.calls.on_call(command, reads, time(deadline));
-        process.callers.insert(number, Caller { reply_to, reads, id: None, answers: BTreeMap::new() });
+        process.callers.insert(number, WaitingCaller { reply_to, reads, id: None, answers: BTreeMap::new() });
         // Calls that arrive in the meantime join the same request.
         let delay = self.clients.rng.below(300);
         self.wake_process(pid, self.now + delay);
@@ -432,7 +432,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 call: number,
                 error: result.as_ref().err().map(|error| format!("{error:?}")),
             });
-            let Caller { reply_to, reads, id, answers } =
+            let WaitingCaller { reply_to, reads, id, answers } =
                 process.callers.remove(&number).expect("a call ends once");
             result.iter().try_for_each(|accepted| self.recount(accepted, &answers))?;
             let answer = result_of::<W>(result)?;

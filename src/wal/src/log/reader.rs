@@ -13,8 +13,8 @@ use crate::defect::Defect;
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 
-/// The granularity of the log's in-memory index: how many [`BatchSpan`]s a segment is divided into. With the default segment
-/// size, a span covers about 64 KiB. Each span takes 56 bytes of memory.
+/// The granularity of the log's in-memory index: how many [`BatchSpan`]s a segment is divided into. With the default
+/// segment size, a span covers about 64 KiB. Each span takes 56 bytes of memory.
 const SPANS_PER_SEGMENT: u64 = 128;
 
 /// Consecutive batches of one segment, which are read together.
@@ -121,8 +121,8 @@ impl LogReader {
         wanted.into_iter().map(move |span| reader.read_span(&span).map(|_| span.bytes.end - span.bytes.start))
     }
 
-    /// Reads record `lsn` together with the other records of its [`BatchSpan`]. The result is empty if the record is not in
-    /// the log.
+    /// Reads record `lsn` together with the other records of its [`BatchSpan`]. The result is empty if the record is
+    /// not in the log.
     fn read_around(&self, lsn: Lsn) -> Result<Vec<(Lsn, Bytes)>, WalError> {
         let Some(span) = self.span_of(lsn) else { return Ok(Vec::new()) };
         // The segment may have been removed or recycled in the meantime. Its checksums then have another salt.

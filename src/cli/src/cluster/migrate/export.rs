@@ -12,7 +12,7 @@ use indicatif::ProgressBar;
 use super::{Contents, Side};
 use crate::kv::connect::ConnectArgs;
 use crate::shell::password::log_in_as;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,7 +44,7 @@ pub(crate) struct ExportArgs {
     connect: ConnectArgs,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: &ExportArgs) -> CliResult {
     let source = Side::connect(args.connect.connector(context).await?).await?;
     let own = args.to_cert.as_deref().map(|cert| (cert, args.to_key.as_deref().unwrap_or(cert)));
     let access =

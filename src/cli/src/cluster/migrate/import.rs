@@ -15,7 +15,7 @@ use super::{Contents, Side};
 use crate::cluster::launch::{NewClusterArgs, write_new, write_temporary};
 use crate::shell::files::NewFile;
 use crate::shell::password::log_in_as;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,7 +46,7 @@ pub(crate) struct ImportArgs {
     new: NewClusterArgs,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: &ImportArgs) -> CliResult {
     let out = args.out.as_deref().or(context.select.config.is_some().then_some(Path::new("imported.backup")));
     let new = out.map(|out| args.new.refuse().and_then(|()| NewFile::begin(out, context.out))).transpose()?;
     let user = args.user.as_deref().map(log_in_as).transpose()?;
@@ -99,8 +99,10 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     Ok(())
 }
 
-/// Adds the users and roles, if the caller may read them. Enables auth if the caller has `logged_in` as one of the
-/// users, who is then known to have the role root. Returns the names of the other users.
+/// Copies etcd's users and roles into `store`, if the caller may read them.
+///
+/// Only the password of the `logged_in` user is known. If there is such a user, auth is enabled in `store`. Returns the
+/// names of the users that need a new password.
 async fn copy_users(etcd: &Side, logged_in: Option<&User>, store: &mut Store) -> CliResult<Vec<String>> {
     let ops = match etcd.client.maintenance().users_and_roles().await {
         Err(error) if error.store_error() == Some(KvError::PermissionDenied) => return Ok(Vec::new()),
@@ -123,7 +125,7 @@ async fn copy_users(etcd: &Side, logged_in: Option<&User>, store: &mut Store) ->
 }
 
 /// Reads everything from the new cluster, and compares it with what was imported.
-async fn check(context: &mut Context<'_>, connector: Connector, imported: &Contents) -> CliResult {
+async fn check(context: &mut CliContext<'_>, connector: Connector, imported: &Contents) -> CliResult {
     let found = Side::connect(connector)
         .await?
         .read(Some(imported.revision), context.out.progress(0, "comparing keys"))

@@ -13,12 +13,12 @@ use indicatif::ProgressBar;
 
 use crate::kv::failure::{KvFailure, explained};
 use crate::kv::pages::each_page;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 /// How long a single request to etcd may take.
 const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Everything that is copied.
+/// The data that an import or export copies between etcd and a cluster.
 #[derive(Debug, Default, PartialEq)]
 struct Contents {
     revision: i64,
@@ -27,7 +27,7 @@ struct Contents {
     leases: BTreeMap<i64, i64>,
 }
 
-/// One end of a migration.
+/// A connection to the source or the destination of an import or export.
 struct Side {
     connector: Connector,
     client: Client,
@@ -62,7 +62,7 @@ impl Side {
     }
 
     /// Warns if the source has changed since the `revision` that was copied. The warning calls the source `name`.
-    async fn warn_of_changes(&self, context: &mut Context<'_>, name: &str, revision: i64) {
+    async fn warn_of_changes(&self, context: &mut CliContext<'_>, name: &str, revision: i64) {
         match self.client.revision().await {
             Ok(now) if now <= revision => {}
             Ok(now) => context.out.warn(&format!(

@@ -11,7 +11,7 @@ use consensusctl_server::ETCD_VERSION;
 use super::serve;
 use crate::shell::logging;
 use crate::shell::signals::Signals;
-use crate::{CliResult, Context};
+use crate::{CliContext, CliResult};
 
 const NAME: &str = "etcd";
 
@@ -43,7 +43,7 @@ pub(crate) fn arguments() -> Vec<OsString> {
     args
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: &EtcdArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: &EtcdArgs) -> CliResult {
     let text = |text: OsString| text.to_string_lossy().into_owned();
     let mut flags =
         EtcdFlags::parse(&args.flags, env::vars_os().map(|(name, value)| (text(name), text(value))))?;

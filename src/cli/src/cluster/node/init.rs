@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::NodeFiles;
 use crate::shell::files;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 /// Where the data of a node comes from, unless its cluster is new and empty.
 #[derive(Debug, Args)]
@@ -31,10 +31,11 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Restores the backup, or returns the id with which the data directory may be created.
+    /// Prepares a node's first start. With `--restore`, fills the data directory from the backup and returns `None`.
+    /// Otherwise returns the id for a new data directory, if the node may create one.
     pub(super) fn prepare(
         &self,
-        context: &mut Context<'_>,
+        context: &mut CliContext<'_>,
         create: bool,
         config: &ClusterConfig,
         target: &RestoreTarget,
@@ -82,8 +83,10 @@ pub(super) fn has_data(dir: &Path) -> bool {
     !matches!(read_identity(&RealDisk, dir), Ok(None))
 }
 
-/// The id of a directory that replaces a lost one, if there is no data. The node has forgotten what it signed, so its key is
-/// marked as spent before the directory becomes usable.
+/// Prepares a node that starts with `--rejoin`.
+///
+/// Returns `None` if the node still has data, and otherwise the id for its new data directory. A node without data has
+/// forgotten what it signed, so its key is first marked as unusable for signing.
 pub(super) fn prepare_rejoin(
     config: &ClusterConfig,
     RestoreTarget { id, data_dir, key_file }: &RestoreTarget,
@@ -103,7 +106,7 @@ pub(super) fn prepare_rejoin(
 }
 
 pub(super) fn run(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     config: &ClusterConfig,
     file: &Path,
     files: &NodeFiles,

@@ -24,7 +24,7 @@ use serde_json::json;
 
 use super::init::Origin;
 use crate::shell::files;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 pub(super) const HELP: &str = "\
 Run it as root, in the host's folder from `cluster new` or `member add`. It creates the user `consensusctl`, and copies this \
@@ -47,7 +47,7 @@ const MARKERS: &str = "/var/lib/consensusctl-markers";
 const VOLATILE_MARKERS: &str = "/run/consensusctl";
 
 pub(super) fn run(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     config: &ClusterConfig,
     file: &Path,
     id: NodeId,
@@ -121,7 +121,7 @@ pub(super) fn run(
 /// Copies the configuration and the keys, and returns their digests. A file that was installed last time is not copied again,
 /// because that would undo renewals, revocations and edits.
 fn install_files(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     config: &ClusterConfig,
     file: &Path,
     id: NodeId,
@@ -167,7 +167,8 @@ fn install_files(
     Ok(digests.concat())
 }
 
-/// Fails if the node may have run in this cluster: with new data, it would break the promises that it has forgotten.
+/// Fails if node `id` may have run in this cluster before. With a new data directory, the node could contradict its
+/// earlier votes.
 fn check_first_start(id: NodeId, record: &Path, markers: &[PathBuf]) -> CliResult {
     if record.exists() {
         return Err(CliError::usage(format!(
@@ -192,7 +193,7 @@ fn check_first_start(id: NodeId, record: &Path, markers: &[PathBuf]) -> CliResul
     }
 }
 
-/// Refuses what is known to fail, before anything is changed.
+/// Checks the preconditions of `node install`, such as systemd and root privileges, before anything is changed.
 fn check(config: &ClusterConfig, file: &Path, id: NodeId) -> CliResult {
     if !Path::new("/run/systemd/system").exists() {
         return Err(CliError::failed("this host does not run systemd").hint("run `consensusctl node init` once, and let your service manager run `consensusctl node --rejoin`"));
@@ -228,7 +229,8 @@ fn check(config: &ClusterConfig, file: &Path, id: NodeId) -> CliResult {
     Ok(())
 }
 
-/// Installs what the package would, unless this program is from the package. Returns the program's path.
+/// Installs this binary and its systemd files, unless they come from the Debian package. Returns the installed binary's
+/// path.
 fn install_program() -> CliResult<&'static str> {
     let this = std::env::current_exe()
         .map_err(|error| CliError::failed(format!("cannot find this program: {error}")))?;
@@ -263,7 +265,7 @@ fn read(file: &Path) -> CliResult<Vec<u8>> {
     fs::read(file).map_err(|error| CliError::cannot("read", file, error))
 }
 
-/// Replaces a file in one step, and follows no link that has its name.
+/// Atomically replaces the file at `path`. A symbolic link at `path` is not followed.
 fn write(path: &Path, contents: &[u8], (user, group, mode): FileAccess) -> CliResult {
     let dir = path.parent().unwrap_or(Path::new("/"));
     let replace = || -> io::Result<()> {

@@ -20,7 +20,7 @@ pub(crate) use serve::serve;
 use crate::shell::select::default_data_dir;
 use crate::shell::signals::Signals;
 use crate::shell::{logging, parse};
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 #[derive(Debug, Args)]
 #[command(
@@ -109,10 +109,11 @@ pub(crate) struct NodeFiles {
 }
 
 impl NodeFiles {
-    /// Fills in the defaults, by the configuration in `file`.
+    /// Determines the node's id, data directory and key file. Omitted options get their defaults from `config`, which
+    /// was read from `file`.
     pub(crate) fn locate(
         &self,
-        context: &Context<'_>,
+        context: &CliContext<'_>,
         config: &ClusterConfig,
         file: &Path,
     ) -> CliResult<RestoreTarget> {
@@ -124,7 +125,7 @@ impl NodeFiles {
         Ok(RestoreTarget { id, data_dir, key_file: key_file(self, config, id)? })
     }
 
-    /// The member that is named, or else the only one whose certificate is here.
+    /// The id given with `--id`, or else the id of the only member whose certificate is on this host.
     fn id(&self, config: &ClusterConfig, file: &Path) -> CliResult<NodeId> {
         let members = || config.members.iter().map(|member| member.id);
         if config.pki.is_some() && self.certificate.is_some() {
@@ -162,7 +163,7 @@ impl NodeFiles {
     }
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: NodeArgs) -> CliResult {
     let file = context.select.node_file();
     let config = ClusterConfig::load(&file)?;
     match &args.command {
@@ -257,7 +258,7 @@ fn attack(args: &NodeArgs, config: &ClusterConfig, id: NodeId) -> CliResult<Opti
 }
 
 /// Warns if other hosts can reach `address`; `what` says what that means.
-pub(crate) fn warn_beyond_loopback(context: &mut Context<'_>, address: &str, what: &str) {
+pub(crate) fn warn_beyond_loopback(context: &mut CliContext<'_>, address: &str, what: &str) {
     if !is_loopback(address) {
         context
             .out

@@ -17,14 +17,14 @@ use sd_notify::NotifyState;
 use super::warn_beyond_loopback;
 use crate::shell::logging::Log;
 use crate::shell::signals::Signals;
-use crate::{CliError, CliResult, Context};
+use crate::{CliContext, CliError, CliResult};
 
 /// How often systemd gets the node's status.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs a node until it fails, is signalled, or is `abandoned`. `load` reads its configuration.
 pub(crate) async fn serve(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     load: &dyn Fn() -> CliResult<ClusterConfig>,
     start: NodeStart,
     (mut signals, log): (Signals, &Log),
@@ -111,7 +111,7 @@ async fn inform_systemd(node: Handle) -> Infallible {
 
 /// Prints the only line on standard output; it tells a supervisor that the node serves.
 fn announce(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     cluster: &str,
     id: NodeId,
     address: &str,

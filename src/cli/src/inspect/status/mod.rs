@@ -10,7 +10,7 @@ use consensusctl_core::{MemberRole, NodeId};
 use consensusctl_telemetry::Standing;
 
 use crate::shell::parse;
-use crate::{CliError, CliResult, Context, Exit, Output, Page, Span, Tone, interrupted};
+use crate::{CliContext, CliError, CliResult, Exit, Output, Page, Span, Tone, interrupted};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -59,7 +59,7 @@ pub(crate) struct WaitArgs {
     timeout: Duration,
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: StatusArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: StatusArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
     if !args.watch {
         let status = cluster.status(true).await?;
@@ -95,7 +95,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: StatusArgs) -> CliResul
     }
 }
 
-pub(crate) async fn wait(context: &mut Context<'_>, args: WaitArgs) -> CliResult {
+pub(crate) async fn wait(context: &mut CliContext<'_>, args: WaitArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
     let spinner = context.out.countdown(args.timeout, "waiting");
     let status = cluster.wait(&args.until, args.timeout).await;
@@ -104,12 +104,12 @@ pub(crate) async fn wait(context: &mut Context<'_>, args: WaitArgs) -> CliResult
 }
 
 /// Shows the state of a cluster.
-pub(crate) fn show(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
+pub(crate) fn show(context: &mut CliContext<'_>, status: &ClusterStatus) -> CliResult {
     show_in(context, status, |out| render(status, &Widths::of(out, false)))
 }
 
 fn show_in(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     status: &ClusterStatus,
     render: impl FnOnce(&Output) -> Page,
 ) -> CliResult {

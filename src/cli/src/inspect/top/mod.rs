@@ -14,7 +14,7 @@ use screen::Screen;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::{CliError, CliResult, Context, interrupted};
+use crate::{CliContext, CliError, CliResult, interrupted};
 
 /// How often the screen is updated.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,7 +37,7 @@ Keys:
 
 k, r and p need a supervisor.";
 
-pub(crate) async fn run(context: &mut Context<'_>) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>) -> CliResult {
     if !std::io::stdout().is_terminal() {
         return Err(CliError::usage("`top` needs a terminal").hint("in scripts, use `status --output json`"));
     }
@@ -127,7 +127,8 @@ async fn press(cluster: &mut Cluster, screen: &mut Screen, key: KeyEvent) -> boo
     false
 }
 
-/// What a key asks for; `None` for an unbound key. `Ok(None)` heals everything.
+/// The fault that a key press injects. Returns `None` for an unbound key, and `Some(Ok(None))` for the key that heals
+/// all faults.
 fn fault_for(screen: &Screen, key: char) -> Option<Result<Option<Fault>, Error>> {
     let node = screen.chosen()?;
     let ids = [node.id].into();

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use crate::kv::connect::ConnectArgs;
 use crate::shell::files;
 use crate::shell::select::Selection;
-use crate::{CliError, CliResult, Context, Interrupt};
+use crate::{CliContext, CliError, CliResult, Interrupt};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -127,7 +127,7 @@ pub(crate) enum BenchCommand {
 }
 
 /// Makes the measurements and prints the results, even if it ends early.
-pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, command: BenchCommand) -> CliResult {
     let mut settings = match command {
         BenchCommand::Put { load, watchers, batch } => {
             load.validate(Operation::Put)?.with_watchers(watchers)?.with_batch(batch.into())?
@@ -188,7 +188,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
 
 /// Measures protocols in turn, on temporary clusters.
 async fn measure_temporary(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     settings: &BenchSettings,
     clusters: &TemporaryClusters,
     interrupted: watch::Receiver<bool>,
@@ -227,7 +227,7 @@ async fn measure_temporary(
 
 /// Measures a running cluster as it is.
 async fn measure_running(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     settings: &BenchSettings,
     interrupted: watch::Receiver<bool>,
     measured: &mut Vec<Measurement>,
@@ -263,7 +263,7 @@ async fn measure_running(
 }
 
 fn save(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     file: &Path,
     recorded: RecordedLoad,
     protocol: &str,
@@ -285,14 +285,14 @@ fn save(
 
 /// Prints one measurement while the others continue. The tables combine all rounds; JSON output contains each
 /// measurement.
-fn note(context: &mut Context<'_>, load: &Load, one: &Measurement) {
+fn note(context: &mut CliContext<'_>, load: &Load, one: &Measurement) {
     if !context.out.is_json() {
         context.out.note(&print::line(load, one));
     }
 }
 
 /// The target of the load, and the number of nodes in the cluster as far as it is known.
-async fn target(context: &mut Context<'_>, settings: &BenchSettings) -> CliResult<(BenchTarget, usize)> {
+async fn target(context: &mut CliContext<'_>, settings: &BenchSettings) -> CliResult<(BenchTarget, usize)> {
     let (endpoints, connector) = match context.selection()? {
         Selection::Local(_) => return local_target(context).await,
         _ if settings.load.system_calls => return Err(CliError::usage("--syscalls needs a supervisor")),
@@ -315,7 +315,7 @@ async fn target(context: &mut Context<'_>, settings: &BenchSettings) -> CliResul
     Ok((BenchTarget { endpoints, connector, processes: BTreeSet::new() }, nodes))
 }
 
-async fn local_target(context: &mut Context<'_>) -> CliResult<(BenchTarget, usize)> {
+async fn local_target(context: &mut CliContext<'_>) -> CliResult<(BenchTarget, usize)> {
     context
         .select
         .refuse(&["--cacert", "--cert"], "a cluster on this machine is measured as its operator")?;

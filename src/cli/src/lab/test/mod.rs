@@ -19,7 +19,7 @@ use consensusctl_server::registry;
 use serde::Serialize;
 
 use crate::shell::files;
-use crate::{CliError, CliResult, Context, Exit, Interrupt};
+use crate::{CliContext, CliError, CliResult, Exit, Interrupt};
 
 /// The largest file that describes a scenario, a system or hooks.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -102,7 +102,7 @@ struct TestTotals {
 type TestCase<'a> = (&'a Scenario, &'a Subject);
 
 /// Runs the chosen scenarios; the exit code is that of the worst outcome.
-pub(crate) async fn run(context: &mut Context<'_>, args: TestArgs) -> CliResult {
+pub(crate) async fn run(context: &mut CliContext<'_>, args: TestArgs) -> CliResult {
     let subjects = subjects(context, &args)?;
     if context.select.cluster.is_some() {
         context
@@ -189,8 +189,8 @@ pub(crate) fn one(what: &str) -> CliResult<Scenario> {
     scenarios(what)?.try_into().map(|[scenario]: [_; 1]| scenario).map_err(several)
 }
 
-/// What the options say to test.
-fn subjects(context: &Context<'_>, args: &TestArgs) -> CliResult<Vec<Subject>> {
+/// The test subjects that the options select: protocols, another system, or a running cluster.
+fn subjects(context: &CliContext<'_>, args: &TestArgs) -> CliResult<Vec<Subject>> {
     let endpoints = context.select.endpoints.clone();
     if !endpoints.is_empty() {
         if args.protocol.is_some() || args.system.is_some() || args.in_process {
@@ -231,7 +231,7 @@ fn subjects(context: &Context<'_>, args: &TestArgs) -> CliResult<Vec<Subject>> {
 
 /// Pairs the scenarios with the subjects that can run them. There must be at least one pair.
 fn applicable<'a>(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     scenarios: &'a [Scenario],
     subjects: &'a [Subject],
 ) -> CliResult<Vec<TestCase<'a>>> {
@@ -268,7 +268,7 @@ fn applicable<'a>(
     Ok(cases)
 }
 
-fn setup(context: &Context<'_>, args: TestArgs) -> CliResult<TestSetup> {
+fn setup(context: &CliContext<'_>, args: TestArgs) -> CliResult<TestSetup> {
     for dir in args.history.iter().chain(&args.report) {
         std::fs::create_dir_all(dir).map_err(|error| CliError::cannot("create", dir, error))?;
     }
@@ -301,7 +301,7 @@ struct ScenarioRow {
     shows: String,
 }
 
-fn list(context: &mut Context<'_>, subjects: &[Subject]) -> CliResult {
+fn list(context: &mut CliContext<'_>, subjects: &[Subject]) -> CliResult {
     let pairs = subjects.iter().flat_map(|subject| SCENARIOS.iter().map(move |scenario| (scenario, subject)));
     let rows =
         pairs.filter(|(scenario, subject)| subject.check(scenario).is_ok()).map(|(scenario, subject)| {
@@ -322,7 +322,7 @@ fn list(context: &mut Context<'_>, subjects: &[Subject]) -> CliResult {
 
 #[expect(clippy::disallowed_methods, reason = "the duration is only printed")]
 async fn run_all(
-    context: &mut Context<'_>,
+    context: &mut CliContext<'_>,
     cases: &[TestCase<'_>],
     setup: &TestSetup,
     junit: Option<&Path>,
@@ -362,7 +362,7 @@ async fn run_all(
     sum_up(context, &outcomes, begun.elapsed().as_secs_f64())
 }
 
-fn show(context: &mut Context<'_>, report: &ScenarioReport) -> CliResult {
+fn show(context: &mut CliContext<'_>, report: &ScenarioReport) -> CliResult {
     if context.out.is_json() {
         return context.out.object(report);
     }
@@ -374,7 +374,7 @@ fn show(context: &mut Context<'_>, report: &ScenarioReport) -> CliResult {
 }
 
 /// Prints the totals; the exit code is that of the worst outcome.
-fn sum_up(context: &mut Context<'_>, outcomes: &[TestResult], seconds: f64) -> CliResult {
+fn sum_up(context: &mut CliContext<'_>, outcomes: &[TestResult], seconds: f64) -> CliResult {
     let count = |which: TestResult| outcomes.iter().filter(|outcome| **outcome == which).count();
     let totals = TestTotals {
         passed: count(TestResult::Passed),

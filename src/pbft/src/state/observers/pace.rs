@@ -45,7 +45,7 @@ use std::time::Duration;
 use consensusctl_core::Time;
 
 use crate::message::Sequence;
-use crate::state::context::{Context, Position};
+use crate::state::context::{Position, ReplicaContext};
 
 /// The number of recent slots over which the primary's speed is measured. With one request at a time and waits just
 /// below the request timer, this takes about four seconds.
@@ -115,7 +115,7 @@ impl Pace {
 
     /// Returns the time since the last call if the primary was being monitored and was free to propose another batch,
     /// and zero otherwise.
-    pub(crate) fn count_room(&mut self, executed: Sequence, at: &Position, ctx: &Context) -> Duration {
+    pub(crate) fn count_room(&mut self, executed: Sequence, at: &Position, ctx: &ReplicaContext) -> Duration {
         let counted = self.room.unwrap_or(ctx.now);
         let has_room = self.last.0.saturating_sub(executed.0) < ctx.options.max_in_flight
             && self.last < at.high_water_mark;
@@ -131,7 +131,7 @@ impl Pace {
         &mut self,
         sequence: Sequence,
         waited: Option<Duration>,
-        ctx: &Context,
+        ctx: &ReplicaContext,
     ) -> bool {
         let waited = waited.filter(|_| self.judges_since.is_some());
         self.under_way.insert(sequence, ctx.now);
@@ -145,7 +145,7 @@ impl Pace {
     }
 
     /// Whether the primary is slower than allowed, as far as this replica can judge.
-    pub(crate) fn is_primary_slow(&self, at: &Position, ctx: &Context) -> bool {
+    pub(crate) fn is_primary_slow(&self, at: &Position, ctx: &ReplicaContext) -> bool {
         let floor = ctx.options.slow_primary();
         let judges = self.judges_since.is_some() && at.active && !at.is_primary(ctx) && !floor.is_zero();
         let allowed = || self.allowed(floor, ctx.quorum.weak());
@@ -154,7 +154,7 @@ impl Pace {
 
     /// Discards the measurements of earlier primaries if the current primary is fast, so that their slowness no longer
     /// raises the allowed delay.
-    pub(crate) fn forget_replaced(&mut self, ctx: &Context) {
+    pub(crate) fn forget_replaced(&mut self, ctx: &ReplicaContext) {
         if !self.replaced.is_empty()
             && self.measured().is_some_and(|measured| measured <= ctx.options.slow_primary())
         {

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use consensusctl_core::{NodeId, Suspicion, Time};
 
-use crate::state::context::Context;
+use crate::state::context::ReplicaContext;
 use crate::state::peers::{CATCH_UP_PERIOD, Peers};
 
 /// The time after which an observation is forgotten, unless it occurs again.
@@ -140,14 +140,14 @@ struct Traffic {
 
 impl Suspicions {
     /// Notes an observation that makes another replica suspicious. A replica never suspects itself.
-    pub(crate) fn suspect(&mut self, id: NodeId, what: Symptom, ctx: &Context) {
+    pub(crate) fn suspect(&mut self, id: NodeId, what: Symptom, ctx: &ReplicaContext) {
         if ctx.is_peer(id) {
             self.observe(id, what, 1, ctx.now);
         }
     }
 
     /// Notes that the checks refused messages from a peer.
-    pub(crate) fn note_refused(&mut self, from: NodeId, times: u64, ctx: &Context) {
+    pub(crate) fn note_refused(&mut self, from: NodeId, times: u64, ctx: &ReplicaContext) {
         if ctx.is_peer(from) {
             self.observe(from, Symptom::Invalid, times, ctx.now);
             // They used the link like all others.
@@ -156,7 +156,7 @@ impl Suspicions {
     }
 
     /// Notes that a message from a peer was handled.
-    pub(crate) fn note_traffic(&mut self, from: NodeId, without_effect: bool, ctx: &Context) {
+    pub(crate) fn note_traffic(&mut self, from: NodeId, without_effect: bool, ctx: &ReplicaContext) {
         if ctx.is_peer(from) {
             let traffic = self.traffic.entry(from).or_default();
             traffic.messages += 1;

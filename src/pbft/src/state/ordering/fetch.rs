@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use consensusctl_core::{Digest, Lsn, NodeId, Time};
 
 use crate::message::{FetchBatch, Message, Sequence};
-use crate::state::context::{Context, Out};
+use crate::state::context::{Out, ReplicaContext};
 
 /// The batches that are being fetched: at most one per slot of the window.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl Fetches {
         sequence: Sequence,
         digest: Digest,
         source: NodeId,
-        ctx: &Context,
+        ctx: &ReplicaContext,
         out: &mut Out,
     ) {
         let asked = if source == ctx.id { ctx.next_peer(source) } else { source };
@@ -44,7 +44,12 @@ impl Fetches {
     }
 
     /// Requests overdue batches again, from other replicas, and forgets those that are no longer lacking.
-    pub(super) fn repeat(&mut self, lacks: impl Fn(Sequence, &Digest) -> bool, ctx: &Context, out: &mut Out) {
+    pub(super) fn repeat(
+        &mut self,
+        lacks: impl Fn(Sequence, &Digest) -> bool,
+        ctx: &ReplicaContext,
+        out: &mut Out,
+    ) {
         self.wanted.retain(|sequence, wanted| lacks(*sequence, &wanted.digest));
         for (sequence, wanted) in &mut self.wanted {
             let due = ctx.now.since(wanted.at) >= ctx.options.status_interval();

@@ -7,7 +7,7 @@ use consensusctl_core::{Digest, Lsn, NodeId};
 use super::fetch::Fetches;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, NewView, Prepared, Sequence, View};
-use crate::state::context::{Context, Out, OwnVote, Position};
+use crate::state::context::{Out, OwnVote, Position, ReplicaContext};
 
 /// The state of the three-phase agreement for each sequence number (slot), and the progress of execution.
 #[derive(Debug)]
@@ -160,7 +160,7 @@ impl Ordering {
         (sequence, digest): (Sequence, Digest),
         source: NodeId,
         at: &Position,
-        ctx: &Context,
+        ctx: &ReplicaContext,
         out: &mut Out,
     ) {
         if self.lacks(sequence, &digest, at.view) {
@@ -169,7 +169,7 @@ impl Ordering {
     }
 
     /// Requests overdue batches again, from other replicas.
-    pub(crate) fn fetch_again(&mut self, at: &Position, ctx: &Context, out: &mut Out) {
+    pub(crate) fn fetch_again(&mut self, at: &Position, ctx: &ReplicaContext, out: &mut Out) {
         let mut fetches = std::mem::take(&mut self.fetches);
         fetches.repeat(|sequence, digest| self.lacks(sequence, digest, at.view), ctx, out);
         self.fetches = fetches;
@@ -199,7 +199,7 @@ impl Ordering {
         executed: Sequence,
         new_view: Option<&NewView>,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
     ) -> Self {
         let fetches = Fetches::default();
         let mut ordering =
@@ -217,7 +217,7 @@ impl Ordering {
 
     /// Counts this replica's own votes again after a restart. A replica that is its own quorum needs no other votes to
     /// go on.
-    fn recount_own_votes(&mut self, view: View, ctx: &mut Context) {
+    fn recount_own_votes(&mut self, view: View, ctx: &mut ReplicaContext) {
         for (sequence, slot) in &mut self.slots {
             if let Some(Accepted { pre_prepare, .. }) = slot.accepted_in(view) {
                 let vote = if pre_prepare.body.replica == ctx.id {

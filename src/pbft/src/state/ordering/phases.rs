@@ -15,7 +15,7 @@ use consensusctl_core::{
 use super::log::Ordering;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, Commit, Message, PrePrepare, Prepare, Prepared, Sequence, Signed};
-use crate::state::context::{Context, Handled, Out, OwnVote, Position};
+use crate::state::context::{Handled, Out, OwnVote, Position, ReplicaContext};
 use crate::state::record::Record;
 
 const OUTSIDE: &str = "its slot is outside the water marks";
@@ -44,7 +44,7 @@ pub(crate) struct ExecutedSlot {
 impl Ordering {
     /// Whether the primary may propose another batch: neither the high water mark nor `max_in_flight` is reached, and
     /// no membership change is pending.
-    pub(crate) fn may_propose(&self, at: &Position, ctx: &Context) -> bool {
+    pub(crate) fn may_propose(&self, at: &Position, ctx: &ReplicaContext) -> bool {
         self.proposed < at.high_water_mark
             && ctx.successor.is_none()
             && self.proposed.0.saturating_sub(self.executed.0) < ctx.options.max_in_flight
@@ -55,7 +55,7 @@ impl Ordering {
         &mut self,
         batch: Batch,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Option<Sequence> {
         self.proposed = self.proposed.next();
@@ -71,7 +71,7 @@ impl Ordering {
         from: NodeId,
         (pre_prepare, batch): (Signed<PrePrepare>, Batch),
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Handled<Option<Sequence>> {
         let body = pre_prepare.body;
@@ -128,7 +128,7 @@ impl Ordering {
         &mut self,
         pre_prepare: Signed<PrePrepare>,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Option<Sequence> {
         let body = pre_prepare.body;
@@ -150,7 +150,7 @@ impl Ordering {
         &mut self,
         sequence: Sequence,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Option<Sequence> {
         let slot = self.slots.get(&sequence)?;
@@ -169,7 +169,7 @@ impl Ordering {
         sequence: Sequence,
         batch: Batch,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Handled<Option<Sequence>> {
         let digest = batch.digest();
@@ -185,7 +185,7 @@ impl Ordering {
         (sequence, digest): (Sequence, Digest),
         batch: Batch,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Option<Sequence> {
         if !self.lacks(sequence, &digest, at.view) || batch.digest() != digest {
@@ -204,7 +204,7 @@ impl Ordering {
         &mut self,
         pre_prepare: Signed<PrePrepare>,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Option<Sequence> {
         let body = pre_prepare.body;
@@ -219,7 +219,7 @@ impl Ordering {
         pre_prepare: Signed<PrePrepare>,
         batch: Batch,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Option<Sequence> {
         let body = pre_prepare.body;
@@ -267,7 +267,7 @@ impl Ordering {
         &self,
         sequence: Sequence,
         at: &Position,
-        ctx: &Context,
+        ctx: &ReplicaContext,
     ) -> Option<Prepared> {
         let slot = self.slots.get(&sequence).filter(|_| at.active && ctx.is_voter())?;
         if slot.is_prepared_in(at.view) {
@@ -278,7 +278,7 @@ impl Ordering {
     }
 
     /// A slot has prepared: sends this replica's COMMIT once the certificate is durable.
-    pub(crate) fn commit(&mut self, prepared: Prepared, ctx: &mut Context, out: &mut Out) {
+    pub(crate) fn commit(&mut self, prepared: Prepared, ctx: &mut ReplicaContext, out: &mut Out) {
         let view = prepared.view();
         let sequence = prepared.sequence();
         let digest = prepared.digest();
@@ -321,7 +321,7 @@ impl Ordering {
         from: NodeId,
         commit: &Signed<Commit>,
         at: &Position,
-        ctx: &Context,
+        ctx: &ReplicaContext,
     ) -> Handled<CommitFaults> {
         let body = commit.body;
         let patience = ctx.options.request_timer() / 2;
@@ -344,7 +344,7 @@ impl Ordering {
         sequence: Sequence,
         from: NodeId,
         at: &Position,
-        ctx: &Context,
+        ctx: &ReplicaContext,
         out: &mut Out,
     ) -> Option<Vec<NodeId>> {
         let slot = self.slots.get_mut(&sequence).filter(|slot| slot.decided.is_none())?;
@@ -387,7 +387,7 @@ impl Ordering {
     pub(crate) fn execute_next(
         &mut self,
         at: &Position,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Option<ExecutedSlot> {
         if ctx.successor.is_some() {

@@ -5,7 +5,7 @@ use consensusctl_core::{Lsn, NodeId};
 use super::log::Ordering;
 use super::slot::Slot;
 use crate::message::{Batch, FetchBatch, Message, Status};
-use crate::state::context::{Context, Handled, Out, Position};
+use crate::state::context::{Handled, Out, Position, ReplicaContext};
 
 /// The size in bytes up to which a batch is sent again unasked, which saves a round trip. A replica fetches a larger
 /// batch if necessary. Usually the replica has the batch, and only waits for slow disks or links.
@@ -14,7 +14,14 @@ const SMALL_BATCH_BYTES: usize = 16 << 10;
 impl Ordering {
     /// Sends this replica's votes about the slots that the sender of `status` has not committed, and the COMMITs that
     /// decided them.
-    pub(crate) fn help(&self, status: &Status, slots: usize, at: &Position, ctx: &Context, out: &mut Out) {
+    pub(crate) fn help(
+        &self,
+        status: &Status,
+        slots: usize,
+        at: &Position,
+        ctx: &ReplicaContext,
+        out: &mut Out,
+    ) {
         let to = status.replica;
         let same_view = at.active && status.active && status.view == at.view;
         let lacking = self.slots.range(status.committed.next()..).take(slots);
@@ -38,7 +45,7 @@ impl Ordering {
         &self,
         from: NodeId,
         fetch: FetchBatch,
-        ctx: &Context,
+        ctx: &ReplicaContext,
         out: &mut Out,
     ) -> Handled {
         let FetchBatch { sequence, digest } = fetch;
@@ -53,7 +60,7 @@ impl Ordering {
 ///
 /// The receiver might not get a quorum of COMMITs directly. A Byzantine replica may withhold its COMMIT, and a replica
 /// that decided without preparing has none to send.
-fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &Context, out: &mut Out) {
+fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &ReplicaContext, out: &mut Out) {
     let of_others = slot.commits.values().filter(|commit| ![to, ctx.id].contains(&commit.body.replica));
     for commit in of_others.filter(|commit| slot.decided == Some(commit.body.digest)) {
         ctx.send(to, Message::Commit(*commit), Lsn::ZERO, out);
@@ -65,7 +72,7 @@ fn resend_accepted(
     to: NodeId,
     (slot, with_batch): (&Slot, bool),
     at: &Position,
-    ctx: &Context,
+    ctx: &ReplicaContext,
     out: &mut Out,
 ) {
     let Some(accepted) = slot.accepted_in(at.view) else { return };

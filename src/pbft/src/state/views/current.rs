@@ -9,7 +9,7 @@ use super::new_view::Plan;
 use super::view_changes::ViewChanges;
 use crate::message::{Message, NewView, PrePrepare, Sequence, Signed, Status, View, ViewChange};
 use crate::options::Options;
-use crate::state::context::{Context, Handled, Out, OwnVote};
+use crate::state::context::{Handled, Out, OwnVote, ReplicaContext};
 use crate::state::record::Record;
 
 /// The view of a replica, and the messages of the view change.
@@ -45,7 +45,7 @@ impl Views {
         &mut self,
         first: (View, Lsn),
         why: &'static str,
-        ctx: &Context,
+        ctx: &ReplicaContext,
         out: &mut Out,
     ) {
         *self = Self::recover(first, first.0, None, None);
@@ -111,13 +111,13 @@ impl Views {
     }
 
     /// The replicas whose VIEW-CHANGEs this replica has for the view that it is waiting for, as a set of bits.
-    pub(crate) fn received(&self, ctx: &Context) -> u64 {
+    pub(crate) fn received(&self, ctx: &ReplicaContext) -> u64 {
         let view_changes = self.changes.for_view(self.view).filter(|_| !self.active);
         view_changes.fold(0, |received, signed| received | ctx.quorum.bit(signed.body.replica))
     }
 
     /// The replica's role, as the protocol-independent [`Role`].
-    pub(crate) fn role(&self, ctx: &Context) -> Role {
+    pub(crate) fn role(&self, ctx: &ReplicaContext) -> Role {
         match (self.active, ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()) {
             (false, _) => Role::Candidate,
             (true, true) => Role::Leader,
@@ -126,7 +126,7 @@ impl Views {
     }
 
     /// Writes the record of the view again, so that truncating the log does not remove it.
-    pub(crate) fn write_again(&self, ctx: &mut Context, out: &mut Out) {
+    pub(crate) fn write_again(&self, ctx: &mut ReplicaContext, out: &mut Out) {
         if let Some(view_change) = self.own_view_change() {
             ctx.write_again(Record::ViewChange(view_change.clone()), out);
         } else if let Some(new_view) = self.new_view() {
@@ -153,18 +153,18 @@ impl Views {
     }
 
     /// Notes since when the oldest request has been waiting.
-    pub(crate) fn note_wait(&mut self, since: Time, ctx: &Context) {
+    pub(crate) fn note_wait(&mut self, since: Time, ctx: &ReplicaContext) {
         self.changes.note_wait(since, ctx.now, &ctx.options);
     }
 
     /// Notes that the store has executed the slots up to `applied`; `is_idle` if no request waits any more.
-    pub(crate) fn on_applied(&mut self, applied: Sequence, is_idle: bool, ctx: &Context) {
+    pub(crate) fn on_applied(&mut self, applied: Sequence, is_idle: bool, ctx: &ReplicaContext) {
         self.changes.on_applied(applied, ctx.now, is_idle, &ctx.options);
     }
 
     /// Whether the view change has taken too long. While the disk is behind, the delay is not the primary's fault, and
     /// the timer starts again.
-    pub(crate) fn is_overdue(&mut self, ctx: &Context) -> bool {
+    pub(crate) fn is_overdue(&mut self, ctx: &ReplicaContext) -> bool {
         let due = self.changes.deadline().is_some_and(|deadline| deadline <= ctx.now);
         if due && ctx.disk.is_behind() {
             self.changes.restart_timer(ctx.now, &ctx.options);
@@ -176,7 +176,7 @@ impl Views {
     /// Starts the timer of the view change when a quorum wants to leave. This includes replicas that want a later view
     /// (the paper counts only those for the same one). Otherwise, replicas that lost each other's messages could wait
     /// for different views forever, with no timer running.
-    pub(crate) fn start_timer(&mut self, ctx: &Context) {
+    pub(crate) fn start_timer(&mut self, ctx: &ReplicaContext) {
         let quorum_left = self.changes.wanting(self.view) >= ctx.quorum.quorum();
         if !self.active && quorum_left {
             self.changes.start_timer(ctx.now, &ctx.options);
@@ -187,7 +187,7 @@ impl Views {
 /// Replicas that left the view on their own.
 impl Views {
     /// Notes from its STATUS whether a replica is waiting for a later view.
-    pub(crate) fn note_status(&mut self, status: &Status, ctx: &Context) {
+    pub(crate) fn note_status(&mut self, status: &Status, ctx: &ReplicaContext) {
         self.lone_view_changes.note(status, self.view, ctx.now);
     }
 
@@ -195,7 +195,7 @@ impl Views {
     /// enough.
     pub(crate) fn follows_lone_view_change(
         &mut self,
-        ctx: &Context,
+        ctx: &ReplicaContext,
         may_follow: impl Fn(NodeId) -> bool,
     ) -> bool {
         self.active
@@ -207,7 +207,13 @@ impl Views {
 /// The view change.
 impl Views {
     /// Leaves the view: sends the VIEW-CHANGE once it is durable.
-    pub(crate) fn leave(&mut self, body: ViewChange, why: &'static str, ctx: &mut Context, out: &mut Out) {
+    pub(crate) fn leave(
+        &mut self,
+        body: ViewChange,
+        why: &'static str,
+        ctx: &mut ReplicaContext,
+        out: &mut Out,
+    ) {
         assert!(body.view > self.view, "views never go back, and no view is left twice");
         self.view = body.view;
         self.active = false;
@@ -239,7 +245,7 @@ impl Views {
     /// The view to join, if f + 1 others want views above the current one. One of these replicas is honest, so this
     /// replica need not wait for its own timer. This replica chooses the lowest of their views, because the higher ones
     /// may come from Byzantine replicas.
-    pub(crate) fn view_to_join(&self, ctx: &Context) -> Option<View> {
+    pub(crate) fn view_to_join(&self, ctx: &ReplicaContext) -> Option<View> {
         let others = self.changes.wanted().filter(|(id, _)| *id != ctx.id);
         let above: Vec<View> = others.map(|(_, view)| view).filter(|view| *view > self.view).collect();
         above.iter().copied().min().filter(|_| above.len() >= ctx.quorum.weak())
@@ -247,14 +253,18 @@ impl Views {
 
     /// Whether the primary itself asks for the next view. Its VIEW-CHANGE alone is enough, because it could also end
     /// its view by doing nothing.
-    pub(crate) fn has_primary_resigned(&self, ctx: &Context) -> bool {
+    pub(crate) fn has_primary_resigned(&self, ctx: &ReplicaContext) -> bool {
         let resignation = (ctx.quorum.primary(self.view), self.view.next());
         self.active && self.changes.wanted().any(|wanted| wanted == resignation)
     }
 
     /// Creates the NEW-VIEW, if this replica is the primary of the view that it waits for and has VIEW-CHANGEs from a
     /// quorum. Returns the NEW-VIEW with its record.
-    pub(crate) fn try_new_view(&self, ctx: &mut Context, out: &mut Out) -> Option<(Signed<NewView>, Lsn)> {
+    pub(crate) fn try_new_view(
+        &self,
+        ctx: &mut ReplicaContext,
+        out: &mut Out,
+    ) -> Option<(Signed<NewView>, Lsn)> {
         if self.active || ctx.quorum.primary(self.view) != ctx.id || ctx.disk.is_behind() {
             return None;
         }
@@ -283,7 +293,7 @@ impl Views {
     }
 
     /// V: VIEW-CHANGEs from Q replicas for the view that this replica should lead, including its own.
-    fn quorum_of_view_changes(&self, ctx: &Context) -> Option<Vec<Signed<ViewChange>>> {
+    fn quorum_of_view_changes(&self, ctx: &ReplicaContext) -> Option<Vec<Signed<ViewChange>>> {
         let quorum = ctx.quorum.quorum();
         let own = self.changes.for_view(self.view).find(|signed| signed.body.replica == ctx.id)?;
         let others = self.changes.for_view(self.view).filter(|signed| signed.body.replica != ctx.id);
@@ -297,7 +307,7 @@ impl Views {
     pub(crate) fn on_new_view(
         &self,
         new_view: &Signed<NewView>,
-        ctx: &mut Context,
+        ctx: &mut ReplicaContext,
         out: &mut Out,
     ) -> Handled<Lsn> {
         let view = new_view.body.view;
@@ -310,7 +320,7 @@ impl Views {
         Ok(ctx.write(Record::NewView(new_view.clone()), out))
     }
 
-    pub(crate) fn enter(&mut self, new_view: Signed<NewView>, lsn: Lsn, ctx: &Context, out: &mut Out) {
+    pub(crate) fn enter(&mut self, new_view: Signed<NewView>, lsn: Lsn, ctx: &ReplicaContext, out: &mut Out) {
         self.view = new_view.body.view;
         self.active = true;
         self.changes.installed(self.view, ctx.now);
@@ -323,7 +333,7 @@ impl Views {
     }
 
     /// Sends a replica the NEW-VIEW or the VIEW-CHANGEs that it lacks.
-    pub(crate) fn help(&self, status: &Status, ctx: &Context, out: &mut Out) {
+    pub(crate) fn help(&self, status: &Status, ctx: &ReplicaContext, out: &mut Out) {
         let to = status.replica;
         let waits = status.view == self.view && !status.active;
         if !waits && status.view >= self.view {

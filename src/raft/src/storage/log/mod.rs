@@ -166,8 +166,8 @@ impl Log {
         self.runs.front().map(|run| *run.records.start()).or_else(|| Some(self.slots.front()?.lsn))
     }
 
-    /// The range of on-disk records to read for the evicted entry at `index`. It covers the whole [`StoredEntries`] that contains
-    /// the entry.
+    /// The range of on-disk records to read for the evicted entry at `index`. It covers the whole [`StoredEntries`]
+    /// that contains the entry.
     pub(crate) fn records_around(&self, index: Index) -> Option<RangeInclusive<Lsn>> {
         self.run(index).map(|run| run.records.clone())
     }

@@ -45,7 +45,7 @@ use super::identity::UserIdentity;
 use super::maintenance::MaintenanceOps;
 use super::no_space::SpaceAlarm;
 use super::read_points::ReadPoints;
-use super::{CallerAccess, PastChanges, SummarySigner, Synced, Ticket, Upstream};
+use super::{CallerAccess, PastChanges, RequestTicket, SummarySigner, Synced, Upstream};
 use crate::admission::logins::LoginPause;
 use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, client_error, store_error_of};
@@ -107,7 +107,7 @@ impl GatewayUpstream {
         let _reservation = if let Some(reservation) = reserve().now_or_never() {
             reservation
         } else {
-            let Ticket { identity, permit, .. } = caller.admit(&op, bytes).await?;
+            let RequestTicket { identity, permit, .. } = caller.admit(&op, bytes).await?;
             if let Some(answer) = self.forwarder.read_if_small(&identity, range.clone()).await? {
                 return Ok(answer);
             }
@@ -139,8 +139,8 @@ impl Upstream for GatewayUpstream {
         false
     }
 
-    async fn execute(&self, command: Command, ticket: Ticket) -> ExecuteResult {
-        let Ticket { identity, bytes, permit: _permit } = ticket;
+    async fn execute(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
+        let RequestTicket { identity, bytes, permit: _permit } = ticket;
         if bytes >= LARGE_WRITE_BYTES && self.space_alarm.concerns(&command.op) {
             self.space_alarm.check(|op| self.forwarder.read(&identity, op, 0)).await?;
         }
@@ -148,12 +148,12 @@ impl Upstream for GatewayUpstream {
         answer.inspect_err(|status| self.space_alarm.on_refusal(status))
     }
 
-    async fn read(&self, op: Op, ticket: Ticket) -> ExecuteResult {
-        let Ticket { identity, bytes, permit: _permit } = ticket;
+    async fn read(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {
+        let RequestTicket { identity, bytes, permit: _permit } = ticket;
         self.forwarder.read(&identity, op, bytes).await
     }
 
-    async fn read_nearest(&self, op: Op, ticket: Ticket) -> ExecuteResult {
+    async fn read_nearest(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {
         // A linearizable read is always correct, and its caller need not trust a single replica.
         self.read(op, ticket).await
     }

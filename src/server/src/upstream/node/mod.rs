@@ -34,7 +34,7 @@ use super::identity::UserIdentity;
 use super::maintenance::MaintenanceOps;
 use super::no_space::SpaceAlarm;
 use super::read_points::{ReadPointSource, ReadPoints};
-use super::{CallerAccess, PastChanges, SummarySigner, Synced, Ticket, Upstream};
+use super::{CallerAccess, PastChanges, RequestTicket, SummarySigner, Synced, Upstream};
 use crate::admission::fair_queue::Permit;
 use crate::admission::queues::Queues;
 use crate::api::errors::{ExecuteResult, node_error};
@@ -104,7 +104,7 @@ impl Upstream for NodeUpstream {
         self.node.is_quarantined()
     }
 
-    async fn execute(&self, command: Command, ticket: Ticket) -> ExecuteResult {
+    async fn execute(&self, command: Command, ticket: RequestTicket) -> ExecuteResult {
         // The node keeps the permit even if the caller gives up.
         let node = self.node_holding(ticket.permit);
         let credential = ticket.identity.credential;
@@ -115,12 +115,12 @@ impl Upstream for NodeUpstream {
         requests::execute(&node, &payload).await.inspect_err(|status| self.space_alarm.on_refusal(status))
     }
 
-    async fn read(&self, op: Op, ticket: Ticket) -> ExecuteResult {
+    async fn read(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {
         let node = self.node_holding(ticket.permit);
         requests::read(&node, ticket.identity.credential, op).await
     }
 
-    async fn read_nearest(&self, op: Op, ticket: Ticket) -> ExecuteResult {
+    async fn read_nearest(&self, op: Op, ticket: RequestTicket) -> ExecuteResult {
         let node = self.node_holding(ticket.permit);
         requests::read_serializable(&node, ticket.identity.credential, op).await
     }
@@ -215,7 +215,7 @@ impl Upstream for NodeUpstream {
         // A quarantined node cannot catch up. Every other node checks the token against its own state.
         let freshness = if self.is_quarantined() { Freshness::SinceStart } else { Freshness::Current };
         self.catch_up(freshness).await?;
-        self.read_nearest(Op::Auth(AuthOp::Challenge(user)), Ticket::default()).await
+        self.read_nearest(Op::Auth(AuthOp::Challenge(user)), RequestTicket::default()).await
     }
 
     fn subscribe(&self) -> Subscriber {
