@@ -31,12 +31,13 @@ pub struct NodeStart {
     pub id: NodeId,
     /// The directory with the node's log and snapshots.
     pub data_dir: PathBuf,
-    /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
+    /// If set, an empty data directory may be initialised, and gets this id. The id is zero in a new cluster.
     pub create: Option<u64>,
     /// Whether the members are fixed. See [`NodeConfig::is_static`].
     #[serde(default)]
     pub is_static: bool,
-    /// The node's rollback marker, a file outside the data directory.
+    /// The node's rollback marker: a file outside the data directory that reveals if the directory was replaced with an
+    /// older copy.
     #[serde(rename = "anchor")]
     pub marker: Option<PathBuf>,
     /// Whether faults can be injected.

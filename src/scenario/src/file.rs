@@ -17,7 +17,8 @@ const MAX_NODES: u64 = 15;
 /// The most clients of one kind. Each has its own connections.
 pub const MAX_CLIENTS: u64 = 200;
 
-/// A cluster, a workload, steps and expectations.
+/// A parsed scenario file. It describes a fault test: the cluster, the client workload, the steps and the expected
+/// results.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     /// The scenario's name on the command line: a built-in name, or a path.
@@ -52,7 +53,7 @@ struct File {
     replay: Option<ReplaySection>,
 }
 
-/// The section `[cluster]`.
+/// The section `[cluster]` of a scenario file, which describes the cluster to test.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSpec {
@@ -94,7 +95,8 @@ impl ClusterSpec {
         self.nodes = Some(Size::Fixed(nodes));
     }
 
-    /// A protocol's options with these settings; `None` if they do not fit.
+    /// Applies the scenario's `settings` on top of a protocol's `options`. Returns `None` if the settings are invalid
+    /// for the protocol.
     pub fn configure<O: Serialize + DeserializeOwned>(&self, options: O) -> Option<O> {
         if self.settings.is_empty() {
             return Some(options);
@@ -162,7 +164,7 @@ impl ClientKind {
     }
 }
 
-/// The section `[workload]`.
+/// The section `[workload]` of a scenario file: which clients run, and at what rate.
 #[derive(Clone, Debug)]
 pub struct Workload {
     /// The number of clients of each kind.
@@ -190,7 +192,7 @@ impl Workload {
     }
 }
 
-/// The section `[expect]`.
+/// The section `[expect]` of a scenario file: the conditions that must hold for the scenario to pass.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Expectations {
@@ -235,10 +237,10 @@ pub struct ReplayedFault {
     pub fault: String,
     /// The node that the fault affects; `None` for the leader.
     pub node: Option<NodeId>,
-    /// When the fault begins, or begins to wait.
+    /// When the fault begins. If `when` is set, this is the time from which the fault waits for that trigger.
     #[serde(deserialize_with = "time")]
     pub at: Duration,
-    /// The code probe that the fault waits for.
+    /// The name of a code probe (an instrumented place in the code) that triggers the fault when it is reached.
     pub when: Option<String>,
     /// How long the fault lasts.
     #[serde(deserialize_with = "time")]
@@ -248,7 +250,7 @@ pub struct ReplayedFault {
     pub seed: u64,
 }
 
-/// A seed is a string, because TOML's integers have only 63 bits and a sign.
+/// Deserializes a seed from a string. TOML's integers are signed, and cannot hold every `u64`.
 fn seed<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
 }
@@ -310,7 +312,7 @@ impl Scenario {
         self.workload.clients.get(&kind) > Some(&0) || self.steps.iter().any(starts)
     }
 
-    /// A mistake in the first line that sets `key`.
+    /// Creates an error that points to the first line of the scenario file that sets `key`.
     pub fn at(&self, key: &str, why: Invalid) -> Mistake {
         let sets = |line: &str| {
             let mut keys = line.split('#').next().unwrap_or_default().split('=').rev().skip(1);

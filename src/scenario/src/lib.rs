@@ -93,7 +93,7 @@ impl Invalid {
     }
 }
 
-/// A mistake in a file, or something in it that an engine cannot do.
+/// An error at a line of a file: the line is invalid, or the system under test does not support it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {why}")]
 pub struct Mistake {

@@ -16,16 +16,17 @@ use crate::{
     View,
 };
 
-/// The stream of a seed that random faults use. The simulator's own streams have lower numbers.
+/// The number of the random number stream from which random faults are drawn. The simulator's own streams have lower
+/// numbers.
 const RNG_STREAM: u64 = 10_000;
 
-/// The maximum number of rounds that a rehearsal takes of each loop. The limit keeps the rehearsal of any file short.
+/// The maximum number of iterations of each loop in the dry run that validates a scenario.
 const REHEARSED_ROUNDS: usize = 32;
 
-/// The number of steps after which a rehearsal repeats no more loops.
+/// The number of steps after which the dry run that validates a scenario stops repeating loops.
 const REHEARSED_STEPS: usize = 500;
 
-/// The maximum number of node ids that a rehearsal knows.
+/// The maximum number of node ids in the dry run that validates a scenario.
 const REHEARSED_NODES: u64 = 200;
 
 /// What a script needs to know about the engine that runs it: a real cluster, the simulator or another system.
@@ -69,18 +70,18 @@ impl Engine {
     }
 }
 
-/// What an engine has to do next.
+/// What the caller of `Script::next` has to do next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Carry out the action, and ask again with a new view.
+    /// Carry out the action, then call `Script::next` again with the cluster's new state.
     Do(Action),
-    /// Ask again a little later.
+    /// Call `Script::next` again a little later.
     Wait,
     /// All steps are done.
     Done,
 }
 
-/// A scenario's steps in progress.
+/// The interpreter of a scenario's steps. It decides what happens next, and leaves all I/O to its caller.
 #[derive(Debug)]
 pub struct Script {
     engine: Engine,
@@ -182,7 +183,8 @@ impl Script {
         }
     }
 
-    /// The total of acknowledged writes that the script waits for. Until then, only its time limits depend on the view.
+    /// The total number of acknowledged writes that the script is waiting for, or `None` if it is not waiting for
+    /// writes. Until that total is reached, the script only checks its time limits.
     pub fn awaited_writes(&self) -> Option<u64> {
         if let Some((WaitCondition::Writes(before, more), ..)) = self.waiting {
             Some(before + more)
@@ -298,7 +300,7 @@ impl Script {
     }
 }
 
-/// Refuses an action that an engine cannot carry out.
+/// A callback that returns an error for an action that the system under test does not support.
 type Accepts<'a> = &'a dyn Fn(&Action) -> Result<()>;
 
 impl Scenario {
@@ -347,7 +349,8 @@ impl Scenario {
         outcomes.pop_first().filter(|_| outcomes.is_empty())
     }
 
-    /// Evaluates the steps on a cluster that stays as it is. Of long loops, it takes only the first rounds.
+    /// Validates the steps in a dry run against `view`, without a real cluster. Only the first iterations of long loops
+    /// are evaluated.
     fn rehearse(&self, engine: &Engine, mut view: View, accepts: Accepts<'_>) -> Result<(), Mistake> {
         let mut script = Script::new(self, engine.clone(), 0);
         let mut clients = self.workload.clients.clone();

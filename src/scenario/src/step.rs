@@ -57,7 +57,7 @@ impl ScriptStep {
     }
 }
 
-/// What an engine does for a script.
+/// An action that a script asks its caller to perform on the real or simulated cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Injects or ends a fault.
@@ -76,7 +76,7 @@ pub enum Action {
     Run(Vec<String>),
 }
 
-/// What a step means at one moment.
+/// The result of evaluating a scenario's step against the current state of the cluster.
 pub(crate) enum Instruction {
     Do(Vec<Action>),
     Heal,

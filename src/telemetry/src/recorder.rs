@@ -38,7 +38,7 @@ struct Ring {
 /// An event and when it happened, in microseconds since the Unix epoch.
 type TimedEvent = (u64, RawEvent);
 
-/// The events that were taken out of the ring, for further readers.
+/// The events that were moved out of the ring buffer, and are kept so that other readers can also fetch them.
 #[derive(Default)]
 struct Drained {
     /// The events with their numbers. Replaced events leave a gap.
@@ -47,12 +47,13 @@ struct Drained {
     next: u64,
 }
 
-/// A reader's cursor. The default is the start of any incarnation.
+/// A reader's cursor in a node's events. The default value reads from the beginning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// Identifies the incarnation: when it started, in microseconds since the Unix epoch.
+    /// When the node started, in microseconds since the Unix epoch. A different value shows that the node has
+    /// restarted.
     pub run: u64,
-    /// The number of the next event of this incarnation, from 0.
+    /// The number of the next event to read, counted from 0 since the node started.
     pub next: u64,
 }
 

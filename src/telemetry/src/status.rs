@@ -55,7 +55,8 @@ pub struct NodeStatus {
     pub disk_full: bool,
     /// The fault that has put the node into quarantine, where it takes no part in the protocol.
     pub quarantine: Option<StorageFault>,
-    /// Why the node cannot write its rollback marker.
+    /// Why the node cannot write its rollback marker, the file that reveals if its data was replaced with an older
+    /// copy.
     pub marker_fault: Option<StorageFault>,
     /// The node's name, and its address for clients.
     #[serde(flatten)]

@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::{Cli, CliError, Exit, Format, Output};
 
-/// What other tools call some of the subcommands.
+/// Pairs of a word that other tools use and the matching subcommand of this program, for suggestions.
 const SYNONYMS: [(&str, &str); 4] = [("start", "up"), ("stop", "down"), ("delete", "del"), ("rm", "del")];
 
 /// Reports what is wrong with the command line `words`: as clap prints it, or as an object with `--output json`.

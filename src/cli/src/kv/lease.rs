@@ -132,14 +132,14 @@ pub(super) struct Lapse {
 }
 
 impl Lapse {
-    /// The lease can no longer be relied on.
+    /// Creates a `Lapse` for a lease that cannot be relied on from this moment on.
     pub(super) fn now(failure: KvFailure) -> Self {
         Self { failure, lasts_until: Instant::now() }
     }
 }
 
-/// Keeps alive a lease that a call at `renewed` has renewed. Returns only if the lease has ended, or may end within
-/// `margin` because no keep-alive has succeeded.
+/// Renews a lease repeatedly. `renewed` is the time of the last renewal. Returns only if the lease has ended, or may
+/// expire within `margin` because no renewal has succeeded.
 pub(super) async fn keep_alive_forever(
     client: &Client,
     id: i64,

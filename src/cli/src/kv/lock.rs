@@ -91,7 +91,10 @@ pub(super) async fn run(
     release(client, lease, exit).await
 }
 
-/// Returns once the whole job has ended: by itself, or at least `reserve` before the lock may be lost.
+/// Waits until all processes of `job` have ended, and forwards signals to them.
+///
+/// If `lost` reports that the lock is being lost, ends the job, if possible `reserve` before the lock's lease can
+/// expire.
 async fn supervise(
     mut job: Job,
     signals: &mut Signals,

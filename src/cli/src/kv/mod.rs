@@ -298,7 +298,10 @@ impl KvArgs {
     }
 }
 
-/// The first keys with a prefix, and the number of the others, for people. A user may delete keys without reading them.
+/// Lists the first few keys with `prefix`, for the prompt that confirms a deletion.
+///
+/// Falls back to a general description if the read fails, because a user may be allowed to delete keys but not to read
+/// them.
 async fn keys_with(connector: &Connector, timeout: Duration, prefix: &OsStr) -> Vec<String> {
     const MAX_SHOWN_KEYS: i64 = 10;
     let (key, range_end) = span(bytes(prefix.to_owned()), true);
@@ -381,7 +384,7 @@ fn unreadable(what: &str, source: impl Display, error: &io::Error) -> CliError {
     CliError::usage(format!("cannot read {what} from {source}: {error}"))
 }
 
-/// The text of a transaction.
+/// Reads the text of a transaction from standard input.
 fn transaction() -> CliResult<String> {
     let text = read_all("standard input", "the transaction", std::io::stdin())?;
     String::from_utf8(text.into()).map_err(|_| {

@@ -40,7 +40,8 @@ pub(crate) fn write(path: &Path, text: &str) -> CliResult {
     }
 }
 
-/// A file that is read several times, or by other processes. Standard input is copied to a temporary file.
+/// Returns a path from which the input can be read repeatedly, or by other processes. This is `path` itself, or a
+/// temporary copy of standard input if `path` is `-`.
 pub(crate) fn stored(path: &Path) -> CliResult<Box<dyn AsRef<Path>>> {
     if !is_standard(path) {
         return Ok(Box::new(path.to_owned()));
@@ -49,8 +50,8 @@ pub(crate) fn stored(path: &Path) -> CliResult<Box<dyn AsRef<Path>>> {
     Ok(Box::new(copy.map_err(|error| CliError::failed(format!("cannot copy standard input: {error}")))?))
 }
 
-/// A backup that gets its name, or goes to standard output, only once it is complete. Only its owner can read it. It is
-/// removed if it is dropped before.
+/// A backup file that is being written, readable only by its owner. `finish` gives the file its final name, or copies
+/// it to standard output. Dropping an unfinished file removes it.
 pub(crate) struct NewFile {
     pub(crate) part: NamedTempFile,
     path: PathBuf,

@@ -26,7 +26,8 @@ pub(crate) fn check(filter: Option<&str>) -> CliResult {
 /// Libraries that log bytes and frames.
 const LIBRARIES: [&str; 6] = ["h2", "hyper", "hyper_util", "tower", "tonic", "axum"];
 
-/// Limits the libraries that a global `debug` or `trace` filter does not name to `info`.
+/// Extends a global `debug` or `trace` filter so that the HTTP libraries log only at `info`. Libraries that the filter
+/// names keep their level.
 fn quiet_libraries(filter: &str) -> String {
     let directives: Vec<&str> = filter.split(',').map(str::trim).collect();
     let low = |directive: &&str| matches!(&*directive.to_ascii_lowercase(), "debug" | "trace" | "4" | "5");

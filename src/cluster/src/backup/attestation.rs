@@ -129,7 +129,8 @@ fn combine(
     (attestation.signatures.len() > proven.checkpoint.min_faults).then_some(attestation)
 }
 
-/// The keys of the voters. Only the bootstrap configuration lacks them.
+/// The public key of each voter in `proven`. The bootstrap configuration contains no keys, so its keys are taken from
+/// `trusted`.
 fn voters(trusted: &TrustedCluster, proven: &ProvenMembers) -> BTreeMap<NodeId, PublicKey> {
     let voters = proven.configuration.members().filter(|(_, member)| member.votes());
     voters.filter_map(|(id, member)| Some((id, member.key.or(trusted.keys.public(id).copied())?))).collect()

@@ -1,4 +1,4 @@
-//! [`RevisionBump`]: keeps a restore from taking history back silently.
+//! [`RevisionBump`]: raises the revision of a restored cluster, so that clients notice the restore.
 //!
 //! Clients remember revisions that are later than the backup. If the new cluster used those revisions again, watches
 //! would skip its changes, and caches would keep keys that no longer exist. So the new cluster begins above them, with
@@ -15,11 +15,14 @@ const EPOCH_MS: u64 = 1_735_689_600_000;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// By how many revisions the default bump grows each millisecond: more than a cluster writes on average. Revisions keep
-/// to 14 digits until 2056; some clients print no more.
+/// How much the default first revision of a restored cluster grows for each millisecond since `EPOCH_MS`.
+///
+/// The rate exceeds a cluster's average write rate. It keeps revisions within 14 digits until 2056, which is all that
+/// some clients print.
 const REVISIONS_PER_MS: u64 = 100;
 
-/// The bump if the time is unknown or wrong; the one that etcd's documentation suggests.
+/// The amount that a restore adds to the revision if the cluster's creation time is unknown or implausible. etcd's
+/// documentation suggests this value.
 const FALLBACK_BUMP: i64 = 1_000_000_000;
 
 /// The largest revision bump. Readers of JSON round larger numbers.
@@ -55,7 +58,8 @@ impl RevisionBump {
         self.mark_compacted.unwrap_or(self.bump_revision != Some(0))
     }
 
-    /// Whether the default revision would follow from a time that an earlier restore may have used or passed.
+    /// Whether the restored revision would be derived from a creation time that is unknown, or at least a day old. An
+    /// earlier restore may already have used that revision.
     pub(super) fn is_outdated(self, created_ms: Option<u64>, now_ms: u64) -> bool {
         self.bump_revision.is_none() && created_ms.is_none_or(|time| now_ms.saturating_sub(time) >= DAY_MS)
     }

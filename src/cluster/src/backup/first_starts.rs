@@ -1,4 +1,4 @@
-//! [`FirstStarts`]: a host remembers which members have got the first data of their cluster on it.
+//! [`FirstStarts`]: records which members have had their data created or restored on this host.
 //!
 //! That must happen only once. A member that begins again has forgotten its promises, and a cluster that begins again
 //! repeats revisions. The data directory is gone by then, so the records are kept in several other places.
@@ -17,10 +17,12 @@ use crate::config::ClusterConfig;
 use crate::os::files::{create_private, replace};
 use crate::{Error, Result, StateDir};
 
-/// The folder with the records. No cluster in a state directory can have this name.
+/// The name of the folder that records the first start of each member. No cluster in a state directory can have this
+/// name.
 const RECORDS_FOLDER: &str = ".first-starts";
 
-/// The records of this host. The default has no place for them, and so refuses nothing.
+/// This host's records of which members have been created or restored, used to refuse an unsafe second initialization.
+/// The `Default` value stores no records, and so refuses nothing.
 #[derive(Clone, Debug, Default)]
 pub struct FirstStarts {
     folders: Vec<PathBuf>,
@@ -47,8 +49,8 @@ impl Revisions {
         self.first.saturating_sub(self.saved)
     }
 
-    /// Whether this restore would run into the revisions of an earlier restore. An operator who asks for no bump
-    /// accepts that.
+    /// Whether this restore could reuse revision numbers that were issued after the `earlier` restore. Always false if
+    /// the operator chose to keep the backup's revision.
     fn repeats(self, earlier: Self) -> bool {
         let goes_back = self.saved < earlier.first;
         goes_back && self.bump() > 0 && (self.first <= earlier.first || self.bump() == earlier.bump())

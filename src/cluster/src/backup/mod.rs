@@ -25,13 +25,13 @@ use crate::observe::evidence_file::trusted_cluster;
 use crate::pki::keys;
 use crate::{ClusterDir, Error, Result};
 
-/// The slot after which the state of a new cluster begins. Any slot but the first would do.
+/// The log index at which a restored cluster's initial snapshot is placed.
 const RESTORED_INDEX: Index = Index(1);
 
 const NEW_ID: &str =
     "restore it to a new cluster: `cluster new --replace-id FILE` makes one with the same members and CA";
 
-/// Says how to import a file if it is a database of etcd, which only etcd can read.
+/// Fails if `file` is an etcd snapshot, which only etcd can read. The error's hint explains how to import it.
 pub fn refuse_etcd_snapshot(file: &Path) -> Result<()> {
     const BBOLT_MAGIC: u32 = 0xED0C_DAED;
     let mut head = [0; 20];
@@ -130,8 +130,10 @@ pub fn restore(
     Ok(backup.origin)
 }
 
-/// Reads the data directories of these nodes, and returns the best state. Only a cluster with a supervisor's directory
-/// has rollback markers at a known place.
+/// Recovers the best available state from the surviving data directories `dirs`.
+///
+/// `supervised` is the cluster's directory if a supervisor ran the cluster. It is used to find the rollback markers, in
+/// which nodes record their durable log positions.
 pub fn salvage(
     config: &ClusterConfig,
     supervised: Option<&ClusterDir>,

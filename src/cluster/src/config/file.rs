@@ -25,7 +25,7 @@ use super::{
     MIN_REQUEST_TIMEOUT_MS, MIN_SEGMENT_BYTES, MemberConfig, Pki, host_of,
 };
 
-/// How to convert the JSON files of the Python project.
+/// The hint for a configuration in the legacy JSON format, which explains how to rewrite it as TOML.
 const JSON_HINT: &str = "write it as TOML: `protocol = \"raft\"` and, for each node, a section `[[member]]` with \
                          `id = 1` and `address = \"127.0.0.1:5001\"`; cluster.toml at the top of the repository shows \
                          all settings";

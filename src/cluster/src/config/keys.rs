@@ -116,7 +116,7 @@ pub fn parse_key_owner(text: &str) -> Result<NodeId, String> {
     })
 }
 
-/// The opposite of [`parse_key_owner`].
+/// Formats the owner of a key as `operator` or as its id. The inverse of [`parse_key_owner`].
 pub(super) fn key_owner(id: NodeId) -> String {
     if id == NodeId::OPERATOR { OPERATOR_NAME.to_owned() } else { id.to_string() }
 }
@@ -157,7 +157,8 @@ pub(super) fn lines(public_key: Option<&PublicKey>, key_file: Option<&Path>) -> 
 }
 
 impl ClusterConfig {
-    /// Makes the paths of key files relative to `dir`, the directory of the configuration file.
+    /// Resolves the relative paths of key, certificate and log files against `dir`, the directory of the configuration
+    /// file.
     pub(super) fn resolve_key_files(&mut self, dir: &Path) {
         let members = self.members.iter_mut().filter_map(|member| member.key_file.as_mut());
         let clients = self.clients.iter_mut().filter_map(|client| client.key_file.as_mut());

@@ -25,8 +25,10 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// The endpoints for a new member at `address`. The member gets each endpoint that all `models` have at their own
-    /// hosts, or on the same interfaces.
+    /// Derives the endpoints of a new member at `address` from the existing members in `models`.
+    ///
+    /// An endpoint is copied only if all of them agree on it, after each member's own host is replaced with the new
+    /// member's host.
     pub(crate) fn like(models: &[MemberConfig], address: &str) -> Self {
         let common = |field: fn(&Self) -> &Option<String>| {
             let mut all = models.iter().map(|model| {

@@ -145,8 +145,10 @@ pub struct ClusterConfig {
     pub protocol: &'static str,
     /// The cluster's members, sorted by id.
     pub members: Vec<MemberConfig>,
-    /// The bootstrap members, if they differ from `members`. Then no node starts with `--create`. Under BFT, their keys
-    /// are the root of trust for all later configurations.
+    /// The members that the cluster was created with, if they differ from `members`.
+    ///
+    /// In that case, no node starts with `--create`. Under BFT, their keys are the root of trust for all later
+    /// configurations.
     pub bootstrap_members: Vec<MemberConfig>,
     /// The key of the operator, who signs membership changes. `None` if the protocol does not sign, or as long as no
     /// keys are generated.
@@ -187,8 +189,8 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// The end of a hint about a missing private key. It is empty if the cluster has keys, because new keys would not
-    /// match them.
+    /// Advice on generating keys, to append to a hint about a missing private key. Empty if the members already have
+    /// public keys, because new keys would not match them.
     pub fn how_to_make_keys(&self) -> String {
         if self.members.iter().any(|member| member.public_key.is_some()) {
             String::new()
@@ -257,14 +259,15 @@ impl ClusterConfig {
         registry::find(self.protocol).expect("a configuration names a registered protocol")
     }
 
-    /// The bootstrap configuration.
+    /// The membership that the cluster was created with.
     pub fn bootstrap(&self) -> Configuration {
         let bootstrap_members =
             if self.bootstrap_members.is_empty() { &self.members } else { &self.bootstrap_members };
         Configuration::bootstrap(bootstrap_members.iter().map(|member| (member.id, member.address.clone())))
     }
 
-    /// The trusted checkpoint: the one in the file, or else the bootstrap members.
+    /// The membership that is trusted without further proof: the checkpoint in the configuration file, or else the
+    /// cluster's initial members.
     pub fn trusted(&self) -> TrustedCheckpoint {
         let min_faults = self.entry().max_faults(self.bootstrap().ids().count() as u64) as usize;
         self.checkpoint.unwrap_or(TrustedCheckpoint { min_faults, ..TrustedCheckpoint::default() })

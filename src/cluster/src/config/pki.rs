@@ -189,7 +189,8 @@ pub fn for_node(path: &Path, id: NodeId) -> PathBuf {
     path.to_str().map_or_else(|| path.to_owned(), |path| path.replace(ID, &id.to_string()).into())
 }
 
-/// A serial number as nodes compare it.
+/// Normalizes a certificate's serial number to lowercase hexadecimal without colons or leading zeros. `None` if it is
+/// zero or not hexadecimal.
 fn serial(text: &str) -> Option<String> {
     let digits = text.trim_start_matches("0x").replace(':', "").trim_start_matches('0').to_ascii_lowercase();
     (!digits.is_empty() && digits.chars().all(|c| c.is_ascii_hexdigit())).then_some(digits)

@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 use crate::config::ClusterConfig;
 use crate::os::files::replace;
 
-/// The files with the checkpoints of one client.
+/// The files that hold a BFT client's trusted checkpoint, which identifies the newest membership known to be genuine.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckpointFiles {
     cluster_id: u64,
-    /// The operator's checkpoint when the client started.
+    /// The trusted checkpoint that the configuration contained when the client started.
     given: TrustedCheckpoint,
-    /// The client's own file.
+    /// The file in which the client saves the newest checkpoint that it has verified.
     own: PathBuf,
     /// The configuration file, if it is known.
     pub(crate) config: Option<PathBuf>,

@@ -15,7 +15,7 @@ use crate::os::files::{create_private, replace};
 use crate::pki::certificates::{cannot_issue, generate_ca, open_ca};
 use crate::{CredentialSource, Error, KEYS, Result, StateDir};
 
-/// The CA of all clusters of this user whose peer URLs are `http`, in the state directory.
+/// The name of a CA's key file in the state directory. All of this user's clusters with `http` peer URLs share that CA.
 const SHARED_CA: &str = "etcd-peers.key";
 
 const CA_FILE: &str = "keys/ca.crt";
@@ -152,7 +152,8 @@ impl EtcdFlags {
     }
 }
 
-/// What the certificate of each member must name: its host, unless hosts do not tell the members apart.
+/// Maps each member's id to the subject that its certificate must have. This is the member's host, or its name if any
+/// host is shared or is a loopback address.
 fn subjects(members: &[MemberConfig]) -> Table {
     let host = |member: &MemberConfig| member.host().trim_matches(['[', ']']).to_owned();
     // Most certificates have these names.

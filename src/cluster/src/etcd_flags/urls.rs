@@ -52,7 +52,8 @@ impl Urls {
         if is_wildcard(host) { address.replacen(host, "localhost", 1) } else { address.to_owned() }
     }
 
-    /// The value of a setting such as `listen`. As in Go, `localhost` means IPv4.
+    /// The addresses as a comma-separated list for a setting such as `listen`, or `None` if there are none. As in Go,
+    /// `localhost` means `127.0.0.1`.
     pub(super) fn listen(&self) -> Option<String> {
         let numeric = |it: &String| {
             it.strip_prefix("localhost:").map_or_else(|| it.clone(), |port| format!("127.0.0.1:{port}"))

@@ -234,8 +234,8 @@ impl SupervisedCluster {
         self.call(request, |text| progress(ChangeProgress::Done(text.to_owned()))).await.map(drop)
     }
 
-    /// The restart of the nodes that a failing disk has put into quarantine, if there are any. Only a restart ends such
-    /// a quarantine.
+    /// A command that restarts all nodes that a failing disk has quarantined, or `None` if there are none. Such a node
+    /// takes no part in the protocol until it is restarted.
     pub(super) async fn restart_of_quarantined(&mut self) -> Result<Option<Fault>> {
         let status = self.status(false).await?;
         let failed = status.nodes.iter().filter(|node| node.quarantine().is_some() && !node.has_lost_files());

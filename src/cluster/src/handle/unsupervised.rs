@@ -26,7 +26,8 @@ use crate::{
     Result, Roster, StatusCollector, node_list,
 };
 
-/// How many times a status asks the members of which it has just learned.
+/// The limit on rounds of member discovery while a status is collected. Each round queries the members that earlier
+/// answers revealed.
 const MAX_HOPS: usize = 4;
 
 /// A cluster whose nodes were started without a supervisor, for example on several hosts.
@@ -138,7 +139,7 @@ impl UnsupervisedCluster {
         status
     }
 
-    /// A status to which at least one node has contributed.
+    /// Collects the cluster's status. Fails if no node answers.
     pub(super) async fn reach(&mut self) -> Result<ClusterStatus> {
         let status = self.status(false).await;
         if status.nodes.iter().any(|node| node.reachable) {

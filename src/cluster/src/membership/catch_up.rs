@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::ObservedNode;
 
-/// Follows nodes that catch up: first with a snapshot, and then with entries.
+/// Estimates how long lagging nodes need to catch up, first with a snapshot and then with log entries.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpEstimator {
     /// By node and snapshot: how many pieces or entries were missing at the first poll, and when that was.

@@ -27,8 +27,10 @@ impl From<InvalidEdit> for Error {
 }
 
 impl ClusterStatus {
-    /// Rejects the ids of former members, and a voter set with too many nodes that are down or convicted. `force`
-    /// allows a change after which no further node may fail, although one may now. New members are not counted as down,
+    /// Checks that a membership change is safe.
+    ///
+    /// Fails if it reuses a former member's id, or if too many of the resulting voters are down or proven Byzantine.
+    /// `force` allows a change that leaves no tolerance for a further failure. New members are not counted as down,
     /// because they vote only once they respond.
     pub fn check_change(
         &self,

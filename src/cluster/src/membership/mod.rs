@@ -49,8 +49,8 @@ impl Cluster {
         self.wait(&[Condition::Leader], LEADER_TIMEOUT).await
     }
 
-    /// The members, as the leader knows them. Under BFT, as they can be proved with the
-    /// configuration file.
+    /// The cluster's current members, as the leader reports them. Under BFT, the members are instead verified with the
+    /// keys in the configuration file.
     pub async fn members(&mut self) -> Result<ConfigurationReport> {
         let entry = entry_of(&self.listed_nodes().await?.protocol);
         if !entry.reconfigurable {
@@ -166,7 +166,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until a node that was restarted without its data counts again.
+    /// Waits until a node that was restarted without its data counts towards quorums again.
     async fn await_recovered(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
         if self.config()?.0.entry().signs {
             // The node has forgotten what it signed, so the supervisor has given it a new key.

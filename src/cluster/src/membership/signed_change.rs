@@ -22,7 +22,7 @@ use crate::{Cluster, ClusterStatus, Connector, Error, Result};
 /// How long to wait until a step has taken effect. After that, the step is taken again, because the members may have
 /// changed in the meantime.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many times a step is taken before it is clear that the replicas ignore it.
+/// How many times a step of a membership change is submitted before the command gives up.
 const MAX_STEP_ATTEMPTS: usize = 6;
 
 impl Cluster {
@@ -135,7 +135,7 @@ impl Cluster {
         }
     }
 
-    /// Has the cluster order a read.
+    /// Performs a linearizable read, which makes the replicas run the protocol. Returns `None` if the read fails.
     pub(crate) async fn linearizable_read(&self) -> Option<RangeResponse> {
         let client = self.operator().ok()?.0.connect(Options::default()).await.ok()?;
         let any_key = RangeRequest { key: "leader".into(), count_only: true, ..RangeRequest::default() };

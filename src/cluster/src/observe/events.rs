@@ -57,7 +57,8 @@ impl EventCollector {
         &self.clocks
     }
 
-    /// What is new at the nodes that may be running, in order, and how many events were left out.
+    /// Fetches new events from all nodes that may be running. Returns the events in order, and the number of events
+    /// that were skipped.
     pub async fn collect(&mut self, roster: &Roster, limits: EventLimits) -> (Vec<Event>, u64) {
         let mut all = self.follow(roster);
         let mut asked = JoinSet::new();

@@ -19,7 +19,7 @@ const FORMAT_NAME: &str = "consensusctl evidence 1";
 /// messages.
 pub const MAX_EVIDENCE_BYTES: u64 = 128 << 20;
 
-/// A piece of evidence that was verified.
+/// Verified proof that a replica is Byzantine, in the form of messages that it signed.
 #[derive(Clone, Debug)]
 pub struct VerifiedEvidence {
     /// The signed bytes.

@@ -18,13 +18,13 @@ pub struct Access {
     pub store: Option<ClientTls>,
     /// The TLS settings for status, evidence and faults. These calls need the operator's certificate.
     pub control: Option<ClientTls>,
-    /// The files that the user has named.
+    /// The certificate files that the user has given explicitly, if any.
     named: Option<Box<ClientSource>>,
 }
 
 impl Access {
-    /// The access to the cluster of a configuration, with the certificates in the directory `keys` next to it. If the
-    /// operator's certificate is not there, nodes refuse what only the operator can do.
+    /// Loads the TLS settings for the cluster of `config`, from the directory `keys` in `dir`. Without the operator's
+    /// certificate there, nodes refuse the calls that are reserved for the operator.
     pub fn of(config: &ClusterConfig, dir: &Path) -> Result<Self> {
         let operator = operator_file(dir);
         let ca = ca_file(dir);
@@ -49,8 +49,8 @@ impl Access {
         Ok(Self { store, control, named: None })
     }
 
-    /// The access with these files: the certificate of the cluster's CA, and a client's private key with its
-    /// certificate.
+    /// Loads TLS settings from files. `ca` holds the certificate of the cluster's CA, and `own` a client's private key
+    /// and certificate.
     pub fn with_files(ca: Option<&Path>, own: Option<&Path>) -> Result<Self> {
         match (ca, own) {
             (None, None) => Ok(Self::default()),
@@ -61,7 +61,8 @@ impl Access {
         }
     }
 
-    /// The access with the certificate of a CA, and perhaps a client's certificate and private key, in one file or two.
+    /// Loads TLS settings from the CA certificate `ca`. `own` gives the paths of a client's certificate and private
+    /// key, which may be the same file.
     pub fn with_pair(ca: &Path, own: Option<(&Path, &Path)>) -> Result<Self> {
         Self::with_source(ClientSource::new(ca, own), RevocationSource::None)
     }

@@ -49,7 +49,7 @@ const CLIENTS_FILE: &str = "clients.txt";
 /// The command that issues certificates.
 const CERTIFY_COMMAND: &str = "consensusctl keys certify";
 
-/// What new certificates should say.
+/// The host names and the validity period of certificates that are about to be issued.
 #[derive(Clone, Debug, Default)]
 pub struct CertificateTerms {
     /// Further names and addresses under which clients reach the owner.
@@ -219,7 +219,7 @@ pub fn revoke_client(dir: &Path, name: &str) -> Result<usize> {
     record(dir, serials.iter().map(|serial| format!("{REVOKED}{serial}"))).map(|()| serials.len())
 }
 
-/// Records the revocations that most of these nodes know, because this may be an old copy of the directory.
+/// Records in `dir` the certificate revocations that most nodes report. `dir` may lack them if it is an old copy.
 pub(crate) fn adopt_revocations<'a>(dir: &Path, reports: impl Iterator<Item = &'a NodeStatus>) -> Result<()> {
     let known: Vec<BTreeSet<&String>> = reports.map(|report| report.revoked.iter().collect()).collect();
     let is_agreed = |serial: &&&String| {

@@ -113,7 +113,7 @@ pub async fn run(
 }
 
 impl Boot {
-    /// A cluster whose nodes are processes, and which keeps any existing data.
+    /// Creates the default parameters: each node runs as a process, and existing data is kept.
     pub fn new(dir: ClusterDir, options: LaunchOptions, program: PathBuf) -> Self {
         Self {
             dir,

@@ -240,7 +240,8 @@ fn refuse_foreign_directory(dir: &Path, owner: &Identity) -> Result<()> {
     }
 }
 
-/// Frees a name next to the data directory `dir`. Data that the same node has lost earlier makes room.
+/// Returns a free path next to the data directory `dir`, to which its contents can be moved. May delete data that the
+/// same node moved aside earlier.
 fn place_for_lost_data(dir: &Path, owner: &Identity) -> Result<PathBuf> {
     let mut place = dir.with_file_name(format!("node-{}-lost", owner.node));
     let mut number = 1;

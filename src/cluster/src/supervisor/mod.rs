@@ -121,7 +121,7 @@ impl Supervisor {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Collects the status of the nodes.
+    /// Creates a collector for the status of the nodes.
     pub(crate) fn collector(&self) -> StatusCollector {
         StatusCollector::new(self.access())
     }
@@ -190,7 +190,7 @@ impl Supervisor {
         state.members.clone_from(&config.members);
     }
 
-    /// Notes that these nodes have a data directory now, which must not get lost unnoticed.
+    /// Records that these nodes now have data, so that they may no longer start with an empty data directory.
     pub(crate) fn has_joined(&self, ids: &BTreeSet<NodeId>) {
         for (_, slot) in self.state().slots.iter_mut().filter(|(id, _)| ids.contains(id)) {
             slot.joins = false;

@@ -35,7 +35,7 @@ pub struct BenchSummary {
     pub system_calls: Option<f64>,
     /// The changes that watches returned, if there were any watches.
     pub changes: Option<ArrivalsSummary>,
-    /// The lists, if there were any.
+    /// The rate and latency of the list requests of `bench kubernetes`, if there were any.
     pub lists: Option<ArrivalsSummary>,
     /// What a node needs for a byte of values, if that was measured. Each figure is the median of the rounds.
     pub footprint: Option<Footprint>,

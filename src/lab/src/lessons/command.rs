@@ -86,7 +86,7 @@ pub(super) fn place_of(id: NodeId) -> String {
     format!("{{node {id}}}")
 }
 
-/// A command of a lesson. Unless it does what its fields say, the lesson fails.
+/// A command that a lesson runs, with its expected outcome. Any other outcome fails the lesson.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LessonCommand {

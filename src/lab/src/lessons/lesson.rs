@@ -34,7 +34,7 @@ built_in!(
     "14-too-many-liars",
 );
 
-/// A guided run on one or more clusters.
+/// An interactive tutorial that runs commands on one or more real clusters, and asks questions about them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lesson {
@@ -56,7 +56,8 @@ pub struct Lesson {
 pub(super) struct ClusterSpec {
     pub(super) protocol: String,
     pub(super) nodes: usize,
-    /// The protocol's section of the configuration. Other settings could name files.
+    /// The protocol's section of the cluster's configuration. A lesson may not set other sections, because they could
+    /// name files.
     #[serde(default)]
     pub(super) settings: toml::Table,
     /// Commands that run before the first step, and are not shown.

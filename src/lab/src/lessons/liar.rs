@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 /// reads is passed on unchanged.
 const READ_BYTES: usize = 64 << 10;
 
-/// A node that answers with one word in place of another.
+/// A proxy that makes a node appear to lie, by replacing one word with another in the node's responses.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Liar {

@@ -108,7 +108,7 @@ struct LessonCluster {
     program: PathBuf,
     dir: ClusterDir,
     tether: Tether,
-    /// The address of the liar's proxy, which runs in `tasks`.
+    /// The address of the proxy that falsifies a node's responses, if the lesson has one. The proxy runs in `tasks`.
     liar: Option<SocketAddr>,
     tasks: JoinSet<()>,
     _ports: FreePorts,

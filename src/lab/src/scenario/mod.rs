@@ -104,7 +104,7 @@ impl Subject {
     }
 }
 
-/// A cluster, as a script needs it.
+/// The interface through which a scenario's script observes and controls a cluster.
 trait Harness {
     /// What the nodes report. The time and the clients' counts are left out.
     async fn view(&mut self) -> Result<View, Failure>;

@@ -18,7 +18,7 @@ use super::commands::UiCommand;
 /// How long a read or write may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Requests that the supervisor does not know.
+/// A request from the web UI that the server carries out itself, because it is not a supervisor request.
 #[derive(Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 enum DirectAction {
@@ -124,7 +124,7 @@ pub(super) async fn client(cluster: &mut Cluster, node: NodeId) -> Result<consen
         .map_err(failed)
 }
 
-/// Says whether a failed request had an effect, and how the cluster is.
+/// Extends the error of a failed request with the cluster's status, and with whether the request had an effect.
 async fn explained<T>(
     cluster: &mut Cluster,
     result: std::result::Result<T, consensusctl_client::Error>,

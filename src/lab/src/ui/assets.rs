@@ -9,7 +9,8 @@ macro_rules! files {
     ($($name:literal),+ $(,)?) => { &[$(($name, include_str!(concat!("page/", $name)))),+] };
 }
 
-/// The modules that every source needs, by name, each after those that it imports.
+/// The name and source of each JavaScript module that all forms of the web UI share. Each module comes after its
+/// imports.
 pub(super) const MODULES: &[(&str, &str)] = files!(
     "dom.js",
     "timeline.js",

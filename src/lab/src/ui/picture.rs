@@ -1,4 +1,4 @@
-//! A finished run as one page that needs nothing else.
+//! Draws the events of a finished test, simulation or recording as a self-contained HTML page.
 
 use consensusctl_core::{Index, MessageKind, Vocabulary};
 use consensusctl_server::registry::protocols;
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::assets::MODULES;
 use super::scene::protocol_info;
 
-/// What a picture says besides the diagram.
+/// The text and context that accompany the event diagram on a standalone HTML page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caption {
     /// The heading, and the title of the HTML document.
@@ -25,7 +25,7 @@ pub struct Caption {
     pub evidence: Vec<Charge>,
 }
 
-/// The violated invariant on which a picture opens.
+/// An invariant violation, which the HTML diagram of a failed run shows first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct PicturedViolation {
     /// The invariant's name.

@@ -12,8 +12,8 @@ const MAX_ELECTION_EVENTS: usize = 200;
 /// The maximum number of heartbeats that are kept. Raft's reads cause any number of heartbeats.
 const MAX_HEARTBEATS: usize = 200;
 
-/// If the report of some node was cut off at `limit`, drops the early events that not all reports cover. Half of an
-/// election would tell a wrong story.
+/// If any node's events were truncated at `limit`, drops the events from before the period that all nodes cover.
+/// Otherwise the diagram could mislead, for example by showing half of an election.
 pub(super) fn drop_incomplete(events: &mut Vec<Event>, limit: usize) {
     let mut reports = BTreeMap::new();
     for event in &*events {
@@ -23,8 +23,8 @@ pub(super) fn drop_incomplete(events: &mut Vec<Event>, limit: usize) {
     events.retain(|event| Some(event.at_us) >= begins);
 }
 
-/// Splits the events into notable ones and recent heartbeats, and drops what the web UI does not draw. So a page that
-/// opens can get all else that the nodes remember.
+/// Splits `events` into notable events and recent heartbeats, and drops the events that the web UI does not draw. This
+/// leaves room to send all notable events to a newly opened page.
 pub(super) fn split_off_heartbeats(events: Vec<Event>, kinds: &[MessageKind]) -> (Vec<Event>, Vec<Event>) {
     let mut acknowledged = BTreeSet::new();
     let is_heartbeat = |event: &Event| {

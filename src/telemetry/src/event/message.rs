@@ -34,7 +34,7 @@ pub struct TracedMessage {
     /// What the message's digest stands for, if the message says so in words, such as `null request`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content: Option<String>,
-    /// Whether the message answers with no.
+    /// Whether the message is a negative reply, such as a refused vote.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub declines: bool,
     /// The node whose reply a client disputes with this message.

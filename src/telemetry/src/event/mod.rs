@@ -73,7 +73,7 @@ pub struct MessageKey {
 }
 
 impl Event {
-    /// An event without a cause, at a place that is not known to lie.
+    /// Creates an event that has no `cause`, and whose node is not marked as Byzantine.
     pub fn new(at_us: u64, place: Place, fact: impl Into<Fact>) -> Self {
         Self { at_us, earlier_us: None, place, lies: false, cause: None, fact: fact.into() }
     }

@@ -49,7 +49,7 @@ impl fmt::Display for DiskFact {
     }
 }
 
-/// A step of slots towards their execution. `unit` is the protocol's term for a position in the log.
+/// Progress in committing and executing log slots. `unit` is the protocol's term for a position in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the variants describe their fields")]

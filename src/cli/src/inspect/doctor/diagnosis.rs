@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::remedy::{Particulars, Remedy};
 use super::site::{Shape, Site};
 
-/// A finding, and what to do about it.
+/// A problem that `doctor` has found, and what to do about it.
 #[derive(Serialize)]
 pub(super) struct Diagnosis {
     #[serde(flatten)]
@@ -171,7 +171,7 @@ fn for_problem(problem: ProblemKind, file: Option<&StorageFault>, status: &Clust
     }
 }
 
-/// The remedy if nodes that may be well do not tell the caller their status.
+/// The remedy for nodes that may be healthy, but whose status the caller cannot read.
 fn for_access(tls: Option<&TlsProblem>, status: &ClusterStatus) -> Remedy {
     match tls {
         None | Some(TlsProblem::UnknownCa | TlsProblem::OwnRejected | TlsProblem::OwnRevoked)
@@ -244,7 +244,8 @@ fn has_external_ca(status: &ClusterStatus) -> bool {
     status.reports().any(|report| report.settings.contains_key("pki.members.ca"))
 }
 
-/// The node to save a backup from, if a quarantined node may have more in its memory than is left on any disk.
+/// The node whose in-memory state should be saved as a backup, if any. A node that is quarantined after a storage fault
+/// may hold writes in memory that are no longer on any disk.
 fn best_memory(status: &ClusterStatus) -> Option<NodeId> {
     status.reports().find(|report| report.quarantine.is_some())?;
     let mut reports: Vec<_> = status.reports().collect();
@@ -253,8 +254,8 @@ fn best_memory(status: &ClusterStatus) -> Option<NodeId> {
     reports.get(status.adversaries()).or(reports.first()).map(|report| report.id)
 }
 
-/// The median of the nodes' quotas, because a few replicas may lie. A store that exceeds its quota counts with its
-/// size.
+/// The median of the quotas that the nodes report, in bytes. The median resists false reports by Byzantine replicas. If
+/// a node's store exceeds its quota, the store's size is used instead.
 fn median_quota(status: &ClusterStatus) -> u64 {
     let mut quotas: Vec<u64> = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).collect();
     quotas.sort_unstable();

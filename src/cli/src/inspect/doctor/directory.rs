@@ -16,7 +16,8 @@ use super::remedy::{Particulars, Remedy};
 use super::site::Site;
 use crate::{CliError, CliResult};
 
-/// Checks the files and tests the disk, against the settings in `file`, or else the defaults.
+/// Checks the files in the data directory `dir`, and tests its disk. Uses the settings in the configuration `file`, or
+/// the defaults for `None`.
 pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnosis>, DirectoryReport)> {
     if !dir.is_dir() || !holds_data(&RealDisk, dir) {
         return Err(CliError::usage(format!("{} is not the data directory of a node", dir.display())));

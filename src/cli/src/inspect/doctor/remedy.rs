@@ -1,11 +1,11 @@
-//! [`Remedy`]: the ways out of findings, and the advice and the commands of each.
+//! [`Remedy`]: the solutions that `doctor` suggests, each with its advice and commands.
 
 use consensusctl_core::{NodeId, SuggestedCommand};
 
 use super::fix::Fix;
 use super::site::{Shape, Site};
 
-/// A way out of a finding. Every command that `doctor` suggests belongs to a remedy.
+/// A way to solve a problem that `doctor` has found. Every command that `doctor` suggests belongs to a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(strum::EnumIter))]
 pub(super) enum Remedy {
@@ -95,12 +95,12 @@ pub(super) struct Particulars<'a> {
     pub(super) shape: Shape<'a>,
     /// The node with the longest log, among the nodes that answer.
     pub(super) longest_log: Option<NodeId>,
-    /// The node whose memory should be saved.
+    /// The node whose in-memory state should be saved as a backup, because it may be newer than the data on any disk.
     pub(super) best_memory: Option<NodeId>,
 }
 
 impl Remedy {
-    /// Spells the remedy out for a cluster at `site`.
+    /// Turns the remedy into concrete advice and commands. `site` says how the cluster is deployed.
     #[expect(clippy::too_many_lines, reason = "one arm for each remedy")]
     pub(super) fn fix(self, site: &Site, particulars: &Particulars<'_>) -> Fix {
         let Particulars { address, path, protocol, quota_bytes, shape, longest_log, .. } = particulars;

@@ -5,10 +5,11 @@ use consensusctl_core::{CommandOption, SuggestedCommand};
 
 use super::fix::Fix;
 
-/// The file in which a fix saves the memory of a node.
+/// The name of the backup file that `doctor` suggests for saving a node's in-memory state.
 const BACKUP: &str = "rescued.backup";
 
-/// Who runs the nodes of a cluster. The methods take the id of a node as text, because the id may be a placeholder.
+/// How a cluster is deployed, which determines the commands that `doctor` suggests. The methods take a node's id as
+/// text, because the id may be a placeholder.
 #[derive(Debug)]
 pub(super) enum Site {
     /// A supervisor on this machine runs the nodes.
@@ -20,7 +21,7 @@ pub(super) enum Site {
 }
 
 impl Site {
-    /// The site of a running cluster.
+    /// Determines how a running cluster is deployed.
     pub(super) fn of(cluster: &Cluster) -> Self {
         match cluster.local_dir() {
             Some(dir) => Self::Supervised(dir.clone()),
@@ -125,7 +126,7 @@ impl Site {
     }
 }
 
-/// The size and the place of a cluster on this machine, which a rescued cluster takes over.
+/// The layout of a local cluster. When `doctor` suggests rebuilding the cluster, the new cluster gets the same layout.
 #[derive(Debug, Default)]
 pub(super) struct Shape<'a> {
     pub(super) nodes: usize,

@@ -32,7 +32,8 @@ fn examine(dir: &ClusterDir, config: &ClusterConfig, id: NodeId) -> Option<Findi
     Some(Finding::UnusableMarker { node: id, file: storage_fault(&error)? })
 }
 
-/// Replaces the finding that a node is down, if its files would keep it from starting.
+/// Examines the files of the nodes that are down. If a file would keep a node from starting, `status` reports that file
+/// instead of only saying that the node is down.
 pub(super) fn examine_stopped_nodes(dir: &ClusterDir, status: &mut ClusterStatus) {
     let Ok(config) = ClusterConfig::load(&dir.config()) else { return };
     for node in

@@ -24,7 +24,7 @@ const MAX_WARNINGS: usize = 3;
 
 const KEYS: &str = "↑↓ node  k kill  r restart  p pause  c cut off  l lie  h heal  f events  q quit";
 
-/// The events to show.
+/// The event filters that the user can choose from, each with its name and its kinds of events.
 const FILTERS: [(&str, &[EventKind]); 4] = [
     ("decisions and faults", &[EventKind::Protocol, EventKind::Fault, EventKind::Heal, EventKind::Lifecycle]),
     ("messages", &[EventKind::Send, EventKind::Receive]),
@@ -40,7 +40,7 @@ pub(super) struct Screen {
     /// The latest events for each filter, so that messages do not displace the rare decisions.
     events: [VecDeque<Event>; FILTERS.len()],
     filter: usize,
-    /// The result of the last key.
+    /// The message that reports the result of the last key press.
     message: String,
     /// The highest number of commands that any node had executed, and when.
     executed: Option<(u64, Instant)>,

@@ -238,7 +238,7 @@ impl BenchSettings {
         Ok(self)
     }
 
-    /// Refuses what one history cannot record.
+    /// Fails if `--history` is combined with options whose calls cannot be recorded in a single history.
     pub(super) fn check_history(&self) -> CliResult {
         let why = match self.target {
             _ if self.history.is_none() => return Ok(()),
@@ -446,8 +446,8 @@ fn value_size(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Refuses too many connections. The reply cache holds only a limited number of incarnations per key, so no more may be
-/// used at a time.
+/// Fails if a benchmark would use more BFT clients than replicas can track. The clients share one signing key, and
+/// replicas remember only `MAX_INCARNATIONS` clients for each key.
 pub(super) fn check_connections(api: Api, connections: usize, counts_votes: bool) -> CliResult {
     if api == Api::Client && counts_votes && connections > MAX_INCARNATIONS {
         let message =

@@ -18,7 +18,7 @@ const MOST_EVENTS: usize = 40;
 struct Document<'a> {
     invariant: &'a str,
     at_us: u64,
-    /// How many of the continuations from each moment failed.
+    /// For each examined moment of the simulation, how many reruns from that moment failed.
     moments: &'a [Chance],
     /// The last moment at which the failure could be avoided, and the first moment at which it could not.
     turn_us: Option<(u64, u64)>,

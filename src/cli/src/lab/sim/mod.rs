@@ -166,7 +166,7 @@ impl FromStr for Keep {
     }
 }
 
-/// One of several equal parts of a sweep.
+/// The value of `--shard`: one of several equal parts of the range of seeds.
 #[derive(Clone, Copy, Debug)]
 struct Shard {
     index: u64,
@@ -230,7 +230,7 @@ struct SweepSummary<'a> {
     /// tolerates.
     violations: &'a BTreeMap<&'static str, u64>,
     unknown: &'a [(u64, String)],
-    /// The code probes that no run has reached.
+    /// The code probes (instrumented places in the code) that no simulation has reached.
     unreached: Vec<Unreached>,
     failure: Option<FailureReport>,
 }
@@ -238,7 +238,7 @@ struct SweepSummary<'a> {
 #[derive(Debug, Serialize)]
 struct Unreached {
     probe: &'static str,
-    /// Whether only a long sweep is expected to reach the probe.
+    /// Whether this place in the code is expected to be reached only when many seeds are run.
     rare: bool,
 }
 

@@ -1,4 +1,4 @@
-//! `sim --html`: a run as a picture.
+//! `sim --html`: draws a simulation as a diagram on an HTML page.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ const MAX_EVENTS: usize = 20_000;
 /// How much of a run to trace for its picture.
 pub(super) const TRACING: Tracing = Tracing::Last(MAX_EVENTS);
 
-/// Writes the picture of a run that these options repeat.
+/// Writes an HTML page with a diagram of the simulation that the options reproduce.
 pub(super) fn write(
     file: &Path,
     entry: &Entry,
@@ -57,7 +57,8 @@ pub(super) fn write(
     Ok(())
 }
 
-/// The last events, with the roles that the nodes have at the first of these events.
+/// The last `MAX_EVENTS` events of a simulation. Each node's latest earlier role change is prepended, so that the
+/// diagram starts with the right roles.
 fn last(report: &RunReport) -> Vec<Event> {
     let RunReport { trace, earlier_roles, .. } = report;
     let (earlier, shown) = trace.split_at(trace.len().saturating_sub(MAX_EVENTS));

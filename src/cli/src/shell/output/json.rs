@@ -1,4 +1,4 @@
-//! JSON that every reader gets right.
+//! Quotes large integers in JSON output, so that `jq` and JavaScript do not round them.
 
 use std::fmt::Write as _;
 

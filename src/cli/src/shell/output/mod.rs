@@ -147,7 +147,8 @@ impl Output {
         Ok(self.results.flush()?)
     }
 
-    /// Waits until the reader of the results is gone. There may be no next line on which a write would fail.
+    /// Waits until the reader of standard output closes it. This lets a command notice a closed pipe while it has
+    /// nothing to print.
     pub(crate) async fn closed(&self) {
         while !is_closed() {
             tokio::time::sleep(CLOSED_INTERVAL).await;
@@ -160,7 +161,7 @@ impl Output {
         self.part_of_document(&(text + "\n"))
     }
 
-    /// Prints JSON text that begins and ends between two tokens.
+    /// Prints a fragment of a JSON document. The fragment must not begin or end inside a token.
     pub(crate) fn part_of_document(&mut self, text: &str) -> CliResult {
         self.put(&json_visible(&json::quote_large_integers(text)))
     }

@@ -19,7 +19,8 @@ use crate::node_list;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Finding {
-    /// Too many of the `voters` are `silent` for a verdict. `cause` is that of the first silent node.
+    /// The cluster's health is unknown, because `silent` of its `voters` did not answer. `cause` says why the first of
+    /// them did not.
     TooFewReports { silent: usize, voters: usize, cause: NoAnswer },
     /// No leader has a quorum.
     NoLeader { reason: String },
@@ -234,7 +235,8 @@ impl Finding {
         self.kind().severity()
     }
 
-    /// The place: the nodes concerned, or the two ends of a link, the sender first. Empty for the whole cluster.
+    /// The nodes that the finding is about. For a link, the sender comes first. Empty if the finding is about the whole
+    /// cluster.
     pub fn nodes(&self) -> Vec<NodeId> {
         match self {
             Self::TooFewReports { .. }

@@ -77,7 +77,8 @@ fn absence_of(node: &ObservedNode, status: &ClusterStatus) -> Absence {
     }
 }
 
-/// The finding for one of the problems in a node's report. `None` if the finding takes the views of both ends of a link.
+/// Converts a problem in a node's report to a finding. Returns `None` for link problems, which are judged from the
+/// reports of both ends.
 fn of_problem(problem: Problem, report: &NodeStatus) -> Option<Finding> {
     let node = match problem.kind {
         ProblemKind::PeerLost(_)

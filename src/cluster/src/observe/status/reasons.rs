@@ -83,8 +83,9 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
     }
 }
 
-/// Under BFT, adds a reason to each node that says that it has just started, and that its peers do not hear. The links
-/// of such a node are not judged otherwise, and an adversary could claim for ever to have just started.
+/// Under BFT, marks a node as unhealthy if it claims to have just started and its peers do not hear it.
+///
+/// The other link checks skip newly started nodes, so a Byzantine node could otherwise evade them for ever.
 pub(super) fn add_unconnected(status: &mut ClusterStatus) {
     let is_new = |report: &&NodeStatus| status.adversaries() > 0 && !report.measurements.is_settled();
     let is_missed = |id: &NodeId| {

@@ -93,7 +93,8 @@ pub struct ObservedNode {
     pub log: Option<PathBuf>,
 }
 
-/// The fields of a report for which the observed node or its cluster has a field of its own.
+/// The fields that are omitted when a node's report is serialized, because `ObservedNode` or `ClusterStatus` has the
+/// same information.
 const SUPERSEDED_FIELDS: [&str; 10] = [
     "name",
     "id",
@@ -193,7 +194,7 @@ impl ClusterStatus {
         self.reports().filter(hears).count() > self.adversaries().min(others.saturating_sub(1))
     }
 
-    /// How many of the [reports](Self::reports) may be lies.
+    /// How many of the [reports](Self::reports) may come from Byzantine nodes, and so may be false.
     pub fn adversaries(&self) -> usize {
         let known = self.nodes.iter().filter(|node| !node.is_honest()).count();
         self.entry().adversaries(self.nodes.len()).saturating_sub(known)
@@ -364,12 +365,12 @@ impl ObservedNode {
         self.why.len() == 1 && error.is_some_and(DialError::is_refusal)
     }
 
-    /// Whether the node says that it has forgotten what it signed.
+    /// Whether the node reports that it needs a new signing key, because it has lost its record of what it signed.
     pub fn needs_key(&self) -> bool {
         self.replica().is_some_and(|replica| replica.needs_key)
     }
 
-    /// The fault that has put the node into quarantine.
+    /// The storage fault that has put the node into quarantine, where it runs but takes no part in the protocol.
     pub fn quarantine(&self) -> Option<&StorageFault> {
         self.report.as_ref()?.quarantine.as_ref()
     }

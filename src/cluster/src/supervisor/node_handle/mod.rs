@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{Error, ErrorKind, KillSignal, ProcessId};
 
-/// An order to a member.
+/// A command from the supervisor to the task that controls a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     Pause,

@@ -66,7 +66,8 @@ impl System {
         Ok(Self { name, source: source.to_owned(), ..system })
     }
 
-    /// Refuses what signals and a relay cannot do.
+    /// Fails if `action` cannot be performed on another system, where faults are limited to process signals and a TCP
+    /// proxy.
     pub(crate) fn accepts(action: &Action) -> Result<(), Invalid> {
         let why = match action {
             Action::Fault(Fault::Partition(_) | Fault::Link(_)) if !cfg!(target_os = "linux") => {

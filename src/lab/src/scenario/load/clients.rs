@@ -19,7 +19,7 @@ const SHARED_KEYS: u32 = 8;
 const SHARED_PREFIX: &str = "shared/";
 /// The counter's key.
 pub(super) const COUNTER: &str = "counter";
-/// The key that is written with each row of the ledger.
+/// The key that `LedgerWriter` updates whenever it adds a row, so that the key's version counts the rows.
 pub(super) const TALLY: &str = "tally";
 /// The prefix of the keys of the ledger's rows.
 pub(super) const LEDGER_PREFIX: &str = "ledger/";
@@ -129,7 +129,8 @@ impl LoadClient for SharedKeyWriter {
     }
 }
 
-/// Adds rows to the ledger. Each transaction also writes the tally, so the tally's version is the number of rows.
+/// A test client that adds new keys, called rows, under `LEDGER_PREFIX`. Each transaction also writes the key `TALLY`,
+/// whose version must therefore equal the number of rows.
 pub(super) struct LedgerWriter {
     pub(super) caller: RecordingClient,
     pub(super) rows: u64,
@@ -151,7 +152,7 @@ impl LoadClient for LedgerWriter {
     }
 }
 
-/// Increments the counter, unless another client was faster.
+/// A test client that increments a shared counter by compare-and-swap.
 pub(super) struct CounterClient {
     pub(super) caller: RecordingClient,
 }

@@ -72,8 +72,10 @@ impl LoadClient for LockUser {
     }
 }
 
-/// Takes the lock of the [`LockUser`]s through the nodes' `Lock` service. After a short timeout, it calls again at the
-/// next node. It keeps its lease from one turn to the next, so late calls meet the key that it relies on.
+/// A test client that competes with the [`LockUser`]s through the nodes' `Lock` service.
+///
+/// After a short timeout, it retries at the next node. It reuses its lease, which tests that a delayed, abandoned call
+/// does not remove the key with which it holds the lock.
 pub(super) struct ImpatientLockUser {
     pub(super) caller: RecordingClient,
     pub(super) nodes: Vec<NodeClient>,

@@ -83,7 +83,7 @@ pub(crate) struct ScenarioClients {
     pub(crate) connector: Connector,
     /// The addresses of the nodes.
     pub(crate) nodes: BTreeMap<NodeId, String>,
-    /// The nodes on whose word alone no client relies, because they are adversaries.
+    /// The Byzantine nodes, whose answers no client may trust without confirmation by other nodes.
     untrusted: BTreeSet<NodeId>,
     /// Whether only etcd's standard API may be used.
     is_standard: bool,
@@ -200,7 +200,7 @@ impl ScenarioClients {
             .map(|(id, address)| (*id, address.as_str()))
     }
 
-    /// Runs the client that has got the last id.
+    /// Runs `client` as a background task, under the most recently allocated client id.
     fn spawn(&mut self, client: impl LoadClient + 'static, interval: Option<Duration>) {
         let mut rng = ChaCha8Rng::seed_from_u64(self.seed);
         rng.set_stream(self.last_id);
@@ -213,7 +213,7 @@ impl ScenarioClients {
         self.last_id
     }
 
-    /// A new, patient client of the whole cluster.
+    /// Creates a recording client of the whole cluster.
     pub(crate) async fn caller(&mut self) -> Result<RecordingClient, Failure> {
         self.connect(Options { sessions: !self.is_standard, ..PATIENT }).await
     }

@@ -19,11 +19,11 @@ use crate::scenario::load::{Journal, ScenarioClients, one};
 const EQUIVOCATED_PAIRS: u64 = 15;
 /// A client id that is in no scenario's configuration.
 const UNKNOWN_CLIENT: NodeId = NodeId(4711);
-/// The key and value that impostors write.
+/// The key and value that clients with a forged identity try to write.
 const FORGED: &str = "forged";
-/// How many writes each impostor tries.
+/// How many writes each client with a forged identity attempts.
 const WRITES_PER_IMPOSTOR: u64 = 10;
-/// The options of impostors: short timeouts, since no answer should come.
+/// The options of clients with a forged identity. The timeouts are short, because no answer is expected.
 const IMPOSTOR_OPTIONS: Options = Options {
     timeout: Duration::from_millis(300),
     attempt_timeout: Duration::from_millis(300),

@@ -269,7 +269,8 @@ impl OwnCluster {
         self.outside_the_fault_model = outside.or(self.outside_the_fault_model.take());
     }
 
-    /// Waits until the status meets a condition. Every status seen on the way must uphold invariants 3 and 4.
+    /// Waits until the cluster's status meets a condition. Fails if any status shows two leaders in one epoch, or
+    /// evidence against a node that cannot have produced any.
     async fn wait_until(
         &mut self,
         what: &str,

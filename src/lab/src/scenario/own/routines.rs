@@ -31,7 +31,7 @@ pub(super) enum Routine {
     ExpectWarning,
 }
 
-/// What one routine leaves for another.
+/// The state that is kept between the `run` steps of a scenario.
 #[derive(Default)]
 pub(super) struct RoutineState {
     pub(super) gateway: Option<TestGateway>,
