@@ -109,8 +109,8 @@ pub fn serve(
     let routes = with_clients(node.replica.peer_routes(), &service, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));
     let monitoring = service.availability.stop_on_drop();
-    let parts = ServerParts { service, routes, replica, tasks, stop };
-    let serving = serve_ports(parts, ports, Box::pin(shutdown), DRAIN_TIMEOUT);
+    let server = ServerParts { service, routes, replica, tasks, stop };
+    let serving = serve_ports(server, ports, Box::pin(shutdown), DRAIN_TIMEOUT);
     Box::pin(async move {
         let result = serving.await;
         drop(monitoring);
@@ -149,8 +149,8 @@ pub async fn serve_gateway(
         accounts: MemberAccounts::default(),
         gate: Gate::default(),
     }];
-    let parts = ServerParts { service, routes, replica: Arc::new(NoReplica), tasks: JoinSet::new(), stop };
-    serve_ports(parts, ports, Box::pin(shutdown), grace).await
+    let server = ServerParts { service, routes, replica: Arc::new(NoReplica), tasks: JoinSet::new(), stop };
+    serve_ports(server, ports, Box::pin(shutdown), grace).await
 }
 
 /// Adds services with etcd's limit for requests, and with gzip for clients that use it.

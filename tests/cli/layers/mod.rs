@@ -28,10 +28,10 @@ impl<'a> Siblings<'a> {
         for (path, module) in &source.modules {
             let Some(importer) = folder_of(path) else { continue };
             for mention in &module.mentions {
-                let Some(imported) = folder_of(&source.resolve(path, path, mention)) else { continue };
-                if imported != importer {
+                let Some(target) = folder_of(&source.resolve(path, path, mention)) else { continue };
+                if target != importer {
                     let place = format!("{}: {}", module.file.display(), mention.join("::"));
-                    imports.entry((importer.clone(), imported)).or_default().insert(place);
+                    imports.entry((importer.clone(), target)).or_default().insert(place);
                 }
             }
         }

@@ -257,7 +257,7 @@ impl ScenarioRun<'_> {
                 (Next::Done, _) => return harness.finish(clients).await,
                 (Next::Wait, None) => sleep(POLL_INTERVAL).await,
                 (Next::Wait, Some(total)) => {
-                    drop(timeout(IDLE_POLL_INTERVAL, journal.wait_for_writes(total)).await)
+                    drop(timeout(IDLE_POLL_INTERVAL, journal.wait_for_writes(total)).await);
                 }
                 (Next::Do(action), _) => {
                     let done = timeout(ACTION_TIMEOUT, perform(action, harness, clients)).await;

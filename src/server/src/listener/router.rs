@@ -71,8 +71,8 @@ impl PortRouter {
         let grpc = routes.into_axum_router().layer(streams).layer(from_fn(answer));
         let grpc_and_json =
             with_json(&grpc, service.settings.max_message_bytes(), &service.queues.translations);
-        let router = health.with_http(grpc_and_json).fallback(not_served);
-        Self(Arc::new(Services { policy, service, router }))
+        let all_pages = health.with_http(grpc_and_json).fallback(not_served);
+        Self(Arc::new(Services { policy, service, router: all_pages }))
     }
 
     /// A copy of this router for a port that serves what `offers` says.

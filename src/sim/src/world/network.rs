@@ -113,7 +113,7 @@ impl Network {
             match link_fault.fault {
                 FaultKind::Loss => return Delivery::Lost(FaultKind::Loss),
                 FaultKind::Duplicate => {
-                    again = Some(self.rng.between(link_fault.delay.0, link_fault.delay.1))
+                    again = Some(self.rng.between(link_fault.delay.0, link_fault.delay.1));
                 }
                 _ => {
                     at += self.rng.between(link_fault.delay.0, link_fault.delay.1);

@@ -2,7 +2,7 @@
 
 use consensusctl_cluster::Partition;
 use consensusctl_cluster::status::NoAnswer;
-use consensusctl_cluster::status::samples::{Known, assessed, in_state, node, report};
+use consensusctl_cluster::status::samples::{SampleNode, assessed, in_state, node, report};
 use consensusctl_core::{Attack, Conviction, Role};
 use consensusctl_protocols::{pbft, raft};
 use consensusctl_server::registry::Entry;
@@ -11,21 +11,21 @@ use super::*;
 
 const SCREEN: Widths = Widths { table: Some(80), text: Some(80) };
 
-fn shown(entry: &Entry, nodes: Vec<Known>) -> String {
+fn shown(entry: &Entry, nodes: Vec<SampleNode>) -> String {
     render(&assessed(entry, nodes, Partition::default()), &SCREEN).paint(false)
 }
 
 /// A healthy cluster with the protocol's default number of nodes.
-fn cluster(entry: &Entry) -> Vec<Known> {
+fn cluster(entry: &Entry) -> Vec<SampleNode> {
     (1..=entry.default_nodes).map(|id| node(id, Some(1))).collect()
 }
 
-fn stop(nodes: &mut [Known], id: u64) {
+fn stop(nodes: &mut [SampleNode], id: u64) {
     nodes[id as usize - 1] = in_state(id, NodeState::Stopped, Some("stopped by `kill`"));
 }
 
 /// Makes the running nodes followers that have lost their leader.
-fn lose_leader(nodes: &mut [Known]) {
+fn lose_leader(nodes: &mut [SampleNode]) {
     for node in nodes.iter_mut().filter(|(_, answer)| answer.is_some()) {
         let report = report(node);
         report.replica.leader = None;
@@ -34,7 +34,7 @@ fn lose_leader(nodes: &mut [Known]) {
     }
 }
 
-fn split(nodes: &mut [Known]) -> Partition {
+fn split(nodes: &mut [SampleNode]) -> Partition {
     for node in nodes.iter_mut() {
         let report = report(node);
         report.blocked =
@@ -44,7 +44,7 @@ fn split(nodes: &mut [Known]) -> Partition {
     Partition { groups: vec![[1, 2].map(NodeId).into(), [3, 4].map(NodeId).into()] }
 }
 
-fn convict(nodes: &mut [Known], accused: u64) {
+fn convict(nodes: &mut [SampleNode], accused: u64) {
     for node in nodes.iter_mut().filter(|(info, _)| info.id != NodeId(accused)) {
         let newest = "two PREPAREs for view 0, sequence 7".to_owned();
         report(node).replica.convicted.push(Conviction { id: NodeId(accused), pieces: 1, newest });
@@ -76,7 +76,7 @@ fn golden_status() {
         lose_leader(&mut nodes);
         case(&format!("{protocol}: there is no quorum"), shown(entry, nodes));
 
-        let mut nodes: Vec<Known> = (1..=4).map(|id| node(id, Some(1))).collect();
+        let mut nodes: Vec<SampleNode> = (1..=4).map(|id| node(id, Some(1))).collect();
         let partition = split(&mut nodes);
         let status = assessed(entry, nodes, partition);
         case(&format!("{protocol}: a partition into two halves"), render(&status, &SCREEN).paint(false));

@@ -263,7 +263,7 @@ fn colour(kind: EventKind) -> Color {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_cluster::status::samples::{Known, assessed, node};
+    use consensusctl_cluster::status::samples::{SampleNode, assessed, node};
     use consensusctl_core::{Epoch, NodeId, Outline, Role, TraceEvent};
     use consensusctl_telemetry::{Fact, Place, ProtocolFact, TracedMessage};
     use ratatui::Terminal;
@@ -296,7 +296,7 @@ mod tests {
         screen
     }
 
-    fn status_of(nodes: Vec<Known>) -> ClusterStatus {
+    fn status_of(nodes: Vec<SampleNode>) -> ClusterStatus {
         assessed(consensusctl_protocols::raft(), nodes, consensusctl_cluster::Partition::default())
     }
 
