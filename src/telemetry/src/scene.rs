@@ -18,7 +18,7 @@ use super::status::{Standing, Totals};
 /// What the page needs to know about a protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ProtocolInfo {
-    /// The protocol's name, as in [`Protocol::NAME`].
+    /// The protocol's name, as in [`Protocol::NAME`](consensusctl_core::Protocol::NAME).
     pub name: &'static str,
     /// The protocol's own terms.
     #[serde(flatten)]
