@@ -5,16 +5,20 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-/// Nodes allocate and free small buffers all the time, and often on different threads. This takes much less time than with
-/// the system's allocator.
+/// The global allocator.
+///
+/// Nodes constantly allocate and free small buffers, often on different threads. mimalloc does that much faster than
+/// the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// How long the allocator keeps free memory, in case it is needed again.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
 
-/// The number of `mi_option_page_reclaim_on_free` in `mimalloc.h`. By default, a thread takes a page back when it frees a
-/// part of it. If the snapshot thread frees the rest, the page is not returned while its owner is idle.
+/// The id of the allocator option `mi_option_page_reclaim_on_free` in `mimalloc.h`.
+///
+/// With this option, a thread reclaims a memory page when it frees a block in it. The program turns the option off
+/// because an idle thread would keep such a page, even after the snapshot thread has freed all its other blocks.
 const RECLAIM_ON_FREE: c_int = 35;
 
 #[expect(unsafe_code, reason = "the allocator's crate does not wrap these functions")]
@@ -27,8 +31,10 @@ unsafe extern "C" {
     safe fn mi_option_get(option: c_int) -> c_long;
 }
 
-/// By itself, the allocator returns memory only while more is freed. A node that becomes idle after a restart or a burst of
-/// writes would keep all that it needed then.
+/// Periodically makes the allocator return unused memory to the operating system. Never returns.
+///
+/// On its own, the allocator does this only during later deallocations. A node that goes idle after a restart or a
+/// burst of writes would therefore stay at its peak memory use.
 fn return_free_memory() {
     loop {
         #[expect(clippy::disallowed_methods, reason = "this thread has nothing else to do")]

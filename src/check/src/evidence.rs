@@ -151,7 +151,7 @@ pub(crate) struct Observation {
     pub(crate) value: bool,
 }
 
-/// What a reply shows about keys: those that existed and those that certainly did not, each with the revision.
+/// The keys that a reply proves to have been present or absent, each with the revision at which that was so.
 #[derive(Debug, Default)]
 pub(crate) struct Observations {
     pub(crate) present: Vec<Observation>,
@@ -193,8 +193,9 @@ impl Observations {
         }
     }
 
-    /// Adds what the reply to a transaction shows. A transaction's reads see its own writes; only older versions reveal
-    /// the state before the transaction.
+    /// Records what a transaction's reply reveals about the keys at revision `before`, just before the transaction ran.
+    ///
+    /// Key versions newer than `before` are ignored, because they are the transaction's own writes.
     fn txn(&mut self, request: &TxnRequest, reply: &TxnResponse, revision: i64, before: i64) {
         let branch = if reply.succeeded { &request.success } else { &request.failure };
         for (op, part) in branch.iter().zip(&reply.responses) {

@@ -102,8 +102,10 @@ pub fn check_with(history: &History, witness: &Witness, limits: &Limits<'_>) -> 
     judge(history, witness, limits).0
 }
 
-/// Returns the verdict of [`check`], and further findings: one example for each other rule that watches break. If the
-/// operations themselves violate a guarantee, that is the verdict.
+/// Like [`check`], but also returns the violations by watches that the verdict does not report.
+///
+/// The list has one example for each broken rule. If both operations and watches violate a guarantee, the verdict
+/// reports the operations.
 pub fn check_all(history: &History, limits: &Limits<'_>) -> (Verdict, Vec<Explanation>) {
     judge(history, &Witness::of_watches(history), limits)
 }

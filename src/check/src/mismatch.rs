@@ -88,7 +88,9 @@ impl Mismatch {
         if let Self::Watch { watches, .. } = self { usize::MAX - watches } else { 0 }
     }
 
-    /// Explains the failure; `placed` returns the operation that is assumed to have created a revision.
+    /// Builds a readable explanation of this mismatch.
+    ///
+    /// `placed` maps a revision to the index of the operation that is assumed to have written it.
     pub(crate) fn explain(
         &self,
         run: &ClassifiedHistory<'_>,
@@ -178,8 +180,10 @@ fn remover(run: &ClassifiedHistory<'_>, key: &Bytes, index: usize) -> Option<usi
     })
 }
 
-/// Explains that no operation can have created a revision. Names an operation that saw the revision, and an operation
-/// that wrote the same value.
+/// Builds the explanation for a revision, `gap`, that no recorded operation can have created.
+///
+/// Where possible, it names an operation that observed a value written at `gap`, and an operation that tried to write
+/// that value.
 fn unexplained(run: &ClassifiedHistory<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
     let proofs = knowledge.proofs.get(&gap).map_or(&[][..], Vec::as_slice);
     let Some(proof) = proofs.first() else { return unseen(run, knowledge, gap) };

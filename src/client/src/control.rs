@@ -33,16 +33,19 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum timeout for a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The size limit for a piece of a snapshot or of evidence of misbehaviour, in bytes. Evidence sets the limit: it has
-/// two messages, each up to the default size of a log segment.
+/// The maximum size of a response that carries a piece of a snapshot or evidence of misbehaviour, in bytes.
+///
+/// The value is chosen to fit evidence, which consists of two messages that can each be as large as a default log
+/// segment.
 const MAX_PIECE_BYTES: usize = 16 << 20;
 
 /// The maximum number of pieces of evidence of misbehaviour to fetch from one node. An honest node holds only a few
 /// pieces of each kind against each member.
 const MAX_PIECES: u64 = 1024;
 
-/// The number of bytes after which no more pieces of evidence are fetched from a node. One piece is enough to convict a
-/// member.
+/// How many bytes of evidence are fetched from a node before its remaining pieces are skipped.
+///
+/// Stopping early is acceptable, because a single piece suffices to prove a member Byzantine.
 const MAX_EVIDENCE_BYTES: usize = 2 * MAX_PIECE_BYTES;
 
 /// The size limit for a status, in bytes. The JSON takes many times as much memory once it is parsed.
@@ -139,7 +142,9 @@ impl ControlClient {
             .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
     }
 
-    /// Begins to download the state that the node has in its memory. For the operator, this needs no quorum.
+    /// Starts to download a snapshot of the node's in-memory state.
+    ///
+    /// If the caller is the operator, this works even when the cluster has no quorum.
     pub async fn download(&self) -> Result<Download, Error> {
         let mut etcd =
             MaintenanceClient::new(self.endpoint.connection()).max_decoding_message_size(MAX_PIECE_BYTES);
@@ -168,8 +173,9 @@ impl ControlClient {
         Ok(Recorded { events, next, skipped: answer.skipped })
     }
 
-    /// Returns the end of the node's log, and the samples of its counters after this time, in microseconds since the Unix
-    /// epoch.
+    /// Returns the last entries of the node's log, and the counter samples that the node took after `after_us`.
+    ///
+    /// `after_us` is in microseconds since the Unix epoch.
     pub async fn inspect(&self, after_us: u64) -> Result<NodeInspection, Error> {
         let answer = self.call(self.client().inspect(pb::InspectRequest { after_us })).await?;
         serde_json::from_str(&answer.json)
@@ -241,8 +247,10 @@ impl ControlClient {
         self.call(self.client().set_misbehaviour(request)).await.map(drop)
     }
 
-    /// Begins a membership change, which the leader completes. Returns the configuration with which the change begins.
-    /// The timeout is at least ten seconds, because the node repeats a change that cannot begin yet.
+    /// Starts a membership change, and returns the first configuration of that change. The leader completes the change
+    /// on its own.
+    ///
+    /// This call uses a timeout of at least ten seconds, because the node retries if the change cannot start yet.
     pub async fn change_members(&self, change: &MembershipRequest) -> Result<ConfigurationReport, Error> {
         let client = self.clone().with_timeout(self.timeout.max(CHANGE_TIMEOUT));
         let desired = |member: &DesiredMember| pb::DesiredMember {

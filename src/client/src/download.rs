@@ -16,7 +16,9 @@ use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::proto::set_state;
 
-/// How long to wait for the next bytes of a download. A node makes them from its memory, but may be busy.
+/// How long to wait for the next bytes of a download.
+///
+/// The limit is generous because the sending node may be busy.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The minimum rate of a download under BFT, in bytes per second. Without a minimum, a Byzantine replica could keep a

@@ -25,9 +25,11 @@ pub struct HeldLock {
 }
 
 impl HeldLock {
-    /// Waits until this process holds the lock, which lasts for as long as the caller keeps the lease alive. Once the
-    /// caller is in the queue, it waits through outages. A caller that gives up, or gets an error, should revoke the
-    /// lease to leave the queue.
+    /// Acquires the lock `name`, waiting until it is free.
+    ///
+    /// The lock stays held as long as the caller keeps `lease` alive. Once the call has joined the lock's wait queue,
+    /// it keeps waiting through cluster outages. If the call is cancelled or fails, revoke the lease to leave the
+    /// queue.
     pub async fn acquire(client: &Client, name: &[u8], lease: i64) -> Result<Self, Error> {
         let mut call = QueueCall::acquire(&WaitQueue::new(name), lease, Bytes::new());
         let mut read_at = 0;

@@ -91,7 +91,9 @@ impl Client {
         Self(Arc::new(kind), None)
     }
 
-    /// Logs in as this user, if there is one, and stays logged in. [`connect`](Self::connect) logs in by itself.
+    /// Logs in as `user`, and renews the login in the background. Does nothing if `user` is `None`.
+    ///
+    /// There is no need to call this after [`connect`](Self::connect), which already logs in.
     pub async fn log_in(self, user: Option<User>) -> Result<Self, Error> {
         let Some(user) = user else { return Ok(self) };
         self.get_token(&user).await?;
@@ -308,9 +310,12 @@ impl Client {
         }
     }
 
-    /// Watches keys: returns each of their changes from revision `from` on. For the changes after this call, use the
-    /// revision after the current [`revision`](Self::revision). The watch survives the failure of nodes, and waits
-    /// while none responds. The watch follows a PBFT cluster's membership changes only while the client exists.
+    /// Starts a watch that yields every change to `keys` from revision `from` on.
+    ///
+    /// To see only future changes, pass the current [`revision`](Self::revision) plus one.
+    ///
+    /// The watch survives node failures, and waits while no node responds. On a PBFT cluster, it stops following
+    /// membership changes once the client is dropped.
     pub fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.watch(keys, from),

@@ -309,7 +309,9 @@ async fn an_expired_session_is_replaced() {
     assert_eq!(sessions, [101, 102]);
 }
 
-/// The first attempt may have been executed before the session expired. In a new session, it would be executed again.
+/// Checks that an unanswered write is not retried in a new session after its own session expires.
+///
+/// The first attempt may have succeeded, so such a retry could execute the write twice.
 #[tokio::test]
 async fn the_outcome_of_an_unanswered_write_stays_unknown_if_the_session_expires() {
     let (node, address) = TestNode::start(1, 1, [timed_out(), session_expired()]).await;
@@ -319,7 +321,8 @@ async fn the_outcome_of_an_unanswered_write_stays_unknown_if_the_session_expires
     assert_eq!(node.received().len(), 2);
 }
 
-/// A batch whose first put is answered with revision 7, whose second one is not executed, and whose third one may be.
+/// Returns a reply to a batch of three puts: the first succeeded at revision 7, the second was not executed, and the
+/// third has an unknown outcome.
 fn mixed_batch() -> ScriptedReply {
     let answer = Reply::Ok(kv::Response::Put(PutResponse { revision: 7, prev_kv: None }));
     let result = |reply, never_executed| BatchResult { reply, never_executed };
@@ -379,7 +382,9 @@ async fn an_invalid_request_is_not_repeated() {
     assert_eq!(node.received().len(), 1);
 }
 
-/// An overloaded node uses the same status code, so the client must not decide on a retry by the code alone.
+/// Checks that the client does not retry a request whose result is too large.
+///
+/// This error has the same gRPC status code as an overloaded node, so the code alone must not trigger a retry.
 #[tokio::test]
 async fn a_request_whose_result_is_too_large_is_not_repeated() {
     let mut refusal = status(Code::ResourceExhausted, "the result is too large", Execution::NeverExecuted);

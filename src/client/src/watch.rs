@@ -124,10 +124,10 @@ impl Watch {
     }
 }
 
-/// Sends the changes of `keys` to `reports`, beginning with revision `from`.
+/// Watches `keys` from revision `from` on, and sends their changes to `reports`.
 ///
-/// Turns to the next node if a node fails, or stays below the revision `seen`. Ends when the receiver is dropped, or when
-/// a node refuses the watch.
+/// Moves on to the next of `endpoints` if the current node fails, or if it stays behind `seen`, the revision that the
+/// client has already seen. Returns when the receiver of `reports` is dropped, or when a node refuses the watch.
 pub(crate) async fn follow(
     endpoints: impl Iterator<Item = Endpoint>,
     keys: KeyRange,
@@ -270,7 +270,10 @@ async fn next_response(
     pb::WatchResponse::decode(encoded).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Copies the keys and values of a change. A slice would keep its whole response in memory, including any padding.
+/// Copies the keys and values of `change` into allocations of their own.
+///
+/// As slices of the watch response in which they arrived, they would keep that whole response in memory, including any
+/// padding.
 fn detached(mut change: Change) -> Change {
     for kv in std::iter::once(&mut change.kv).chain(&mut change.prev_kv) {
         kv.key = Bytes::copy_from_slice(&kv.key);

@@ -7,24 +7,30 @@
 
 use tokio::sync::watch;
 
-/// How many bytes a watch buffers from one replica beyond what an honest replica is known to have needed. This slack
-/// allows for honest replicas that split the same changes into different responses.
+/// By how many bytes a watch's buffer for one replica may exceed the largest size that an honest replica is known to
+/// have needed.
+///
+/// The slack is necessary because honest replicas may split the same changes into responses differently.
 const MAX_LEAD_BYTES: usize = 1 << 20;
 
 /// Limits the memory that a watch uses for one replica's changes before they can be compared with those of other
 /// replicas.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchBudget {
-    /// For each replica, the largest buffer in bytes that its changes have needed. The values never shrink, because a
-    /// slower replica will need the same room later.
+    /// For each replica, the peak number of bytes needed to buffer its changes.
+    ///
+    /// The memory limit is derived from these peaks. They never decrease, because a slower replica will need as much
+    /// memory when it sends the same changes later.
     peaks: watch::Sender<Vec<usize>>,
     replica: usize,
     votes: usize,
 }
 
 impl WatchBudget {
-    /// Creates one budget for each of `replicas` replicas. `votes` is f + 1, so any `votes` replicas include an honest
-    /// one.
+    /// Creates the memory budgets for a BFT watch, one for each replica.
+    ///
+    /// A replica may use only a little more memory than `votes` replicas have needed. `votes` must be f + 1, so that
+    /// Byzantine replicas cannot raise the limit on their own.
     pub(crate) fn for_each(replicas: usize, votes: usize) -> Vec<Self> {
         let peaks = watch::Sender::new(vec![0; replicas]);
         (0..replicas).map(|replica| Self { peaks: peaks.clone(), replica, votes }).collect()
@@ -35,8 +41,9 @@ impl WatchBudget {
         Self::for_each(1, 1).remove(0)
     }
 
-    /// Returns the largest buffer size in bytes that at least `votes` replicas have needed. At least one of these
-    /// replicas is honest.
+    /// Returns the highest memory use, in bytes, that the watch streams of at least `votes` replicas have each reached.
+    ///
+    /// Byzantine replicas cannot inflate this value, because any `votes` replicas include an honest one.
     pub(crate) fn confirmed_peak(&self) -> usize {
         let mut peaks = self.peaks.borrow().clone();
         peaks.sort_unstable();

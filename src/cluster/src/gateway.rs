@@ -17,9 +17,11 @@ use crate::pki::gateway::{GatewayTls, follow_trust};
 use crate::pki::keys::{self, KeyClaim};
 use crate::{Access, ClusterDir, Connector, Error, Result};
 
-/// A connector to the cluster of `config` as a client that no other process on this machine uses. Takes the first
-/// client whose private key exists, in `dir` or where the configuration says, and is not in use. The key stays reserved
-/// as long as the claim is held. If the protocol does not sign, nothing is claimed.
+/// Creates a gateway's connector to the cluster of `config`, with a client key that no other process on this machine is
+/// using.
+///
+/// Takes the first unused private key that is in `dir` or is named in `config`. The key stays reserved until the
+/// returned `KeyClaim` is dropped. The claim is `None` if the protocol does not use signatures.
 pub fn gateway_connector(
     config: &ClusterConfig,
     dir: Option<&ClusterDir>,
@@ -53,7 +55,10 @@ pub fn gateway_connector(
     .hint("stop one of them, or name the key of another client with --key FILE"))
 }
 
-/// The client ids that a gateway may use, with their private keys. The first client is reserved for `kv`.
+/// Returns the client ids that a gateway may use, each with the path of its private key file.
+///
+/// Clients without a key file on this host are left out. So is `NodeId::FIRST_CLIENT`, which is reserved for the `kv`
+/// subcommands.
 fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(NodeId, PathBuf)> {
     let others = config.clients.iter().filter(|client| client.id != NodeId::FIRST_CLIENT);
     let named = others.filter_map(|client| {
@@ -67,9 +72,13 @@ fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(NodeId, 
     named.filter(|(_, file)| file.exists()).collect()
 }
 
-/// Serves the etcd API on `listener` until `shutdown`, then lets calls in progress finish. The cluster need not be
-/// running yet. Callers can use TLS if `tls` is given. With `shares_user`, callers with a listed subject act as the
-/// connector's user.
+/// Runs a gateway that serves the etcd API on `listener`, and forwards the calls to the cluster of `connector`.
+///
+/// The cluster need not be running yet. When `shutdown` completes, the gateway lets the calls in progress finish and
+/// returns.
+///
+/// Callers can use TLS if `tls` is given. If `shares_user` is true, a caller whose certificate has one of the
+/// configured subjects acts as the user of `connector`.
 pub async fn serve_gateway(
     connector: &Connector,
     options: Options,

@@ -31,7 +31,9 @@ pub struct NodeStart {
     pub id: NodeId,
     /// The directory with the node's log and snapshots.
     pub data_dir: PathBuf,
-    /// If set, an empty data directory may be initialised, and gets this id. The id is zero in a new cluster.
+    /// The id to give the data directory if it is empty, or `None` if an empty directory must not be initialised.
+    ///
+    /// The nodes of a new cluster use zero.
     pub create: Option<u64>,
     /// Whether the members are fixed. See [`NodeConfig::is_static`].
     #[serde(default)]
@@ -158,7 +160,9 @@ fn cannot_listen(address: &str, error: &io::Error) -> Error {
     )
 }
 
-/// The error for a node that cannot start. A node that has no data does not start, however often it is tried.
+/// Converts a node's startup error into an `Error`.
+///
+/// Missing or partly restored data becomes a usage error, because retrying cannot help.
 fn cannot_start(error: &StartError) -> Error {
     match error {
         StartError::Open(
@@ -242,8 +246,10 @@ impl NodeServer {
         }
     }
 
-    /// Ends a node that has stopped by itself. If it has only found out that its data or its incarnation is old, it
-    /// starts again.
+    /// Shuts down a node after `failure`, and restarts it if that solves the problem.
+    ///
+    /// The node is restarted if it has found that its data directory is an old copy, or that its incarnation number is
+    /// too low. Any other failure is returned as an error.
     pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
         let (entry, config) = *self.started.clone();
         let config = ServerConfig { node: self.handle().with_current_faults(config.node), ..config };

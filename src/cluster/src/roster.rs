@@ -11,16 +11,19 @@ use serde::{Deserialize, Serialize};
 use crate::config::ClusterConfig;
 use crate::{DiskFault, Fault, LinkFault, Partition};
 
-/// The nodes of a cluster, and what is known about them before they are asked. A supervisor knows a lot about its
-/// nodes; of nodes that were started without a supervisor, only the addresses are known.
+/// The list of a cluster's nodes, with what is known about them without contacting them.
+///
+/// The details come from the cluster's supervisor process. If there is no supervisor, only the nodes' addresses are
+/// known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Roster {
     /// The cluster's name.
     pub name: String,
     /// The name of the cluster's protocol in the registry.
     pub protocol: String,
-    /// The cluster's id. A node that reports another id is not part of the cluster. `None` if a supervisor vouches for
-    /// the nodes.
+    /// The cluster id that a node must report to count as part of this cluster.
+    ///
+    /// `None` if a supervisor manages the nodes, in which case the id is not checked.
     #[serde(skip)]
     pub cluster_id: Option<u64>,
     /// The injected partition.
@@ -97,8 +100,9 @@ impl Roster {
     }
 }
 
-/// The registry entry of a protocol, or of the default protocol if it is unknown because the supervisor has another
-/// version.
+/// Looks up a protocol in the registry, and falls back to the default protocol if the name is unknown.
+///
+/// A name can be unknown if the cluster's supervisor runs a different version of this program.
 pub(crate) fn entry_of(protocol: &str) -> &'static Entry {
     registry::find(protocol).unwrap_or_else(registry::default_protocol)
 }

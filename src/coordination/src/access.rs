@@ -11,7 +11,9 @@ use consensusctl_kv::{Action, EventBuffer, KeyRange, Watches};
 pub enum Freshness {
     /// The state includes everything that was acknowledged before the call. This needs a quorum.
     Current,
-    /// The state includes everything that was acknowledged before the node started. This needs a quorum only once.
+    /// The state includes all writes that were acknowledged before this node started.
+    ///
+    /// The node has to contact a quorum only once after each start to guarantee this.
     SinceStart,
 }
 
@@ -61,7 +63,9 @@ impl WatchAccess {
         WatchCheck { action: Action::Watch(vec![keys]), permissions: events.permissions() }
     }
 
-    /// Notes that the check for a new watch has passed. Permissions may have changed during the check.
+    /// Records that a new watch has passed the permission check `check`.
+    ///
+    /// If permissions have changed since that check began, the stream is due for another check.
     pub fn on_created(&mut self, check: &WatchCheck) {
         self.checked = self.checked.min(check.permissions);
     }

@@ -10,8 +10,9 @@ use std::time::Duration;
 use consensusctl_core::{Backoff, MembershipError, RejectReason, Time, probe};
 use consensusctl_kv::{KvError, LeaseOp, Op};
 
-/// The pause after each round of attempts without success. An election takes a few hundred milliseconds, and the client
-/// should not wait much longer.
+/// The pause after a client has tried all endpoints without success.
+///
+/// The pause stays short so that the client resumes soon after an election, which takes a few hundred milliseconds.
 const BACKOFF: Backoff = Backoff { first: Duration::from_millis(10), limit: Duration::from_millis(100) };
 
 /// The minimum time that must be left for a further attempt. A shorter attempt would probably time out, and turn a
@@ -94,8 +95,9 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    /// A call that ends at `deadline`. Its first attempt may take `timeout`. After an unanswered attempt, the next
-    /// attempt may take twice as long.
+    /// Creates the retry state for a call that must end by `deadline`.
+    ///
+    /// `timeout` limits the first attempt, and doubles after each attempt that gets no answer.
     pub fn new(retry: Retry, deadline: Time, timeout: Duration) -> Self {
         Self { retry, deadline, timeout, failed: 0, maybe_executed: false }
     }
@@ -134,9 +136,12 @@ impl Attempts {
         }
     }
 
-    /// Decides how a refused call ends. Some refusals leave open whether an earlier attempt was executed: the session
-    /// has expired, the reply is no longer kept, the caller has lost a permission since, or a node has refused the
-    /// write for lack of space without ordering it.
+    /// Decides whether a call whose last attempt was refused with `error` has definitely failed, or has an unknown
+    /// outcome.
+    ///
+    /// The outcome is unknown if an earlier attempt may have been executed, and `error` does not rule that out. This
+    /// applies to an expired session and to a reply that is no longer stored. Within a session, it also applies to
+    /// denied access and lack of space, because both are checked before the stored replies.
     fn after_refusal(&self, error: Option<KvError>) -> AfterFailure {
         let precedes_reply_cache = |error: KvError| error.is_denial() || error == KvError::NoSpace;
         let is_open = |error: KvError| {

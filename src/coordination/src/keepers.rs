@@ -11,7 +11,9 @@ use consensusctl_kv::{
     Store,
 };
 
-/// How often a member checks whether it has something to propose: as often as etcd looks for expired leases.
+/// How often a member checks whether it should propose a lease expiry or other maintenance.
+///
+/// etcd looks for expired leases at the same interval.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a member knows about the cluster's leadership.
@@ -23,10 +25,12 @@ pub struct Leadership {
     pub leads: bool,
 }
 
-/// Ends expired leases. Under crash faults, only the leader votes. Under BFT, each replica casts its own votes.
+/// Tracks the remaining time of leases on one member, and votes to revoke those that have expired.
 ///
-/// Every member measures the time, so a new leader continues the countdown. Time without a leader does not count, because
-/// nobody can keep a lease alive then.
+/// In a crash-tolerant protocol, only the leader votes. Under BFT, every replica does.
+///
+/// All members track the time, so that a new leader can continue the countdown. The countdown pauses while there is no
+/// leader, because clients cannot renew leases then.
 #[derive(Clone, Debug)]
 pub struct LeaseKeeper {
     fault_model: FaultModel,
@@ -54,8 +58,10 @@ impl LeaseKeeper {
         self.is_proposing.then_some(Maintenance::ExpireLeases(votes))
     }
 
-    /// Notes whether the proposal was ordered. Returns whether to check again at once: if thousands of leases expire
-    /// together, their votes do not fit into one proposal.
+    /// Records whether the pending proposal of lease expiry votes was ordered by the protocol.
+    ///
+    /// Returns `true` if the caller should check for expired leases again at once. More votes may be due, because one
+    /// proposal cannot hold them all when thousands of leases expire together.
     pub fn on_outcome(&mut self, is_ordered: bool) -> bool {
         self.is_proposing = false;
         if !is_ordered {
@@ -114,8 +120,10 @@ impl Maintainer {
         self.voter.next(store, now, wall, self.continues).inspect(|_| self.is_proposing = true)
     }
 
-    /// Handles the reply to a proposal, or the lack of a reply. Returns what to propose next. After `None`, the next
-    /// check tries again.
+    /// Handles the outcome of a maintenance proposal. `reply` is `None` if no reply arrived.
+    ///
+    /// Returns a follow-up proposal if this node should continue an unfinished compaction. Any other work waits for the
+    /// next periodic check.
     pub fn on_outcome(&mut self, reply: Option<&Reply>) -> Option<Maintenance> {
         let is_pending =
             matches!(reply, Some(Ok(Response::Compact(CompactionResponse { pending: true, .. }))));

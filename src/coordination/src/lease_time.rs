@@ -6,8 +6,9 @@ use consensusctl_core::{Configuration, FaultModel, NodeId};
 
 /// Determines a lease's remaining time by asking the nodes that vote on its expiry.
 ///
-/// Under crash faults, only the leader votes. Under BFT, the lease ends with the vote of the (f + 1)th replica. Among
-/// 2f + 1 answers or more, the (f + 1)th shortest time lies between the times of two honest replicas.
+/// Under crash faults, only the leader votes. Under BFT, a lease expires once f + 1 replicas have voted, so the result
+/// is the (f + 1)th shortest reported time. With at least 2f + 1 answers, this result lies between the times of two
+/// honest replicas.
 #[derive(Clone, Debug)]
 pub struct LeaseTimePoll {
     deciders: Vec<NodeId>,

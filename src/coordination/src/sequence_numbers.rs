@@ -14,7 +14,9 @@ pub struct SequenceNumbers {
 }
 
 impl SequenceNumbers {
-    /// The numbers of a new session in a store with this [window](consensusctl_kv::StoreConfig::session_window).
+    /// Creates the sequence number allocator for a new session.
+    ///
+    /// `window` is the store's [session window](consensusctl_kv::StoreConfig::session_window).
     pub const fn new(window: u64) -> Self {
         Self { span: Self::span(window), last: 0, in_use: BTreeSet::new() }
     }

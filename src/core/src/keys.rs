@@ -281,8 +281,9 @@ impl Keys {
         Self(Arc::new(ring))
     }
 
-    /// Returns these keys with a trusted checkpoint. The checkpoint is kept with the keys, so that no chain of
-    /// configurations is checked without it.
+    /// Returns a copy of these keys that trusts `checkpoint`, a known configuration of the cluster.
+    ///
+    /// The checkpoint is stored with the keys, so that code which verifies membership changes cannot leave it out.
     #[must_use]
     pub fn trusting(&self, checkpoint: TrustedCheckpoint) -> Self {
         Self(Arc::new(KeyRing { checkpoint, ..KeyRing::clone(&self.0) }))

@@ -90,7 +90,10 @@ impl SuggestedCommand {
         words
     }
 
-    /// The words of the command's own options, followed by the words of the inherited options that still apply.
+    /// Returns the options as command-line arguments.
+    ///
+    /// The command's own options come first. The inherited options follow, except for those that the command already
+    /// has.
     fn option_words(&self) -> Vec<String> {
         let mut options = self.options.clone();
         for (name, value) in &self.inherited {

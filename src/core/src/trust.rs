@@ -17,7 +17,10 @@
 
 use crate::types::{Digest, Index};
 
-/// The newest configuration that a party has verified or was given. The default trusts the bootstrap members.
+/// Identifies the newest membership configuration that a node or client trusts, because it has verified it or was given
+/// it.
+///
+/// The default value identifies the cluster's initial configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrustedCheckpoint {
     /// The index of the configuration; zero for the bootstrap configuration.
@@ -29,12 +32,13 @@ pub struct TrustedCheckpoint {
 }
 
 impl TrustedCheckpoint {
-    /// Chooses between this checkpoint, which comes from the operator, and a later checkpoint that a client has
-    /// `saved`. The result always has the operator's `min_faults`.
+    /// Chooses which checkpoint to trust: `self`, which the operator provided, or the one that a client has `saved`.
     ///
-    /// A saved checkpoint is only as good as the checkpoint from which it was verified, whose index is `verified_from`.
-    /// So the saved checkpoint no longer counts once the operator provides a checkpoint after that index. Otherwise, a
-    /// formerly trusted node could plant a configuration with a high index, and be believed for ever.
+    /// `verified_from` is the index of the checkpoint from which the client verified `saved`. `saved` is chosen only if
+    /// it is newer than `self`, and `verified_from` is at least `self.index`. Without the second condition, a formerly
+    /// trusted node could plant a configuration with a high index, and the client would believe it forever.
+    ///
+    /// The result always has the `min_faults` of `self`.
     #[must_use]
     pub fn or_saved(self, saved: Self, verified_from: Index) -> Self {
         let counts = saved.index > self.index && verified_from >= self.index;

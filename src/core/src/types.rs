@@ -185,8 +185,10 @@ impl std::ops::Add<Duration> for Time {
     }
 }
 
-/// Milliseconds since the Unix epoch, by the clock of the node that proposed an entry. Part of the replicated state;
-/// displayed, and mixed into ids, but never compared.
+/// A wall-clock time in milliseconds since the Unix epoch, taken by the node that proposed an entry.
+///
+/// The time is part of the replicated state. It is only displayed and used to derive ids, and is never compared with
+/// other times.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct WallTime(pub u64);
 

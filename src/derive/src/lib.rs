@@ -110,8 +110,10 @@ struct Case {
 }
 
 impl Case {
-    /// Creates the case for a struct or a variant. `is_some` is set only for `option_in_tag`, and selects whether the
-    /// case matches `Some` or `None` in the last field.
+    /// Creates the `Case` for a struct or an enum variant.
+    ///
+    /// A variant with the attribute `option_in_tag` has two cases. For these, `is_some` says whether the variant's last
+    /// field is `Some` or `None`. For all other cases, `is_some` is not set.
     fn new(tag: Option<u8>, path: &TokenStream, fields: &Fields, is_some: Option<bool>) -> syn::Result<Self> {
         fields.iter().try_for_each(|field| refuse_attributes(&field.attrs))?;
         let mut bindings: Vec<_> = (0..fields.len()).map(|number| format_ident!("field{number}")).collect();

@@ -58,8 +58,10 @@ pub struct Backup<M> {
 pub struct BackupOrigin {
     /// The id of the cluster that the backup was taken from.
     pub cluster_id: u64,
-    /// The protocol of the cluster that the backup was taken from. No other protocol can use the state: protocols need
-    /// different data about past requests.
+    /// The consensus protocol of the cluster from which the backup was taken.
+    ///
+    /// The backup can be restored only with the same protocol, because each protocol keeps different data about past
+    /// requests.
     pub protocol: String,
     /// Whether the state was saved without a quorum, so that it may lack acknowledged writes.
     pub may_be_behind: bool,
@@ -205,8 +207,11 @@ impl<M: StateMachine> Backup<M> {
         })
     }
 
-    /// Writes the state to a new data directory for `member`, one of the `bootstrap` members of a new cluster. All
-    /// bootstrap members must start with the same state. Returns the description of the snapshot that was written.
+    /// Restores this backup into a new data directory for `member`, and returns the metadata of the snapshot written
+    /// there.
+    ///
+    /// `bootstrap` is the initial configuration of the new cluster. All of its members must be restored with the same
+    /// state.
     pub fn restore_to<P: DisasterRecovery>(
         &mut self,
         disk: Arc<dyn Disk>,

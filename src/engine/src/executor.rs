@@ -58,8 +58,10 @@ pub struct Executed<M: StateMachine> {
     pub outcomes: Vec<(RequestId, Outcome)>,
     /// The status of the requests that were looked up, if any.
     pub request_statuses: Vec<(RequestId, RequestStatus)>,
-    /// The index and digest of a checkpoint. Pass `snapshot_store` to the snapshot store before telling the protocol,
-    /// which may ask to save the state next.
+    /// The index and digest of the checkpoint that was just completed, if any.
+    ///
+    /// Hand the work in the `snapshot_store` field to the snapshot store before reporting this checkpoint to the
+    /// protocol, because the protocol may at once ask to save it.
     pub checkpointed: Option<(Index, Digest)>,
     /// Work for the snapshot store: states to keep or to discard.
     pub snapshot_store: Vec<SnapshotWork>,
@@ -183,8 +185,8 @@ impl<M: StateMachine> Executor<M> {
         }
     }
 
-    /// Does a step of unfinished work. The checkpoint's digest and the background work both advance, so that neither
-    /// can starve the other.
+    /// Advances both the computation of a pending checkpoint digest and the state machine's background work by one
+    /// step, so that neither can starve the other.
     fn step(&mut self, done: &mut Executed<M>) {
         self.will_continue = false;
         self.continue_checkpoint(done);
@@ -238,7 +240,10 @@ impl<M: StateMachine> Executor<M> {
         }
     }
 
-    /// Answers this node's own commands in a slot, or reports the outcome of every command to the protocol.
+    /// Adds the results of a slot's commands to `done`.
+    ///
+    /// Under crash faults, only the commands that this node proposed are answered. Under BFT, the outcome of every
+    /// command is reported to the protocol.
     fn answer(&self, answered: Vec<(RequestId, ApplyResult<M::Reply>)>, done: &mut Executed<M>) {
         for (id, answered) in answered {
             match (self.fault_model, answered) {

@@ -23,8 +23,10 @@ impl Leaderless {
         Self { total: Duration::ZERO, leader: None, settled: now, me }
     }
 
-    /// Detects from a missed `deadline` that the process was suspended. That time counts as leaderless, even on the
-    /// leader. Must be called before each input.
+    /// Checks whether the process has been suspended. Must be called before each input to the protocol.
+    ///
+    /// A suspension is assumed if the protocol's next `deadline` is long overdue. The suspension then counts as time
+    /// without a leader, even if this node is the leader.
     pub(crate) fn wake(&mut self, now: Time, deadline: impl FnOnce() -> Option<Time>) {
         if now.since(self.settled) > FREEZE_THRESHOLD
             && deadline().is_some_and(|due| now.since(due) > FREEZE_THRESHOLD)

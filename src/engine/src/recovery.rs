@@ -33,10 +33,10 @@ pub struct EngineConfig<P: Protocol> {
     pub data_dir: PathBuf,
     /// The id to give the data directory if it is empty; `None` if an empty directory must not be initialised.
     pub create: Option<DataId>,
-    /// The means to detect that the data directory was replaced by an older copy.
+    /// A rollback marker, and the new id that the data directory gets if it turns out to be an older copy.
     ///
-    /// The marker records how far the node's log is known to have reached, and is stored outside the directory. If the
-    /// directory is behind the marker, it gets the given new id.
+    /// The marker is stored outside the directory, and records how far the node's log had reached. A directory whose
+    /// log falls short of the marker is an older copy.
     pub known: Option<(RollbackMarker, DataId)>,
     /// If the data directory has this id, its log and snapshot are moved aside instead of being loaded, because they
     /// may conflict with the cluster's history.
@@ -44,8 +44,11 @@ pub struct EngineConfig<P: Protocol> {
     /// A slot that the node knew to be committed before this start. The protocol uses it to detect the loss of
     /// committed writes.
     pub committed: Option<CommitPoint>,
-    /// The wall-clock time at startup, from which the node's new incarnation number is derived. Pass a later time if
-    /// necessary to exceed all incarnations known outside the data directory.
+    /// The wall-clock time at startup.
+    ///
+    /// The node derives its incarnation number, which identifies this start, from this time. If the caller knows of a
+    /// higher incarnation number from outside the data directory, it must pass a time that is late enough to exceed
+    /// that number.
     pub started: WallTime,
     /// The seed for the protocol's random numbers.
     pub seed: u64,

@@ -192,7 +192,10 @@ fn support(agree: usize, is_complete: bool, adversaries: Option<usize>) -> (bool
     )
 }
 
-/// Adds a state to `states`, and sorts the states best first: by [`support`], and then by the number of slots.
+/// Adds a recovered state to the candidates in `states`, and sorts them best first.
+///
+/// If an equal state is already there, its `agree` count grows instead. States are ranked by [`support`], and then by
+/// their number of slots. Without BFT, only the best one is kept.
 fn keep<M>(states: &mut Vec<Salvage<M>>, mut new: Salvage<M>, adversaries: Option<usize>) {
     let rank = |state: &Salvage<M>| {
         (support(state.agree, state.incomplete.is_none(), adversaries), state.last, state.committed)

@@ -23,8 +23,10 @@ const MAX_UNEXECUTED_BYTES: usize = 64 << 20;
 /// An input of the sequencer. `T` is the protocol's type of messages.
 #[derive(Debug)]
 pub enum Event<T> {
-    /// An input for the protocol. Create read inputs with [`Sequencer::hold_reads`]. [`Input::Storage`] should describe
-    /// only the disk, because the sequencer accounts for its own backlog.
+    /// An input for the consensus protocol.
+    ///
+    /// Inputs for reads must be created with [`Sequencer::hold_reads`]. An [`Input::Storage`] should report only the
+    /// state of the disk, because the sequencer adds its own backlog to the report.
     Input(Input<T>),
     /// A received snapshot has replaced the state.
     Installed(Installed),
@@ -240,8 +242,10 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         effects.trace.append(&mut self.out.trace);
     }
 
-    /// Encodes the protocol's records and passes them to the logger. The records are numbered without gaps (invariant
-    /// 3). Permission to delete old records travels with the new records (invariant 5).
+    /// Encodes the protocol's new log records, and adds them to `effects` for the logger.
+    ///
+    /// Asserts that they are numbered without gaps (invariant 3). Any request to truncate the log is passed along with
+    /// them, so that old records are deleted only once the new ones are durable (invariant 5).
     fn take_records(&mut self, effects: &mut Effects<P, M>) {
         for (lsn, record) in self.out.records.drain(..) {
             assert_eq!(lsn, self.last_lsn.next(), "invariant 3: records are numbered without gaps");
@@ -257,7 +261,9 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         effects.read_records.append(&mut self.out.read_records);
     }
 
-    /// Sends each message of the protocol whose record is durable, and holds back the other messages (invariant 1).
+    /// Moves the protocol's outgoing messages to `effects` for sending.
+    ///
+    /// A message that depends on a log record is held back until that record is durable (invariant 1).
     fn take_messages(&mut self, effects: &mut Effects<P, M>) {
         for outgoing in self.out.messages.drain(..) {
             assert!(outgoing.after <= self.last_lsn, "a message waits for a record that was never written");
@@ -322,8 +328,10 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         }
     }
 
-    /// Passes on the answers that enough nodes agree on. Bytes that are not a valid reply only prove that the command
-    /// was executed, so the client learns that its outcome is unknown.
+    /// Decodes the replies that enough nodes have agreed on, and adds them to `effects` for the waiting clients.
+    ///
+    /// A reply that cannot be decoded is reported as a timeout with an unknown outcome, because the command was
+    /// executed but its result is not available.
     fn take_answers(&mut self, effects: &mut Effects<P, M>) {
         for (id, bytes) in self.out.answers.drain(..) {
             let ticket = Ticket::Command(id);

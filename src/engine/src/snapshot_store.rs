@@ -58,8 +58,10 @@ pub struct KeptState {
 }
 
 impl KeptState {
-    /// Describes the state. The first call walks over the whole state to count the pieces, so it is made here and not
-    /// in the executor, where it would delay writes.
+    /// Returns the snapshot metadata for this state.
+    ///
+    /// The first call is slow, because it traverses the whole state to count the snapshot's pieces. The executor does
+    /// not do this work in advance, because that would delay writes.
     pub(crate) fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
             index: self.snapshot.index(),
@@ -108,8 +110,10 @@ pub struct SnapshotStore<M: StateMachine> {
     /// A state that could not be saved because the disk was full.
     given_up: Option<KeptState>,
     receiving: Option<IncomingSnapshot<M>>,
-    /// The index of the incoming snapshot, and the local state that supplies the parts that peers omit. It is kept if
-    /// the transfer restarts, because peers were already told which parts to omit.
+    /// The index of the snapshot that is being received, and the local state that it was compared with.
+    ///
+    /// Peers omit the parts that both have in common, and those parts are copied from the local state. That state is
+    /// kept even if the transfer restarts, because peers have already been told what to omit.
     compared: Option<(Index, Arc<dyn Snapshot>)>,
     /// The index and the size of the state when it was last reported to have shrunk.
     shrunk: Option<(Index, SnapshotSize)>,
@@ -168,8 +172,10 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    /// Queues work. The callers limit the queue: they request few states at a time, and a window of pieces for each
-    /// peer.
+    /// Adds `work` to the queue.
+    ///
+    /// The queue needs no limit of its own, because callers request only a few snapshots at a time, and a bounded
+    /// number of pieces for each peer.
     pub fn push(&mut self, work: SnapshotWork) {
         self.waiting.push_back(work);
     }
@@ -200,8 +206,9 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    /// Whether only this replica's own snapshot is left to work on. Nobody waits for that snapshot, so the caller may
-    /// rest between its steps, and leave the disk to the log.
+    /// Returns whether the only remaining work is saving this replica's own snapshot.
+    ///
+    /// That work is not urgent, so the caller may pause between steps to leave the disk free for log writes.
     pub fn is_only_saving(&self) -> bool {
         self.waiting.is_empty() && !self.is_idle()
     }
@@ -221,7 +228,8 @@ impl<M: StateMachine> SnapshotStore<M> {
         self.waiting.is_empty() && self.saving.is_none() && self.to_save.is_none()
     }
 
-    /// Whether the next [`step`](Self::step) neither reads nor writes a piece, and so takes no time worth mentioning.
+    /// Returns whether the next [`step`](Self::step) takes negligible time, because it reads and writes no snapshot
+    /// data.
     pub fn is_next_quick(&self) -> bool {
         !matches!(
             self.waiting.front(),
@@ -454,8 +462,10 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    /// Handles an error while a snapshot is received. If the disk is full or there is a newer snapshot, only the
-    /// receiving ends. Any other error stops the node.
+    /// Handles an error in storing the snapshot at `index` that a peer is sending.
+    ///
+    /// If a resource such as disk space is short, or a newer snapshot exists, only the installation is reported as
+    /// failed. Any other error is returned, and stops the node.
     fn failed(&mut self, index: Index, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
         self.lacks_room = error.shortage() == Some(Shortage::Disk);
         if error.shortage().is_some() || matches!(error, WalError::StaleSnapshot { .. }) {

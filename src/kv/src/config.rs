@@ -36,16 +36,19 @@ pub struct StoreConfig {
     pub max_result_bytes: usize,
     /// How many comparisons and operations of a transaction may examine a range of keys.
     pub max_scans: usize,
-    /// How many keys a transaction may examine, apart from those of its largest range. By default, about as many keys
-    /// fit into the largest result.
+    /// The maximum number of keys that a transaction may examine, not counting its largest range.
+    ///
+    /// The default is roughly the number of keys that fit into a result of the maximum size.
     pub max_examined: usize,
     /// How many changes of one command are reported to watches. If there are more, the watches read the changes from a
     /// copy of the store, so that other commands need not wait.
     pub max_reported_changes: usize,
     /// How much work a step of a compaction does, as the number of keys and versions that it examines.
     pub compaction_step: usize,
-    /// How much work one background step does to complete a large deletion or to prepare a digest. The value affects no
-    /// reply and no digest.
+    /// The amount of work in one step of background processing, which completes large deletions and precomputes
+    /// digests.
+    ///
+    /// This setting does not affect the store's replies or digests.
     pub background_step: usize,
 }
 
@@ -55,16 +58,17 @@ impl StoreConfig {
         if self.trusts_nodes { self.members.len().div_ceil(2) } else { self.expiry_votes }
     }
 
-    /// How many keys and versions a pending compaction examines after each slot.
+    /// Returns how many keys and versions a pending compaction examines after each executed slot.
     ///
-    /// This is a small fraction of `compaction_step`, because a caller may wait behind hundreds of slots. Full steps
-    /// run as separate [commands](crate::Op::ContinueCompaction).
+    /// This is only a hundredth of `compaction_step`, because the delays add up for a request that waits behind
+    /// hundreds of slots. Steps of the full size run as separate [commands](crate::Op::ContinueCompaction).
     pub(crate) fn compacted_after_slot(&self) -> usize {
         self.compaction_step.div_ceil(100)
     }
 
-    /// For how many deleted keys a command writes the tombstones at once. The remaining tombstones are written in the
-    /// background, or when the keys are read.
+    /// Returns the maximum number of tombstones that a delete command writes immediately.
+    ///
+    /// If the command deletes more keys, their tombstones are written in the background, or when the keys are read.
     pub(crate) fn settled_at_once(&self) -> usize {
         self.background_step / 10
     }
@@ -75,9 +79,10 @@ impl StoreConfig {
         self.max_result_bytes / (MAX_RESULT_BYTES / (64 << 10))
     }
 
-    /// How many changes one read for a lagging watch may examine, so that the read ends soon even if no change matches.
+    /// The maximum number of changes that one read of the history examines on behalf of a lagging watch.
     ///
-    /// The limit exceeds `max_reported_changes`, because a command's changes are collected by the same kind of read.
+    /// This keeps the read short even if no change matches the watch. The limit is higher than `max_reported_changes`,
+    /// because the same kind of read also collects the changes that each command reports.
     pub(crate) fn max_visited_changes(&self) -> usize {
         5 * self.max_reported_changes
     }

@@ -50,8 +50,10 @@ impl StateMachine for Store {
         Restore::new(empty, index, digest)
     }
 
-    /// Applies a membership change. Under BFT, only voters take part in maintenance, and one of the voters that report
-    /// an expired lease must be honest.
+    /// Applies a membership change.
+    ///
+    /// Under BFT, only voters take part in maintenance. A lease then expires only after f + 1 of them have voted for
+    /// that, so that at least one vote is honest.
     fn reconfigure(&mut self, configuration: &Configuration, fault_model: FaultModel) {
         self.config.trusts_nodes = fault_model == FaultModel::Crash;
         let members =

@@ -8,7 +8,9 @@ use crate::{KeyValue, RangeRequest, RangeResponse, SortOrder, SortTarget};
 /// The size that a page should have, in bytes.
 const PAGE_BYTES: usize = 2 << 20;
 
-/// The number of keys in the first page, which is read before anything is known about the sizes of the values.
+/// The number of keys to read in the first page of a range.
+///
+/// The number is small because the sizes of the values are not known yet.
 const FIRST_PAGE_KEYS: usize = 16;
 /// The maximum number of keys in a page.
 const MAX_PAGE_KEYS: usize = 10_000;
@@ -17,8 +19,10 @@ const MAX_PAGE_KEYS: usize = 10_000;
 /// this factor.
 const RESIZE_FACTOR: usize = 8;
 
-/// A paged read in progress. The result is what the whole request would have returned at the time of the first page.
-/// The caller executes each [`request`](Self::request), and passes the response on.
+/// A range read that is split into several smaller reads (pages).
+///
+/// The caller executes each [`request`](Self::request) and passes the response to `add`. The combined result is what a
+/// single read would have returned at the time of the first page.
 #[derive(Clone, Debug)]
 pub struct Pages {
     whole: RangeRequest,
@@ -62,7 +66,9 @@ impl Pages {
         pages
     }
 
-    /// Whether the result is in the order of the pages, so that keys can be [taken](Self::take) as they arrive.
+    /// Whether the request asks for keys in ascending order.
+    ///
+    /// Pages are read in that order, so the keys can then be [taken](Self::take) as they arrive.
     pub fn is_in_order(&self) -> bool {
         self.whole.sort_target == SortTarget::Key && self.whole.sort_order != SortOrder::Descend
     }

@@ -23,8 +23,10 @@ pub const MAX_SESSIONS: usize = 10_000;
 /// have in flight.
 pub const SESSION_WINDOW: u64 = 256;
 
-/// How many bytes of encoded replies a session keeps; the oldest are dropped first. This is enough for a window of
-/// plain writes, and limits all sessions together to 160 MB.
+/// The maximum total size of the encoded replies that a session keeps, in bytes.
+///
+/// The oldest replies are dropped first. The limit fits the replies to `SESSION_WINDOW` plain writes, and bounds the
+/// replies of all sessions together to 160 MB.
 pub const SESSION_REPLY_BYTES: usize = 16 * 1024;
 
 /// The limits of each session's reply cache.
@@ -67,11 +69,13 @@ pub(crate) enum Admission {
 }
 
 impl Sessions {
-    /// Opens a session and returns its id. If there are then more than `most` sessions, the owner who had the most
-    /// loses the least recently used one. The log determines the order of uses.
+    /// Opens a session for `owner`, and returns its id.
     ///
-    /// Ids count on from the `seed` of the first session, so that those of different clusters do not overlap: a client
-    /// may outlive a cluster, and meet another one at the same addresses.
+    /// If `most` sessions are open already, the owner with the most sessions first loses its least recently used one.
+    /// Recency is determined by log order.
+    ///
+    /// The first id is derived from `seed`, and later ids are consecutive. The seed keeps the ids of different clusters
+    /// apart, because a client may outlive one cluster and reach another at the same addresses.
     pub(crate) fn open(&mut self, owner: Owner, seed: u64, most: usize) -> u64 {
         if self.table.len() >= most {
             self.evict();
@@ -168,8 +172,10 @@ impl Sessions {
         }
     }
 
-    /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`]. Sessions
-    /// had no owners in the previous format.
+    /// Decodes one snapshot section of client sessions.
+    ///
+    /// Also returns the section's digest, as [`Self::section_digests`] computes it. `has_owners` is `false` for the
+    /// previous snapshot format, which did not record who owns a session.
     pub(crate) fn decode_section(
         reader: &mut Reader,
         has_owners: bool,

@@ -55,8 +55,9 @@ pub struct Store {
     pub(crate) pinned: Vec<PinnedSnapshot>,
 }
 
-/// A state that is kept for a download. Each user has a separate pinned state, so that nobody replaces the state of
-/// another user's backup.
+/// A snapshot of the store that is retained so that a user can download it as a backup.
+///
+/// One is kept per user, so that users cannot replace each other's snapshots.
 #[derive(Clone, Debug)]
 pub(crate) struct PinnedSnapshot {
     user: Option<String>,
@@ -139,13 +140,18 @@ impl Store {
         self.mvcc.tree.size().bytes
     }
 
-    /// The approximate memory that all keys and values take, in bytes, including old revisions. Deletions do not count:
-    /// they take memory until the next compaction, but must always be possible.
+    /// Returns the approximate memory used by all keys and values, including old revisions, in bytes.
+    ///
+    /// Tombstones take memory until the next compaction, but are not counted, so that keys can be deleted even when the
+    /// store is full.
     pub fn memory(&self) -> u64 {
         self.mvcc.tree.size().memory()
     }
 
-    /// The most [memory](Self::memory) that the store may need, in bytes. `None` until it is set, or enough members have voted on it.
+    /// The limit on the store's [memory](Self::memory) use, in bytes.
+    ///
+    /// The cluster-wide setting takes precedence over the quota that the members have voted for. Returns `None` if
+    /// neither exists yet.
     pub fn quota(&self) -> Option<u64> {
         self.settings.get(&Setting::QuotaBytes).copied().or(self.quota.bytes)
     }
@@ -205,8 +211,10 @@ impl Store {
         reply
     }
 
-    /// Authenticates and authorizes the sender of an operation. Returns the sender's user, if auth is enabled and the
-    /// sender has a user. `origin` has proposed the operation; `None` if a node reads its own state.
+    /// Verifies `credential`, and checks that its holder may execute `op`.
+    ///
+    /// `origin` is the node or client that proposed `op`, or `None` for a local read. Returns the user's name, or
+    /// `None` if auth is disabled, `op` is public, or the caller is anonymous.
     fn authenticate_and_authorize<'a>(
         &self,
         credential: &'a Credential,
@@ -316,8 +324,10 @@ impl Store {
         Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
     }
 
-    /// Applies a membership change: `members`, in ascending order, can ask for maintenance, and `expiry_votes` of them
-    /// must report that a lease has expired.
+    /// Applies a membership change.
+    ///
+    /// `members` lists the nodes that may request maintenance, in ascending order. `expiry_votes` is how many of them
+    /// must report a lease as expired before it ends.
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         let needed = self.config.votes();
         let were_disks_full = self.are_disks_full();
@@ -483,8 +493,7 @@ impl Store {
         self.mvcc.changes(keys, from, max_bytes, self.config.max_visited_changes())
     }
 
-    /// Answers an operation from the current state. An operation that writes is answered as if it were executed, but
-    /// nothing changes.
+    /// Returns the reply that executing `op` would produce, without changing the store.
     pub fn peek(&self, op: &Op) -> Reply {
         self.clone().execute(op)
     }

@@ -13,9 +13,10 @@ use consensusctl_kv::{
 
 use crate::{Api, CALL_TIMEOUT, Load};
 
-/// The options for benchmark clients that use the client library. Their retries are included in the measurement.
+/// The client library's options for benchmarks.
 ///
-/// If the protocol lets clients trust a single node, they use no session, like etcd's clients.
+/// Measured latencies include the library's retries. Sessions are turned off to match etcd's clients, but this affects
+/// only protocols whose clients trust a single node.
 pub(crate) const OPTIONS: Options =
     Options { timeout: CALL_TIMEOUT, attempt_timeout: CALL_TIMEOUT, sessions: false, ..Options::DEFAULT };
 

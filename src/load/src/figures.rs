@@ -70,7 +70,9 @@ impl LatencyRecorder {
         Self { latencies, abandoned: Duration::ZERO, errors: Errors::default() }
     }
 
-    /// Counts a call without an answer towards the longest latency. Otherwise, a stall at the end would not show.
+    /// Records how long a call had waited when it was abandoned without an answer.
+    ///
+    /// This affects only the maximum latency. Without it, a stall at the end of a measurement would go unnoticed.
     pub(crate) fn record_abandoned(&mut self, waited: Duration) {
         self.abandoned = self.abandoned.max(waited);
     }
@@ -136,8 +138,10 @@ pub struct Figures {
     /// The rate and latency of the list requests of [`Operation::Kubernetes`](crate::Operation::Kubernetes). All pages
     /// of a list count as one request.
     pub lists: Option<Arrivals>,
-    /// The disk writes and the memory for each byte of values. Measured only for
-    /// [`Operation::Growth`](crate::Operation::Growth), if the nodes are processes on this machine.
+    /// The write and memory amplification: bytes written to disk, and bytes of memory used, per byte of stored values.
+    ///
+    /// Measured only for [`Operation::Growth`](crate::Operation::Growth), and only if the nodes are processes on this
+    /// machine.
     pub footprint: Option<Footprint>,
 }
 

@@ -37,9 +37,10 @@ pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
     }
 }
 
-/// Waits for two snapshots, so that the measurement begins right after a snapshot of the full store.
+/// Waits until the server has just taken a snapshot of the store at its current size, so that measuring can begin.
 ///
-/// If the server reports no snapshots, as with etcd, waits for enough writes to cause two compactions instead.
+/// This takes two snapshots, because the first may have begun while the store was smaller. If the server does not
+/// report snapshots, like etcd, this instead waits for enough writes to cause two compactions.
 pub(crate) async fn warm_up(meter: &Meter, shared: &LoadState) {
     if meter.snapshot().await.is_none() {
         return calls(shared, 2 * shared.load.keys / HISTORY_FRACTION).await;

@@ -29,8 +29,10 @@ const LIST_PAUSE: Duration = Duration::from_millis(250);
 /// The time between two compactions, unless the measurement is too short for it.
 const COMPACTION_INTERVAL: Duration = Duration::from_mins(3);
 
-/// The distance between two keys that are updated in a row. It is a prime above the number of keys, so the updates
-/// visit every key, and alternate between the kinds.
+/// The step between the key numbers of consecutive updates, modulo the number of keys.
+///
+/// It is a prime larger than the number of keys, so that the updates visit every key and alternate between the kinds of
+/// Kubernetes objects.
 const KEY_STRIDE: u128 = 2_147_483_647;
 
 /// The last revision of each object that the callers have seen, like the API server's cache.
@@ -42,7 +44,9 @@ impl Objects {
         Self((0..keys).map(|_| AtomicI64::new(0)).collect())
     }
 
-    /// Updates the next object with a conditional write. If the object has changed, tries again with its new revision.
+    /// Performs update `number` of the load: a compare-and-set on one object, with a prefix of `largest` as the value.
+    ///
+    /// If another caller has modified the object, retries with the object's new revision.
     pub(crate) async fn update(&self, caller: &Caller, number: u64, largest: Bytes) -> Result<(), Error> {
         let key = (u128::from(number) * KEY_STRIDE % self.0.len() as u128) as u64;
         let bytes = (largest.len() * (1 + key as usize % 8) / 8).max(MIN_WATCHED_BYTES.min(largest.len()));

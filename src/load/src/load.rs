@@ -12,7 +12,9 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const MAX_CONCURRENCY: usize = 8192;
 /// The largest number of keys: their names have eight digits.
 pub const MAX_KEYS: u64 = 99_999_999;
-/// The largest value. A request may have 1.5 MiB, including its key and the overhead of its encoding.
+/// The maximum size of a value in a generated load, in bytes.
+///
+/// This leaves room for the key and the encoding overhead within the limit of 1.5 MiB per request.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The minimum size of values in a load with watches, in bytes. Each value must hold the time at which it was sent.
@@ -34,7 +36,8 @@ pub enum Operation {
     ///
     /// The measurement starts and ends at a snapshot. Errors during the warm-up are counted, too.
     Growth,
-    /// What Kubernetes' API server does: conditional updates, watches of kinds, paged lists, and compactions.
+    /// Imitates the Kubernetes API server: conditional updates, watches of resource kinds, paged lists, and
+    /// compactions.
     Kubernetes,
 }
 

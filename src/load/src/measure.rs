@@ -25,8 +25,10 @@ use crate::{
 
 /// How long a caller pauses after a failed call, so that refused calls do not become a load of their own.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
-/// The limit on extending the measurement window. While no call has ended in the window, the window is extended by its
-/// own length. A stall then counts as low throughput.
+/// The maximum time by which a measurement is extended if no call has completed during it.
+///
+/// The measurement is extended in steps of its original length until a call completes, so that a stall is reported as
+/// low throughput.
 const MAX_EXTENSION: Duration = Duration::from_secs(30);
 /// How many callers write the keys before a read benchmark: enough for large batches, but too few to overload a node.
 const FILL_CALLERS: usize = 64;
@@ -177,11 +179,14 @@ pub fn measure<'a>(
     run(target, load, None, interrupted)
 }
 
-/// [Measures](measure) a load under a fresh key prefix, and records its calls. It also stops early if the history is full.
-/// The load must be of puts, reads or transactions, without batches or watches.
+/// [Measures](measure) a load under a fresh key prefix, and records a history of its calls.
+///
+/// Stops early if it is interrupted or the history is full. The load must consist of puts, reads or transactions,
+/// without batches or watches.
 ///
 /// # Errors
-/// Also if the prefix cannot be watched to the end.
+///
+/// Fails if the measurement fails, or if the watch that collects the changes under the prefix fails.
 pub fn record<'a>(
     target: &'a BenchTarget,
     load: &'a Load,
@@ -347,9 +352,10 @@ impl Schedule {
         Some(Self { next, interval: Duration::from_secs_f64(load.concurrency as f64 / rate) })
     }
 
-    /// Waits until the next call is due. Returns the time from which its latency counts, which is normally the due
-    /// time. If the caller was ready in time, the latency counts from its wake-up, because the system wakes it up to a
-    /// millisecond late.
+    /// Waits until the next call is due, and returns the instant from which to measure its latency.
+    ///
+    /// If the call is overdue, this is the time at which it was due. Otherwise it is the time of waking up, so that the
+    /// timer's delay of up to a millisecond is not counted.
     async fn wait(&mut self) -> Instant {
         let due = self.next;
         self.next += self.interval;

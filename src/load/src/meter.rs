@@ -48,8 +48,9 @@ pub struct Footprint {
     pub disk: f64,
     /// Resident memory for each stored byte, once all keys were written.
     pub memory_filled: f64,
-    /// Resident memory for each stored byte at the end of the measurement, including the history and what a snapshot
-    /// has held.
+    /// The bytes of resident memory per stored byte at the end of the measurement.
+    ///
+    /// This includes the memory for old revisions, and memory that was used for snapshots.
     pub memory_loaded: f64,
 }
 

@@ -120,9 +120,10 @@ impl Recording {
     }
 }
 
-/// Collects the revisions that change the keys of a load.
+/// A watch that collects the revisions at which keys under a load's prefix change.
 ///
-/// A write of one more key marks the end, because the progress notifications of etcd 3.4 can overtake events.
+/// To know when it has seen all changes, it writes a marker key and waits for that event. Progress notifications cannot
+/// serve this purpose, because in etcd 3.4 they can overtake events.
 #[derive(Debug)]
 pub struct PrefixWatch {
     client: Client,
@@ -131,7 +132,10 @@ pub struct PrefixWatch {
 }
 
 impl PrefixWatch {
-    /// Watches the keys under `prefix`, whose names must begin with a letter or digit, and not be `end`.
+    /// Starts watching the keys under `prefix`.
+    ///
+    /// The part of each key after `prefix` must begin with a letter or digit. It must not be `end`, because a write to
+    /// that key ends the watch.
     pub async fn start(connector: &Connector, prefix: &str) -> Result<Self, Error> {
         let client = connector.connect(OPTIONS).await?;
         let end = PutRequest { key: format!("{prefix}end").into(), ..PutRequest::default() };

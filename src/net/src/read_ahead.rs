@@ -52,7 +52,10 @@ pub fn read_ahead(body: Body, resize: impl FnMut(usize) -> bool + Send + 'static
 pub struct ReadAhead(Weak<Mutex<SharedStream>>);
 
 impl ReadAhead {
-    /// Runs the body's reader, and reads ahead whenever the reader waits. Nothing is copied while the reader keeps up.
+    /// Awaits `reader`, the future that consumes the HTTP body, and reads ahead in the body whenever that future is
+    /// pending.
+    ///
+    /// No data is copied as long as `reader` keeps up with the body.
     pub async fn during<T>(mut self, reader: impl Future<Output = T>) -> T {
         let mut reader = pin!(reader);
         poll_fn(|context| {

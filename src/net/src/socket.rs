@@ -3,7 +3,9 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Weak};
 
-/// Reads the counters of a socket for as long as the guard from `SocketStatistics::of` exists. Only on Linux.
+/// A weak handle for reading a socket's statistics.
+///
+/// It works only on Linux, and only until the guard returned by `SocketStatistics::of` is dropped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SocketStatistics(Weak<OwnedFd>);
 

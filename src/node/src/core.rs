@@ -164,7 +164,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Samples the counters and the progress if that is due. Heartbeats wake the core often enough, so this needs no timer.
+    /// Records the node's counters and announces its applied index to peers, at most once per `SAMPLE_INTERVAL`.
+    ///
+    /// No timer is needed for this, because heartbeats wake the core often enough.
     fn sample(&mut self) {
         let now = self.clock.now();
         let passed = now.since(self.sampled);
@@ -238,8 +240,10 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Returns the status of the replica. Takes into account that a node in quarantine (after a storage fault) has only
-    /// outdated knowledge of its peers.
+    /// Returns the replica's status in the protocol.
+    ///
+    /// A node that is quarantined after a storage fault reports itself as a follower without a leader or peers, because
+    /// its knowledge of the cluster is outdated.
     fn replica_status(&self) -> Status {
         let status = self.sequencer.status();
         let Some(fault) = self.quarantine.fault() else { return status };
@@ -434,8 +438,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         self.work.apply.send(ToApply::Reads(reads)).map_err(|_| Disconnected)
     }
 
-    /// Takes the reply channels for these slots. Under BFT, the channels stay with the core, because the protocol
-    /// decides the replies.
+    /// Removes and returns the reply channels of this node's own commands in the committed `slots`.
+    ///
+    /// Under BFT, the channels stay with the core task, because the replies come from the protocol.
     fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Responder<M::Reply>)> {
         if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
             let first = first.index;

@@ -24,7 +24,8 @@ pub enum NodeFailure {
 }
 
 impl NodeFailure {
-    /// The word that precedes the message of a panic, in a failure as in Rust's own report. The message may quote data,
-    /// so whoever shares a log or a status cuts the text at this word.
+    /// The word that precedes a panic message, both in the text of a `NodeFailure` and in Rust's own panic output.
+    ///
+    /// A panic message may contain stored data, so logs and statuses are cut off at this word before they are shared.
     pub const PANIC_MARKER: &str = "panicked";
 }

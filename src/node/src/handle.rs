@@ -35,7 +35,9 @@ use crate::runtime::quarantine::Quarantine;
 /// How many requests a node may have in progress. Further requests are refused immediately instead of queued.
 pub(crate) const MAX_REQUESTS: usize = 16_384;
 
-/// How much longer than the protocol the handle waits for a read, so that the protocol's own error comes first.
+/// The extra time that a handle waits for a read, beyond the request timeout.
+///
+/// This lets the protocol time out first, so that the caller gets the protocol's own error.
 const READ_GRACE: Duration = Duration::from_millis(250);
 
 /// How long a status request waits for the digest of the state machine. This is shorter than callers' timeouts, so that
@@ -237,8 +239,10 @@ impl<M: StateMachine> Handle<M> {
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Calls `look` with this replica's current state, which may be behind, between two commands. `look` blocks the
-    /// apply thread, so it must be quick. This call queues `look`, even if the result is not awaited.
+    /// Calls `look` with this replica's current state, which may be stale, and returns the result.
+    ///
+    /// `look` runs on the apply thread between two commands, so it must be quick. It is queued immediately, even if the
+    /// returned future is never awaited.
     pub fn inspect<T, F>(&self, look: F) -> impl Future<Output = Result<T, NodeError>> + Send + use<M, T, F>
     where
         T: Send + 'static,
@@ -459,8 +463,10 @@ impl<M: StateMachine> Handle<M> {
         self.shared.config.keys.sign(statement)
     }
 
-    /// Signs a statement that this node has had the state with this digest. Returns `None` if `has_had` does not
-    /// confirm the state, or if the node has no signing key.
+    /// Signs a statement that this node's state machine has at some point had the digest `state`.
+    ///
+    /// `has_had` is called with the current state to confirm the claim. Returns `None` if it returns `false`, or if the
+    /// node has no signing key.
     pub async fn attest(
         &self,
         state: Digest,

@@ -460,7 +460,9 @@ fn start_links<P: Wire>(
     })
 }
 
-/// The clients: all ids that have a key, except those of members. The operator submits membership changes as a client.
+/// Returns the ids of the cluster's clients: all ids that have a public key and are not members.
+///
+/// This includes the operator, who acts as a client to submit membership changes.
 fn clients(config: &NodeConfig) -> BTreeSet<NodeId> {
     let is_member = |id: NodeId| {
         config.bootstrap.get(id).is_some() || config.members.iter().any(|member| member.id == id)

@@ -20,16 +20,20 @@ pub struct Options {
     pub window: u64,
     /// How long a backup waits for a request to be ordered before it asks for another primary.
     pub request_timer_ms: u64,
-    /// How long requests may wait (as a median) while the primary has room for them. A primary that exceeds this limit,
-    /// and also the limits that the replicas derive from their own measurements, is replaced. At most half of the
-    /// request timer is used; 0 disables the check.
+    /// The median request delay above which the primary may be replaced for being slow, in milliseconds.
+    ///
+    /// Only time in which the primary was free to propose a batch counts as delay. The primary is replaced only if it
+    /// also exceeds the limits that the replicas derive from their own measurements.
+    ///
+    /// The value is capped at half of the request timeout. 0 disables the check.
     pub slow_primary_ms: u64,
     /// How long a replica initially waits for the NEW-VIEW. Doubles with each failed view change.
     pub view_change_timer_ms: u64,
     /// The upper limit of the request timer and of the view change timer.
     pub max_timer_ms: u64,
-    /// How long a replica, as the client of its own callers, waits for replies before it sends the request to all
-    /// replicas.
+    /// How long a replica waits for replies to its own request before resending it to all replicas, in milliseconds.
+    ///
+    /// A replica sends requests because it acts as a PBFT client for the commands that are submitted at its node.
     pub client_retry_ms: u64,
     /// How often a replica sends its STATUS to the others.
     pub status_interval_ms: u64,
@@ -41,18 +45,24 @@ pub struct Options {
     pub max_in_flight: u64,
     /// The maximum size of one command, in bytes.
     pub max_request_bytes: usize,
-    /// The maximum number of requests that wait at a replica to be ordered, and of waiting commands of its own callers.
+    /// The maximum number of requests that may wait at a replica to be ordered.
+    ///
+    /// The same limit applies to the waiting commands that were submitted locally at the replica's node.
     pub max_pending_requests: usize,
     /// The maximum total size of the requests that wait at a replica, in bytes. The same limit applies to the waiting
     /// commands of the replica's own callers.
     pub max_pending_bytes: usize,
     /// The maximum number of requests of one client that wait at a replica, so that no client can crowd out the others.
     pub max_client_requests: usize,
-    /// Bytes of records after which a stable checkpoint is saved to disk, so that the log can delete the records. If
-    /// two thirds of the last snapshot's size are more, that amount applies instead.
+    /// How many bytes the log may grow before a stable checkpoint is saved as a snapshot, so that older records can be
+    /// deleted.
+    ///
+    /// The effective value is at least two thirds of the last snapshot's size.
     pub snapshot_bytes: usize,
-    /// Bytes of records that stay on disk before a saved checkpoint, for replicas that are slightly behind. If an
-    /// eighth of the snapshot's size is more, that amount applies instead.
+    /// How many bytes of log records stay on disk although a saved snapshot covers them.
+    ///
+    /// They let replicas that are slightly behind catch up. The effective value is at least an eighth of the snapshot's
+    /// size.
     pub keep_bytes: usize,
     /// The maximum size of the records that wait to become durable, in bytes. Above this, a replica does nothing that
     /// would need another record until its disk has caught up.
@@ -195,8 +205,9 @@ impl Options {
         Duration::from_millis(self.request_timer_ms)
     }
 
-    /// [`slow_primary_ms`](Self::slow_primary_ms), but at most half of the request timer: a longer wait would expire
-    /// that timer first.
+    /// Returns [`slow_primary_ms`](Self::slow_primary_ms) as a duration, capped at half of the request timeout.
+    ///
+    /// Without the cap, a request could time out before the primary is found to be slow.
     pub(crate) fn slow_primary(&self) -> Duration {
         Duration::from_millis(self.slow_primary_ms).min(self.request_timer() / 2)
     }
@@ -224,7 +235,10 @@ pub(crate) const MAX_BATCH_COMMANDS: usize = 1 << 16;
 /// How much memory a piece of evidence or a chain of configurations from another process may take, in bytes.
 pub(crate) const MAX_DECODED_BYTES: usize = 96 * MIB;
 
-/// The largest window. A NEW-VIEW contains Q certificates of Q signatures for each sequence number in the window.
+/// The maximum value of the `window` option.
+///
+/// The window is limited because it determines the size of a NEW-VIEW. For each sequence number in the window, that
+/// message contains Q certificates of Q signatures each, where Q is the quorum size.
 const MAX_WINDOW: u64 = 4096;
 
 #[cfg(test)]

@@ -94,7 +94,9 @@ impl Signers {
         Stable::of(&self.quorum, &checkpoints).unwrap()
     }
 
-    /// A certificate in which the members `by` prove that the members `next` take over after this slot.
+    /// Creates a certificate for a change to the members `next` after slot `sequence`.
+    ///
+    /// The certificate is signed by the replicas in `by`.
     pub(crate) fn config_certificate<const N: usize>(
         &self,
         by: [u64; N],
@@ -104,8 +106,10 @@ impl Signers {
         self.config_certificate_of(&Configuration::default(), by, next, sequence)
     }
 
-    /// A certificate in which the members `by` prove that the members `next` take over from the configuration
-    /// `previous`.
+    /// Creates a certificate for a change from the configuration `previous` to the members `next`, after slot
+    /// `sequence`.
+    ///
+    /// The certificate is signed by the replicas in `by`.
     pub(crate) fn config_certificate_of<const N: usize>(
         &self,
         previous: &Configuration,

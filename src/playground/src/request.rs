@@ -40,8 +40,10 @@ impl UiRequest {
         request.map_err(|error| Invalid::new(format!("the playground cannot do this: {error}")))
     }
 
-    /// The request as command-line words. The session parses them just like the actions in its URL, so replaying the
-    /// URL has the same effect as the request.
+    /// Converts the request to the equivalent command-line arguments.
+    ///
+    /// A session's URL stores its actions in this form. Both go through the same parser, so replaying the URL has the
+    /// same effect as the original request.
     pub(crate) fn words(&self) -> Vec<String> {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
         let fault = match self.clone() {
@@ -61,7 +63,9 @@ impl UiRequest {
         words
     }
 
-    /// The words of the command that sends the same request to a real cluster, if this is a read or a write.
+    /// Returns the equivalent command line for a real cluster, such as `kv put a 1`.
+    ///
+    /// Returns `None` unless this request is a put, a get or a delete.
     pub(crate) fn kv_command(&self) -> Option<String> {
         let (verb, operands) = match self {
             Self::Put { key, value, .. } => ("put", vec![key, value]),

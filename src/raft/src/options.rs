@@ -53,17 +53,21 @@ pub struct Options {
     pub max_pending_requests: usize,
     /// The maximum size of the waiting proposals.
     pub max_pending_bytes: usize,
-    /// The size of new entries after which a snapshot is taken. If two thirds of the last snapshot's size is more, that
-    /// size applies instead.
+    /// How many bytes of new log entries trigger a snapshot.
+    ///
+    /// The effective threshold is the larger of this value and two thirds of the last snapshot's size.
     pub snapshot_log_bytes: usize,
-    /// The size of the committed entries that stay in memory, for followers that are slightly behind. At least as many
-    /// bytes of entries stay on disk below a snapshot.
+    /// How many bytes of committed entries are kept in memory for followers that are slightly behind.
+    ///
+    /// When the log on disk is truncated after a snapshot, it also keeps at least this many bytes of the entries that
+    /// the snapshot covers.
     pub keep_log_bytes: usize,
     /// The maximum size of the entries in memory. Above this size, a leader refuses proposals until entries are
     /// committed.
     pub max_log_bytes: usize,
-    /// The maximum size of the entries that a leader keeps on disk for a follower that is catching up from a snapshot.
-    /// If four times the snapshot's size is more, that size applies instead.
+    /// How many bytes of entries a leader keeps on disk at most for a follower that is catching up from a snapshot.
+    ///
+    /// The effective limit is at least four times the snapshot's size.
     pub catch_up_log_bytes: usize,
     /// The maximum number of snapshot pieces in flight to one follower.
     pub max_inflight_pieces: u32,

@@ -18,8 +18,10 @@ pub struct FaultSpan {
     pub until: Duration,
 }
 
-/// What a fault affects. A second fault of the same thing replaces the first. Faults are healed in the order of the
-/// variants.
+/// The part of a cluster that an injected fault affects.
+///
+/// A new fault replaces an active fault with the same `Affected` value. Faults are healed in the order in which the
+/// variants are declared.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Affected {
     Partition,
@@ -92,8 +94,9 @@ impl ActiveFaults {
         self.ended.extend(ended.map(|(_, (what, from))| FaultSpan { what, from, until }));
     }
 
-    /// The commands that end all faults. A node that has failed without a reason stays down, so that the failure is
-    /// noticed.
+    /// Returns the commands that end all active faults. Attacks are ended only if `ends_attacks` is set.
+    ///
+    /// A node whose failure no injected fault explains is not restarted, so that the failure gets noticed.
     pub(crate) fn healing(&self, view: &View, ends_attacks: bool) -> Vec<Fault> {
         let is_down = |id: &NodeId| match view.process(*id) {
             Some(Process::Failed) if self.may_have_failed.contains(id) => true,

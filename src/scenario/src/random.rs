@@ -55,8 +55,10 @@ impl RandomFault {
         }
     }
 
-    /// Steps that begin such a fault, end it, and let the cluster recover. They take `every` on average. The fault
-    /// affects up to `tolerated` nodes, and the leader is among them in at least half of the cases.
+    /// Generates scenario steps that inject a fault of this kind, end it, and let the cluster recover.
+    ///
+    /// `every` is the average total duration of the steps. Except with `KillAll`, up to `tolerated` nodes are picked as
+    /// targets, and they include the leader at least half of the time.
     pub(crate) fn steps(self, view: &View, tolerated: usize, every: Duration, rng: &mut Rng) -> [String; 4] {
         let mut ids: Vec<NodeId> = view.ids().into_iter().collect();
         rng.shuffle(&mut ids);

@@ -332,7 +332,9 @@ impl Scenario {
         })
     }
 
-    /// The nodes that the steps turn into adversaries; `None` if the answer depends on which node leads.
+    /// Returns the nodes that become Byzantine during the scenario's steps.
+    ///
+    /// Returns `None` if that depends on which node is the leader.
     pub fn later_adversaries(&self, engine: &Engine) -> Option<BTreeSet<NodeId>> {
         let nodes = self.cluster.nodes(engine.fault_model);
         let with = |leader| {

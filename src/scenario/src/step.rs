@@ -354,7 +354,10 @@ impl StepContext<'_> {
     }
 }
 
-/// The first paragraph of the parser's error. The rest is about its help, which a file does not have.
+/// Converts clap's error for the scenario step `words` into an `Invalid` with a hint.
+///
+/// Only the first paragraph of clap's message is kept, because the rest refers to command-line help, which does not
+/// apply in a scenario file.
 fn of_clap(error: &clap::Error, words: &[&str]) -> Invalid {
     let first = words.first().copied().unwrap_or_default();
     if !StepCommand::has_subcommand(first) {
@@ -399,7 +402,9 @@ pub(crate) enum WaitCondition {
     Time(Duration),
     /// Enough writes are acknowledged. The fields are the count when the wait began, and how many more are needed.
     Writes(u64, u64),
-    /// The lock is taken often enough. The fields are the count when the wait began, and how many more are needed.
+    /// Waits for a number of further lock acquisitions.
+    ///
+    /// The fields are the total number of acquisitions when the wait began, and the number to wait for.
     Locks(u64, u64),
     /// A node leads that is not in the list.
     Leader(Vec<NodeId>),

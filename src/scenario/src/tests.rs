@@ -13,8 +13,10 @@ fn scenario(steps: &str, sections: &str) -> Result<Scenario, Mistake> {
     scenario.check(&engine(), &|_| Ok(())).map(|()| scenario)
 }
 
-/// Runs steps on a model of five nodes. Each wait takes 100 ms. Then the running node with the lowest id leads, unless
-/// the leader is still running, and a write is acknowledged if a majority runs. Returns the faults, and the result.
+/// Runs a scenario's `steps` on a mock cluster of five nodes. Returns the injected faults and the scenario's result.
+///
+/// Each wait advances the time by 100 ms. If a majority is running, the wait also acknowledges a write, and replaces a
+/// missing leader with the running node that has the lowest id.
 fn run(steps: &str, sections: &str, seed: u64) -> (Vec<String>, Result<(), Failure>) {
     let scenario = scenario(steps, &format!("[cluster]\nnodes = 5\n{sections}")).unwrap();
     let mut script = Script::new(&scenario, engine(), seed);

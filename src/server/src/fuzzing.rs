@@ -25,8 +25,10 @@ pub fn translate_json(path: &str, body: &[u8]) -> Option<Vec<u8>> {
     Some(messages.collect::<Result<Vec<_>, _>>().ok()?.concat())
 }
 
-/// The bytes that the HTTP/2 library gets of `stream`. The stream arrives in pieces of `arriving` bytes, and is read in
-/// pieces of `read` bytes. Neither size may be zero.
+/// Runs `stream` through an `AuthorityRewriter`, and returns the rewritten bytes.
+///
+/// The input is supplied in chunks of `arriving` bytes, and the output is read in chunks of `read` bytes. Neither size
+/// may be zero.
 pub fn rewrite_authorities(stream: &[u8], arriving: usize, read: usize) -> Vec<u8> {
     let mut rewriter = AuthorityRewriter::default();
     let mut stream = Pieces { rest: stream, size: arriving };

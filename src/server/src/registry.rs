@@ -108,7 +108,9 @@ pub fn protocols() -> impl Iterator<Item = &'static Entry> + Clone {
 }
 
 impl Entry {
-    /// The entry of `P`. By default, its clusters are the smallest that tolerate one fault, and begin at port 7001.
+    /// Creates the registry entry for the protocol `P`.
+    ///
+    /// The default cluster size is the smallest that tolerates one fault. The default port of the first node is 7001.
     pub const fn of<P: Wire>() -> Self {
         Self {
             name: P::NAME,

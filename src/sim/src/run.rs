@@ -46,8 +46,9 @@ pub struct RunOptions {
     pub faults: FaultMix,
     /// The faults to inject; determined by the seed if it is `None`.
     pub schedule: Option<Vec<Injection>>,
-    /// The scenario that the options [come from](crate::Simulator::options_for). Without a `schedule`, its steps
-    /// determine the faults, and when they end.
+    /// The scenario from which these options were [derived](crate::Simulator::options_for), if any.
+    ///
+    /// Unless `schedule` is set, the scenario's steps determine which faults are injected and when they end.
     pub scenario: Option<Arc<Scenario>>,
     /// The interactive session to replay, as set by [`options_for_link`](crate::Simulator::options_for_link). If there
     /// is one, all other options except `tracing` are ignored.

@@ -196,7 +196,7 @@ fn real_signatures_pass_as_cheap_ones_do() {
     pbft_passes(&options);
 }
 
-/// What the diagram shows is true: nothing is invented, and no message arrives before it was sent.
+/// Checks that every message that arrives in a trace has a matching, earlier send event.
 #[test]
 fn each_message_that_arrives_was_sent_before() {
     let report = passes(&RunOptions { nodes: Some(3), tracing: Tracing::All, ..short(1) });

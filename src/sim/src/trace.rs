@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_telemetry::{DecisionCause, Event, Place};
 
-/// How much of a run is traced. Tracing costs more than the run itself, so sweeps do without it and repeat a failed
-/// run.
+/// How much of a simulation run is traced.
+///
+/// Tracing takes longer than the simulation itself. A sweep over many seeds therefore runs without it, and repeats a
+/// failed run to get its trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tracing {
     /// Nothing is traced.

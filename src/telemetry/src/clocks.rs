@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use super::event::{Event, EventKind, MessageKey, Place};
 
-/// How many messages may be known only as sent, or only as received, before the oldest are forgotten.
+/// The maximum number of send or receive events that are kept while waiting for the matching event from the message's
+/// other end.
+///
+/// Beyond this limit, the oldest are dropped.
 const MAX_UNPAIRED: usize = 16_384;
 
 /// What the messages of a cluster show about the differences between its nodes' clocks.
@@ -27,7 +30,9 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// Learns from new events, then corrects their times. No message among them arrives before it was sent.
+    /// Corrects the timestamps of `events` for the offsets between the nodes' clocks, and sorts the events by time.
+    ///
+    /// The offsets are first updated from these events, so that no message appears to arrive before it was sent.
     pub fn align(&mut self, events: &mut [Event]) {
         let mut changed = false;
         for event in &*events {
@@ -43,13 +48,17 @@ impl Clocks {
         events.sort_by_key(|event| event.at_us);
     }
 
-    /// A lower bound for how far each clock is ahead of the slowest one, in microseconds. Omits places from which no
-    /// message has arrived.
+    /// Returns a lower bound on how far each participant's clock is ahead of the slowest clock, in microseconds.
+    ///
+    /// Participants from which no message has arrived are omitted.
     pub fn leads(&self) -> BTreeMap<Place, u64> {
         self.offsets.iter().map(|(place, offset)| (*place, offset.unsigned_abs())).collect()
     }
 
-    /// Learns from an event how fast a message was. Returns whether a limit on the clocks' differences has changed.
+    /// Pairs a send or receive event with its counterpart, to measure the message's apparent transit time.
+    ///
+    /// The shortest transit time on a link bounds the difference between the clocks at its two ends. Returns whether
+    /// such a bound has changed.
     fn learn(&mut self, event: &Event) -> bool {
         let Some(key) = event.message_key().filter(|_| !event.is_loss()) else { return false };
         let at = event.at_us;
@@ -86,7 +95,10 @@ impl Clocks {
         is_faster
     }
 
-    /// Finds offsets with `offset(sender) <= offset(receiver) + fastest` for all links, beginning with zero everywhere.
+    /// Recomputes the nodes' clock offsets so that no message appears to arrive before it was sent.
+    ///
+    /// Offsets start at zero, and are lowered until `offset(sender) <= offset(receiver) + fastest` holds on every link.
+    /// `fastest` is the link's smallest observed difference between a receive time and its send time.
     fn solve(&mut self) {
         self.offsets.clear();
         for _ in 0..=self.fastest.len() {

@@ -12,11 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DialError, NodeStatus};
 
-/// How long a peer may be silent before it counts as lost, and a disk before it counts as stalled. TCP retransmits
-/// three times within this time.
+/// How long a peer or a disk may be unresponsive before it is reported as lost or stalled.
+///
+/// This is long enough for three TCP retransmissions.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The least ratio that the protocol's timeout should have to the time of a round trip or a sync (Raft paper, §5.6).
+/// The factor by which the protocol's timeout should exceed a network round trip or a disk sync (Raft paper, §5.6).
 const TIMEOUT_FACTOR: u64 = 10;
 
 /// The largest difference between two clocks that is not reported, in milliseconds, as in etcd.
@@ -80,8 +81,10 @@ pub struct LinkReport {
     pub peer: NodeId,
     /// The time since the peer's last heartbeat, or since the peer became known.
     pub silent_ms: u64,
-    /// Whether packets of the peer went on arriving after its heartbeats had stopped. Then TCP is waiting for this node's
-    /// acknowledgements, and the fault is in the other direction.
+    /// Whether TCP packets still arrive from the peer although its heartbeats have stopped.
+    ///
+    /// If so, the link is broken from this node to the peer: the peer cannot send new data because it gets no
+    /// acknowledgements.
     pub packets_arrive: bool,
     /// Whether the peer's last heartbeat says that it does not hear this node.
     pub is_deaf: bool,
@@ -95,8 +98,8 @@ pub struct LinkReport {
     pub round_trip: Option<Latency>,
     /// How many in a thousand of the peer's packets or heartbeats are lost; 0 if losses are only occasional.
     pub loss_per_mille: u64,
-    /// The least amount by which the peer's clock is ahead of this node's clock. Negative if the peer's clock is
-    /// behind.
+    /// A conservative estimate of how far the peer's clock is ahead of this node's clock, in milliseconds. Negative if
+    /// it is behind.
     pub clock_offset_ms: i64,
     /// The highest index that the peer claims to have executed, as of about a second ago.
     pub applied: u64,
@@ -313,7 +316,8 @@ impl NodeStatus {
         quarantine.chain(marker)
     }
 
-    /// The problem that the cluster has other values for some settings than the node's configuration file.
+    /// Returns a problem that lists the settings on which the node's configuration file disagrees with the cluster, if
+    /// there are any.
     fn outdated_settings(&self) -> Option<Problem> {
         let mut differences = Vec::new();
         for (name, value) in &self.cluster_settings {
@@ -327,7 +331,8 @@ impl NodeStatus {
         })
     }
 
-    /// The problem that the cluster has another address for the node than the node's configuration file.
+    /// Returns a problem if the node's address in its configuration file differs from its address in the cluster's
+    /// membership.
     fn outdated_address(&self) -> Option<Problem> {
         let address = &self.configuration.get(self.id)?.address;
         let own = self.settings.get("member.address")?;
@@ -343,7 +348,9 @@ impl NodeStatus {
 pub struct AlarmReport {
     /// etcd's name for the alarm.
     pub name: String,
-    /// The member that the alarm is about. `None` if the alarm concerns the whole cluster, and so refuses writes.
+    /// The member that the alarm is about, or `None` for an alarm about the whole cluster.
+    ///
+    /// An alarm about the whole cluster makes the cluster refuse writes.
     pub member: Option<NodeId>,
 }
 

@@ -40,7 +40,9 @@ pub enum RawEvent {
     /// A client gets an answer. If `accepted`, the answer is the state machine's reply, which may be an error.
     /// Otherwise, the answer is a rejection.
     Answered { request: Ticket, accepted: bool },
-    /// The node starts, or a fault begins or ends. Such facts are rare, and the box keeps the other variants small.
+    /// A rare event, such as the start of the node, or the beginning or end of a fault.
+    ///
+    /// It is boxed to keep the enum small.
     Noted(Box<Fact>),
 }
 

@@ -116,8 +116,10 @@ impl Recorder {
         self.record(|| RawEvent::Proposed { id, command: short(command) });
     }
 
-    /// The events from this position on, but only the last `limit` of them. A reader of an earlier incarnation gets the
-    /// events of the current incarnation from the start.
+    /// Returns the recorded events starting at position `from`. If there are more than `limit`, only the newest are
+    /// returned.
+    ///
+    /// If `from` dates from before the node's last restart, reading starts at the first event since that restart.
     pub fn read(&self, from: Position, limit: usize) -> Recorded {
         let Some(ring) = &self.0 else { return Recorded::default() };
         let run = ring.started.1;

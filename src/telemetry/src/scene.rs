@@ -65,7 +65,9 @@ pub struct Scene {
     pub controls_processes: bool,
     /// The node that a quorum follows.
     pub leader: Option<NodeId>,
-    /// The groups of the injected partition; empty if there is none. A node in several groups is a bridge.
+    /// The groups of nodes into which an injected partition splits the network; empty if there is no partition.
+    ///
+    /// A node that is in several groups can reach all of them.
     pub partition: Vec<BTreeSet<NodeId>>,
     /// The injected link faults.
     pub links: Vec<SceneLink>,
@@ -285,7 +287,9 @@ pub struct KeyListing {
 }
 
 impl KeyListing {
-    /// The maximum number of keys in a listing: enough to scroll through. A longer prefix finds the other keys.
+    /// The maximum number of keys in a listing in the web UI.
+    ///
+    /// To see other keys, the user narrows the listing with a longer prefix.
     pub const KEYS: usize = 50;
     /// The maximum number of versions, and of leases, in a listing. Each version and each lease takes a read of its
     /// own.

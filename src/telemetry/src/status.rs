@@ -38,7 +38,9 @@ pub struct NodeStatus {
     pub pid: u32,
     /// Whether the node runs in laboratory mode, in which faults can be injected.
     pub laboratory: bool,
-    /// The node's role and progress in the protocol. The reasons also cover its links, disk and state machine.
+    /// The node's role and progress in the protocol.
+    ///
+    /// The problems listed in `replica.why` also include those of the node's links, disk and state machine.
     #[serde(flatten)]
     pub replica: Status,
     /// The digest of the node's state, in hexadecimal; `None` if it was not requested, or the apply thread was busy.
@@ -47,9 +49,13 @@ pub struct NodeStatus {
     pub digest_at: Option<u64>,
     /// The state machine's revision; 0 unless the application fills it in.
     pub revision: i64,
-    /// The memory that the state machine's data needs, in bytes; 0 unless the application fills it in.
+    /// The memory used by the state machine's data, in bytes.
+    ///
+    /// This is 0 unless the application that embeds the node sets it.
     pub store_bytes: u64,
-    /// The most memory that the state machine's data may need, in bytes; 0 unless the application fills it in.
+    /// The memory quota for the state machine's data, in bytes.
+    ///
+    /// This is 0 unless the application that embeds the node sets it.
     pub quota_bytes: u64,
     /// Whether the node's disk is full, so that it refuses writes.
     pub disk_full: bool,
@@ -68,7 +74,9 @@ pub struct NodeStatus {
     pub measurements: Measurements,
     /// What is wrong with the files of the node's certificates and revocation lists.
     pub unusable_files: Option<String>,
-    /// The serial numbers of the certificates that the node's files revoke, apart from revocation lists.
+    /// The serial numbers of the certificates that are revoked individually in the node's files.
+    ///
+    /// Entries of certificate revocation lists (CRLs) are not included.
     pub revoked: Vec<String>,
     /// The Unix time of the latest entry in the node's revocation lists, and the number of entries.
     pub revoked_in_lists: (i64, usize),
@@ -96,8 +104,9 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Whether one of the node's [reasons](Status::why) only repeats an alarm that refuses writes. All nodes report the
-    /// same alarms, so that reason says nothing about the node's progress.
+    /// Whether the node's [reported problems](Status::why) include a cluster-wide alarm that blocks writes.
+    ///
+    /// Such an entry says nothing about this node in particular, because all nodes report the same alarms.
     pub fn has_alarm_among_reasons(&self) -> bool {
         !self.replica.why.is_empty() && self.alarms.iter().any(|alarm| alarm.member.is_none())
     }
@@ -171,7 +180,9 @@ pub struct Totals {
     pub links: LinkCounters,
 }
 
-/// Counts since the links were started. Bytes are as given by [`consensusctl_core::Message::size`].
+/// Traffic counters for a node's links to its peers, since the links were started.
+///
+/// Message sizes are measured with [`consensusctl_core::Message::size`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinkCounters {

@@ -112,7 +112,10 @@ pub enum WalError {
 }
 
 impl WalError {
-    /// The resource that ran out, if that is the reason: the operation can be retried when there is more of it.
+    /// Returns the resource, such as disk space, whose exhaustion caused this error, or `None` if the cause is
+    /// different.
+    ///
+    /// The failed operation can be retried once the resource is available again.
     pub fn shortage(&self) -> Option<Shortage> {
         match self {
             Self::Full { .. } => Some(Shortage::Disk),

@@ -8,8 +8,10 @@ use serde::Serialize;
 
 use crate::error::WalError;
 
-/// The owner of a data directory. Every file in the directory names its owner, and other nodes refuse to read the file.
-/// The order of the fields is that of a snapshot's header.
+/// Identifies the node that owns a data directory.
+///
+/// The identity is stored in every file of the directory, so that other nodes can refuse these files. The fields are
+/// declared in the order in which a snapshot's header stores them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Serialize)]
 pub struct Identity {
     /// The cluster's id, which is the same for all members of a cluster. Shown in hexadecimal.

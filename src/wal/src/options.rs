@@ -12,13 +12,17 @@ pub struct WalOptions {
     ///
     /// It must cover the writes that are still in flight when the node starts to refuse proposals.
     pub full_below: u64,
-    /// The number of bytes at the end of the last segment that are reserved for small batches while no next segment is
-    /// ready. This lets a node record terms and votes on a full disk.
+    /// The number of bytes that are reserved for small writes at the end of the last segment.
+    ///
+    /// The reserve applies while the next segment is not ready. It lets a node record terms and votes even if its disk
+    /// is full.
     pub reserve: u64,
     /// The maximum size in bytes of a batch that may use the [`reserve`](Self::reserve).
     pub small: u64,
-    /// A number that clients cannot know, ideally a different one at each start of the node. The number salts the
-    /// checksums of new segments, so that no value can be made to look like a batch.
+    /// The salt for the checksums of new segments.
+    ///
+    /// It must be unknown to clients, so that they cannot store a value that looks like a valid batch of log records.
+    /// Ideally, it changes at each start of the node.
     pub salt: u64,
 }
 
@@ -47,8 +51,10 @@ impl WalOptions {
 }
 
 impl Default for WalOptions {
-    /// Segments of 8 MiB: room for five of the largest requests that etcd allows by default (1.5 MiB), yet filled with
-    /// zeros within tens of milliseconds.
+    /// Returns options with a segment size of 8 MiB.
+    ///
+    /// Such a segment holds five requests of etcd's default maximum size (1.5 MiB). It is still small enough to be
+    /// preallocated with zeros in tens of milliseconds.
     fn default() -> Self {
         Self::with_segment_bytes(8 << 20)
     }

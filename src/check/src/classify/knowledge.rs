@@ -46,10 +46,10 @@ pub(crate) struct Knowledge {
     /// For each key, the spans of revisions in which it did not change. An entry `(written, until)` means that the key
     /// was written at `written`, and not again up to and including `until`.
     unchanged: BTreeMap<Bytes, BTreeMap<i64, i64>>,
-    /// For each key, how far replies have confirmed its state.
+    /// For each key, the revision up to which recorded replies confirm the key's state in the model.
     ///
-    /// An entry `(replayed, until)` means that once the revision `replayed` has been replayed, the key's state is
-    /// certain up to the revision `until`.
+    /// This depends on how far the model has replayed the history. An inner entry `(replayed, until)` means that the
+    /// replies up to revision `replayed` confirm the state up to revision `until`.
     certain: BTreeMap<Bytes, BTreeMap<i64, i64>>,
     /// The observed versions of each key. Maps `(create revision, key)` to a map from version number to the revision
     /// that wrote the version.
@@ -121,8 +121,10 @@ impl Knowledge {
         *certain = (*certain).max(at);
     }
 
-    /// Makes `certain` cumulative, marks keys as unchanged between consecutive versions that were seen, and removes
-    /// duplicate proofs.
+    /// Finalizes the facts that were collected from the history.
+    ///
+    /// If two consecutive versions of a key were observed, marks the key as unchanged between them. Then replaces each
+    /// key's values in `certain` with their running maximum, and removes duplicates from `proofs`.
     fn settle(&mut self) {
         let lifetimes = std::mem::take(&mut self.lifetimes);
         for ((_, key), versions) in &lifetimes {

@@ -53,8 +53,9 @@ impl LeaseEnds {
         ends
     }
 
-    /// Notes the keys that a transaction may attach to leases. `operation` contains the transaction, at the top level
-    /// or nested.
+    /// Records the keys that `txn` may attach to leases, in either branch.
+    ///
+    /// `txn` belongs to `operation`. `is_top` is whether it is the outermost transaction rather than a nested one.
     fn attach_all(&mut self, operation: &Operation, txn: &TxnRequest, is_top: bool) {
         for (branch, ops) in [(true, &txn.success), (false, &txn.failure)] {
             let revision = match &operation.outcome {
@@ -73,7 +74,9 @@ impl LeaseEnds {
         }
     }
 
-    /// Notes that an operation attaches a key to a lease: certainly at `revision`, or perhaps if `revision` is 0.
+    /// Records that `put`, which is part of `operation`, attaches its key to a lease.
+    ///
+    /// `revision` is the revision at which the put took effect, or 0 if it is not known to have taken effect.
     fn attach(&mut self, operation: &Operation, put: &PutRequest, revision: i64) {
         if put.lease == 0 {
             return;
@@ -129,10 +132,10 @@ pub(crate) fn end_of(lease: i64) -> Op {
     Op::Lease(LeaseOp::Revoke(lease))
 }
 
-/// Executes an operation with an unknown outcome.
+/// Replays an operation whose outcome is unknown on `store`.
 ///
-/// If the operation ends a lease, the lease is then granted again, so that no later put fails for lack of the lease.
-/// [`LeaseEnds::allow`] has checked when the lease may have ended.
+/// If the operation revokes a lease, the lease is granted again at once, so that later puts can still use it. Lease
+/// lifetimes need no check here, because [`LeaseEnds::allow`] has checked them.
 pub(crate) fn execute(store: &mut Store, op: &Op) -> Reply {
     let reply = store.execute(op);
     if let Op::Lease(LeaseOp::Revoke(lease)) = op {

@@ -23,8 +23,10 @@ const MAX_BYTES: u64 = 256 << 20;
 
 /// The maximum size of one event, in bytes.
 const MAX_EVENT_BYTES: usize = 64 << 10;
-/// The maximum number of collections in one event; tags count as collections. The parser's time grows with the square
-/// of the nesting, and a value is compared and dropped recursively.
+/// The maximum number of collections and `#` tags in one event of a Jepsen history.
+///
+/// This bounds the nesting depth. Deep nesting is dangerous because it takes quadratic time to parse, and because
+/// values are compared and dropped recursively.
 const MAX_COLLECTIONS: usize = 1024;
 
 /// The key of the register, unless the operations name their registers.
@@ -200,7 +202,10 @@ impl Pairing {
         }
     }
 
-    /// Reads a line that ends with a process, a type, a function, a value, and perhaps an error. Skips all other lines.
+    /// Parses one line of a Jepsen text log, and records the event in it. Lines without an event are skipped.
+    ///
+    /// An event stands at the end of its line. It consists of a process, a type, a function, a value and an optional
+    /// error.
     fn read_log_line(&mut self, line: usize, text: &str) -> Result<(), FormatError> {
         let (mut process, mut rest) = first_word(text);
         let kind = loop {
@@ -227,7 +232,10 @@ impl Pairing {
         self.add(&JepsenEvent { line, process, kind, function, value: &value, has_error, time: None })
     }
 
-    /// The time of the next event, which is always later than the last. An event without a time uses its line number.
+    /// Returns the timestamp for the next event of a Jepsen history, in microseconds.
+    ///
+    /// `time` is the event's recorded time in nanoseconds. If it is missing, the line number is used as the timestamp.
+    /// The result is raised if necessary, so that timestamps strictly increase.
     fn advance(&mut self, line: usize, time: Option<u64>) -> u64 {
         self.now = time.map_or(line as u64, |nanoseconds| nanoseconds / 1000).max(self.now + 1);
         self.now

@@ -114,7 +114,9 @@ pub struct WatchRecord {
     pub request: WatchRequest,
     /// The revision in the response that confirmed the watch.
     pub created: i64,
-    /// The responses after the watch's confirmation, in order, with fragments joined, and without a cancellation.
+    /// The responses that arrived after the server confirmed the watch, in order.
+    ///
+    /// Fragments are joined into whole responses. A response that cancels the watch is not included.
     pub responses: Vec<Notification>,
 }
 

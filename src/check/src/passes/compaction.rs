@@ -140,10 +140,11 @@ fn refusals(run: &ClassifiedHistory<'_>, chain: &mut [Compaction]) -> Result<(),
     Ok(())
 }
 
-/// Checks the compactions against real time.
+/// Checks that the order of reads and compactions agrees with real time.
 ///
-/// A successful read below a compaction's revision must precede the compaction. So the read must have been called
-/// before the compaction returned, and before any request that the compaction made fail returned.
+/// A read that succeeded at some revision must have taken effect before that revision was compacted. So the read must
+/// have been called before the compaction returned. If another request failed because of the compaction, the read must
+/// also have been called before that request returned.
 fn in_time(
     run: &ClassifiedHistory<'_>,
     chain: &[Compaction],

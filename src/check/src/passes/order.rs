@@ -21,8 +21,10 @@ use crate::mismatch::Mismatch;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LatestCall {
     overall: Option<usize>,
-    /// The latest call of each client. An operation that a client called after its own previous operation returned is
-    /// later, even in the same microsecond.
+    /// The index of each client's most recently called operation.
+    ///
+    /// This is tracked per client because a client's consecutive operations have a known order, even if their
+    /// timestamps are equal.
     by_client: BTreeMap<u64, usize>,
 }
 
@@ -45,7 +47,8 @@ impl LatestCall {
     }
 }
 
-/// Checks that there are enough writes for the revisions that were seen, then checks the order in time.
+/// Checks that a history has enough writes to account for the revisions observed, and that the order of the revisions
+/// agrees with real time.
 pub(crate) fn check(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     revisions_exist(run)?;
     order_in_time(run)
@@ -74,8 +77,10 @@ fn revisions_exist(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     Ok(())
 }
 
-/// Explains that more revisions were seen than writes can have created. Names a revision that no operation can have
-/// created, if there is one.
+/// Explains why operation `index` cannot have seen `revision`: at most `writes` writes can precede it, which is too
+/// few.
+///
+/// If possible, the explanation names a specific revision that no operation can have created.
 fn too_many(run: &ClassifiedHistory<'_>, index: usize, revision: i64, writes: usize) -> Explanation {
     // Skip this for absurd revisions: listing everything missing below them would be useless.
     let sane = 2 * run.ops.len() as i64 + 1_000;

@@ -102,7 +102,10 @@ pub(crate) fn check(history: &History, limits: &Limits<'_>) -> Verdict {
     Verdict::Passed(Summary { operations: history.operations.len(), unknown, ..Summary::default() })
 }
 
-/// The access that an operation makes to its key; `None` if it cannot have had or shown any effect.
+/// Converts an operation on a single key into that key and the equivalent access to a register.
+///
+/// Returns `None` if the operation can be ignored, because it has neither changed nor observed the key. Fails if the
+/// operation cannot be checked without revisions.
 fn access(operation: &Operation) -> Result<Option<(Bytes, RegisterAccess<'_>)>, &'static str> {
     const UNSUPPORTED: &str =
         "without revisions, only puts, deletions, reads and compare-and-sets of single keys can be checked";

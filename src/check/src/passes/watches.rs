@@ -43,8 +43,9 @@ pub(crate) struct Difference {
     /// The watch's position in the history.
     pub(crate) watch: usize,
     pub(crate) key: Bytes,
-    /// Whether the reply of the revision's writer proves the difference, whatever the operations of unknown outcome
-    /// did.
+    /// Whether the watch is certainly wrong, because it contradicts the reply of the operation that made the change.
+    ///
+    /// If `false`, an operation with an unknown outcome might explain why the watch differs from the model.
     pub(crate) is_proven: bool,
     pub(crate) explanation: Explanation,
 }
@@ -54,7 +55,9 @@ struct Revision<'a> {
     number: i64,
     changes: Vec<Change>,
     writer: Option<&'a Operation>,
-    /// The first compaction at this revision or a later one, which discards the previous values of its changes.
+    /// The revision and the operation of the first compaction at or after this revision.
+    ///
+    /// Such a compaction discards the values that this revision overwrote.
     compaction: Option<(i64, &'a Operation)>,
 }
 
@@ -96,14 +99,18 @@ impl<'a> Watches<'a> {
         }
     }
 
-    /// Records `difference` as a violation, and stops comparing its watch with the model. For differences that occur in
-    /// every order of the operations.
+    /// Records a difference between a watch and the model as a violation, and stops checking that watch.
+    ///
+    /// Call this only if no other order of the operations could explain the difference.
     pub(crate) fn reject(&mut self, difference: Difference) {
         self.compared.remove(&difference.watch);
         self.note(difference.explanation);
     }
 
-    /// Compares the changes of the model's last revision, which `writer` created, with those of each watch.
+    /// Compares the changes in the latest revision of `model` with the events that each watch received for that
+    /// revision. Returns the mismatches.
+    ///
+    /// `writer` is the operation that created the revision.
     pub(crate) fn differences(&self, model: &Store, writer: Option<&Operation>) -> Vec<Difference> {
         let number = model.revision();
         let mut concerned = self.compared.iter().filter(|(_, it)| it.revisions.contains(&number)).peekable();
@@ -118,11 +125,11 @@ impl<'a> Watches<'a> {
 }
 
 impl<'a> Watched<'a> {
-    /// Checks a watch's responses against each other, and reports each contradiction to `broken`, with the revision of
-    /// its event.
+    /// Collects the events of a recorded watch, and checks that its responses are consistent with each other. Returns
+    /// `None` if the events cannot be compared with the reference model.
     ///
-    /// Returns `None` if the events cannot be compared with the model's. The operations cannot have created a revision
-    /// above `possible`.
+    /// `possible` is the highest revision that the recorded operations can have created. `broken` is called for each
+    /// violation, with the rule, an explanation, and the revision of the offending event, if any.
     fn new(
         record: &'a WatchRecord,
         possible: i64,
@@ -257,8 +264,10 @@ impl<'a> Watched<'a> {
 }
 
 impl Revision<'_> {
-    /// Whether a reply shows which keys the revision changed. The reply to the deletion of a range only counts the
-    /// keys.
+    /// Returns whether the history shows exactly which keys this revision changed.
+    ///
+    /// This requires a response to the operation that created the revision. That operation must also write only single
+    /// keys, because the response to a range deletion gives only the number of keys.
     fn has_certain_keys(&self) -> bool {
         self.writer.is_some_and(|writer| {
             let writes = Footprint::of(&writer.op).writes;

@@ -20,7 +20,9 @@ struct Interval {
     /// By [`Kind`]: the latencies of the operations that began in the interval. The latency is `u64::MAX` if an
     /// operation never returned.
     latencies: [Vec<u64>; 3],
-    /// By [`Kind`]: how many operations ended in the interval. An operation that never returned counts where it began.
+    /// The number of operations that completed in this interval, indexed by the [`Kind`] of their outcome.
+    ///
+    /// An operation that never completed is counted in the interval in which it began.
     ended: [u64; 3],
 }
 

@@ -157,8 +157,10 @@ fn end(operation: &Operation) -> u64 {
     operation.completed.unwrap_or(0).max(operation.invoked)
 }
 
-/// Operations on the same keys during the conflict, and the last writes before the conflict. The operations nearest to
-/// the operation at fault come first.
+/// Selects up to `MAX_CONTEXT` operations to show in the timeline alongside the `conflicting` ones.
+///
+/// An operation qualifies if it shares a key with `conflicting[0]`, and either overlaps the conflict in time or is an
+/// earlier write. Those invoked closest in time to `conflicting[0]` come first.
 fn context<'a>(history: &'a History, conflicting: &[&Operation]) -> Vec<&'a Operation> {
     let from = conflicting.iter().map(|it| it.invoked).min().unwrap_or(0);
     let until = conflicting.iter().map(|it| end(it)).max().unwrap_or(0);

@@ -43,9 +43,9 @@ struct Choice {
     /// The index of the next candidate to try.
     next: usize,
     chosen: usize,
-    /// Earlier gaps that may be the reason why candidates have failed so far.
+    /// The earlier revisions at which a wrong guess could explain why the candidates tried for this choice have failed.
     ///
-    /// A gap is a revision whose writing operation is not known.
+    /// The search has to guess whenever the history does not show which operation wrote a revision.
     blamed: BTreeSet<i64>,
 }
 
@@ -89,7 +89,8 @@ struct Search<'a, 'w> {
     /// For each revision without a known writer, the index of the operation to try first.
     preferred: BTreeMap<i64, usize>,
     windows: Vec<ErrorWindow>,
-    /// For each entry of `windows`, the revision at which the model returned the same error; `None` if it has not yet.
+    /// For each error reply in `windows`, the revision at which the model has reproduced the error, or `None` if it has
+    /// not done so yet.
     explained: Vec<Option<i64>>,
     /// The failure at the highest revision so far.
     deepest: Option<(i64, Mismatch)>,
@@ -124,8 +125,9 @@ pub(crate) fn judge(
     if matches!(alone, Verdict::Violated(_)) || !watches.findings.is_empty() { alone } else { together }
 }
 
-/// Identifies the watches that were sent wrong events. Called when some order explains all replies, but no order also
-/// explains all watches.
+/// Finds the watches that were sent wrong events, and records them in `watches`.
+///
+/// Called when some order of the operations explains all replies, but none explains all watch events as well.
 fn find_culprits(
     run: &ClassifiedHistory<'_>,
     watches: &mut Watches<'_>,
@@ -296,8 +298,10 @@ impl Search<'_, '_> {
         Err(self.differs(reader, expected, actual, revision, until))
     }
 
-    /// The dead end for a reply that differs from the model's reply. The model reflects the state up to and including
-    /// revision `until`.
+    /// Builds the search failure for operation `index`, whose `actual` reply differs from the reply `expected` by the
+    /// model store.
+    ///
+    /// `until` is the last revision that has been applied to the model store.
     fn differs(
         &self,
         index: usize,
@@ -313,8 +317,10 @@ impl Search<'_, '_> {
         DeadEnd { failure: Box::new(Mismatch::Reply { index, expected, keys }), blamed }
     }
 
-    /// Tries to reproduce on the model each error reply that may have occurred at `revision`. Fails if an error is
-    /// still unexplained at its last possible revision.
+    /// Checks which of the recorded error replies the model reproduces at `revision`, and marks them as explained.
+    ///
+    /// Each error reply has a range of revisions in which it may have occurred. Fails if an error's range ends at
+    /// `revision` and the error is still unexplained.
     fn explain_errors(&mut self, revision: i64) -> Result<(), DeadEnd> {
         for number in 0..self.windows.len() {
             let window = &self.windows[number];
@@ -332,10 +338,10 @@ impl Search<'_, '_> {
         Ok(())
     }
 
-    /// The gaps that can have affected these keys' state at revision `until`, while `revision` is being replayed; all
-    /// gaps if `keys` is `None`.
+    /// Returns the gaps that may have affected the state of `keys` at revision `until`.
     ///
-    /// A gap is a revision whose writing operation is not known.
+    /// A gap is a revision whose writing operation is unknown, so that the search has to guess it. `revision` is the
+    /// revision that is being replayed. If `keys` is `None`, returns all gaps up to `until`.
     fn blame(&self, keys: Option<&[Bytes]>, revision: i64, until: i64) -> BTreeSet<i64> {
         let all = || self.choices.iter().map(|choice| choice.gap).filter(|&gap| gap <= until).collect();
         let Some(keys) = keys else { return all() };
@@ -370,8 +376,8 @@ impl Search<'_, '_> {
 
     /// Whether any operation in `candidates` may write `key`.
     ///
-    /// Ignores the operations that are assigned to a revision in `blamed`. They cannot create another revision until
-    /// the search backtracks to that assignment.
+    /// Skips operations that the search has already chosen as the writer of a revision in `blamed`, because they cannot
+    /// write another revision until that choice is undone.
     fn may_be_written(&self, candidates: &[usize], key: &Bytes, blamed: &BTreeSet<i64>) -> bool {
         let free = |index: &&usize| self.used.get(index).is_none_or(|gap| !blamed.contains(gap));
         candidates.iter().filter(free).any(|index| self.knowledge.maybe_writes[index].may_write(key))

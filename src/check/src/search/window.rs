@@ -71,8 +71,10 @@ pub(crate) fn windows(run: &ClassifiedHistory<'_>) -> Vec<ErrorWindow> {
     errors.collect()
 }
 
-/// Whether the replay can judge an error by the keys and the revision. `compaction` checks errors about compacted
-/// revisions. A history does not show leases, alarms, permissions, or which commands shared a slot.
+/// Whether `error` depends only on the store's keys and revision, so that replaying the history can verify it.
+///
+/// This excludes errors that depend on leases, alarms, permissions or the grouping of commands into slots, because a
+/// history does not show these. It also excludes errors about compacted revisions, which the `compaction` pass checks.
 fn depends_on_keys(error: KvError) -> bool {
     use KvError::{Compacted, Corrupt, LeaseNotFound, NoSpace, SlotResultsTooLarge};
     !matches!(error, Compacted | LeaseNotFound | NoSpace | Corrupt | SlotResultsTooLarge)

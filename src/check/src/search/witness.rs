@@ -21,9 +21,10 @@ use crate::history::{History, Notification};
 pub struct Witness(BTreeMap<i64, Op>);
 
 impl Witness {
-    /// Derives hints from the recorded watch events, for writes of keys that have leases.
+    /// Infers from the recorded watch events which operation created each revision, for keys that are attached to
+    /// leases.
     ///
-    /// Such keys belong to locks. A server writes them on behalf of its callers, so no reply reveals their revisions.
+    /// Such keys belong to locks. The server writes them on behalf of its clients, so no reply reveals their revisions.
     pub(crate) fn of_watches(history: &History) -> Self {
         let responses = history.watches.iter().flat_map(|watch| &watch.responses);
         let events = responses.flat_map(|response| match response {
@@ -68,10 +69,10 @@ impl Witness {
         self.0.insert(revision, end_of(lease));
     }
 
-    /// Maps each revision without a known writer to the index of the operation that matches the hint.
+    /// Maps each revision whose writing operation is unknown to the index of the operation that these hints suggest.
     ///
-    /// Among identical operations, the one that was called last is chosen. An operation that was called early enough
-    /// for one revision is also early enough for all later revisions.
+    /// If several identical operations fit, the one that was called last is chosen. This leaves the others for later
+    /// revisions: an operation that was called in time for one revision is also in time for all later ones.
     pub(crate) fn preferred(
         &self,
         run: &ClassifiedHistory<'_>,

@@ -32,7 +32,9 @@ fn generated_histories_of_a_correct_store_pass() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
-    /// The search takes exponential time in the worst case, so a few random histories remain undecided.
+    /// The checker never reports a violation in a history of a correct store.
+    ///
+    /// An undecided verdict is accepted, because the checker's search can take exponential time.
     #[test]
     fn a_correct_store_is_never_accused(
         seed: u64,
@@ -170,7 +172,10 @@ fn an_absurd_revision_is_a_violation_and_causes_no_search() {
     }
 }
 
-/// The file has every field of every operation and reply, and each of them once with only default values.
+/// Checks that `every-field.jsonl` is unchanged after reading and writing it, and that invalid variants are rejected.
+///
+/// The file uses every field of every operation and reply. It also has each operation and reply once with only default
+/// values.
 #[test]
 fn the_format_is_pinned() {
     let text = include_str!("every-field.jsonl");

@@ -111,9 +111,10 @@ fn findings(history: &History) -> Vec<(Rule, Vec<usize>)> {
     first.into_iter().chain(further).map(|finding| (finding.rule, finding.lines)).collect()
 }
 
-/// Builds a history with a compaction, and returns it with its three changes.
+/// Builds a history with three writes and a compaction, and returns it with the changes that the writes made.
 ///
-/// Lines 2 to 4 put `a`, delete it, and put `b`, at these revisions. Line 5 compacts at the deletion.
+/// Revision 2 puts `a`, revision 3 deletes `a`, and revision 4 puts `b`. Each write's line number in the history equals
+/// its revision. Line 5 compacts at revision 3.
 fn compacted() -> (History, [Change; 3]) {
     let recorder = Recorder::default();
     let mut store = Store::new();

@@ -44,7 +44,10 @@ impl NewClusterArgs {
         ))
     }
 
-    /// Starts the cluster with the data in `backup`, which comes from a cluster with the protocol `before`.
+    /// Starts a new cluster from the data in `backup`.
+    ///
+    /// `before` is the protocol of the cluster that was backed up. It is used unless the arguments select another
+    /// protocol.
     pub(crate) async fn start(
         &self,
         context: &mut CliContext<'_>,

@@ -336,7 +336,9 @@ fn confirm_wipe(context: &mut CliContext<'_>, dir: &ClusterDir) -> CliResult {
 }
 
 async fn has_last_copy_in_memory(dir: &ClusterDir) -> bool {
-    /// How long to wait for the cluster's status. A supervisor that does not answer must still be stopped.
+    /// How long to wait for the cluster's status before stopping the cluster.
+    ///
+    /// The wait is limited so that an unresponsive supervisor can still be stopped.
     const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
     let status = async { SupervisedCluster::open(dir.clone()).await?.status(false).await };
     matches!(tokio::time::timeout(STATUS_TIMEOUT, status).await, Ok(Ok(status)) if status.last_copies().next().is_some())

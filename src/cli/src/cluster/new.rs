@@ -250,8 +250,10 @@ fn create(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
     Ok(Written { id, protocol: entry.name, members: count, message })
 }
 
-/// Checks that there are no certificates of another cluster next to the configuration. They would be replaced, and
-/// nodes of both clusters would trust each other.
+/// Fails if the directory of the configuration file `path` already contains a cluster's CA key.
+///
+/// Creating a second cluster there would overwrite the first one's certificates, and make the nodes of both clusters
+/// trust each other.
 fn check_directory(path: &Path) -> CliResult {
     let keys = path.parent().unwrap_or(Path::new("")).join(KEYS);
     if !keys.join(CA_KEY).exists() {
@@ -264,7 +266,9 @@ fn check_directory(path: &Path) -> CliResult {
     .hint("put the configuration of each cluster into a directory of its own"))
 }
 
-/// Issues the certificates of a cluster whose configuration is at `path`. Returns what to copy where.
+/// Issues the certificates for the cluster whose configuration file is at `path`.
+///
+/// Returns a hint that tells the user which folder to copy to each host.
 fn certified(config: &ClusterConfig, path: &Path) -> CliResult<String> {
     let dir = path.parent().unwrap_or(Path::new(""));
     certify(config, dir, &CertificateTerms::default())?;

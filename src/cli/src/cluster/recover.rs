@@ -174,8 +174,10 @@ fn candidates(
     owners(config, &found.into_values().collect::<Vec<_>>())
 }
 
-/// Maps each node's id to its data directory among `dirs`. Two copies of one directory must not count as two nodes of a
-/// quorum.
+/// Returns the data directories `dirs`, keyed by the id of the node that owns each.
+///
+/// Fails if one of them is not a data directory of this cluster. Also fails if two belong to the same node, because a
+/// node must not count twice towards a quorum.
 fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<NodeId, PathBuf>> {
     let mut owners = BTreeMap::new();
     for dir in dirs {

@@ -52,7 +52,9 @@ pub(crate) async fn keep_last_copy(cluster: &mut SupervisedCluster, ids: &BTreeS
     .hint(format!("`kill` gives that copy up; to save it, see: {}", cluster.dir().command("doctor"))))
 }
 
-/// Has the supervisor restart `nodes` nodes, with the same program or another one, and shows the status.
+/// Sends a restart or upgrade `request` to the supervisor, waits for it to finish, and prints the cluster's status.
+///
+/// `nodes` is the number of nodes to show in the progress message.
 pub(crate) async fn restart(
     context: &mut CliContext<'_>,
     mut cluster: SupervisedCluster,

@@ -22,8 +22,9 @@ pub(crate) fn refuse(mut error: clap::Error, words: impl IntoIterator<Item = OsS
     Exit::Usage
 }
 
-/// For an unknown subcommand, suggests where it is: `get` is in `kv`. clap only compares spellings on one level, and
-/// suggests hidden subcommands, too.
+/// Improves the suggestions in clap's error for an unknown subcommand, for example by suggesting `kv get` for `get`.
+///
+/// This is needed because clap looks for similar names only on the same level, and also suggests hidden subcommands.
 fn suggest(error: &mut clap::Error) {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return };
     let cli = Cli::command();
@@ -55,8 +56,9 @@ fn wants_json(words: impl IntoIterator<Item = OsString>) -> bool {
         || words.windows(2).any(|pair| pair[0] == "--output" && pair[1] == "json")
 }
 
-/// Makes an error of clap's message, with its tips and usage line as the hint. clap composes the tips only when it
-/// renders the message, so they are taken from there.
+/// Converts a clap error into a usage error, whose hint holds clap's tips and usage line.
+///
+/// These parts are parsed from the rendered message, because clap generates the tips only while rendering.
 fn explain(error: &clap::Error) -> CliError {
     let text = error.render().to_string();
     let mut parts = text.split("\n\n").map(|part| part.split_whitespace().collect::<Vec<_>>().join(" "));

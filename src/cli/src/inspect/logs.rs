@@ -195,8 +195,10 @@ impl LogFile {
     }
 }
 
-/// Reads a file from position `at` on, or from its beginning if a shorter file has replaced it. A missing file is
-/// empty.
+/// Reads a file from offset `at` to its end.
+///
+/// If the file is shorter than `at`, it is assumed to have been replaced, and `at` is first reset to 0. A missing file
+/// is treated as empty.
 fn read_from(path: &Path, at: &mut u64) -> io::Result<Vec<u8>> {
     let mut file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -21,7 +21,9 @@ use crate::{CliContext, CliError, CliResult, interrupted};
 /// How often the nodes are asked for events. The nodes buffer far more events than occur in this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How many events to fetch at once: all that a node has buffered, but not more than fits into a response.
+/// The maximum number of trace events to fetch from a node in one request.
+///
+/// The first request fetches only one event. Later requests fetch as many as fit into a response.
 const EVENT_LIMITS: EventLimits = EventLimits { first: 1, later: 4096 };
 
 #[derive(Debug, Subcommand)]

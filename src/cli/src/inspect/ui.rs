@@ -61,7 +61,9 @@ fn announce(context: &mut CliContext<'_>, address: &str, in_browser: bool) -> Cl
     Ok(())
 }
 
-/// The chosen cluster. Without a choice, any running one will do, because the web UI shows all of them.
+/// Returns the cluster for which to open the web UI.
+///
+/// If the user has not selected one, picks any running cluster, because the web UI shows all of them anyway.
 async fn choose(context: &mut CliContext<'_>) -> CliResult<Cluster> {
     if context.selection()? == Selection::Local(None) {
         for dir in context.state()?.own_clusters()? {

@@ -34,7 +34,9 @@ pub(crate) struct ConnectArgs {
 }
 
 impl ConnectArgs {
-    /// The connector to the chosen cluster. Prints a note if it trusts single replicas of a BFT cluster.
+    /// Returns a connector for the cluster and the user that the arguments select.
+    ///
+    /// Prints a note if the cluster is a BFT cluster, but the connector will trust the answer of a single replica.
     pub(crate) async fn connector(&self, context: &mut CliContext<'_>) -> CliResult<Connector> {
         let user = self.user.as_deref().map(log_in_as).transpose()?;
         Ok(self.cluster(context).await?.as_user(user))
@@ -73,7 +75,10 @@ impl ConnectArgs {
     }
 }
 
-/// A connector that trusts each of these nodes, and so has no use for a key. Prints a note under BFT.
+/// Creates a connector that trusts the answer of any single node in `endpoints`.
+///
+/// If the cluster is Byzantine fault tolerant, prints a note about this trust. Fails if `key` is given, because a
+/// client key is of no use without the cluster's public keys.
 pub(crate) async fn to_endpoints(
     context: &mut CliContext<'_>,
     endpoints: Vec<String>,

@@ -85,8 +85,10 @@ async fn reports(connector: &Connector) -> Vec<NodeStatus> {
     reports
 }
 
-/// Describes an error of the client, with a hint and an exit code. If nodes have sent `reports`, they can be reached,
-/// so the command failed for another reason. `local` is the cluster's directory if it runs on this machine.
+/// Converts a client error into a command-line error with a hint and an exit code.
+///
+/// `reports` holds the status of each node that could be reached. The cluster is reported as unreachable only if there
+/// are none. `local` is the cluster's directory if it runs on this machine.
 fn explain(error: &Error, reports: &[NodeStatus], local: Option<&ClusterDir>) -> CliError {
     let is_full = reports.iter().any(|report| report.disk_full);
     match error {

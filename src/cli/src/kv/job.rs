@@ -30,14 +30,19 @@ use crate::{CliError, CliResult, Exit};
 /// foreground.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long to wait for killed processes. A process that no parent reaps stays in its group for ever, but does nothing.
+/// How long to wait for a job's processes to disappear after SIGKILL.
+///
+/// The wait is limited because a zombie that is never reaped stays in the process group forever. Such a process is
+/// harmless.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A shell script that reads the id of a process group from standard input, and kills the group when the input ends.
 const GUARD: &str =
     r#"trap '' HUP INT QUIT TERM; read -r group && { read -r _; kill -s KILL -- "-$group"; }"#;
 
-/// A process that kills a job when this process ends. It is a shell, so that `killall consensusctl` spares it.
+/// A child process that kills a job when `consensusctl` exits.
+///
+/// The child is a shell, so that it survives `killall consensusctl`.
 pub(super) struct Guard(Child);
 
 impl Guard {
@@ -53,7 +58,9 @@ impl Guard {
 }
 
 impl Drop for Guard {
-    /// Ends the guard. The id of a group that has ended may be reused, so the guard must not act any more.
+    /// Kills the guard process.
+    ///
+    /// If it kept running, it could later kill an unrelated process group that has reused the id of the finished job.
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -138,7 +145,9 @@ impl Job {
         let _ = killpg(self.group, Signal::SIGCONT);
     }
 
-    /// Waits until the program has ended. Other processes of the job may still run. This can be cancelled.
+    /// Waits for the job's main process to exit, and returns its exit status.
+    ///
+    /// Other processes in its process group may still be running. This method is cancel safe.
     pub(super) async fn wait(&mut self) -> Exit {
         loop {
             self.reap();
@@ -158,8 +167,10 @@ impl Job {
         }
     }
 
-    /// Ends the whole job: with SIGTERM if there is time until the deadline, and then with SIGKILL. This can be
-    /// cancelled.
+    /// Terminates all processes of the job.
+    ///
+    /// Sends SIGTERM and waits until `deadline`, unless that has already passed. Any remaining processes then get
+    /// SIGKILL. This method is cancel safe.
     pub(super) async fn end(&mut self, deadline: Instant) {
         if Instant::now() < deadline {
             self.signal(Signal::SIGTERM);
@@ -182,7 +193,10 @@ impl Job {
         }
     }
 
-    /// Notes whether the program has ended or was stopped. As in a shell, death by a signal is an exit code above 128.
+    /// Checks, without blocking, whether the job's main process has exited or been suspended, and updates the job's
+    /// state.
+    ///
+    /// If a signal killed the process, the recorded exit code is above 128, as in a shell.
     fn reap(&mut self) {
         if self.exit.is_some() {
             return;

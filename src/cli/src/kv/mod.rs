@@ -40,7 +40,9 @@ use span::span;
 use crate::shell::parse::positive_duration;
 use crate::{CliError, CliResult, Output};
 
-/// The maximum size of a file or standard input: more than the largest request, even with every byte escaped.
+/// The maximum number of bytes that a command reads from a file or from standard input.
+///
+/// This is enough for the largest request, even if every byte is escaped.
 const MAX_INPUT: u64 = 10 << 20;
 
 /// Printed for an answer from a single node, under BFT.
@@ -352,8 +354,10 @@ fn bytes(word: OsString) -> Bytes {
     word.into_vec().into()
 }
 
-/// The value that an argument stands for. With `@` it is read from a file or standard input, where it may be longer
-/// than a command-line argument (128 KiB) and contain any byte.
+/// Resolves a command-line argument to the value that it stands for.
+///
+/// `@FILE` reads the value from a file. `@-` or a missing argument reads it from `stdin`. A leading `@@` stands for a
+/// literal `@`. Any other argument is the value itself.
 fn value_of(word: Option<OsString>, stdin: impl Read) -> CliResult<Bytes> {
     const STDIN: &str = "standard input";
     let Some(word) = word else { return read_all(STDIN, "the value", stdin) };

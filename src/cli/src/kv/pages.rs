@@ -6,8 +6,10 @@ use consensusctl_kv::{RangeRequest, RangeResponse};
 
 use crate::CliResult;
 
-/// The number of keys in the first page, and in a page that is read again because its values were too large. Such a
-/// page fits into one result even if each value has the size of the largest request.
+/// The number of keys in the first page of a range read.
+///
+/// This is also the fallback when a larger page fails. A page with this many keys fits into one result even if all of
+/// its values have the maximum size.
 const FIRST_PAGE_KEYS: i64 = 32;
 
 /// The maximum number of keys in a page.

@@ -178,7 +178,10 @@ fn kv_to_json(kv: &KeyValue) -> Map<String, Value> {
     [key, value].into_iter().chain(counters).chain(lease).collect()
 }
 
-/// Text under `name`, or bytes that are not UTF-8 as base64 under `name` with the suffix `_base64`.
+/// Converts `bytes` into the name and value of a JSON field.
+///
+/// Valid UTF-8 becomes a string field called `name`. Other bytes are encoded as base64, and the field's name gets the
+/// suffix `_base64`.
 fn bytes_to_json(name: &str, bytes: &[u8]) -> (String, Value) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (name.to_owned(), text.into()),

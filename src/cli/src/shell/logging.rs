@@ -99,8 +99,10 @@ pub(crate) fn start(flag: Option<&str>, config: &LogConfig) -> CliResult<Log> {
     Ok(Log { flag: flag.map(str::to_owned), filter, _guards: (SpanExport::from_environment(), guard) })
 }
 
-/// A log file that is moved to `NAME.1` when it is full. The library rotates only by time. The file is copied and emptied,
-/// because it may also be the process's standard error.
+/// A log file that is rotated by size, which the logging library does not support.
+///
+/// A full file is copied to `NAME.1` and then truncated. It is not renamed, because it may also be open as the
+/// process's standard error.
 struct RotatingFile {
     file: File,
     path: PathBuf,

@@ -55,8 +55,10 @@ pub(crate) enum Selection {
     Endpoints(Vec<String>),
 }
 
-/// An environment variable of this program. This does not use clap's `env` attribute, with which an option would
-/// conflict with the variable of another option instead of overriding it.
+/// Reads the environment variable `CONSENSUSCTL_{name}`. Returns `None` if it is unset or empty.
+///
+/// clap's `env` attribute is not used, because of mutually exclusive options. If one is given on the command line and
+/// another in the environment, the command line should win, but clap would report a conflict.
 fn variable(name: &str) -> Option<String> {
     let value = env::var_os(format!("CONSENSUSCTL_{name}")).filter(|value| !value.is_empty())?;
     Some(value.to_string_lossy().into_owned())
@@ -131,8 +133,10 @@ impl SelectArgs {
         Ok(Access::with_files(ca.as_deref(), own.as_deref())?)
     }
 
-    /// The TLS settings from `--cacert` and `--cert`, or `None` if neither is given. Ignores the environment variables,
-    /// which are not meant for local clusters or for other systems.
+    /// Returns the TLS settings if `--cacert` or `--cert` is on the command line, and `None` otherwise.
+    ///
+    /// The corresponding environment variables alone do not count, because they are not meant for local clusters or for
+    /// other systems.
     pub(crate) fn given_access(&self) -> CliResult<Option<Access>> {
         (self.cacert.is_some() || self.cert.is_some()).then(|| self.access()).transpose()
     }

@@ -335,7 +335,9 @@ impl AnyNode {
         }
     }
 
-    /// A sequence number of this client's session for each write; none if the client uses no sessions.
+    /// Allocates `writes` sequence numbers from this client's session, one for each write.
+    ///
+    /// Returns an empty list if the client does not use sessions.
     pub(crate) async fn numbers(
         &self,
         writes: usize,

@@ -21,7 +21,9 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 /// The nodes of a cluster, and which one to try first.
 #[derive(Debug)]
 pub(crate) struct Nodes {
-    /// The known nodes. The list is shared with the clients of other users, so that all follow membership changes.
+    /// The nodes that the client knows.
+    ///
+    /// Clients that differ only in their user share this list, so that a membership change updates all of them.
     known: Arc<RwLock<Arc<[KnownNode]>>>,
     /// How many of the known nodes come from the client's initial endpoints. These nodes are never removed, because the
     /// addresses that members advertise may be unreachable.
@@ -42,8 +44,9 @@ struct KnownNode {
 pub(crate) struct Timeouts {
     /// When the call ends.
     pub(crate) deadline: Instant,
-    /// How long the first attempt may take, if there can be a second attempt. After an attempt without an answer, the
-    /// next attempt may take twice as long.
+    /// The timeout for the first attempt of a call that can be retried.
+    ///
+    /// The timeout doubles after an attempt that gets no answer.
     pub(crate) attempt: Duration,
 }
 

@@ -30,8 +30,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The size limit for answers that list members or their alarms: room for a hundred members with long names.
 const MAX_LIST_BYTES: usize = 32 << 10;
 
-/// How long to wait for the revocations of the other nodes once enough nodes have answered. The first nodes may have
-/// missed a revocation.
+/// How long to wait for each further answer after enough nodes have reported which certificates are revoked.
+///
+/// The slower nodes are worth waiting for, because they may know of a revocation that the faster ones have missed.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The size limit for the revocations of a node: about 130,000 certificates.
@@ -65,8 +66,10 @@ impl Maintenance {
             .await
     }
 
-    /// The size of the store and its quota, in bytes. Both are medians of 2f + 1 answers, so they lie between honest
-    /// answers.
+    /// Returns the store's size and its quota in bytes, or `None` if too few nodes answer.
+    ///
+    /// Each value is the median of 2f + 1 answers, so that f Byzantine nodes cannot move it outside the range of the
+    /// honest answers.
     pub async fn sizes(&self) -> Option<[i64; 2]> {
         let needed = 2 * self.votes - 1;
         let answers = self.ask_all(&status).filter_map(|answer| std::future::ready(answer.ok()));

@@ -30,10 +30,9 @@ const MIN_ITEM_BYTES: usize = 5;
 /// An upper bound on the number of keys in a reply of the store.
 const MAX_KEYS: usize = 1 << 20;
 
-/// The minimum number of bytes that a key adds to the size of a reply.
+/// The number of bytes per key that a reply must have if it contains more than [`MAX_KEYS`] keys.
 ///
-/// A message may have more than [`MAX_KEYS`] keys only if it has this many bytes for each. Only real etcd servers send
-/// such messages.
+/// Only real etcd servers send replies with that many keys.
 const KEY_BYTES: usize = 64;
 
 /// The limit on the items of repeated fields in a `GetEventsResponse`: twice the number of events that a node sends at

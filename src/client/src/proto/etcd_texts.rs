@@ -11,7 +11,9 @@ pub(crate) fn store_error(message: &str) -> Option<KvError> {
     KvError::ALL.into_iter().find(|error| error.to_string() == message)
 }
 
-/// Whether Go's gRPC library says that the server lacks the service. The code alone could be a proxy's 404.
+/// Whether `status` is the error with which a Go gRPC server, such as etcd, reports an unknown service.
+///
+/// The message text is checked too, because a proxy's HTTP 404 also results in the code `Unimplemented`.
 pub(crate) fn is_unknown_service(status: &Status) -> bool {
     status.code() == Code::Unimplemented && status.message().starts_with("unknown service")
 }

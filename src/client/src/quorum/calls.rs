@@ -87,8 +87,8 @@ impl<P: Protocol> Calls<P> {
 
     /// Processes all pending work, and returns the messages to send. `connected` is the number of connected replicas.
     ///
-    /// `follow` is called before any caller is answered. It gets the members to connect to, if they have changed, and
-    /// the verified members that reads and watches may ask.
+    /// `follow` is told the cluster's members before any call is completed. Its first argument is the configuration to
+    /// connect to, if that has changed. Its second argument has the verified members that reads and watches may query.
     pub(super) fn advance(
         &mut self,
         now: Time,

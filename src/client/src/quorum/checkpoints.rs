@@ -8,8 +8,10 @@ use consensusctl_core::{Configuration, TrustedCheckpoint};
 /// Persistent storage for a client's [`TrustedCheckpoint`], the newest membership configuration that the client trusts.
 /// The operator can also supply newer checkpoints through this store.
 pub trait CheckpointStore: Debug + Send + Sync {
-    /// A value that changes whenever [`given`](Self::given) may have changed: for a file, its inode, length and time of
-    /// modification. A client asks for the version before it counts replies, so it must be cheap.
+    /// Returns a value that changes whenever the result of [`given`](Self::given) may have changed.
+    ///
+    /// For a file, this is its inode, length and modification time. The method must be cheap, because the client calls
+    /// it each time before it counts replies.
     fn version(&self) -> Option<(u64, u64, SystemTime)>;
 
     /// Reads the checkpoint that the operator has supplied, and the members to ask for a proof of it; `None` if reading

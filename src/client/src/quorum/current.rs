@@ -80,10 +80,10 @@ impl MemberEndpoints {
         Arc::clone(&self.now.borrow())
     }
 
-    /// Switches to the voters in `witnesses`, the membership that the client has verified, if it has changed.
+    /// Updates the endpoints to the voters of `witnesses`, the membership that the client has verified.
     ///
-    /// With `Ok(None)`, nothing is verified yet, and watches wait. With an error, watches fail. In both cases, the
-    /// endpoints stay the same.
+    /// `Ok(None)` means that no membership is verified yet, and makes watches wait. An error makes watches fail. In
+    /// these two cases, the endpoints are left unchanged.
     pub(super) fn follow(&self, witnesses: Result<Option<Witnesses<'_>>, Distrust>) {
         let before = self.now();
         let proven = witnesses.map(|it| it.map(|(members, _)| members.index));
@@ -108,8 +108,10 @@ impl MemberEndpoints {
         self.now.send_replace(MemberSet::new(any_node, keys, votes, proven));
     }
 
-    /// Sends the changes of `keys` from revision `from` on, as enough of the members report them. After a membership
-    /// change, the watch resumes with the new members.
+    /// Watches `keys` at the cluster's members, starting at revision `from`.
+    ///
+    /// A change is sent to `reports` once enough members have reported it. After a membership change, the watch resumes
+    /// with the new members.
     pub(super) async fn watch(
         self: Arc<Self>,
         login: Login,

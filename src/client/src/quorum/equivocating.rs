@@ -11,14 +11,18 @@ use consensusctl_core::{
 
 /// The text in a command that [`EquivocatingClient`] sends unchanged to one half of the replicas.
 pub const VARIANT_A: &str = "variant-a";
-/// The text that replaces `VARIANT_A` for the other half of the replicas. Both texts have the same length, so the
-/// command remains valid.
+/// The text that an equivocating client substitutes for `VARIANT_A` in the commands that it sends to half of the
+/// replicas.
+///
+/// Both texts have the same length, so that the encoded command remains valid.
 pub const VARIANT_B: &str = "variant-b";
 
-/// A client for scenarios that sends two different requests with the same id. It consists of two clients of the
-/// protocol with the same key, incarnation and counters. One sends each command as it is, to one half of the replicas.
-/// The other sends it with [`VARIANT_B`] in place of [`VARIANT_A`], to the other half. Both requests are validly
-/// signed. The caller gets the answer that enough replicas agree on.
+/// A Byzantine test client that sends two different, validly signed requests with the same id.
+///
+/// Half of the replicas receive the original command. The other half receive it with [`VARIANT_A`] replaced by
+/// [`VARIANT_B`]. The caller gets whichever answer enough replicas agree on.
+///
+/// It is built from two ordinary clients with the same key, incarnation and request counters.
 #[derive(Debug)]
 pub struct EquivocatingClient<C> {
     client_a: C,

@@ -201,8 +201,10 @@ impl QuorumClient {
         Self { queue, driver: None, members, login: login.clone(), ..*self }
     }
 
-    /// Closes the client. If a replica's answer differed from the accepted one, waits briefly until the other replicas
-    /// have been told.
+    /// Closes the client and waits for its background task to end.
+    ///
+    /// If a replica's reply differed from the accepted result, the task first takes a moment to report that reply to
+    /// the other replicas.
     pub(crate) async fn close(self) {
         drop(self.queue);
         if let Some(driver) = self.driver

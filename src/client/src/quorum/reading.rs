@@ -92,8 +92,10 @@ impl MemberEndpoints {
         Some(reply)
     }
 
-    /// Asks a voter for its summary. If the request's limit is above `ReadSummary::MAX_WHOLE_BYTES`, the answer needs no signature,
-    /// because its digest is already agreed.
+    /// Asks one voter for its summary of a read's result. Returns `None` if the call fails or the answer is invalid.
+    ///
+    /// The voter's signature is not checked if `request.limit` exceeds `ReadSummary::MAX_WHOLE_BYTES`, because such a
+    /// request fetches a large result whose digest the replicas have already agreed on.
     async fn summarize(
         &self,
         (voters, replica): (&MemberSet, usize),

@@ -25,9 +25,11 @@ pub(super) const MISMATCHED: u64 = 3_000;
 /// An answer with this number reports that the replicas have dropped the client's incarnation.
 pub(super) const INCARNATION_ENDED: u64 = 4_000;
 
-/// A client that sends each request to all members. `Answer { number }` is a vote on the first waiting call. Its number
-/// is the revision of a put, or has the meaning of one of the constants of this module. `Tell { number }` rejects that
-/// call, as never executed if the number is even.
+/// A BFT client for tests, which sends each request to all members and is controlled by their replies.
+///
+/// Each reply applies to the oldest pending call. `Answer { number }` is a vote for a result: a put at revision
+/// `number`, unless `number` is one of this module's special constants. `Tell { number }` rejects the call, and reports
+/// it as never executed if `number` is even.
 pub(super) struct ScriptedClient {
     setup: ClientSetup,
     members: Arc<Configuration>,

@@ -150,7 +150,10 @@ fn commands(sent: &[(NodeId, ToyMessage)]) -> Vec<Bytes> {
     sent.iter().filter(|(to, _)| *to == NodeId(1)).map(payload).collect()
 }
 
-/// Two replicas, which are enough, give this answer to the first waiting request. Returns the messages that follow.
+/// Makes replicas 1 and 2 answer the first waiting request with `number`, which is enough for the client to accept the
+/// answer.
+///
+/// Returns the messages that the client sends next.
 fn agree(calls: &mut Calls<Toy>, now: Time, number: u64) -> Vec<(NodeId, ToyMessage)> {
     answer(calls, now, 1, number);
     answer(calls, now, 2, number);

@@ -104,7 +104,10 @@ mod tests {
         })
     }
 
-    /// What two of these replicas report. If a replica is asked again, it reports progress up to revision 9.
+    /// Creates a watch over fake replicas, two of which must agree on each change.
+    ///
+    /// Each element of `replicas` lists the reports that one replica sends. If a replica's watch is restarted, it
+    /// reports only progress up to revision 9.
     fn agreed(replicas: Vec<Vec<WatchReport>>) -> Watch {
         let count = replicas.len();
         let scripts = Mutex::new(replicas);

@@ -19,8 +19,10 @@ use crate::{Connector, Error, Result};
 /// How long to wait before a replica is asked again. It may not have reached the state yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Asks all replicas to sign a pinned snapshot, until enough have. `None` if too few have signed within `limit`, or if
-/// the protocol does not sign.
+/// Collects the replicas' signatures for the pinned snapshot whose digest is `state`.
+///
+/// Returns as soon as enough replicas have signed. Returns `None` if that takes longer than `limit`, or if the protocol
+/// does not use signatures.
 pub async fn collect_attestation(
     connector: &Connector,
     state: Digest,
@@ -107,8 +109,11 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
     Ok(signers)
 }
 
-/// Combines the answers of single replicas, some of which may be Byzantine, into a valid attestation. The configuration
-/// that counts is the newest that some replica can prove and that the trusted checkpoint admits.
+/// Merges the replicas' signatures of the digest `state` into one attestation. Returns `None` if fewer than f + 1
+/// voters have signed.
+///
+/// Some `answers` may come from Byzantine replicas. The voters are therefore taken from the newest configuration that
+/// an answer proves and that is consistent with `trusted`.
 fn combine(
     entry: &Entry,
     trusted: &TrustedCluster,

@@ -15,10 +15,11 @@ const EPOCH_MS: u64 = 1_735_689_600_000;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// How much the default first revision of a restored cluster grows for each millisecond since `EPOCH_MS`.
+/// The number of revisions per millisecond, used to derive a restored cluster's default first revision from the time
+/// since `EPOCH_MS`.
 ///
-/// The rate exceeds a cluster's average write rate. It keeps revisions within 14 digits until 2056, which is all that
-/// some clients print.
+/// This exceeds a cluster's average write rate, so a restored cluster starts above all revisions of earlier clusters.
+/// Revisions still fit into 14 digits until 2056, which matters because some clients print no more digits.
 const REVISIONS_PER_MS: u64 = 100;
 
 /// The amount that a restore adds to the revision if the cluster's creation time is unknown or implausible. etcd's
@@ -58,8 +59,11 @@ impl RevisionBump {
         self.mark_compacted.unwrap_or(self.bump_revision != Some(0))
     }
 
-    /// Whether the restored revision would be derived from a creation time that is unknown, or at least a day old. An
-    /// earlier restore may already have used that revision.
+    /// Whether the revision of a restored store would be derived from a backup's creation time that is unknown or at
+    /// least a day old.
+    ///
+    /// This is risky, because an earlier restore may already have used that revision. Always `false` if `bump_revision`
+    /// is set.
     pub(super) fn is_outdated(self, created_ms: Option<u64>, now_ms: u64) -> bool {
         self.bump_revision.is_none() && created_ms.is_none_or(|time| now_ms.saturating_sub(time) >= DAY_MS)
     }

@@ -17,8 +17,9 @@ use crate::config::ClusterConfig;
 use crate::os::files::{create_private, replace};
 use crate::{Error, Result, StateDir};
 
-/// The name of the folder that records the first start of each member. No cluster in a state directory can have this
-/// name.
+/// The name of the folder that records the first start of each member.
+///
+/// This is not a valid cluster name, so it cannot collide with a cluster's folder in the state directory.
 const RECORDS_FOLDER: &str = ".first-starts";
 
 /// This host's records of which members have been created or restored, used to refuse an unsafe second initialization.
@@ -70,7 +71,10 @@ impl FirstStart {
 }
 
 impl FirstStarts {
-    /// The records in the state directory, and next to each of `files`, such as a configuration or a rollback marker.
+    /// Creates a handle to this host's records of which members have been initialized.
+    ///
+    /// The records are stored in the `state` directory and next to each of `files`, which are, for example, the
+    /// configuration file and the rollback marker.
     pub fn new<'a>(state: Option<&'a StateDir>, files: impl IntoIterator<Item = &'a Path>) -> Self {
         let places = files.into_iter().filter_map(Path::parent).chain(state.map(StateDir::path));
         Self { folders: places.map(|place| place.join(RECORDS_FOLDER)).collect() }
@@ -136,8 +140,10 @@ impl FirstStarts {
             .hint(format!("{remedy}; only if the earlier data was never in use: rm -f {}", files.join(" "))))
     }
 
-    /// Writes a record to each place, and tolerates failures. A place may be read-only, as in containers, and that must
-    /// not prevent a recovery.
+    /// Writes `record` to each of the `folders`.
+    ///
+    /// Failures are only logged, because a read-only folder, as in a container, must not prevent the recovery of a
+    /// cluster.
     fn write(&self, record: &FirstStart) {
         let name = format!("node-{}-of-{:016x}", record.node, record.cluster_id);
         let text = serde_json::to_string(record).expect("a record has only numbers and strings");

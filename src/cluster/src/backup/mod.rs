@@ -73,9 +73,11 @@ pub struct RestoreTarget {
     pub key_file: Option<PathBuf>,
 }
 
-/// Writes the data of a backup to the data directories of members of a new cluster. All members in `config` vote from
-/// the start, so the cluster never tolerates fewer faults than the operator asked for. Each member needs the same
-/// backup and bump. Returns where the backup comes from.
+/// Restores the backup in `file` into the data directories of a new cluster's members. Returns the backup's origin.
+///
+/// Every member must be restored from the same backup, and with the same `bump`, which determines the cluster's first
+/// revision. All members in `config` are voters from the start, so that the cluster has its full fault tolerance
+/// immediately.
 pub fn restore(
     file: &Path,
     config: &ClusterConfig,

@@ -44,8 +44,9 @@ impl Draft {
         self.config
     }
 
-    /// The configuration of an existing cluster. Fails if the file has no id, as it could mean any cluster with the
-    /// same members.
+    /// Converts the draft into the configuration of an existing cluster.
+    ///
+    /// Fails if the draft has no `cluster_id`, because only the id distinguishes clusters with the same members.
     pub(crate) fn into_existing(self) -> Result<ClusterConfig, ConfigError> {
         if self.id.is_some() {
             return Ok(self.config);
@@ -66,8 +67,9 @@ impl ClusterConfig {
     }
 }
 
-/// Sets the cluster id and its time in the text of a configuration, replacing any old ones. The rest of the text,
-/// including comments, is unchanged.
+/// Returns the configuration `text` with `cluster_id` and `created_ms` set to the given values.
+///
+/// The rest of the text, including comments, is unchanged.
 pub fn with_cluster_id(text: &str, path: &Path, id: u64, created_ms: u64) -> Result<String, ConfigError> {
     let draft = Draft::parse(text, path, None)?;
     let number = format!("{id:#018x}");

@@ -14,8 +14,9 @@ use super::{ClusterConfig, ConfigError, Draft, MemberConfig};
 type Section = (NodeId, Vec<(&'static str, Option<String>)>);
 
 impl ClusterConfig {
-    /// Writes the members and keys of this configuration to the file at `path`, unless that would make it invalid. The
-    /// file keeps its checkpoint, which may have advanced since this configuration was read.
+    /// Updates the members and keys in the configuration file at `path`. Fails if the result would be invalid.
+    ///
+    /// The trusted checkpoint in the file is left unchanged, because it may be newer than the checkpoint in `self`.
     pub fn update_file(&self, path: &Path) -> Result<(), ConfigError> {
         rewrite(path, |text| {
             let mut document: DocumentMut = text.parse().map_err(|error| unchanged(path, error))?;

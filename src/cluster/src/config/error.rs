@@ -48,8 +48,10 @@ pub(super) fn error_at<T>(value: &Spanned<T>, message: impl Into<String>) -> Par
     ParseError { at: Some(value.span()), message: message.into(), hint: None }
 }
 
-/// The error for text that the parser refused. Quotes that are missing, or that do not belong there, are the most
-/// frequent mistakes, and the text shows them better than the parser's message.
+/// Converts an error of the TOML parser in `text` into a `ParseError`.
+///
+/// If a value has missing or superfluous quotes, a specific explanation replaces the parser's message, because these
+/// are the most frequent mistakes.
 pub(super) fn not_valid(text: &str, error: &toml::de::Error) -> ParseError {
     let value = error.span().and_then(|at| value_at(text, at.start));
     let message = value.and_then(misquoted).unwrap_or_else(|| error.message().to_owned());

@@ -277,8 +277,10 @@ fn at_least(name: &str, setting: Option<Spanned<u64>>, minimum: u64) -> Result<O
     }
 }
 
-/// Which clients the nodes accept. Without TLS, others can read what clients send to nodes on other hosts, so that
-/// needs an explicit opt-in.
+/// Determines the TLS policy for clients from the `[client_tls]` section.
+///
+/// If any member has a non-local address, TLS can be optional only with `insecure = true`, because others on the
+/// network could read what clients send.
 fn client_policy(section: &FileClientTls, members: &[MemberConfig]) -> Result<ClientPolicy, ParseError> {
     let exposed = members.iter().find(|member| !member.is_local());
     let Some(mode) = &section.mode else {
@@ -342,8 +344,10 @@ fn take_sections(
     Ok(sections)
 }
 
-/// The position of an invalid setting in its section. If the section leaves the setting at its default, returns the
-/// position of the conflicting setting, or else of the section.
+/// Returns the byte range in the configuration file to which the error for an invalid setting should point.
+///
+/// This is the name of the setting if it appears in `section`. Otherwise, it is the name of the setting with which it
+/// conflicts, or as a last resort the whole section.
 fn position_of(invalid: &InvalidOption, section: &Spanned<DeValue<'_>>) -> Range<usize> {
     let names = [Some(invalid.name.as_str()), invalid.other];
     let table = section.get_ref().as_table();

@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterConfig, MemberConfig, check_address, check_listen_address, host_of, is_valid_name};
 
-/// A member's name, and its addresses besides its replicated address. Addresses are `host:port`. A member can listen on
-/// several addresses, separated by commas.
+/// A member's optional name and additional addresses.
+///
+/// The member's main address is not included, because it is part of the replicated membership. Addresses have the form
+/// `host:port`. The listen fields accept several addresses, separated by commas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// The member's name, for people.
@@ -25,10 +27,10 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// Derives the endpoints of a new member at `address` from the existing members in `models`.
+    /// Derives the endpoints of a new member at `address` from those of the existing members, `models`.
     ///
-    /// An endpoint is copied only if all of them agree on it, after each member's own host is replaced with the new
-    /// member's host.
+    /// An endpoint is set only if all existing members follow the same pattern. For example, if each serves metrics on
+    /// the same port of its own host, so does the new member.
     pub(crate) fn like(models: &[MemberConfig], address: &str) -> Self {
         let common = |field: fn(&Self) -> &Option<String>| {
             let mut all = models.iter().map(|model| {

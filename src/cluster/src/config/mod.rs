@@ -53,7 +53,10 @@ use crate::usable_memory;
 pub const MAX_NODES: usize = 31;
 /// The shortest request timeout that can reasonably be met.
 const MIN_REQUEST_TIMEOUT_MS: u64 = 100;
-/// The smallest segment. It holds the largest request of the default settings (1.5 MiB) and its encoding overhead.
+/// The minimum size of a log segment, in bytes.
+///
+/// A segment of this size fits the largest request that the default settings allow (1.5 MiB), with its encoding
+/// overhead.
 pub const MIN_SEGMENT_BYTES: u64 = 2 << 20;
 const MIN_QUOTA_BYTES: u64 = *Setting::QuotaBytes.range().start();
 const MAX_KEEP_MINUTES: u64 = *Setting::KeepMinutes.range().end();
@@ -87,8 +90,9 @@ impl MemberConfig {
         }
     }
 
-    /// Whether the member serves the store only at addresses of this machine, which other hosts cannot reach. A name
-    /// other than `localhost` may be that of any host.
+    /// Whether the member's key-value API is reachable only from its own machine.
+    ///
+    /// Every host name other than `localhost` is assumed to be reachable from other machines.
     pub fn is_local(&self) -> bool {
         self.exposed_address().is_none()
     }
@@ -138,17 +142,19 @@ pub struct ClusterConfig {
     pub name: String,
     /// The cluster's id. A node refuses data and peers of a cluster with another id. Never 0.
     pub cluster_id: u64,
-    /// When the cluster got its id, in milliseconds since 1970, if its file says so. See
-    /// [`RevisionBump`](crate::RevisionBump).
+    /// When the cluster was created, in milliseconds since 1970, or `None` if the configuration file does not record
+    /// it.
+    ///
+    /// See also [`RevisionBump`](crate::RevisionBump).
     pub created_ms: Option<u64>,
     /// The name of the cluster's protocol in [`consensusctl_server::registry`].
     pub protocol: &'static str,
     /// The cluster's members, sorted by id.
     pub members: Vec<MemberConfig>,
-    /// The members that the cluster was created with, if they differ from `members`.
+    /// The members that the cluster was created with. Empty if they are the same as `members`.
     ///
-    /// In that case, no node starts with `--create`. Under BFT, their keys are the root of trust for all later
-    /// configurations.
+    /// If this list is not empty, no node starts with `--create`. Under BFT, the keys of the original members are the
+    /// root of trust for all later configurations.
     pub bootstrap_members: Vec<MemberConfig>,
     /// The key of the operator, who signs membership changes. `None` if the protocol does not sign, or as long as no
     /// keys are generated.
@@ -228,9 +234,10 @@ impl ClusterConfig {
         }
     }
 
-    /// The defaults for a configuration that is written for a user. The configuration has the quota that suits this
-    /// machine, and compacts the history, so that a cluster that is left alone does not reach the quota. Kubernetes
-    /// needs five minutes of history.
+    /// Returns the settings for a newly generated configuration file.
+    ///
+    /// The storage quota is sized for this machine. Automatic compaction is enabled, so that an unattended cluster does
+    /// not reach the quota. It keeps five minutes of history, because Kubernetes needs that much.
     pub fn generated(protocol: &'static Entry) -> Self {
         let config = Self::defaults(protocol);
         let quota = (config.store_limits().default_quota() >> 20 << 20).max(MIN_QUOTA_BYTES);

@@ -94,7 +94,9 @@ impl Pki {
         }
     }
 
-    /// The files that a node needs, including the files with which it checks other nodes as a client would.
+    /// Returns the paths of all certificates, keys and revocation lists that a node needs.
+    ///
+    /// This includes the CA of the server certificates, which a node needs when it connects to other nodes as a client.
     fn node_paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let Self { crls, members: Members { ca, crl, cert, key, .. }, operators, clients, server, .. } = self;
         let server = server.iter_mut().flat_map(|Server { ca, cert, key }| [ca, cert, key]);
@@ -156,7 +158,9 @@ impl Pki {
         Ok(CredentialFiles { member: pair(&members.cert, &members.key)?, server, policy })
     }
 
-    /// Adds this section's revocations to the files of a client, as far as the lists are on the client's host.
+    /// Adds the configured revoked serial numbers and certificate revocation lists to a client's TLS `files`.
+    ///
+    /// Lists whose files do not exist on this host are skipped.
     pub(crate) fn add_revocations(&self, files: &mut ClientFiles) -> Result<()> {
         files.revoked.extend(self.revoked.iter().filter_map(|text| serial(text)));
         for path in self.crls.iter().filter(|path| path.exists()) {

@@ -48,8 +48,11 @@ impl CheckpointFiles {
         self.saved().map_or(self.given, |(saved, given)| self.given.or_saved(saved, given))
     }
 
-    /// The client's own checkpoint, and the index of the operator's checkpoint from which it follows. A key can outlive
-    /// its cluster, so the file may belong to another cluster.
+    /// Reads the trusted checkpoint that this client has saved. Also returns the index of the operator's checkpoint
+    /// from which it was derived.
+    ///
+    /// Returns `None` if the file is missing or invalid, or belongs to another cluster. The latter can happen when a
+    /// client key is reused.
     fn saved(&self) -> Option<(TrustedCheckpoint, Index)> {
         let SavedCheckpoint { cluster_id, index, digest, given } =
             serde_json::from_slice(&fs::read(&self.own).ok()?).ok()?;

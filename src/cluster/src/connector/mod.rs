@@ -48,7 +48,9 @@ impl Connector {
         Self { addresses, access, ..Self::default() }
     }
 
-    /// A connector to the cluster in this directory. If the protocol signs, it uses the key of this machine's client.
+    /// Creates a connector to the local cluster in `dir`.
+    ///
+    /// If the protocol requires signed requests, the connector signs with the key of `NodeId::FIRST_CLIENT`.
     pub fn to_local(dir: &ClusterDir) -> Result<Self> {
         let config = ClusterConfig::load(&dir.config())?;
         let file = keys::file_of(&config, dir.path(), NodeId::FIRST_CLIENT);

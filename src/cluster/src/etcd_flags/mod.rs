@@ -53,7 +53,9 @@ pub(crate) fn is_from_etcd_flags(file: &Path) -> bool {
 }
 
 impl EtcdFlags {
-    /// Writes the configuration and the certificates. Only a cluster without peer certificates needs the state directory.
+    /// Prepares a node to start from etcd's flags, by writing its configuration file and certificates.
+    ///
+    /// `state` is this program's state directory. It is required only if the flags provide no peer certificates.
     pub fn prepare(&mut self, state: Option<&StateDir>) -> Result<EtcdNode> {
         let dir =
             self.path("data-dir")?.map_or_else(|| absolute(&format!("{}.etcd", self.text("name"))), Ok)?;
@@ -127,7 +129,10 @@ impl EtcdFlags {
         })
     }
 
-    /// The configuration of a node that has run before. If the file is lost, the flags must still name the members.
+    /// Loads the cluster configuration of a node that has run before from `file`.
+    ///
+    /// If `file` is unreadable or belongs to another cluster, the configuration is rebuilt from the flags. This fails
+    /// unless the flags describe the node and the cluster in `identity`.
     fn earlier_config(&self, file: &Path, data_dir: &Path, identity: &Identity) -> Result<ClusterConfig> {
         let error = match ClusterConfig::load(file) {
             Ok(config) if config.cluster_id == identity.cluster_id => return Ok(config),

@@ -65,7 +65,9 @@ const IGNORED_SWITCHES: &str = "compact-hash-check-enabled debug discovery-insec
     socket-reuse-* stop-grpc-service-on-defrag strict-reconfig-check txn-mode-write-with-shared-buffer \
     unsafe-no-fsync";
 
-/// Flags that it would be unsafe to ignore: their names, their harmless value, and what to do instead.
+/// The unsupported etcd flags that cause an error, because ignoring them would be unsafe.
+///
+/// Each entry holds flag names separated by spaces, a harmless value that is accepted, and advice for the user.
 const REFUSED_FLAGS: &[(&str, &str, &str)] = &[
     (
         "force-new-cluster",

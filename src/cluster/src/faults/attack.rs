@@ -6,8 +6,11 @@ use sha2::{Digest, Sha256};
 
 use crate::{AttackSpec, Error, Result};
 
-/// The complete settings of an attack for one node. Fails if the protocol does not support them. Without a seed, a node
-/// makes the same choices in every run of the cluster, but different ones from other nodes.
+/// Builds the attack for node `id`, using defaults for whatever `spec` omits. Fails if the protocol does not support
+/// the attack.
+///
+/// The default random seed is derived from `cluster_id` and `id`, so it differs between nodes but is the same in every
+/// run.
 pub fn attack_for(spec: &AttackSpec, entry: &Entry, cluster_id: u64, id: NodeId) -> Result<Attack> {
     let default = entry.attacks.first().ok_or_else(|| only_crashes(entry))?.name;
     let attack = spec.complete(default, seed_of(cluster_id, id));

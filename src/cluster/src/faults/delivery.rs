@@ -8,7 +8,9 @@ use crate::{Access, Error, LinkFault, NodeInfo, Partition, Result};
 /// How long a node may take to apply a fault.
 const INJECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gives a node its faults, and any new partition. The disk comes last, because a failing disk stops the node.
+/// Sends a running node the faults to inject: `partition` if given, the link faults, its attack and its disk fault.
+///
+/// The disk fault is sent last, because it may stop the node.
 pub(crate) async fn hand_faults(
     access: &Access,
     partition: Option<&Partition>,

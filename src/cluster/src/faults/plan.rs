@@ -22,7 +22,9 @@ pub(crate) struct FaultPlanner<'a> {
     pub(crate) link_form: LinkForm,
 }
 
-/// The form in which a roster lists link faults. A new fault can replace an earlier fault only in the same form.
+/// How link faults are listed in a roster, the description of a cluster's nodes and faults.
+///
+/// A new fault can replace a listed fault only if both are in the same form.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LinkForm {
     /// One entry for each fault that a user has injected.
@@ -45,9 +47,13 @@ pub(crate) struct FaultPlan {
 pub(crate) enum Recipients {
     /// A fault begins on each of these nodes.
     Each(BTreeSet<NodeId>),
-    /// A fault ends on these nodes. A node that is down or refuses faults has no fault to end, and can be left out.
+    /// The nodes on which a fault is to be cleared.
+    ///
+    /// Nodes that are down or do not allow fault injection may be skipped, because they have no fault to clear.
     IfFaulty(BTreeSet<NodeId>),
-    /// A partition begins. A node that is down can be left out, because one end suffices to cut a link.
+    /// All running nodes, which is the choice when a partition begins.
+    ///
+    /// Nodes that are down can be skipped, because blocking a link at one end is enough.
     AllRunning,
 }
 

@@ -101,7 +101,10 @@ impl UnsupervisedCluster {
         Ok(())
     }
 
-    /// Removes the files for the hosts of the nodes that have left, and tells the operator to stop the nodes.
+    /// Cleans up after the nodes that a membership change has removed.
+    ///
+    /// Removes these nodes from the configuration file, deletes their keys on this machine, and tells the operator to
+    /// stop them.
     pub(super) fn remove_old_hosts(
         &mut self,
         before: &ConfigurationReport,
@@ -125,7 +128,8 @@ impl UnsupervisedCluster {
         Ok(())
     }
 
-    /// Writes changed members and keys into the configuration `file`, and follows the new list of nodes.
+    /// Writes the members and keys of `config` to the configuration `file`, and updates this handle's list of nodes to
+    /// match.
     pub(super) fn update(&mut self, file: &Path, config: &ClusterConfig) -> Result<()> {
         config.update_file(file)?;
         self.listed = config.into();

@@ -119,8 +119,10 @@ impl Cluster {
         }
     }
 
-    /// The directory with the files of all nodes, if the nodes run on this machine. `doctor` examines these files, and
-    /// chooses its remedies accordingly. Other commands use the methods that name their job.
+    /// Returns the directory that holds all nodes' files, or `None` if the cluster has no supervisor on this machine.
+    ///
+    /// This is meant for the `doctor` command, which inspects the files directly. Other commands should use the more
+    /// specific methods of `Cluster`.
     pub fn local_dir(&self) -> Option<&ClusterDir> {
         match &self.0 {
             Supervised(cluster) => Some(cluster.dir()),
@@ -266,7 +268,9 @@ impl Cluster {
         }
     }
 
-    /// Ends all injected faults and attacks, and lets all supervised nodes run. Returns the subcommands that do the same.
+    /// Ends all injected faults and attacks, and gets all supervised nodes running again.
+    ///
+    /// Returns the actions taken, each written as the equivalent CLI subcommand.
     pub async fn heal(&mut self) -> Result<Vec<String>> {
         let mut done = Vec::new();
         for fault in self.current_roster().await?.healing() {
@@ -295,8 +299,10 @@ impl Cluster {
         }
     }
 
-    /// Serves the web UI on `port`, or on any port for 0. If the cluster has no supervisor to do that, `serve_here` must
-    /// start a server in this process, and return the server's address.
+    /// Starts the web UI for this cluster.
+    ///
+    /// If the cluster has a supervisor, the supervisor serves the UI on `port`, or on any free port if `port` is 0.
+    /// Otherwise, `serve_here` is called. It must start a server in this process and return the server's address.
     pub async fn serve_web_ui<E: From<Error>>(
         mut self,
         port: u16,
@@ -310,8 +316,10 @@ impl Cluster {
         Ok(WebUi { address: format!("{page}#{name}"), ends_with_process: true })
     }
 
-    /// The path for a backup of the cluster with this label. The file is next to the cluster's directory, where
-    /// `cluster down --wipe` leaves it alone. Without a supervisor, the file is in the working directory.
+    /// Returns a path for a backup file, with `label` in its name.
+    ///
+    /// For a supervised cluster, the file is next to the cluster's directory, so that `cluster down --wipe` does not
+    /// delete it. Otherwise it is in the working directory.
     pub fn backup_file(&self, label: &str) -> String {
         match &self.0 {
             Supervised(cluster) => format!("{}-{label}.backup", cluster.dir().path().display()),
@@ -383,7 +391,10 @@ impl Cluster {
         }
     }
 
-    /// Stops the nodes that have left in the change from `before` to `desired`, or removes the files for their hosts.
+    /// Cleans up after the nodes that left the cluster in the membership change from `before` to `desired`.
+    ///
+    /// With a supervisor, the nodes are stopped. Without one, the files generated for their hosts are deleted, and the
+    /// operator is told to stop the nodes.
     pub(crate) async fn remove_old_nodes(
         &mut self,
         before: &ConfigurationReport,

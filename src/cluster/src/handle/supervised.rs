@@ -23,8 +23,9 @@ use crate::{
 
 /// How long a supervisor may take to answer a request for information.
 const INFO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a supervisor may hold its lock without having a socket. It normally does so only for a moment at its start
-/// and end.
+/// How long to wait for the socket of a supervisor that already holds its lock.
+///
+/// A supervisor normally lacks its socket only for a moment, while it starts or stops.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a supervisor may take to exit after it has reported that the cluster is down.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -243,7 +244,9 @@ impl SupervisedCluster {
         Ok((!ids.is_empty()).then_some(Fault::Restart { ids, rolling: false }))
     }
 
-    /// Has the supervisor serve the web UI on `port`, or on any port for 0. Returns the address that shows this cluster.
+    /// Asks the supervisor to serve the web UI, and returns the URL of this cluster's page.
+    ///
+    /// If `port` is 0, a free port is chosen.
     pub async fn serve_web_ui(&self, port: u16) -> Result<String> {
         let info = self.call(Request::Page { port }, |_| {}).await?;
         Ok(format!("{}#{}", info.page.unwrap_or_default(), info.name))

@@ -7,8 +7,9 @@ use consensusctl_core::{NodeId, SuggestedCommand};
 
 use crate::{ClusterStatus, Error, NodeState, Result, Target};
 
-/// The ids of the nodes that `targets` name, given the status of their cluster. `wait` is the command `wait` for that
-/// cluster.
+/// Resolves `targets`, such as `leader` or `all`, to node ids, using the cluster's `status`.
+///
+/// `wait` is the command that the error suggests if a target cannot be resolved for lack of a leader.
 pub(crate) fn resolve(
     targets: &[Target],
     status: &ClusterStatus,

@@ -68,8 +68,9 @@ impl TemporaryCluster {
 }
 
 impl Drop for TemporaryCluster {
-    /// Stops a supervisor that still runs. This only has an effect after a panic. Otherwise the cluster is already down
-    /// and its lock is free.
+    /// Sends SIGTERM to the cluster's supervisor if it is still running.
+    ///
+    /// This matters only after a panic, because the cluster is otherwise shut down before it is dropped.
     fn drop(&mut self) {
         if let Ok(Some(supervisor)) = Lock::holder(&self.dir.lock()) {
             let _ = supervisor.signal(Signal::SIGTERM);

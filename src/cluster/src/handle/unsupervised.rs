@@ -86,8 +86,11 @@ impl UnsupervisedCluster {
         &self.silent
     }
 
-    /// The current members, and the listed nodes that may still become members. A listed address is preferred, because
-    /// the members may use other addresses among themselves.
+    /// Returns the cluster's nodes, with their addresses and injected faults.
+    ///
+    /// This covers the current members, and the nodes in `listed` that may still join. An address in `listed` takes
+    /// precedence over the address that the cluster reports, because the latter may be meant only for traffic between
+    /// members.
     pub(super) fn roster(&self) -> Roster {
         let members = self.members.members.iter().map(|member| (member.id, &member.address));
         let listed = self

@@ -12,7 +12,10 @@ use crate::ObservedNode;
 /// Estimates how long lagging nodes need to catch up, first with a snapshot and then with log entries.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpEstimator {
-    /// By node and snapshot: how many pieces or entries were missing at the first poll, and when that was.
+    /// The first progress sample of each lagging node: the number of missing snapshot pieces or log entries, and the
+    /// time of the sample.
+    ///
+    /// The key is the node's id and the index of the snapshot that it is receiving, if any.
     first: BTreeMap<(NodeId, Option<u64>), (u64, Instant)>,
 }
 

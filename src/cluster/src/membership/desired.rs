@@ -121,10 +121,13 @@ impl PendingChange {
         })
     }
 
-    /// The desired members of an interrupted change, if the change was the last to begin and had the same `edit`.
+    /// Returns the target membership of an interrupted change, so that the change can be resumed.
+    ///
+    /// Returns `None` unless the most recently started change was for the same `edit`.
     ///
     /// # Errors
-    /// If the record of the change cannot be read. Ignoring the record could add a node twice.
+    ///
+    /// Fails if the saved record of that change cannot be read, because continuing without it could add a node twice.
     pub fn resume(
         config: &Path,
         edit: &MemberEdit,

@@ -63,16 +63,19 @@ impl Cluster {
         status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))
     }
 
-    /// The nodes in the configuration file that are not members. An interrupted command leaves such nodes behind: they
-    /// are new, or have left the cluster.
+    /// Returns the nodes that the configuration file lists, but that are not members according to `now`.
+    ///
+    /// An interrupted membership change can leave such nodes behind, either before they have joined or after they have
+    /// left.
     pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<NodeId>> {
         let nodes = self.listed_nodes().await?.nodes;
         Ok(nodes.iter().map(|node| node.id).filter(|id| now.get(*id).is_none()).collect())
     }
 
-    /// Reconfigures the cluster from `now` to `desired`, and waits until this is complete. On this machine, it also
-    /// starts the new nodes, and stops those that have left. With `if_index`, the change is refused unless the
-    /// configuration has this index.
+    /// Changes the cluster's members from `now` to `desired`, and waits for the change to complete.
+    ///
+    /// If the cluster runs on this machine, the added nodes are also started, and the removed ones stopped. If
+    /// `if_index` is given, the change is refused unless the current configuration has that index.
     pub async fn change_members(
         &mut self,
         now: &ConfigurationReport,
@@ -98,8 +101,10 @@ impl Cluster {
         self.remove_old_nodes(now, desired, progress).await
     }
 
-    /// Begins a change. If it remains unclear whether it has begun, for example because the leader has died, reads the
-    /// configuration again.
+    /// Asks the cluster to begin a membership change. `now` is the current configuration.
+    ///
+    /// If the outcome is unclear, for example because the leader has died, reads the configuration again and retries
+    /// unless the change has begun.
     async fn begin(&mut self, change: &mut RequestedChange, mut now: ConfigurationReport) -> Result<()> {
         let limit = Instant::now() + BEGIN_TIMEOUT;
         while let RequestStep::Request(request) = change.next_step(&now) {
@@ -155,8 +160,10 @@ impl Cluster {
         }
     }
 
-    /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it
-    /// can be started if it is on another host.
+    /// Recovers a member whose data is lost or damaged.
+    ///
+    /// Returns once the node counts towards quorums again. For a node on another host, returns as soon as the operator
+    /// can start it.
     pub async fn recover_member(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
         // Without a leader, the checks below explain why the node cannot be recovered.
         let _ = self.await_leader().await;

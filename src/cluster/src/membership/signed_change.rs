@@ -19,8 +19,9 @@ use crate::observe::proven::proven_members;
 use crate::pki::keys;
 use crate::{Cluster, ClusterStatus, Connector, Error, Result};
 
-/// How long to wait until a step has taken effect. After that, the step is taken again, because the members may have
-/// changed in the meantime.
+/// How long to wait for one step of a membership change to take effect.
+///
+/// After this time the step is retried, because the membership may have changed in the meantime.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a step of a membership change is submitted before the command gives up.
 const MAX_STEP_ATTEMPTS: usize = 6;
@@ -44,8 +45,9 @@ impl Cluster {
         }
     }
 
-    /// Makes proven members the trusted checkpoint in the configuration file, unless the file has got a later
-    /// checkpoint in the meantime.
+    /// Saves the verified membership `now` as the trusted checkpoint in the configuration file, and returns `now`.
+    ///
+    /// Leaves the file unchanged if it already has a later checkpoint.
     fn record(&self, now: CurrentMembers) -> Result<CurrentMembers> {
         if let Some(checkpoint) = now.new_checkpoint(self.config()?.0.trusted()) {
             write_checkpoint(&self.required_file()?, Some(&checkpoint))?;
@@ -110,7 +112,9 @@ impl Cluster {
         }
     }
 
-    /// Has the cluster replace the key of a member, a client or the operator, unless it has done so already.
+    /// Submits a membership change that sets the public key of `id`, which may be a member, a client or the operator.
+    ///
+    /// Does nothing if the change is already in effect.
     pub(crate) async fn order_key(&mut self, id: NodeId, key: Option<PublicKey>) -> Result<()> {
         loop {
             let proven = self.await_proven(Index::ZERO).await?;
@@ -135,7 +139,9 @@ impl Cluster {
         }
     }
 
-    /// Performs a linearizable read, which makes the replicas run the protocol. Returns `None` if the read fails.
+    /// Performs a linearizable read of an arbitrary key, to give the replicas a request to process.
+    ///
+    /// Returns `None` if the read fails.
     pub(crate) async fn linearizable_read(&self) -> Option<RangeResponse> {
         let client = self.operator().ok()?.0.connect(Options::default()).await.ok()?;
         let any_key = RangeRequest { key: "leader".into(), count_only: true, ..RangeRequest::default() };
@@ -177,9 +183,10 @@ impl Cluster {
         Ok(nodes.map(|node| (node.id, (node.address, node.public_key))).collect())
     }
 
-    /// The operator as a client, and the private key with which the operator signs changes.
+    /// Returns a connector that acts as the operator, and the operator's private key for signing membership changes.
     ///
-    /// Changes are also submitted under the operator's key. With a client's key, a thief could block that key's replacement.
+    /// Changes are not submitted as an ordinary client, because someone who has stolen that client's key could then
+    /// block the change that replaces the key.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
         let (config, dir) = self.config()?;
         let id = NodeId::OPERATOR;

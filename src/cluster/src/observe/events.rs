@@ -18,7 +18,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 #[derive(Debug)]
 pub struct EventCollector {
     access: Access,
-    /// The source of each member's events. A member that is down keeps its source, so that it continues where it was.
+    /// The connection and read position for fetching each member's events.
+    ///
+    /// An entry is kept while its member is down, so that fetching resumes where it stopped.
     sources: BTreeMap<NodeId, EventSource>,
     clocks: Clocks,
     has_begun: bool,
@@ -36,8 +38,10 @@ struct EventSource {
     sampled_us: u64,
 }
 
-/// The most events to fetch from a node at once. Under load there may be more events. Then the latest are fetched, from
-/// about the same moment at all nodes, so that most messages still have both ends.
+/// Limits on the number of trace events that one request fetches from a node.
+///
+/// If there are more events, the oldest are skipped. The events of all nodes then start at about the same time, so that
+/// most messages still have both their send and their receive event.
 #[derive(Clone, Copy, Debug)]
 pub struct EventLimits {
     /// The limit for the first request, which also covers earlier events.
@@ -88,8 +92,9 @@ impl EventCollector {
         (all, left_out)
     }
 
-    /// The logs of the nodes that answer, and their samples since the last call. Asks the nodes that
-    /// [`collect`](Self::collect) has asked last.
+    /// Fetches each node's view of its log, and the measurements that it has sampled since the last call.
+    ///
+    /// Asks the same nodes as the last call of [`collect`](Self::collect). Nodes that do not answer are left out.
     pub async fn inspect(&mut self) -> BTreeMap<NodeId, NodeInspection> {
         let mut asked = JoinSet::new();
         for (id, source) in self.sources.iter().filter(|(_, source)| source.state.may_answer()) {
@@ -106,8 +111,10 @@ impl EventCollector {
         answers
     }
 
-    /// Keeps one source per member. Returns the events that nodes cannot report themselves: that they are down, paused
-    /// or resumed.
+    /// Updates the set of nodes from which events are collected to match `roster`.
+    ///
+    /// Returns an event for each node that has gone down, been paused or been resumed, because nodes cannot report
+    /// these changes themselves.
     fn follow(&mut self, roster: &Roster) -> Vec<Event> {
         let mut changes = Vec::new();
         self.sources.retain(|id, source| {

@@ -15,8 +15,9 @@ use crate::config::ClusterConfig;
 /// The value of `format` in every file. The number changes with the format.
 const FORMAT_NAME: &str = "consensusctl evidence 1";
 
-/// The largest file that is read: room for the largest piece of evidence, in hexadecimal digits and as readable
-/// messages.
+/// The maximum size of an evidence file, in bytes.
+///
+/// The limit fits the largest piece of evidence, which a file contains twice: in hexadecimal, and as readable messages.
 pub const MAX_EVIDENCE_BYTES: u64 = 128 << 20;
 
 /// Verified proof that a replica is Byzantine, in the form of messages that it signed.
@@ -47,7 +48,9 @@ struct EvidenceFile<'a> {
 
 struct JsonStatement<'a>(&'a Statement);
 
-/// The fields that a verifier reads. The verifier computes all other fields of the file, and compares them.
+/// The fields of an evidence file that are the input to its verification.
+///
+/// The file's other fields are recomputed from these, and must match.
 #[derive(Deserialize)]
 struct EvidenceHeader {
     format: String,
@@ -59,7 +62,9 @@ struct EvidenceHeader {
 }
 
 impl VerifiedEvidence {
-    /// Verifies a piece of evidence, and the proofs of later members, with the keys of a configuration.
+    /// Verifies `piece`, encoded evidence against a Byzantine replica, with the public keys in `config`.
+    ///
+    /// `members` holds the proofs of the cluster's membership changes, which are verified too.
     pub fn judge(config: &ClusterConfig, members: Bytes, piece: Bytes) -> Result<Self, String> {
         let judgement = (config.entry().judge_evidence)(&trusted_cluster(config), &members, &piece)?;
         Ok(Self { piece, members, judgement })

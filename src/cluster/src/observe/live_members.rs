@@ -10,13 +10,14 @@ use crate::config::{ClusterConfig, MemberConfig};
 use crate::pki::certificates::adopt_revocations;
 use crate::{Access, Error, Result, StatusCollector, node_list};
 
-/// Updates the members in `config`, but not in its `file`, to the members that need certificates. Returns warnings.
+/// Updates the members in `config` to those that the running nodes report, and returns any warnings. The configuration
+/// `file` is not changed.
 ///
-/// A member is sent a private key, and a rotation is the remedy for a node that was broken into. So on any protocol, only
-/// a majority of the nodes in the file can add a member to the list, or take one from it.
+/// The result decides who is sent a new private key and certificate, possibly after a node was compromised. So under
+/// any protocol, a member is added or removed only if a majority of the nodes in `file` agree.
 ///
-/// # Errors If there is no such majority, and either a majority `is_required` or a node reports a member that the file
-/// lacks.
+/// # Errors
+/// Fails if no majority agrees, and either `is_required` is set or a node reports a member that is not in `file`.
 pub async fn follow_live_members(
     config: &mut ClusterConfig,
     file: &Path,

@@ -12,8 +12,10 @@ use std::time::Duration;
 
 use crate::{Error, ProcessId, Result};
 
-/// How many times to retry before a lock counts as held. A process that [checks](Lock::holder) a lock left by a killed
-/// holder takes it for a moment, and a new holder needs a moment to write its pid into the file.
+/// How many times to retry a lock file before concluding that another process holds it.
+///
+/// Retries are needed for two reasons. A process that only [checks](Lock::holder) an abandoned lock takes it briefly.
+/// Also, a new holder needs a moment to write its pid into the file.
 const MAX_LOCK_RETRIES: u32 = 50;
 
 /// The pause between two attempts to take a lock.

@@ -12,9 +12,10 @@ pub fn usable_memory() -> Option<u64> {
     machine.into_iter().chain(cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup"))).min()
 }
 
-/// Stops the use of transparent huge pages in this process and its future children. Huge pages cut the time in which a
-/// node loads a large store. But once the node serves, clearing a huge page would hold up the request that happens to
-/// touch it first.
+/// Disables transparent huge pages for this process and its future children.
+///
+/// Huge pages help at startup, because they speed up loading a large store. They hurt latency afterwards, because the
+/// first request to touch a new huge page must wait until the whole page is zeroed.
 pub(crate) fn stop_using_huge_pages() {
     // If this fails, only latency suffers.
     #[cfg(target_os = "linux")]

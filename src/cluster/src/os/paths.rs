@@ -146,13 +146,17 @@ impl ClusterDir {
         self.path.join("children.json")
     }
 
-    /// A file that exists once the cluster has served. After that, an empty node directory means lost data, not a new
-    /// node.
+    /// The path of a marker file that is created when the cluster first serves requests.
+    ///
+    /// Once the file exists, an empty node directory means that the node has lost its data, not that it is new.
     pub fn served(&self) -> PathBuf {
         self.path.join("served")
     }
 
-    /// A file that exists while a backup is being restored. It has the id of the new cluster, whose data nobody needs yet.
+    /// Returns the path of the marker file that exists while a backup is being restored.
+    ///
+    /// The file holds the id of the new cluster. While it exists, the data in this directory comes from an unfinished
+    /// restore and may be discarded.
     pub fn restoring(&self) -> PathBuf {
         self.path.join("restoring")
     }

@@ -52,8 +52,10 @@ pub fn is_loopback(address: &str) -> bool {
     address.to_socket_addrs().is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()))
 }
 
-/// Listens on `address`. If the port is taken, the hint says what to `choose` instead. `elsewhere` is the hint for an
-/// address of another machine.
+/// Binds a TCP listener to `address`.
+///
+/// The other arguments are used only in errors. `who` names the server. `choose` is the alternative to suggest if the
+/// port is in use. `elsewhere` is the hint if the address does not belong to this machine.
 fn bind(who: &str, address: &str, choose: &str, elsewhere: &str) -> Result<TcpListener> {
     let resolved: Vec<SocketAddr> = address
         .to_socket_addrs()

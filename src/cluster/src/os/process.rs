@@ -76,8 +76,9 @@ impl ProcessId {
         wait_until(limit, || !self.is_alive()).await
     }
 
-    /// Kills the process with SIGKILL, and SIGCONT for systems where a stopped process does not react to SIGKILL.
-    /// Returns whether it is gone within `limit`.
+    /// Kills the process, and returns whether it has exited within `limit`.
+    ///
+    /// Sends SIGCONT after SIGKILL, because on some systems a stopped process does not react to SIGKILL alone.
     pub async fn kill(&self, limit: Duration) -> bool {
         let _ = self.signal(Signal::SIGKILL);
         let _ = self.signal(Signal::SIGCONT);

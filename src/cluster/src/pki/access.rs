@@ -67,7 +67,9 @@ impl Access {
         Self::with_source(ClientSource::new(ca, own), RevocationSource::None)
     }
 
-    /// Adds the revocations of the configuration in `dir` to an access with files that the user has named.
+    /// Applies the certificate revocations of `config`, whose files are in `dir`.
+    ///
+    /// This has an effect only if the user has named the TLS files explicitly. Otherwise, `self` is returned unchanged.
     pub fn with_revocations_of(self, config: &ClusterConfig, dir: &Path) -> Result<Self> {
         match self.named {
             Some(source) => Self::with_source(*source, RevocationSource::of(config, dir)),

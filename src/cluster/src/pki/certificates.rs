@@ -43,8 +43,9 @@ const NEXT_KEY: &str = "next-authority.key";
 const PREVIOUS_CA_FILE: &str = "previous-authority.crt";
 /// The beginning of the names of clients' certificates.
 const CLIENT_PREFIX: &str = "client-";
-/// The name of the file that has a line `SERIAL NAME` for each certificate of a client, and a line with [`REVOKED`] for
-/// each revoked certificate.
+/// The name of the file that lists the client certificates that were issued.
+///
+/// Each certificate has a line `SERIAL NAME`. Each revocation is recorded in a line with [`REVOKED`].
 const CLIENTS_FILE: &str = "clients.txt";
 /// The command that issues certificates.
 const CERTIFY_COMMAND: &str = "consensusctl keys certify";
@@ -71,7 +72,10 @@ impl CertificateTerms {
         }
     }
 
-    /// Terms with the further hosts that the certificates of these members have in common, such as a load balancer.
+    /// Returns the terms for a new certificate that covers the same shared host names as the certificates of `members`.
+    ///
+    /// These are the names that all of those certificates list besides the member's own host, such as the name of a
+    /// load balancer.
     pub(crate) fn like<'a>(members: impl IntoIterator<Item = &'a MemberConfig>, dir: &Path) -> Self {
         let further = |member: &MemberConfig| {
             let mut hosts = issued(&certificate_file(dir, member.id))?.hosts;
@@ -144,8 +148,10 @@ pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &Certificat
     replace(&certificate_file(dir, member.id), &with_revocations(dir, &certificate)?)
 }
 
-/// A PEM file with a line for each revoked certificate. Other programs skip such lines. The lines come first, so that a
-/// file that is copied only in part cannot lack them.
+/// Returns `pem` preceded by one line for each certificate that `dir` records as revoked.
+///
+/// Other programs ignore these lines when they read the PEM file. The lines come first so that a truncated copy cannot
+/// keep the certificates but lose the revocations.
 fn with_revocations(dir: &Path, pem: &str) -> Result<String> {
     let clients = clients(dir)?;
     let revoked = clients.split_inclusive('\n').filter(|line| line.starts_with(REVOKED));
@@ -191,8 +197,9 @@ pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> R
     Ok(step)
 }
 
-/// Issues a certificate to a client of the cluster, and returns the file. Only a client that also serves others needs
-/// hosts.
+/// Issues a certificate to the client `name`, and returns the path of the new PEM file.
+///
+/// `terms.hosts` may be empty unless the client also acts as a server.
 pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Result<PathBuf> {
     let pem = load_ca(dir, terms)?
         .issue_to_client(name, terms.hosts.clone())
@@ -204,8 +211,9 @@ pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Resul
     Ok(file)
 }
 
-/// Revokes all certificates of a client so far, and returns their number. Nodes learn of the revocation with their next
-/// certificate.
+/// Revokes all certificates that have been issued to the client `name`, and returns how many there are.
+///
+/// A node learns of the revocation only when its own certificate is next renewed.
 pub fn revoke_client(dir: &Path, name: &str) -> Result<usize> {
     load_ca(dir, &CertificateTerms::default())?;
     let known = clients(dir)?;

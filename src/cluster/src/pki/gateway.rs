@@ -81,8 +81,10 @@ impl GatewayTlsSource {
 }
 
 impl GatewayTls {
-    /// Keeps the port up to date with its files, and with the revocations that the nodes report or that `upstream` has
-    /// read.
+    /// Keeps the gateway's TLS settings up to date. Never returns.
+    ///
+    /// Periodically reloads the certificate files. Also applies certificate revocations from two sources: the cluster's
+    /// nodes (`reported`), and the TLS settings with which the gateway connects to them (`upstream`).
     async fn follow(
         mut self,
         mut reported: watch::Receiver<Option<Revocations>>,

@@ -29,7 +29,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a node may take to store a certificate.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Keeps a node's credentials equal to their files. While the files are not usable, the node reports that.
+/// Reloads a node's TLS credentials whenever their files change. Never returns.
+///
+/// If the new files cannot be used, the node keeps its current certificate and reports the problem.
 pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<CredentialSource>) -> Infallible {
     let mut last = None;
     let mut is_unusable = false;
@@ -54,8 +56,9 @@ pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<Credentia
     }
 }
 
-/// Renews the certificates of a cluster on this machine whenever a certificate has less than half of the usual time
-/// left.
+/// Keeps the certificates of a cluster on this machine from expiring.
+///
+/// Checks them periodically, and renews all of them once any has less than half of the default validity period left.
 pub(crate) async fn keep_valid(dir: &ClusterDir) -> Infallible {
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -79,8 +82,9 @@ fn renew_if_due(dir: &ClusterDir) -> Result<()> {
     Ok(())
 }
 
-/// Sends each node the certificate that was issued for it next to the configuration in `dir`. Returns the nodes that
-/// did not take their certificates, with the reasons.
+/// Sends each node its certificate, which is read from the configuration's directory `dir`.
+///
+/// Returns an error message for each node whose certificate could not be installed.
 pub async fn hand_out_certificates(config: &ClusterConfig, dir: &Path) -> Result<BTreeMap<NodeId, String>> {
     let access = Access::of(config, dir)?;
     let hand = async |member: &MemberConfig| {

@@ -127,8 +127,10 @@ impl Boot {
         }
     }
 
-    /// Creates the cluster's directory. Fails before that if the options are invalid or a port is taken, so that
-    /// nothing is left behind.
+    /// Creates the cluster's directory if it does not exist.
+    ///
+    /// First checks that the options are valid and the ports are free, so that such an error leaves no new directory
+    /// behind.
     pub fn create_dir(&self) -> Result<()> {
         if !self.dir.path().exists() {
             plan::check_addresses(&self.plan()?.0.members)?;

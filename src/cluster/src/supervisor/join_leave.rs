@@ -105,8 +105,10 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What
-    /// was in the directory is kept next to it. A node that only lacks a new key keeps its data.
+    /// Recovers node `id` by restarting it with an empty data directory.
+    ///
+    /// The old directory is renamed, not deleted. The node counts towards quorums again once the other nodes have
+    /// brought it up to date. As an exception, a node that only needs a new signing key keeps its data.
     pub(crate) async fn recover_node(self: &Arc<Self>, id: NodeId, progress: Progress<'_>) -> Result<()> {
         self.require_reconfigurable()?;
         let one = BTreeSet::from([id]);
@@ -176,8 +178,8 @@ impl Supervisor {
         Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)))
     }
 
-    /// Polls until a status is `settled`, and returns that status. Returns the last status if the time for an election
-    /// passes first.
+    /// Polls the cluster's status until `settled` accepts it or `ELECTION_TIMEOUT` has passed. Returns the last status
+    /// in either case.
     async fn after_election(&self, settled: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
         let mut collector = self.collector();
         let limit = Instant::now() + ELECTION_TIMEOUT;
@@ -208,8 +210,9 @@ impl Supervisor {
         })
     }
 
-    /// Fails unless the other nodes can decide that node `id` no longer counts. If that node was the leader, they first
-    /// elect a new leader.
+    /// Checks that the cluster has a quorum without node `id`, and returns the cluster's status.
+    ///
+    /// If that node was the leader, first waits for the other nodes to elect a new one.
     async fn require_quorum_without(&self, id: NodeId) -> Result<ClusterStatus> {
         let status = self.after_election(|status| status.has_quorum_without(id)).await;
         if status.has_quorum_without(id) {
@@ -223,13 +226,18 @@ impl Supervisor {
     }
 }
 
-/// Whether a data directory is intact, but has lost records of what `key` signed, as after `wal repair`.
+/// Whether the data directory `dir` passes verification, but is marked as having lost records of messages signed with
+/// `key`.
+///
+/// `wal repair` can leave a directory in this state.
 fn is_repaired(dir: &Path, owner: &Identity, key: &PublicKey) -> bool {
     is_spent(&RealDisk, dir, key).unwrap_or(false)
         && verify_as(&RealDisk, dir, Some(owner)).is_ok_and(|report| report.problems.is_empty())
 }
 
-/// Fails if the whole directory belongs to another node, which would not find its data after a move.
+/// Fails if `dir` contains files of another node, and none of `owner`.
+///
+/// Such a directory must not be moved aside, because the other node would no longer find its data.
 fn refuse_foreign_directory(dir: &Path, owner: &Identity) -> Result<()> {
     let owners = file_owners(&RealDisk, dir);
     match owners.values().next() {

@@ -53,8 +53,9 @@ pub(crate) struct SupervisorSetup {
     serve_web_ui: ServeWebUi,
 }
 
-/// Serves the web UI (`consensusctl_lab::ui`) on behalf of this cluster on this port, or on any port for 0. Returns the
-/// web UI's address.
+/// A function that starts the web UI (`consensusctl_lab::ui`) for a cluster, and returns the UI's address.
+///
+/// Its arguments are the cluster's directory and the port to listen on. Port 0 selects any free port.
 pub type ServeWebUi = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
 
 /// Runs the nodes of a cluster and injects faults into them.
@@ -90,7 +91,7 @@ struct NodeSlot {
     why: Option<String>,
     /// When the node last started, stopped, or was paused or resumed, in microseconds since the Unix epoch.
     since_us: Option<u64>,
-    /// Whether the node may start with an empty data directory, because it has joined, or has lost its data.
+    /// Whether the node may start with an empty data directory, because it is a new member or has lost its data.
     joins: bool,
     /// Whether the node has exited because it is no longer a member. Then it is not started again.
     is_removed: bool,
@@ -179,8 +180,10 @@ impl Supervisor {
         Ok(ClusterConfig::load(&self.setup.dir.config())?)
     }
 
-    /// Adopts the members of this configuration. New members may join with an empty data directory. Members that have
-    /// left are down.
+    /// Replaces the set of supervised nodes with the members of `config`.
+    ///
+    /// New members are allowed to join with an empty data directory. Nodes that are no longer members are forgotten,
+    /// and must already be down.
     pub(crate) fn set_members(&self, config: &ClusterConfig) {
         let mut state = self.state();
         state.slots.retain(|id, _| config.member(*id).is_some());
@@ -359,7 +362,10 @@ impl Supervisor {
         Some(self.state().slots.get(&id)?.member.as_ref()?.watch())
     }
 
-    /// Gives an order to a node if it is running. `by` is set if the order stops it on purpose, and says what did so.
+    /// Sends `order` to node `id`. Returns a receiver for the node's run state, or `None` if the node is not running.
+    ///
+    /// If the order deliberately stops the node, `by` names the cause, which is recorded as the reason why the node is
+    /// down.
     pub(crate) fn order(
         &self,
         id: NodeId,

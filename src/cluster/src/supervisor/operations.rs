@@ -171,8 +171,9 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Transfers leadership away from a node if it leads. If that fails, the node is restarted anyway, and the others
-    /// elect a new leader.
+    /// Asks node `id` to transfer leadership before its restart, if it is the leader.
+    ///
+    /// A failure is only reported to `progress`, because the other nodes can still elect a new leader.
     async fn hand_over(&self, id: NodeId, progress: Progress<'_>) {
         let status = self.collector().collect(&self.info().into(), false).await;
         let Some(node) = status.node(id).filter(|_| status.leader == Some(id)) else { return };
@@ -245,8 +246,10 @@ impl Supervisor {
         self.hand_out_faults(&self.ids_of(recipients)).await
     }
 
-    /// Saves the attacks of a plan, and sends them to the plan's recipients. Only a running node can begin an attack. If
-    /// a node refuses, the change is undone for all nodes.
+    /// Saves the attack that a fault plan assigns to each node, and notifies the affected nodes.
+    ///
+    /// Fails if a node that should begin an attack is stopped or paused. If any node refuses, the change is undone on
+    /// all nodes.
     async fn set_attacks(&self, FaultPlan { roster, recipients }: FaultPlan) -> Result<()> {
         if let Recipients::Each(attackers) = &recipients {
             self.require_running(attackers, "made to lie")?;

@@ -24,8 +24,9 @@ impl Programs {
         self.upgraded.get(&id).unwrap_or(&self.usual)
     }
 
-    /// The programs after the nodes `ids` have changed to `program`. Once `all` nodes run `program`, new nodes will,
-    /// too.
+    /// Returns a copy in which the nodes `ids` run `program`.
+    ///
+    /// If every node in `all` then runs `program`, it also becomes the program for nodes that are added later.
     pub(crate) fn with(&self, ids: &BTreeSet<NodeId>, program: &Path, all: &BTreeSet<NodeId>) -> Self {
         let mut next = self.clone();
         next.upgraded.extend(ids.iter().map(|id| (*id, program.to_owned())));

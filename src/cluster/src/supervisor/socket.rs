@@ -32,7 +32,9 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Listens at `path`, and replaces a socket left by a killed supervisor. The caller holds the lock.
+    /// Listens on a Unix socket at `path`, replacing any socket that a killed supervisor has left there.
+    ///
+    /// The caller must hold the cluster directory's lock, so that no running supervisor loses its socket.
     pub(crate) fn bind(path: &Path) -> Result<Self> {
         remove_if_there(path)?;
         let doing = |error: std::io::Error| Error::io(format!("cannot listen on {}", path.display()), &error);

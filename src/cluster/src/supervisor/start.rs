@@ -105,10 +105,13 @@ impl Supervisor {
         Err(Error { kind, message, hint: Some(hint) })
     }
 
-    /// Waits until the cluster serves writes and linearizable reads. A cluster does so once a leader has committed
-    /// everything that its log contained when it was first seen leading, including its own no-op, and all running,
-    /// honest nodes in `ids` follow that leader. If that takes long, a test read is enough. A quorum can serve while a
-    /// node lags behind, and a silent primary is replaced only once there is a request.
+    /// Waits until the cluster can serve writes and linearizable reads.
+    ///
+    /// Normally, this waits for two conditions. The leader must have committed all entries that it had when it was
+    /// first seen leading, including its no-op. All running, honest nodes in `ids` must follow it.
+    ///
+    /// After `SETTLE_TIMEOUT`, a successful test read is accepted instead, because a quorum can serve even while one
+    /// node lags. The read also makes PBFT replace a silent primary, which happens only when a request is waiting.
     pub(crate) async fn await_leader(
         &self,
         ids: &BTreeSet<NodeId>,

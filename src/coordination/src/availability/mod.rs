@@ -26,16 +26,19 @@ use std::time::Duration;
 use consensusctl_core::{FaultModel, NodeId, Time};
 use consensusctl_telemetry::{NodeStatus, ProblemKind};
 
-/// How long a server may be unable to keep up (see [`Obstacle`]) before it closes open streams. An election takes less
-/// time.
+/// How long a server keeps its clients' streams open while an [`Obstacle`] prevents it from keeping up with the
+/// cluster.
+///
+/// This is longer than an election takes, so that streams survive a change of leader.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// How far a node may lag behind the cluster before it counts as behind. With more lag, its calls would come close to
 /// their timeout.
 const MAX_LAG: Duration = Duration::from_secs(4);
 
-/// How long a gateway may wait for outstanding watch events before it counts as stalled. The gateway needs several
-/// seconds to switch away from a silent node.
+/// How long a gateway may wait for outstanding watch events before it counts as stalled.
+///
+/// The limit is generous because a gateway needs several seconds to switch away from an unresponsive node.
 const MAX_FEED_LAG: Duration = Duration::from_secs(12);
 
 /// A reason why a server does not keep up. The most serious reasons come first.
@@ -100,7 +103,9 @@ impl CallKind {
 pub struct CallNeeds {
     /// The kind of the call's method.
     pub kind: CallKind,
-    /// Whether the caller prefers an error to a server that does not keep up: etcd's metadata `hasleader`.
+    /// Whether the call should fail if the server has no leader or cannot keep up with the cluster.
+    ///
+    /// Clients request this with etcd's `hasleader` metadata.
     pub requires_leader: bool,
 }
 

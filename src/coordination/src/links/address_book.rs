@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{Configuration, NodeId, probe};
 
-/// The peers that a node calls. The replicated configuration says who the peers are. The node's cluster file only gives
-/// hints: a second address to try, for a cluster that has moved, and the peers of a node that knows no members yet.
+/// The peers that a node connects to, and their addresses.
+///
+/// The peers come from the replicated configuration. The node's local cluster file is only a fallback. It supplies the
+/// peers until the node knows any members, and a second address for each peer in case the cluster has moved.
 #[derive(Debug)]
 pub struct AddressBook {
     me: NodeId,
@@ -36,7 +38,9 @@ impl AddressBook {
         }
     }
 
-    /// Forgets a peer whose addresses cannot be used. The peer may still be [called back](Self::call_back).
+    /// Removes a peer whose addresses are unusable.
+    ///
+    /// If the peer contacts this node, it can still be [called back](Self::call_back).
     pub fn forget(&mut self, id: NodeId) {
         self.peers.remove(&id);
     }
@@ -47,10 +51,13 @@ impl AddressBook {
         self.removed.extend(removed);
     }
 
-    /// Adds `to` as a peer if that is necessary to send it a request on `lane`. Returns whether the peer was added.
+    /// Adds the unknown node `to` to the address book, so that a request can be sent to it. Returns whether it was
+    /// added.
     ///
-    /// The receiver may be a new member that has connected to this node, but is not yet in this node's configuration.
-    /// `named` returns the address from its handshake. It stays a peer until the configuration changes.
+    /// This is needed when a new member connects before it appears in this node's configuration. `named` returns the
+    /// address that `to` gave in its handshake. The entry lasts until the configuration changes.
+    ///
+    /// Does nothing if `to` is already known, or if `lane` carries responses.
     pub fn call_back(&mut self, to: NodeId, lane: Lane, named: impl FnOnce() -> Option<String>) -> bool {
         if self.peers.contains_key(&to) || matches!(lane, Lane::Response(_)) {
             return false;

@@ -91,11 +91,11 @@ pub struct HandshakeSetup {
     pub process_id: u32,
     /// The address that the node advertises, as `host:port`.
     pub address: String,
-    /// The peers that must confirm that a newly bootstrapped node has not lost earlier data, before the node opens any
-    /// link.
+    /// The peers that a newly bootstrapped node must hear from before it opens any link.
     ///
-    /// If the node bootstraps automatically whenever its directory is empty, these are all peers. If an operator
-    /// decides when to bootstrap, the set is empty.
+    /// Each of them must confirm that the node is really new, and has not just lost its data. The set contains all
+    /// peers if the node bootstraps automatically whenever its directory is empty. It is empty if an operator decides
+    /// when to bootstrap.
     pub witnesses: BTreeSet<NodeId>,
     /// See [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
@@ -181,11 +181,11 @@ impl Handshake {
         self.stored = markers.of.keys().copied().collect();
     }
 
-    /// The durable position that the node reports to its peers.
+    /// Returns the durable log position to report to peers, if there is one to report.
     ///
-    /// `None` while the node waits for its [witnesses](HandshakeSetup::witnesses), or if it has forgotten what it
-    /// signed with its key. In the second case, peers must not record a new position, because the node's newest data
-    /// may yet be restored.
+    /// Returns `None` while the node waits for its [witnesses](HandshakeSetup::witnesses). Also returns `None` if the
+    /// node has lost records of what it signed. Its peers must then keep the position that they know, because the lost
+    /// data may still be restored.
     pub fn marker(&self) -> Option<RollbackMarker> {
         (!self.setup.key_is_spent && self.awaited.is_empty()).then(|| self.setup.run.marker(self.durable))
     }
@@ -206,8 +206,10 @@ impl Handshake {
         self.processes.get(&peer).filter(|process| now < process.heard + PROCESS_SILENCE_TIMEOUT)
     }
 
-    /// The message with which a node calls a peer. On a new connection, the node sends a greeting that `is_first`, and
-    /// then a second greeting.
+    /// Builds this node's handshake message to `peer`.
+    ///
+    /// A node sends two greetings on a new connection. The first has `is_first` set, and only asks what the peer
+    /// remembers about this node. The second also updates that record.
     pub fn greeting(&self, peer: NodeId, now: Time, is_first: bool) -> Greeting {
         let sign = |marker| SignedMarker {
             marker,
@@ -382,14 +384,18 @@ impl Handshake {
 /// Why a node must restart after a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outdated {
-    /// The data directory is an older copy, and needs a new id. Either it lacks records that the node once had, or an
-    /// earlier directory had a higher id.
+    /// The node's data directory was replaced by an older copy, so it must be given a new id.
+    ///
+    /// This is detected when the directory lacks records that the node once had, or when the node has previously used a
+    /// directory with a higher id.
     OldCopy,
     /// The node's incarnation number is not above the number that a peer remembers from an earlier start.
     Superseded,
 }
 
-/// Describes the initial state of a bootstrap member. The digest may come from a Byzantine replica.
+/// Returns a phrase that says which backup, if any, a member was bootstrapped from.
+///
+/// Only the first 16 hex digits of `digest` are used, because the text may come from a Byzantine replica.
 fn first_state(digest: &str) -> String {
     match digest.chars().filter(char::is_ascii_hexdigit).take(16).collect::<String>() {
         short if short.is_empty() => "without a backup".to_owned(),

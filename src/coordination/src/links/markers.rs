@@ -16,16 +16,18 @@ use consensusctl_wal::{PeerMarkers, RollbackMarker};
 
 use super::handshake::{Handshake, HandshakeSetup};
 
-/// The safety margin by which a new incarnation number exceeds the [floor](PeerMarkers::floor), if the node's clock is
-/// behind that floor. The actual margin is random, up to twice this value.
+/// The minimum number of incarnation numbers to skip when a node starts with a clock that is behind. The actual number
+/// is random, up to twice this value.
 ///
-/// An incarnation number is normally the node's start time, which lets peers tell the younger of two processes. With a
-/// clock that is behind, the number grows by one for each start instead. The margin skips numbers that the node may
-/// have used without the cluster seeing them.
+/// An incarnation number is normally the node's start time, so that peers can tell which of two processes is newer. If
+/// the clock is behind the [highest number that the cluster has seen](PeerMarkers::floor), the node counts up from that
+/// number instead. It skips ahead because earlier starts may have used numbers that the cluster never saw.
 const UNSEEN_INCARNATIONS: u64 = 30_000;
 
-/// Tracks what a node has committed, to be saved across restarts. If the node's data directory turns out to be an older
-/// copy, this shows whether writes may have been lost.
+/// Tracks what a node has committed.
+///
+/// This information is saved across restarts. If the node's data directory is replaced by an older copy, the
+/// information shows whether writes may have been lost.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Commits {
     point: Option<CommitPoint>,
@@ -36,7 +38,9 @@ pub struct Commits {
     /// The incarnation and the index of the last command that the node committed for its own clients: see
     /// [`PeerMarkers::answered`].
     answered: Option<(u64, Index)>,
-    /// The index of the last client command that the node committed while it ran on an older copy of its data: see
+    /// The index of a write that the cluster has probably lost.
+    ///
+    /// It is the last client command that this node committed while running on an outdated copy of its data. See
     /// [`PeerMarkers::lost`].
     pub lost: Option<Index>,
 }
@@ -67,8 +71,10 @@ impl Commits {
         }
     }
 
-    /// Adds this commit information to `known`, which comes from the node's handshakes. Returns the content to save in
-    /// the file `peers`. `incarnation` is the node's current incarnation.
+    /// Returns the contents to save in the `peers` file, by combining this record of the node's commits with `known`.
+    ///
+    /// `known` is what the node has learned from handshakes with its peers. `incarnation` identifies the current start
+    /// of the node.
     pub fn add_to(self, known: PeerMarkers, incarnation: u64) -> PeerMarkers {
         let markers =
             PeerMarkers { committed: self.point, answered: self.answered, lost: self.lost, ..known };
@@ -158,8 +164,10 @@ impl Markers {
 mod tests {
     use super::*;
 
-    /// Returns the `(set_aside, lost)` that a node in incarnation 9 saves when its data turns out to be an older copy.
-    /// The peer that reveals this remembers incarnation 5.
+    /// Simulates a node learning that its data directory is an outdated copy. Returns the fields `set_aside` and `lost`
+    /// of the `PeerMarkers` that it saves.
+    ///
+    /// The node is in incarnation 9, and its peer remembers incarnation 5.
     fn exposed(commits: Commits) -> (bool, Option<Index>) {
         let known =
             PeerMarkers { old_copy: Some(DataId::BOOTSTRAP), floor: Some(5), ..PeerMarkers::default() };

@@ -65,7 +65,9 @@ pub struct LinkMonitor {
     heard: Time,
     /// When heartbeats began to arrive again.
     returned: Time,
-    /// The total `(packets, bytes)` received from the peer, as last sampled since its heartbeats stopped.
+    /// The latest sample of the total `(packets, bytes)` received from the peer.
+    ///
+    /// Samples are taken only while the peer's heartbeats are overdue, to tell whether packets still arrive.
     packets: Option<(u64, u64)>,
     packets_arrive: bool,
 }
@@ -106,8 +108,11 @@ impl LinkMonitor {
         Some(Time::from_origin(last.heartbeat.sent.since_origin().saturating_add(now.since(last.arrived))))
     }
 
-    /// Looks for packets from a silent peer. Must be called regularly. `count` returns how many packets have arrived on
-    /// the peer's connection, and how many bytes in them were new.
+    /// Checks whether a peer whose heartbeats have stopped still sends TCP packets without new data, such as
+    /// retransmissions.
+    ///
+    /// Must be called regularly. `count` returns the total numbers of packets and of new bytes received on the peer's
+    /// connection.
     pub fn watch_packets(&mut self, now: Time, count: impl FnOnce() -> Option<(u64, u64)>) {
         if now.since(self.heard) >= RETRANSMISSION_DELAY
             && let Some((packets, bytes)) = count()
@@ -139,8 +144,10 @@ impl LinkMonitor {
         }
     }
 
-    /// The link's loss rate in thousandths; 0 unless losses are repeated and recent. `totals` returns the cumulative
-    /// `(sent, lost)` counts, given a heartbeat and the number of earlier samples.
+    /// Returns the link's loss rate in thousandths, or 0 unless there were several losses and at least one is recent.
+    ///
+    /// `totals` is called with each recorded heartbeat and its position in the list of samples. It must return the
+    /// cumulative `(sent, lost)` counts as of that heartbeat.
     fn loss(&self, now: Time, totals: fn(&Heartbeat, u64) -> (u64, u64)) -> u64 {
         let totals: Vec<_> =
             self.samples.iter().zip(0..).map(|(it, n)| (totals(&it.heartbeat, n), it.arrived)).collect();
@@ -162,7 +169,9 @@ mod tests {
         Time::from_origin(Duration::from_millis(ms))
     }
 
-    /// Ten seconds of heartbeats from a peer whose clock is 5 s ahead. `trip` is the round trip of each, unless it is lost.
+    /// Returns a monitor that has received ten seconds of heartbeats from a peer whose clock is 5 s ahead.
+    ///
+    /// `trip` maps a heartbeat's number to its round-trip time in milliseconds, or to `None` if the heartbeat is lost.
     fn measure(trip: fn(u64) -> Option<u64>) -> LinkMonitor {
         let mut monitor = LinkMonitor::default();
         for (number, trip) in (10..110).filter_map(|number| Some((number, trip(number)?))) {

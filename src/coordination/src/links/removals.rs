@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use consensusctl_core::{Configuration, FaultModel, NodeId, Time, probe};
 
-/// How often a node polls for removals. A removal takes effect at the poll after the one that finds it. Until then, a
-/// leader that has removed itself can answer the operator, and hand over to its successor.
+/// How often a node checks whether members were removed from the cluster.
+///
+/// The node acts on a removal one interval after it has found it. This delay gives a leader that has removed itself
+/// time to answer the operator and to transfer leadership.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The removals that a node has noticed.
@@ -38,8 +40,11 @@ impl Removals {
         Self { me, fault_model, listed, noticed: decided.removed().clone(), next_poll: Time::ZERO }
     }
 
-    /// The nodes whose removal takes effect, which may include this node; `None` if it is too early to poll again.
-    /// `reporting` returns the peers that say that this node was removed.
+    /// Checks for removed members, and returns those that earlier polls have noticed, possibly including this node.
+    /// Returns `None` if the next poll is not due yet.
+    ///
+    /// Removals are taken from the configuration `decided`. This node can also learn of its own removal from its peers:
+    /// `reporting` must return the peers that claim so.
     pub fn poll(
         &mut self,
         now: Time,

@@ -11,8 +11,10 @@ use super::handshake::{
 const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);
 
-/// Creates the handshake state of a node in `incarnation`, whose log is durable up to record 50. At startup, its
-/// directory had the incarnation `previous` and ended with the record `last`.
+/// Creates the handshake state of a node that runs as `incarnation` and whose log is durable up to record 50.
+///
+/// `previous` and `last` are the incarnation number and the last log record that the node found in its data directory
+/// at startup.
 fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Handshake {
     let setup = HandshakeSetup {
         cluster_id: 7,

@@ -79,8 +79,10 @@ enum QueueStage {
 /// What the driver of a [`QueueCall`] does next.
 #[derive(Clone, Debug)]
 pub enum QueueStep {
-    /// Execute a transaction that may create the key. Pass the response to [`QueueCall::on_executed`] even if the
-    /// caller has left, because the response says whether there is a key to withdraw.
+    /// Execute a transaction that may create the caller's key in the wait queue.
+    ///
+    /// Pass the response to [`QueueCall::on_executed`] even if the caller has given up, because the response shows
+    /// whether a key was created and must be removed again.
     Enter(TxnRequest),
     /// Execute a transaction, and pass the response to [`QueueCall::on_executed`].
     Write(TxnRequest),
@@ -90,7 +92,10 @@ pub enum QueueStep {
     Wait(KeyRange),
     /// Answer the caller.
     Reply(QueueReply),
-    /// Tell the caller to try again: another call has written the key, so this call has not deleted it.
+    /// Tell the caller to try again.
+    ///
+    /// This call was to delete a key in the queue, but did not, because another call has written that key in the
+    /// meantime.
     Conflict,
 }
 
@@ -108,7 +113,10 @@ pub struct QueueReply {
 }
 
 impl QueueCall {
-    /// `Lock` or `Campaign`: gives the key of `lease` this value, and waits until that key is the oldest in the queue.
+    /// Creates a `Lock` or `Campaign` call.
+    ///
+    /// The call writes `value` to the key that represents `lease` in `queue`, and then waits until that key is the
+    /// oldest in the queue.
     pub fn acquire(queue: &WaitQueue, lease: i64, value: Bytes) -> Self {
         Self::new(queue.key_of(lease), None, Goal::Acquire { queue: queue.clone(), lease, value })
     }
@@ -231,14 +239,19 @@ impl QueueCall {
         is_due
     }
 
-    /// Ends a [`QueueStep::Wait`], for a driver that watches the keys itself. Waking early is harmless.
+    /// Ends a [`QueueStep::Wait`] unconditionally.
+    ///
+    /// Use this if you watch the awaited keys yourself. Waking too early is harmless, because the call then reads the
+    /// queue again.
     pub fn wake(&mut self) {
         if let QueueStage::Sleeping(queue, _) = &self.stage {
             self.stage = QueueStage::FindingPredecessor(queue.clone());
         }
     }
 
-    /// Ends a call whose caller gets no [`QueueReply`]. Returns the cleanup, if the call has something to undo.
+    /// Abandons the call without giving its caller a [`QueueReply`].
+    ///
+    /// If the call has created a key, returns a `Withdrawal` that deletes the key again.
     pub fn abandon(self) -> Option<Withdrawal> {
         let created = self.created_here?;
         let request = self.if_unchanged(created, self.delete());
@@ -280,8 +293,10 @@ impl QueueCall {
     }
 }
 
-/// The attempts to delete the key of an abandoned call. The driver executes one attempt after another, until one gets a
-/// response. If none does, the key ends with its lease.
+/// The cleanup after an abandoned lock or election call: deletes the key that the call has put in the wait queue.
+///
+/// The caller sends the deletion until it gets a response or runs out of attempts. In the latter case, the key is
+/// deleted when its lease ends.
 #[derive(Clone, Debug)]
 pub struct Withdrawal {
     request: TxnRequest,
@@ -292,8 +307,10 @@ impl Withdrawal {
     /// The pause after an attempt that has failed.
     pub const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-    /// The maximum number of attempts to delete the key. Together, the attempts take longer than the TTL of the default
-    /// lease, which is granted to callers that bring no lease.
+    /// The maximum number of attempts to delete the key of an abandoned call.
+    ///
+    /// The attempts together outlast the default lease, which is granted to callers that have none. When that lease
+    /// expires, the key is deleted anyway.
     const MAX_ATTEMPTS: usize = 60;
 }
 

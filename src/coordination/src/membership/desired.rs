@@ -18,7 +18,9 @@ pub enum InvalidEdit {
 /// The members that a cluster should have after a membership change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredMembers {
-    /// For each member: its address, if the address is new or changes, and whether the member should vote.
+    /// Maps each member's id to its new address and to whether it should vote.
+    ///
+    /// The address is `None` if it stays the same.
     pub members: BTreeMap<NodeId, (Option<String>, bool)>,
     /// The nodes that an interrupted command has removed, but whose files are still there.
     pub removed: BTreeSet<NodeId>,
@@ -42,8 +44,10 @@ impl DesiredMembers {
         NodeId(highest.0.saturating_add(1))
     }
 
-    /// Adds a member, and returns its id: `id`, or else the next free one. If an earlier command was interrupted, the
-    /// member may be there already, without its vote.
+    /// Adds a member and returns its id, which is the next free one if `id` is `None`.
+    ///
+    /// Fails if the node is already a member. As an exception, an existing learner is promoted if `votes` is set,
+    /// because an interrupted command may have left it half added.
     pub fn add(
         &mut self,
         id: Option<NodeId>,

@@ -8,8 +8,9 @@ use super::desired::DesiredMembers;
 /// What the operator's command does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestStep {
-    /// Send this request to the leader. If the answer is lost, the next configuration shows whether the change has
-    /// begun.
+    /// Send this request to the leader.
+    ///
+    /// A lost answer does no harm, because the cluster's configuration shows whether the change has begun.
     Request(MembershipRequest),
     /// Look at the members again later.
     Wait,
@@ -29,7 +30,9 @@ pub struct RequestedChange {
 }
 
 impl RequestedChange {
-    /// A change to these members. With `if_index`, the change may begin only from the configuration with this index.
+    /// Creates a request to change the membership to `desired`.
+    ///
+    /// If `if_index` is given, the change may begin only while the current configuration has that index.
     pub fn new(desired: DesiredMembers, if_index: Option<Index>) -> Self {
         Self { desired, if_index, begun: None }
     }
@@ -39,7 +42,9 @@ impl RequestedChange {
         self.begun = Some(configuration.index);
     }
 
-    /// The next step, if the leader reports these members. A former leader may report older members than before.
+    /// Returns the next step of the membership change, given the configuration `now` that the leader reports.
+    ///
+    /// `now` may be older than in an earlier call, because it may come from a deposed leader.
     pub fn next_step(&mut self, now: &ConfigurationReport) -> RequestStep {
         let is_goal = DesiredMembers::from(now).roles() == self.desired.roles();
         if self.begun.is_none() && (!is_goal || self.desired.changes_address(now)) {

@@ -43,8 +43,9 @@ pub type ListedNodes = BTreeMap<NodeId, (String, Option<PublicKey>)>;
 pub struct NodeClaim {
     /// The last configuration that the node has executed.
     pub configuration: Index,
-    /// The configuration against which the node checks proofs. A node adopts a configuration shortly after executing
-    /// it.
+    /// The log index of the membership configuration that the node uses to verify proofs.
+    ///
+    /// A node switches to a new configuration shortly after it has executed the membership change.
     pub adopted: Index,
     /// The last slot that the node has executed.
     pub applied: Index,
@@ -55,8 +56,10 @@ pub struct NodeClaim {
     pub can_vote: bool,
 }
 
-/// The highest value that at least one honest node has reached, if `adversaries` of the reporting nodes may be
-/// Byzantine. With too few reports, returns the lowest value.
+/// Returns the highest `reported` value that at least one honest node is sure to have reached.
+///
+/// Up to `adversaries` nodes may lie, so that many of the highest values are skipped. If this would skip all values,
+/// returns the lowest one.
 pub fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) -> Option<T> {
     let mut values: Vec<T> = reported.collect();
     values.sort_unstable_by(|a, b| b.cmp(a));
@@ -75,8 +78,12 @@ pub struct MemberSearch {
 }
 
 impl MemberSearch {
-    /// Starts with the operator's checkpoint and the bootstrap members. `nodes` is the number of nodes in the
-    /// configuration file. `claims` come from the nodes that have responded.
+    /// Starts a search for the cluster's current members.
+    ///
+    /// The search begins at `trusted`, the checkpoint that the operator trusts. If that checkpoint has index zero, it
+    /// begins at the initial configuration, `bootstrap`.
+    ///
+    /// `nodes` is the number of nodes in the configuration file. `claims` holds what each responding node has reported.
     pub fn new(
         trusted: TrustedCheckpoint,
         bootstrap: Configuration,
@@ -94,7 +101,10 @@ impl MemberSearch {
         self.claims.iter().filter(|(_, claim)| claim.configuration > Index::ZERO).map(|(id, _)| *id).collect()
     }
 
-    /// Whether further proofs are unnecessary. A node that is alone in claiming a newer configuration is not waited for.
+    /// Returns whether the search has found the cluster's current configuration.
+    ///
+    /// This is the case once a quorum of the newest proven configuration claims to be in that configuration. Claims of
+    /// a newer configuration prolong the search only if so many nodes make them that one of these nodes must be honest.
     pub fn is_done(&self) -> bool {
         let newest = self.newest.as_ref().map(|newest| &newest.configuration);
         newest.is_some_and(|newest| Some(newest.index) >= self.vouched && self.has_quorum(newest))
@@ -117,7 +127,8 @@ impl MemberSearch {
         }
     }
 
-    /// Whether a quorum of the voters says that it has executed the change to this configuration, and no later one.
+    /// Whether a quorum of the voters in `members` report `members` as the latest configuration that they have
+    /// executed.
     fn has_quorum(&self, members: &Configuration) -> bool {
         let is_there = |id: &NodeId| self.claims.get(id).is_some_and(|it| it.configuration == members.index);
         voters(members).filter(is_there).count() >= BFT.quorum(voters(members).count())
@@ -142,8 +153,10 @@ pub enum ChangeStep {
     Take(BTreeMap<NodeId, bool>),
     /// Wait until these members have caught up.
     CatchUp(BTreeSet<NodeId>),
-    /// Wait until the listed members have adopted the new configuration. The membership is already as desired, but only
-    /// then does the cluster tolerate more faults.
+    /// Wait until the listed members have adopted the new configuration.
+    ///
+    /// No further change is needed, but the cluster's fault tolerance does not increase until these members have caught
+    /// up.
     Spread(BTreeSet<NodeId>),
     /// The change is complete.
     Done,
@@ -166,10 +179,11 @@ impl CurrentMembers {
         self.configuration.members().map(|(id, member)| (id, member.votes())).collect()
     }
 
-    /// The members, including learners, that have not yet adopted the current configuration. Always empty unless that
-    /// configuration raises f, the number of tolerated faults.
+    /// Returns the members, including learners, that have yet to adopt a configuration which raises f, the number of
+    /// tolerated faults.
     ///
-    /// The configuration file may demand the higher f only once this set is empty.
+    /// The set is empty if the current configuration does not raise f. The higher f must not be required in the
+    /// configuration file until the set is empty.
     fn uninformed(&self) -> BTreeSet<NodeId> {
         let raises = self.checkpoint.min_faults > self.trusted.min_faults;
         let claimed = |id: &NodeId| self.claims.get(id).map(|claim| claim.adopted);
@@ -238,10 +252,11 @@ impl CurrentMembers {
         Ok(Some(change))
     }
 
-    /// If `change` leaves the cluster tolerating fewer faults than `trusted` demands, returns `trusted` with the lower
-    /// `min_faults`.
+    /// Returns the trusted checkpoint that must be saved in the configuration file before `change` is submitted, if
+    /// any.
     ///
-    /// The result must be written to the configuration file before the change is sent.
+    /// One is needed if the new voters tolerate fewer faults than `trusted.min_faults`. It equals `trusted`, with
+    /// `min_faults` lowered to what they tolerate.
     pub fn checkpoint_before(
         change: &MembershipChange,
         trusted: TrustedCheckpoint,

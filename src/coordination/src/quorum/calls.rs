@@ -62,14 +62,18 @@ pub enum QuorumError {
 /// (f + 1).
 pub type Witnesses<'a> = (&'a Configuration, usize);
 
-/// What the caller of [`QuorumCalls::advance`] must do, in this order. `M` is [`Protocol::Message`].
+/// The actions that the caller of [`QuorumCalls::advance`] must carry out, in the order of the fields.
+///
+/// `M` is [`Protocol::Message`].
 #[derive(Debug)]
 pub struct QuorumOutput<M> {
     /// A newly verified checkpoint to save, so that the client still trusts it after a restart.
     pub verified: Option<TrustedCheckpoint>,
     /// Connect to the voters of this configuration and to no others.
     pub members: Option<Arc<Configuration>>,
-    /// The commands that were handed to the protocol's client. Their counters are the numbers of their calls.
+    /// The commands that were passed to the protocol's client for sending.
+    ///
+    /// The counter in each command's request id is the number of the call that submitted it.
     pub proposed: Vec<Proposal>,
     /// Send these messages.
     pub messages: Vec<(NodeId, M)>,
@@ -145,10 +149,10 @@ pub struct QuorumCalls<P: Protocol> {
 }
 
 impl<P: Protocol> QuorumCalls<P> {
-    /// Creates a client without calls. `create` builds the protocol's [`VotingClient`] from `setup`.
+    /// Creates a client with no pending calls. `create` builds the protocol's [`VotingClient`] from `setup`.
     ///
-    /// Until the members change, nothing is sent unless at least `votes` of the replicas in `setup.contacts` are
-    /// connected.
+    /// The client sends nothing while fewer than `votes` of the replicas in `setup.contacts` are connected. These two
+    /// values apply until the membership changes.
     pub fn new(
         now: Time,
         setup: ClientSetup,
@@ -222,7 +226,9 @@ impl<P: Protocol> QuorumCalls<P> {
         first.into_iter().chain(self.client.deadline()).fold(self.members_due, Time::min)
     }
 
-    /// Accepts a call, and returns its number. `reads` is whether executing the encoded command twice does no harm.
+    /// Queues a call of the encoded `command`, and returns a number that identifies the call.
+    ///
+    /// Set `reads` only if executing the command twice is harmless, as it is for a read.
     pub fn on_call(&mut self, command: Bytes, reads: bool, deadline: Time) -> u64 {
         self.last_counter += 1;
         let counter = self.last_counter;
@@ -232,10 +238,12 @@ impl<P: Protocol> QuorumCalls<P> {
         counter
     }
 
-    /// Adopts a trusted checkpoint from the operator. `listed` has the members to ask for its proof.
+    /// Adopts `given`, a checkpoint of the cluster's membership that the operator trusts.
     ///
-    /// If the checkpoint has changed, call this method before handling any further reply. The members that the client
-    /// knows may have been replaced, and may be concealing that.
+    /// The client asks the members in `listed` to prove that checkpoint.
+    ///
+    /// When the operator's checkpoint changes, call this method before handling any further reply, because the reply
+    /// may come from a former member that conceals its removal.
     pub fn on_checkpoint(&mut self, now: Time, given: TrustedCheckpoint, listed: Configuration) {
         let contacts: Vec<NodeId> = listed.ids().collect();
         if given.index > self.client.checkpoint().index {
@@ -330,8 +338,10 @@ impl<P: Protocol> QuorumCalls<P> {
         }
     }
 
-    /// Starts another incarnation, because the replicas have dropped the current incarnation. Reads in progress are
-    /// proposed again. Whether writes in progress were executed is unknown.
+    /// Switches to the incarnation `number`, after the replicas have forgotten the client's current incarnation.
+    ///
+    /// An incarnation is one run of a client, and its number is part of each request id. Reads in progress are proposed
+    /// again. Writes that were already proposed fail with an unknown outcome.
     fn start_incarnation(&mut self, number: u64) {
         probe!(Bft, "the replicas drop the incarnation of a client");
         let proposed = self.pending.iter().filter(|(_, call)| call.proposed.is_some());
@@ -352,8 +362,10 @@ impl<P: Protocol> QuorumCalls<P> {
         self.from_client = ClientOutput::default();
     }
 
-    /// Hands the waiting calls to the protocol's client. Writes keep waiting until the replicas have answered a request
-    /// of the current incarnation.
+    /// Passes the waiting calls to the protocol's client, which sends them to the replicas.
+    ///
+    /// Writes are held back until the replicas have answered a request of the client's current incarnation. If
+    /// necessary, an extra read is sent to get such an answer.
     fn propose_waiting(&mut self, now: Time, time: WallTime) {
         let origin = self.id;
         let incarnation = self.current.number;
@@ -382,8 +394,10 @@ impl<P: Protocol> QuorumCalls<P> {
         }
     }
 
-    /// Ends the calls whose time is up and for which `applies` returns true. `applies` is passed the time at which the
-    /// call was proposed.
+    /// Fails the calls whose deadline has passed and for which `applies` returns `true`.
+    ///
+    /// `applies` receives the time at which a call was proposed, or `None` if it has not been proposed. `connected`,
+    /// the number of connected replicas, is used to choose the error.
     fn expire(&mut self, now: Time, connected: usize, applies: impl Fn(Option<Time>) -> bool) {
         let due = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
         let proposed = |counter: u64| self.pending.get(&counter).and_then(|pending| pending.proposed);
@@ -401,7 +415,10 @@ impl<P: Protocol> QuorumCalls<P> {
         }
     }
 
-    /// Ends a call, unless it has ended before. `result` gets a text about how many replicas answered.
+    /// Completes the call with the number `counter`, if it is still pending.
+    ///
+    /// `result` builds the call's outcome. Its argument says how many replicas have answered, for use in an error
+    /// message.
     fn complete(&mut self, counter: u64, result: impl FnOnce(String) -> Result<Bytes, QuorumError>) {
         let Some(call) = self.pending.get(&counter) else { return };
         let since = call.proposed.or(self.current.opening.map(|(_, proposed)| proposed));
@@ -436,7 +453,9 @@ impl<P: Protocol> QuorumCalls<P> {
     }
 }
 
-/// A command without effect. An answer to it shows that the replicas know the client's incarnation.
+/// Returns an encoded read that tests whether the replicas accept the client's current incarnation.
+///
+/// An incarnation is one run of a client. Only the arrival of an answer matters, not its content.
 fn opening_read() -> Bytes {
     let range = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
     Command { session: None, op: Op::Range(range) }.to_bytes()

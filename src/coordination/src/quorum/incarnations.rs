@@ -10,12 +10,14 @@ const PROCESS_BITS: u32 = 22;
 /// How many incarnation numbers one process can take in an hour.
 const TICKS_IN_AN_HOUR: u64 = 3_600_000_000_000 >> PROCESS_BITS;
 
-/// Numbers the incarnations of all clients in a process. A number is the wall clock in nanoseconds, with the process id
-/// in place of the lowest bits, which span four milliseconds.
+/// Generates incarnation numbers for the clients in a process. These numbers distinguish client instances that share a
+/// signing key.
 ///
-/// Within a process, the numbers increase. Two processes with the same key never get the same number on one host. On
-/// different hosts the numbers are equal only if the processes start within the same four milliseconds and have the
-/// same process id.
+/// A number is the wall-clock time in nanoseconds, with the low bits (about four milliseconds) replaced by the process
+/// id. Within a process, the numbers increase.
+///
+/// Processes on the same host never get the same number. Processes on different hosts do only if they have the same
+/// process id and start within the same four milliseconds.
 #[derive(Debug)]
 pub struct Incarnations {
     process: u64,
@@ -28,11 +30,11 @@ impl Incarnations {
         Self { process: u64::from(process) & ((1 << PROCESS_BITS) - 1), last: 0 }
     }
 
-    /// Returns a new incarnation number. `since_epoch` is the current wall-clock time since the Unix epoch.
+    /// Returns a new incarnation number, normally derived from the wall-clock time `since_epoch`.
     ///
-    /// Replicas refuse incarnations up to the highest one that they have dropped: `above`, or 0 if they have not
-    /// refused any. If the clock is behind `above`, `random` selects a number within the hour after `above`, so that no
-    /// other client takes the same number.
+    /// The result exceeds `above`, the highest incarnation that the replicas are known to refuse (0 if none). If the
+    /// clock gives too low a number, `random` picks one up to an hour's worth past `above`, so that different clients
+    /// are unlikely to collide.
     pub fn next(&mut self, since_epoch: Duration, above: u64, random: u64) -> u64 {
         let mut ticks = (since_epoch.as_nanos() as u64) >> PROCESS_BITS;
         if ticks <= above >> PROCESS_BITS {

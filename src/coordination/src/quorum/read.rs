@@ -36,8 +36,10 @@ impl ReadSummary {
     /// The size limit for a result that a replica returns whole, in bytes, unless the client asks for more.
     pub const MAX_WHOLE_BYTES: usize = 16 << 10;
 
-    /// The summary of a replica's reply, which is whole if it has at most `limit` bytes. The summary leaves out the
-    /// current revision, which differs between replicas.
+    /// Summarizes a replica's reply so that it can be compared with those of other replicas.
+    ///
+    /// The summary is the encoded reply if that has at most `limit` bytes, and its digest otherwise. The store's
+    /// current revision is left out, because it differs between replicas.
     pub fn of(mut reply: Reply, limit: usize) -> Self {
         if let Ok(Response::Range(range)) = &mut reply {
             range.revision = 0;
@@ -61,8 +63,9 @@ impl ReadSummary {
 /// What the client does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadStep {
-    /// Ask the listed replicas for a [`ReadSummary`], and wait for answers. The list may be empty. The second field is
-    /// the largest result to return whole, in bytes.
+    /// Request a [`ReadSummary`] from each listed replica, and wait for answers. With an empty list, only wait.
+    ///
+    /// The second field is the size in bytes up to which a replica should include the full read result.
     Ask(Vec<usize>, usize),
     /// Return this reply to the caller.
     Done(Reply),
@@ -70,8 +73,9 @@ pub enum ReadStep {
     Order,
 }
 
-/// One read of a range, on whose result enough replicas must agree. Replicas are named by their positions among the
-/// voters.
+/// The state of a range read whose result is accepted only once enough replicas agree on it.
+///
+/// Replicas are identified by their indices in the list of voters.
 #[derive(Clone, Debug)]
 pub struct ReadAgreement {
     request: RangeRequest,
@@ -170,8 +174,10 @@ impl ReadAgreement {
         }
     }
 
-    /// Asks more replicas, because the answers are late or of no use. All remaining replicas are asked for a summary,
-    /// or one more replica for the result.
+    /// Asks more replicas, because the answers so far are late or unusable.
+    ///
+    /// If the replicas have not yet agreed on a summary of the result, such as its digest, all remaining replicas are
+    /// asked for one. Otherwise, one more replica is asked for the full result.
     pub fn on_late(&mut self) -> ReadStep {
         self.ask(if self.agreed.is_some() { 1 } else { usize::MAX })
     }

@@ -58,9 +58,11 @@ struct Reports {
 }
 
 impl Reports {
-    /// Whether the replica's watch can start again after revision `accepted`. The compaction that ended the watch no
-    /// longer matters once other replicas have reported the missing changes. A watch starts again only after progress,
-    /// so a Byzantine replica that reports false compactions gains nothing.
+    /// Whether the watch on this replica was ended by a compaction, and can now be reopened after revision `accepted`.
+    ///
+    /// That is possible once the compacted changes have been accepted from other replicas. At least one revision must
+    /// also have been accepted since the watch was opened, so that a Byzantine replica cannot cause endless restarts by
+    /// reporting false compactions.
     fn can_start_again(&self, accepted: i64) -> bool {
         matches!(self.end, Some(ReportEnd::Compacted(revision)) if revision <= accepted + 1)
             && self.from <= accepted
@@ -174,8 +176,9 @@ impl WatchAgreement {
         self.replicas.iter_mut().for_each(|replica| replica.forget_until(self.accepted));
     }
 
-    /// The revision that enough replicas report next. Its changes are included once the replicas also agree on the
-    /// previous values of the keys.
+    /// Returns the next revision for which enough replicas report the same writes, together with its changes.
+    ///
+    /// The changes are `None` until the replicas also agree on the previous values of the written keys.
     fn agreed_changes(&self) -> Option<(i64, Option<Vec<Change>>)> {
         let next: Vec<_> = self.replicas.iter().filter_map(|replica| replica.changes.front()).collect();
         let like = |one| next.iter().copied().filter(|other| write_the_same(one, other)).collect::<Vec<_>>();
@@ -206,7 +209,9 @@ impl WatchAgreement {
     }
 }
 
-/// The highest revision such that at least `votes` replicas name it or a higher one, so that one of them is honest.
+/// Returns the `votes`-th highest of the `revisions` that the replicas have reported, or `None` if there are too few.
+///
+/// If any `votes` replicas include an honest one, then an honest replica has reported at least the returned revision.
 fn agreed_revision(revisions: impl Iterator<Item = i64>, votes: usize) -> Option<i64> {
     let mut revisions: Vec<i64> = revisions.collect();
     revisions.sort_unstable_by(|a, b| b.cmp(a));

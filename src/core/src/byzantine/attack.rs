@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Proof {
-    /// Evidence is certain. The attacker soon signs messages that contradict each other, as the leader or as a
-    /// follower, and an honest replica notices.
+    /// The attack always produces evidence against the attacker.
+    ///
+    /// Whether it leads or follows, the attacker soon signs contradictory messages, and an honest replica notices.
     Due,
     /// The replica may or may not contradict itself, depending on chance and on what others do.
     Possible,
@@ -48,8 +49,10 @@ pub struct AttackKind {
 }
 
 impl AttackKind {
-    /// The attack that reports a false status to the operator. Any protocol can list this attack. The node runs the
-    /// attack, because the replica knows only a part of the status.
+    /// An attack in which a node reports a false status to the operator.
+    ///
+    /// Any protocol can offer this attack. It is implemented by the node's runtime rather than by the protocol, because
+    /// the protocol knows only part of the status.
     pub const FALSE_STATUS: Self = Self::new(
         "false-status",
         Proof::Never,

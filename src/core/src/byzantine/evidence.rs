@@ -14,7 +14,9 @@ pub struct TrustedCluster {
     pub cluster_id: u64,
     /// The bootstrap members, in ascending order of ids. They certify the later configurations.
     pub members: Vec<NodeId>,
-    /// The public keys of the bootstrap members and of clients, and the checkpoint that later members must agree with.
+    /// The public keys of the cluster's initial members and of its clients.
+    ///
+    /// Also holds the trusted checkpoint, against which later membership changes are verified.
     pub keys: Keys,
 }
 
@@ -24,7 +26,9 @@ pub struct TrustedCluster {
 pub struct ProvenMembers {
     /// The configuration. The bootstrap configuration has neither addresses nor keys.
     pub configuration: Configuration,
-    /// A checkpoint that identifies this configuration, and rejects configurations that tolerate fewer faults.
+    /// A checkpoint that identifies `configuration`.
+    ///
+    /// Verification against this checkpoint rejects any configuration that tolerates fewer faults than this one.
     pub checkpoint: TrustedCheckpoint,
 }
 
@@ -109,6 +113,8 @@ impl fmt::Display for FieldValue {
     }
 }
 
-/// Checks an encoded piece of evidence and returns what it proves. The second argument is [`Proofs::members`]. The
-/// source of the bytes need not be trusted.
+/// A function that verifies evidence of misbehaviour, and returns what the evidence proves.
+///
+/// The arguments are the trusted description of the cluster, [`Proofs::members`], and the encoded evidence. The last
+/// two may come from an untrusted source.
 pub type JudgeEvidence = fn(&TrustedCluster, &Bytes, &Bytes) -> Result<Judgement, String>;

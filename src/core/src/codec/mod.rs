@@ -149,7 +149,9 @@ impl Reader {
         Self::within(bytes, usize::MAX)
     }
 
-    /// Like [`new`](Self::new), with the limit of [`Decode::from_bytes_within`] for all values together.
+    /// Like [`new`](Self::new), but limits the total memory of all decoded values to `max_memory` bytes.
+    ///
+    /// See [`Decode::from_bytes_within`].
     pub fn within(bytes: Bytes, max_memory: usize) -> Self {
         let total = bytes.len();
         Self { rest: bytes, total, containers: 0, recursions: 0, memory_left: max_memory }
@@ -230,7 +232,10 @@ impl Reader {
         self.container(|reader| (0..count).map(|_| reader.item()).collect())
     }
 
-    /// Takes an item of a list. The item must consume input, or the size of the input would not bound time and memory.
+    /// Decodes one item of a list.
+    ///
+    /// Fails if the item consumes no bytes, because a short input could otherwise describe a list that takes unbounded
+    /// time and memory to decode.
     fn item<T: Decode>(&mut self) -> Result<T, DecodeError> {
         let before = self.remaining();
         let item = T::decode(self)?;

@@ -4,7 +4,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::Digest;
 
-/// The kinds of data that this module hashes. A state machine's own domains must be other numbers.
+/// A domain separation tag for each kind of data that this module hashes.
+///
+/// A state machine must not use these numbers for its own tags.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Domain {
     /// The recently executed request ids of one node.
@@ -29,8 +31,10 @@ impl From<Domain> for u8 {
     }
 }
 
-/// Computes a hash. The caller must ensure that different contents never give the same bytes: fields have a fixed
-/// width, and strings are preceded by their length.
+/// An incremental SHA-256 hasher.
+///
+/// The caller must ensure that different values never produce the same input bytes, by giving fields a fixed width and
+/// prefixing strings with their length.
 #[derive(Debug)]
 pub struct Hasher(Sha256);
 

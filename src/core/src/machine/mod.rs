@@ -64,18 +64,23 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// membership change.
     fn encode_command(command: &Self::Command) -> Bytes;
 
-    /// Checks that this program understands the bytes that [`apply`](Self::apply) is about to get.
+    /// Checks that this version of the program understands a committed command, before it is passed to
+    /// [`apply`](Self::apply).
     ///
-    /// Under crash faults, a node stops before a committed command that fails this check. Another version of the program has
-    /// proposed and applied it, so skipping it would let the states diverge. Under BFT, any client could stop all
-    /// replicas in this way, so `apply` gets the command nevertheless.
+    /// Under a crash fault tolerant protocol, the node stops if the check fails. It cannot skip the command, because
+    /// its state would diverge from nodes that run another version and have applied it.
+    ///
+    /// Under BFT, the command is passed to `apply` regardless, because any client could otherwise stop all replicas by
+    /// sending an unknown command.
     fn check_command(_bytes: &Bytes) -> Result<(), UnknownCommand> {
         Ok(())
     }
 
-    /// Applies the command of a committed proposal. The bytes may also be a membership change, which the protocol has
-    /// already carried out. The bytes may be empty as in a [barrier](crate::Output::barrier), or come from a Byzantine
-    /// client. Any bytes must have a defined effect, and none may cause a panic.
+    /// Applies the command in a committed proposal, and returns the reply.
+    ///
+    /// This must have a defined effect for arbitrary bytes, and must never panic, because a proposal need not hold a
+    /// valid command. It may be an empty [barrier](crate::Output::barrier), a membership change that the protocol has
+    /// already carried out, or anything that a Byzantine client has sent.
     fn apply(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Self::Reply;
 
     /// Answers a query from the current state.
@@ -87,8 +92,9 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// Takes a snapshot of the state, split into pieces of about `piece_bytes`. Equal states must produce equal pieces.
     fn snapshot(state: &mut State<Self>, piece_bytes: usize) -> Arc<dyn Snapshot>;
 
-    /// Begins to restore the state at `index` that has this digest. `empty` has the settings and the members for the
-    /// restored state.
+    /// Begins to restore a state from the snapshot with the given `index` and `digest`.
+    ///
+    /// The restored state takes its settings and members from `empty`.
     fn restore(empty: State<Self>, index: Index, digest: Digest) -> Self::Restore;
 
     /// Tells the state machine the members: before its first slot, and before each slot that changes them.
@@ -100,7 +106,10 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// Called after the commands of each slot.
     fn end_slot(&mut self) {}
 
-    /// The approximate size of the state in bytes; 0 if it is not known. When the size falls, the log is shortened.
+    /// Returns the approximate size of the state in bytes, or 0 if it is unknown.
+    ///
+    /// The engine uses this to notice that the state has shrunk to less than half, so that the log can be shortened
+    /// too.
     fn size_hint(&self) -> usize {
         0
     }
@@ -126,7 +135,9 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         self.clone()
     }
 
-    /// Does a few milliseconds of the work for the next [`digest`](Self::digest). Returns whether the rest is quick.
+    /// Does a few milliseconds of hashing in advance, to speed up the next call of [`digest`](Self::digest).
+    ///
+    /// Returns `true` once so little work is left that `digest` will be quick.
     fn prepare_digest(&self) -> bool {
         true
     }
@@ -153,7 +164,9 @@ pub struct Context<'a> {
     /// The table of the requests that were applied before this command. A command that takes a snapshot must include
     /// this table.
     pub clients: &'a mut ClientTable,
-    /// The size of the earlier replies in this slot, in bytes, if replicas keep replies; otherwise zero.
+    /// The total size of the replies to earlier commands in the current slot, in bytes.
+    ///
+    /// Always zero if replicas do not store their replies.
     pub reply_bytes: usize,
 }
 

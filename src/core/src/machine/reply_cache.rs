@@ -9,8 +9,10 @@ use crate::machine::hasher::{Domain, Hasher};
 use crate::machine::snapshot::ascending;
 use crate::{Decode, DecodeError, Digest, Encode, Reader};
 
-/// How many consecutive numbers are hashed together. After a few executions, only the blocks at both ends of the window
-/// are hashed again, not up to a megabyte of replies.
+/// The number of consecutive request numbers whose replies are hashed as one block.
+///
+/// Block digests are cached. After a few new replies, only the oldest and the newest block must be hashed again,
+/// instead of up to a megabyte of replies.
 const REPLIES_PER_BLOCK: u64 = 32;
 
 /// The limits on how much a reply cache keeps.
@@ -19,13 +21,17 @@ pub struct ReplyLimits {
     /// How many request numbers the cache tracks, counting back from the highest executed number. Nothing is known
     /// about older requests.
     pub window: u64,
-    /// The maximum size of a kept reply. If a reply is larger, only the fact of its execution is kept.
+    /// The maximum size of a cached reply, in bytes.
+    ///
+    /// For a larger reply, the cache records only that the request was executed.
     pub reply_bytes: usize,
     /// The maximum total size of the kept replies. Above this size, the oldest replies are dropped first.
     pub total_bytes: usize,
 }
 
-/// The numbers of the executed requests within a window, each with its encoded reply if that reply is kept.
+/// A cache of the encoded replies to recently executed requests, by request number.
+///
+/// If a reply is not kept, for example because it is too large, the cache still records that the request was executed.
 #[derive(Clone, Debug, Default)]
 pub struct ReplyCache {
     kept: OrdMap<u64, Option<Bytes>>,
@@ -89,7 +95,9 @@ impl ReplyCache {
         self.hashed.remove(&(oldest / REPLIES_PER_BLOCK));
     }
 
-    /// The digest of the numbers and replies. Hashes only the blocks that have changed since the last call.
+    /// Returns the digest of the cached replies and their request numbers.
+    ///
+    /// Replies are hashed in blocks, and only the blocks that have changed since the last call are hashed again.
     pub fn digest(&mut self) -> Digest {
         let mut hasher = Hasher::new(Domain::ReplyCache);
         let mut next = self.kept.get_min().map(|(number, _)| number / REPLIES_PER_BLOCK);
@@ -179,8 +187,10 @@ mod tests {
         }
     }
 
-    /// The decoded value must match the hashed bytes. If a later entry could replace an earlier one, the earlier one
-    /// would be hashed and counted, but not kept.
+    /// Decoding fails unless the request numbers are strictly ascending.
+    ///
+    /// Otherwise, a duplicate number could overwrite an earlier reply, and the decoded cache would no longer match the
+    /// bytes that were hashed.
     #[test]
     fn numbers_out_of_order_cannot_be_decoded() {
         let encoded = |numbers: &[u64]| {

@@ -66,7 +66,9 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
     fn query(&self, query: &Self::Query) -> Self::Reply;
 }
 
-/// Decodes a command. Returns `None` for a barrier and for a membership change, which do not concern the state machine.
+/// Decodes a command of the state machine `S`.
+///
+/// Returns `None` for the commands that `S` does not execute: empty commands (barriers) and membership changes.
 fn decode_command<S: SimpleStateMachine>(bytes: &Bytes) -> Result<Option<S::Command>, UnknownCommand> {
     match bytes.first().copied() {
         None | Some(MembershipChange::COMMAND) => Ok(None),

@@ -18,8 +18,9 @@ pub const MAX_PIECE_BYTES: usize = 12 * 1024 * 1024;
 /// The maximum size of what [`Snapshot::shared_with`] returns.
 pub const MAX_SHARED_BYTES: usize = 512;
 
-/// A [`State`] that no longer changes, in pieces. Another thread writes or sends the pieces while the replica
-/// continues.
+/// An immutable copy of a [`State`], divided into pieces.
+///
+/// Another thread can save or send the pieces while the replica keeps executing commands.
 pub trait Snapshot: Debug + Send + Sync {
     /// The last slot that the state includes.
     fn index(&self) -> Index;
@@ -118,10 +119,10 @@ pub enum RestoreError {
     Inconsistent { found: Digest, expected: Digest },
 }
 
-/// Checks that the numbers in a decoded list strictly ascend: fails unless `value` is greater than `last`.
+/// Fails unless `value` is greater than `last`, the previous number in a list that is being decoded.
 ///
-/// If a later entry of a list could replace an earlier one, the digest of the decoded value would differ from the
-/// digest of its bytes.
+/// This rules out duplicates. A duplicate would overwrite an earlier entry, so the decoded value would no longer match
+/// the digest of its encoding.
 pub(super) fn ascending(what: &'static str, value: u64, last: Option<u64>) -> Result<(), DecodeError> {
     if last.is_some_and(|last| value <= last) { Err(DecodeError::Invalid { what, value }) } else { Ok(()) }
 }

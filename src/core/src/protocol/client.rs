@@ -36,9 +36,10 @@ pub trait VotingClient: Send + 'static {
         TrustedCheckpoint::default()
     }
 
-    /// Adopts a checkpoint from the operator. The client takes the checkpoint's `min_faults`, and also its
-    /// configuration unless the client knows a later one. The client asks `contacts` for the proof of that
-    /// configuration.
+    /// Adopts a trusted checkpoint, with which the operator names a cluster configuration to trust.
+    ///
+    /// The checkpoint's `min_faults` always takes effect. Unless the client already knows a later configuration, it
+    /// also adopts the named one, and asks `contacts` for its proof.
     fn trust(
         &mut self,
         _now: Time,
@@ -56,8 +57,10 @@ pub trait VotingClient: Send + 'static {
     /// The checker for replies. It remains valid across membership changes.
     fn checker(&self) -> <Self::Protocol as Protocol>::Checker;
 
-    /// The members as this client currently knows them, and needs links to. Returns the same [`Arc`] until the
-    /// configuration changes.
+    /// Returns the cluster configuration that this client currently uses. The client needs a link to each of its
+    /// members.
+    ///
+    /// The same [`Arc`] is returned until the configuration changes.
     fn configuration(&self) -> &Arc<Configuration>;
 
     /// Proposes these commands. Their ids must contain this client's id and incarnation, and counters that were not
@@ -86,7 +89,9 @@ pub trait VotingClient: Send + 'static {
 /// The setup of a client.
 #[derive(Clone, Debug)]
 pub struct ClientSetup {
-    /// The client's id: a member's id if that node acts for its own callers, otherwise an id above all members'.
+    /// The client's id.
+    ///
+    /// A client that is built into a node uses that node's id. Any other client has an id higher than all member ids.
     pub id: NodeId,
     /// The client's incarnation, which grows with every start of the client.
     pub incarnation: u64,
@@ -123,8 +128,9 @@ pub struct ClientOutput<M> {
     /// The replicas reject all further proposals of that incarnation. The client must start a new incarnation with a
     /// number above this value.
     pub ended: Option<u64>,
-    /// Replicas whose answer differs from the accepted one. Honest replicas never dissent, but dissent proves nothing
-    /// to others.
+    /// The replicas whose answer differed from the one that the client accepted.
+    ///
+    /// These replicas are faulty, but the client cannot prove that to anyone else.
     pub dissenters: BTreeSet<NodeId>,
 }
 

@@ -6,11 +6,15 @@ pub enum FaultModel {
     /// Nodes may crash, but otherwise follow the protocol. A client gets its answer from the state machine of the node
     /// that it asked.
     Crash,
-    /// Faulty nodes may do anything, so members and clients have keys, and a client needs equal replies from enough
-    /// nodes. The protocol gets the state machine's answers ([`Input::Applied`](crate::Input::Applied)), sends them to
-    /// the client as messages of its own, and reports when enough nodes agree on the answer to a proposal of this node
-    /// ([`Output::answers`](crate::Output::answers)). The client table keeps the replies, so that a repeated request
-    /// gets the same answer again.
+    /// Faulty nodes may behave arbitrarily.
+    ///
+    /// Members and clients have signing keys, and a client accepts a result only if enough nodes send the same reply.
+    ///
+    /// The protocol is responsible for delivering replies. It receives them from the state machine in
+    /// [`Input::Applied`](crate::Input::Applied), and sends them to clients in its own messages. For this node's own
+    /// proposals, it reports the reply in [`Output::answers`](crate::Output::answers) once enough nodes agree.
+    ///
+    /// Replies are stored in the client table, so that a repeated request gets the same reply.
     Byzantine,
 }
 

@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use crate::types::{Digest, Epoch, Index, NodeId};
 
-/// The end of a replica's log, and its timer. Unlike a [`Status`](crate::Status), it contains commands.
+/// A detailed view of a replica's internals, such as its latest log slots and its timer.
+///
+/// Unlike a [`Status`](crate::Status), it reveals the commands in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
     /// The last slots, committed or not, in ascending order; at most [`Self::SLOTS`].

@@ -12,17 +12,20 @@ use super::Committed;
 use super::snapshot::SnapshotMeta;
 use crate::{Lsn, NodeId};
 
-/// The size of the newest durable snapshot in bytes; zero if there is none. The limits of the log are in proportion to
-/// this size, so that a write costs the same whatever the size of the state (Ongaro's dissertation, §5.1.2). Once the
-/// state has lost half of its size, the state's size is reported instead, until the next snapshot.
+/// The size of the newest durable snapshot in bytes, or zero if there is none.
+///
+/// The log's size limits scale with this value, so that the amortized cost of a write does not grow with the state
+/// (Ongaro's dissertation, §5.1.2).
+///
+/// If the state has shrunk by half since that snapshot, the value is the state's size instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotSize(pub usize);
 
 impl SnapshotSize {
-    /// A placeholder that is reported instead of the real size while disk space is short, until the next snapshot is
-    /// durable.
+    /// The snapshot size that is reported to the protocol while disk space is low.
     ///
-    /// The limits of the log are proportional to the reported size, so this value keeps the log as short as possible.
+    /// The protocol limits its log in proportion to the snapshot size, so this size of zero keeps the log as short as
+    /// possible. The real size is reported again once the next snapshot is durable.
     pub const NO_ROOM: Self = Self(0);
 
     /// Whether a shortage of disk space has just ended: `before` is [`NO_ROOM`](Self::NO_ROOM), and this size is not.
@@ -40,21 +43,25 @@ impl SnapshotSize {
         self.0 / 3 * 2
     }
 
-    /// The bytes of log that every replica keeps before its snapshot. This tail serves peers that are not yet known to
-    /// be behind.
+    /// Returns how many bytes of log a replica keeps although its snapshot already covers them.
+    ///
+    /// This lets a lagging peer catch up from the log, even if its lag was not yet known when the log was truncated.
     pub const fn tail(self) -> usize {
         self.0 / 8
     }
 
-    /// The bytes of log that are kept for a peer that is known to be behind. If the peer has missed more, the snapshot
-    /// is smaller than the missed log.
+    /// Returns the maximum number of log bytes to retain for a lagging peer.
+    ///
+    /// This equals the size of the snapshot, because a peer that has missed more is cheaper to update with the
+    /// snapshot.
     pub const fn most_missed(self) -> usize {
         self.0
     }
 
-    /// The bytes of log that are kept for a peer that is receiving a snapshot, or the log after that snapshot. Another
-    /// snapshot would not help the peer, so this limit only protects the disk from a peer that is slower than the
-    /// writes.
+    /// Returns how many bytes of log are retained for a peer that is receiving a snapshot, or catching up after one.
+    ///
+    /// The limit is generous, because sending yet another snapshot would not help that peer. It only keeps the disk
+    /// from filling up if the peer cannot keep pace with new writes.
     pub const fn most_missed_after_snapshot(self) -> usize {
         self.0.saturating_mul(4)
     }
@@ -90,9 +97,11 @@ pub struct Recovered<'a, R> {
     pub records: Box<dyn Iterator<Item = (Lsn, R)> + 'a>,
     /// The number of the next record.
     pub next_lsn: Lsn,
-    /// Executes the next slot, beginning with the slot after the snapshot. A protocol calls this function with the
-    /// slots that its records show to be committed, so that it need not keep them in memory.
-    /// [`Output::committed`](super::Output::committed) continues after the last of these slots.
+    /// A callback that executes committed slots during recovery.
+    ///
+    /// The protocol passes it each slot that the log shows to be committed, in order, starting after the snapshot. This
+    /// avoids holding all those slots in memory. After recovery, [`Output::committed`](super::Output::committed)
+    /// continues with the next slot.
     pub execute: Box<dyn FnMut(Committed) + 'a>,
 }
 

@@ -63,7 +63,9 @@ pub enum MessagePhase {
     State,
 }
 
-/// When a message of another phase is only a heartbeat, judging by the [slots](Outline::slots) that it is about.
+/// The condition under which a kind of message is classified as a heartbeat, instead of under its usual protocol phase.
+///
+/// The condition depends on the [slots](Outline::slots) that the message refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Heartbeat {
@@ -71,8 +73,10 @@ pub enum Heartbeat {
     Never,
     /// The message is a heartbeat if it is about no slots.
     IfNoSlots,
-    /// The message is a heartbeat if it only repeats slots: it names at least one slot, and earlier messages of the
-    /// same kind on the same link have covered them all.
+    /// The message counts as a heartbeat only if it says nothing about new slots.
+    ///
+    /// It must name at least one slot, and all of its slots must have been covered by earlier messages of the same kind
+    /// on the same link.
     IfOldSlots,
 }
 
@@ -117,7 +121,9 @@ pub struct Outline {
     pub digest: Option<[u8; 4]>,
     /// Whether the message answers a request with no, such as a vote that is not granted.
     pub declines: bool,
-    /// Whether a client disputes a reply with the message. [`number`](Self::number) then names the replying node.
+    /// Whether this message is a client's complaint about a wrong reply.
+    ///
+    /// If so, [`number`](Self::number) is the id of the node that sent the reply.
     pub disputes: bool,
 }
 

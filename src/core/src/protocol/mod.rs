@@ -32,8 +32,10 @@ use crate::{
     RequestId, Time, WallTime,
 };
 
-/// The core of a consensus protocol: a deterministic state machine. The [crate docs](crate) have an example, the
-/// optional traits, and the caller's duty.
+/// The core of a consensus protocol, written as a deterministic state machine.
+///
+/// See the [crate docs](crate) for an example, for the optional traits that a protocol can implement, and for the rules
+/// that callers must follow.
 pub trait Protocol: Sized + Send + 'static {
     /// The messages between replicas.
     type Message: Message;
@@ -86,8 +88,9 @@ pub trait Protocol: Sized + Send + 'static {
     /// When [`Input::Timeout`] is due. An early timeout does nothing.
     fn deadline(&self) -> Option<Time>;
 
-    /// The members as this replica currently sees them, and needs links to. Returns the same [`Arc`] until the
-    /// configuration changes.
+    /// Returns this replica's current view of the membership, which determines the peers that it needs links to.
+    ///
+    /// The same [`Arc`] is returned until the configuration changes.
     fn configuration(&self) -> &Arc<Configuration>;
 
     /// How the replica sees itself and the cluster, in terms that are the same for all protocols.
@@ -127,8 +130,9 @@ pub struct Setup<O> {
 }
 
 impl<O> Setup<O> {
-    /// The first start of one of these bootstrap members, without keys. For tests and examples that drive a replica by
-    /// hand.
+    /// Creates the setup for the first start of node `id` in a new cluster of `members`, without signing keys.
+    ///
+    /// This is meant for tests and examples that drive a replica by hand.
     pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>, options: O) -> Self {
         Self {
             id,
@@ -222,8 +226,9 @@ impl<M> Checked<M> {
 pub enum Input<M> {
     /// A checked message arrived.
     Message { from: NodeId, message: Checked<M> },
-    /// Clients of this node propose these commands: everything that was waiting, as one batch. Each command ends with
-    /// its execution or with a rejection.
+    /// A batch of all commands that this node's clients are waiting to have ordered.
+    ///
+    /// Each command must eventually be either executed or rejected.
     Propose(Vec<Proposal>),
     /// Clients of this node have begun these linearizable reads. The protocol answers in [`Output::reads`] with the
     /// index that must be applied before the reads are served.
@@ -273,20 +278,28 @@ pub struct Output<M, R> {
     pub messages: Vec<Outgoing<M>>,
     /// Committed slots for the state machine, in order.
     pub committed: Vec<Committed>,
-    /// Answers to [`Input::Read`]: serve each from the state machine once it has executed up to the index.
+    /// The answers to [`Input::Read`] requests.
+    ///
+    /// `Ok(index)` means that the read can be served once the state machine has applied all slots up to `index`.
     pub reads: Vec<(ReadId, Result<Index, Rejection>)>,
-    /// Asks the engine to propose a barrier: an empty command that pending reads need to have ordered. No client waits
-    /// for its reply.
+    /// Whether the engine should propose a barrier, which is an empty command.
+    ///
+    /// The protocol sets this when pending reads cannot be served until another command is ordered. No client waits for
+    /// the barrier's reply.
     pub barrier: bool,
     /// Proposals of this node that end without an answer from the state machine.
     pub rejected: Vec<(RequestId, Rejection)>,
-    /// Proposals of this node with the answer that enough nodes agree on. Only with [`FaultModel::Byzantine`].
+    /// The answers to this node's proposals, each paired with the proposal's id.
+    ///
+    /// An answer is added once enough nodes agree on it. Used only with [`FaultModel::Byzantine`].
     pub answers: Vec<(RequestId, Bytes)>,
     /// Requests whose status in the client table the protocol needs. Only with [`FaultModel::Byzantine`].
     pub request_status: Vec<RequestId>,
-    /// Compute a digest of the state at this index, the last one in `committed` so far. Keep the state in memory until
-    /// it is released, so that pieces of it can be read and it can be saved. Keeping the state takes memory in
-    /// proportion to the writes that follow.
+    /// Asks the engine to take a checkpoint: to compute the digest of the state at this index, and to retain that
+    /// state.
+    ///
+    /// The index is that of the last slot passed in `committed` so far. The state stays in memory until the protocol
+    /// releases it, so that it can be read in pieces or saved. Its memory cost grows with the writes that follow.
     pub checkpoint: Option<Index>,
     /// Save the state at this index to disk as a snapshot. An earlier `checkpoint` must have kept the state in memory.
     pub save: Option<Index>,
@@ -362,7 +375,9 @@ impl Committed {
 /// The state machine's answer to a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
-    /// The answer, from now or from an earlier execution of the same request: the same bytes on every honest replica.
+    /// The request was executed, now or earlier, and this is its encoded reply.
+    ///
+    /// The bytes are identical on all honest replicas.
     #[codec(tag = 1)]
     Answered(Bytes),
     /// The request was executed before, but its answer is no longer kept; or it is too old to tell.
@@ -374,7 +389,9 @@ pub enum Outcome {
     /// earlier.
     #[codec(tag = 2)]
     IncarnationEnded {
-        /// The highest dropped incarnation of the request's client. A new incarnation needs a higher number.
+        /// The highest incarnation number of this client that the replica no longer accepts.
+        ///
+        /// To continue, the client must use a higher number.
         newest: u64,
     },
 }
@@ -455,8 +472,10 @@ impl InvalidOption {
 pub struct RemovedOption {
     /// The setting's key in the protocol's section of `cluster.toml`.
     pub name: &'static str,
-    /// The values that are still accepted, because they match the protocol's current behaviour. Earlier versions wrote
-    /// the default value into every file that they generated.
+    /// The values of the removed option that are still accepted, because they match the protocol's current behaviour.
+    ///
+    /// Accepting them keeps old configuration files valid, since earlier versions wrote the option's default into every
+    /// generated file.
     pub harmless_values: &'static [&'static str],
     /// What an operator who has chosen another value must do.
     pub remedy: &'static str,

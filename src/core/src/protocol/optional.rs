@@ -56,14 +56,18 @@ pub trait OptionRules: Protocol {
         Vec::new()
     }
 
-    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if the options limit it.
-    /// Segments are prepared with room for such a record. A longer record has to wait for a new segment.
+    /// Returns the approximate size in bytes of the largest log record in a cluster of `members` nodes, or 0 if the
+    /// options imply no limit.
+    ///
+    /// Log segments are created with room for a record of this size. A larger record has to wait for a new segment.
     fn largest_record(_options: &Self::Options, _members: usize) -> u64 {
         0
     }
 }
 
-/// How soon a replica notices that its leader or its quorum is gone. Health reports and leases rely on these answers.
+/// Describes how quickly a protocol's replicas detect the loss of their leader or quorum.
+///
+/// Health reports and lease expiry depend on this information.
 pub trait FailureDetection: Protocol {
     /// How long a replica waits before it suspects its leader. Round trips and syncs that take more than a tenth of
     /// this timeout count as slow.
@@ -77,8 +81,10 @@ pub trait FailureDetection: Protocol {
         4 * Self::leader_timeout(options)
     }
 
-    /// The leader, unless the replica knows that it cannot make progress. Called after every input, so it is worth
-    /// overriding.
+    /// Returns the current leader, or `None` if there is none or it is known to be unable to make progress.
+    ///
+    /// The default implementation builds a whole status. Consider overriding it with something cheaper, because it is
+    /// called after every input.
     fn working_leader(&self) -> Option<NodeId> {
         self.status().leader
     }
@@ -94,7 +100,9 @@ pub trait Presentation: Protocol {
         epoch.to_string()
     }
 
-    /// A record in one line, for `wal inspect`. The function describes a command of the state machine.
+    /// Formats a log record as one line for `wal inspect`.
+    ///
+    /// `_command` formats an encoded command of the state machine.
     fn show_record(record: &Self::Record, _command: fn(&Bytes) -> String) -> String {
         format!("{record:?}")
     }
@@ -116,8 +124,10 @@ pub trait Reconfiguration: Protocol {
     /// Whether nodes can join and leave a running cluster.
     const RECONFIGURABLE: bool = false;
 
-    /// Whether a leader can hand over to any voter that [`TransferLeadership`](super::Input::TransferLeadership)
-    /// names. The web UI then offers the handover.
+    /// Whether the protocol can transfer leadership to a specific voter with
+    /// [`TransferLeadership`](super::Input::TransferLeadership).
+    ///
+    /// If so, the web UI offers this action.
     const CHOOSES_SUCCESSOR: bool = false;
 
     /// The newest configuration that is decided, as far as this replica knows. Unlike a configuration that is only in
@@ -127,8 +137,10 @@ pub trait Reconfiguration: Protocol {
     }
 }
 
-/// Restoring a backup, saving the data of a cluster without a quorum, and noticing lost writes. By default, no log
-/// is salvaged and no loss is noticed.
+/// A protocol's optional support for disaster recovery.
+///
+/// This covers restoring a backup, salvaging data from a cluster that has lost its quorum, and detecting lost writes.
+/// The default methods salvage no log and detect no loss.
 pub trait DisasterRecovery: Protocol {
     /// The epoch of the state with which a new cluster starts, if it does not start empty.
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
@@ -198,14 +210,17 @@ pub trait ByzantineFaults: Protocol {
 
     /// Verifies the chain of configurations in [`Proofs::members`], and returns the last configuration.
     ///
-    /// That configuration may be older, or tolerate fewer faults, than the trusted checkpoint
-    /// [admits](crate::TrustedCheckpoint::admits).
+    /// This does not check that the trusted checkpoint [admits](crate::TrustedCheckpoint::admits) the result, which may
+    /// be too old or tolerate too few faults.
     fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Result<ProvenMembers, String> {
         Err(format!("{} does not prove its members", Self::NAME))
     }
 
-    /// Returns what a piece of evidence proves, or why it proves nothing. `members` are those of [`Proofs`]. Depends
-    /// only on its arguments.
+    /// Verifies a piece of evidence of Byzantine behaviour. Returns what it proves, or an error that says why it proves
+    /// nothing.
+    ///
+    /// `members` is the encoded proof of membership changes, from the field of the same name in [`Proofs`]. The result
+    /// depends only on the arguments.
     fn judge_evidence(
         _trusted: &TrustedCluster,
         _members: &Bytes,

@@ -19,7 +19,9 @@ impl Pressure {
     }
 }
 
-/// The resource that is missing to create another file. The shortage may end, so callers should try again.
+/// A resource whose exhaustion prevents the creation of a file.
+///
+/// The shortage may be temporary, so callers should try again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
     /// Disk space, possibly because of a quota or a file size limit.

@@ -26,7 +26,9 @@ pub enum Incomplete {
     NoQuorum(Tally),
     /// There is proof that the cluster got beyond this slot, but what follows it is missing.
     After(Index),
-    /// The current members are unknown, so no quorum can be counted. No log proves a final configuration that the
-    /// trusted checkpoint accepts.
+    /// The cluster's latest members are unknown, so it is impossible to tell which nodes form a quorum.
+    ///
+    /// The newest configuration that the logs prove is older, or tolerates fewer faults, than the operator's trusted
+    /// checkpoint requires.
     UnprovenMembers,
 }

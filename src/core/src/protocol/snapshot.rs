@@ -80,8 +80,9 @@ pub struct Install {
 /// What to do with a snapshot of which some pieces are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoredAction {
-    /// Find out which parts the snapshot shares with the current state. The remaining pieces may then leave these parts
-    /// out.
+    /// Compare the snapshot that is being received with this replica's current state.
+    ///
+    /// The sender can then omit the parts that the replica already has.
     Compare,
     /// Discard the stored pieces.
     Abandon,

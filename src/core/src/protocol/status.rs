@@ -27,8 +27,10 @@ pub struct Status {
     pub applied: u64,
     /// The index of the replica's newest durable snapshot.
     pub snapshot: u64,
-    /// Under BFT, the index of the configuration against which the replica checks proofs, or 0 while that configuration
-    /// is not durable. The replica adopts a configuration only once it has executed the change and has the proof.
+    /// Under BFT, the log index of the membership configuration that the replica uses to verify proofs.
+    ///
+    /// The replica adopts a new configuration once it has executed the membership change and has the proof of that
+    /// change. The value is 0 while the adopted configuration is not yet durable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted: Option<u64>,
     /// Values that only this protocol has, by name, such as `low_water_mark`.
@@ -67,8 +69,9 @@ pub struct Status {
 pub struct LostCommit {
     /// The last lost slot that this replica knows of.
     pub index: u64,
-    /// Whether this replica has executed some of the lost slots, so that its state differs from the state of the
-    /// others.
+    /// Whether this replica has already executed some of the committed slots that the leader lacks.
+    ///
+    /// If so, its state differs from that of the other replicas.
     pub is_executed: bool,
 }
 
@@ -205,7 +208,10 @@ pub struct QuorumReached {
 }
 
 impl QuorumReached {
-    /// Describes the quorum, given the protocol's own words for its epoch, such as `term 2`, and its term for an index.
+    /// Describes in words which votes were collected, and what they have decided.
+    ///
+    /// The arguments supply the protocol's terminology: `epoch` names the epoch, such as `term 2`, and `index_word` is
+    /// the protocol's word for an index.
     pub fn describe(&self, epoch: &str, index_word: &str) -> String {
         let Self { votes, voters, of, effect, index, .. } = self;
         let subject = index.map_or_else(|| epoch.to_owned(), |index| format!("{index_word} {index}"));

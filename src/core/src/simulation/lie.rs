@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::{Keys, NodeId, Protocol};
 
-/// A message that [`Protocol::check`] must not accept. A lie is made from a valid message, and breaks exactly one rule.
-/// So if the check for that rule is missing, no other check can hide the gap.
+/// An invalid message, for testing that [`Protocol::check`] rejects it.
+///
+/// It is derived from a valid message and breaks exactly one rule. If the check for that rule is missing, the message
+/// is therefore accepted, and the test fails.
 #[derive(Clone, Debug)]
 pub struct Lie<M> {
     /// What is wrong with the message.

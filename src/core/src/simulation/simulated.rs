@@ -60,8 +60,10 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         Self::Options::default()
     }
 
-    /// The possible sizes of log segments, in KiB. Few records fit into the small ones, so that mistakes in deleting
-    /// them show quickly. The largest record must fit.
+    /// Returns the log segment sizes that a simulation chooses from, in KiB.
+    ///
+    /// Each size must be large enough for the largest record. Small sizes are useful because they quickly expose bugs
+    /// in deleting old records.
     fn segments_kib(_nodes: usize) -> &'static [u64] {
         &[256, 1024]
     }
@@ -74,12 +76,15 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         usual
     }
 
-    /// The longest time that the snapshot store needs for a piece of a snapshot in runs with slow snapshots, in
-    /// microseconds. The log should grow in the meantime, but the snapshot store must keep up.
+    /// The maximum time per snapshot piece in simulations with slow snapshots, in microseconds.
+    ///
+    /// It should be long enough for the log to grow while a snapshot is saved, but short enough for snapshots to keep
+    /// up with the log.
     const SLOW_PIECE_US: u64 = 300_000;
 
-    /// How long a sync may take once the faults have ended, in microseconds. The cluster must still keep up with its
-    /// clients.
+    /// Returns the longest disk sync, in microseconds, with which the cluster can still keep up with its clients.
+    ///
+    /// The simulator applies this limit once it has stopped injecting faults.
     fn slowest_sync(_options: &Self::Options) -> u64 {
         u64::MAX
     }
@@ -117,8 +122,10 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
 
     // Optional: bounds on memory and overhead. A bound that is `None` is not checked.
 
-    /// The maximum size of records that wait to become durable on a node, however long its disk stalls, in bytes.
-    /// `None` if the limit is far above what a run writes.
+    /// Returns an upper bound on the total size of a node's log records that are not yet durable, in bytes.
+    ///
+    /// The bound must hold however long the disk stalls. Returns `None` if the bound is far above what a simulation
+    /// writes.
     fn most_undurable(&self, _options: &Self::Options, _nodes: usize) -> Option<usize> {
         None
     }
@@ -133,7 +140,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         None
     }
 
-    /// The maximum size of the records that a node still needs when the cluster has come to rest, in bytes.
+    /// Returns an upper bound on the total size of the log records that a node retains once the cluster is idle, in
+    /// bytes.
     fn most_logged(_options: &Self::Options, _nodes: usize) -> Option<usize> {
         None
     }
@@ -153,7 +161,9 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         nodes * (nodes - 1)
     }
 
-    /// The maximum number of bytes that a call sends over each link that `most_links` counts, on average.
+    /// The limit on the average number of bytes sent per client call and per link; `None` disables the check.
+    ///
+    /// The simulator takes the number of links from `most_links`.
     const MOST_BYTES: Option<u64> = None;
 
     /// The maximum number of bytes that the election of a leader sends over each link that `most_links` counts.
@@ -188,7 +198,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         Index::ZERO
     }
 
-    /// The [attacks](crate::ByzantineFaults::ATTACKS) of adversaries: those that the protocol tolerates.
+    /// The names of the [attacks](crate::ByzantineFaults::ATTACKS) that the protocol tolerates. Simulated adversaries
+    /// run these attacks.
     const TOLERATED_ATTACKS: &'static [&'static str] = &[];
 
     /// The attacks that exploit an earlier configuration which was too small to tolerate any fault.
@@ -223,8 +234,10 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
 /// Checks the protocol's invariants. The checker is informed of every effect of every node and keeps what it needs, so
 /// that the cost of a check depends only on what the step changed. Only [`new`](Self::new) is required.
 pub trait InvariantChecker<P: Protocol>: Send {
-    /// Starts with all nodes empty. The cluster starts with the first `bootstrap` of them. Most events of `adversaries`
-    /// are not reported, because no invariant applies to them.
+    /// Creates a checker for a run in which all `nodes` start without data.
+    ///
+    /// The first `bootstrap` nodes are the cluster's initial members. `adversaries` are the Byzantine nodes. The
+    /// checker is not told of most of their events, because no invariant applies to them.
     fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self;
 
     /// The node's protocol wrote a record, which is not durable yet.
@@ -237,7 +250,8 @@ pub trait InvariantChecker<P: Protocol>: Send {
         Ok(())
     }
 
-    /// The node gets an empty data directory with this id, because it has none yet, or has lost everything.
+    /// Called when a node gets an empty data directory, because the node is new or has lost all its data. `data` is the
+    /// id of the new directory.
     fn emptied(&mut self, _node: NodeId, _data: DataId) {}
 
     /// Called when the node has restarted from an older copy of its disk. `data` is the new id of its data directory,
@@ -255,7 +269,8 @@ pub trait InvariantChecker<P: Protocol>: Send {
         Ok(())
     }
 
-    /// A message of `from` has passed the node's checks and is handled in the next step. It may come from an adversary.
+    /// Called when `node` has validated a message from `from`, and will handle it in its next step. The sender may be
+    /// Byzantine.
     fn arrived(&mut self, _node: NodeId, _from: NodeId, _message: &P::Message) {}
 
     /// The node hands a slot to its state machine.
@@ -295,8 +310,9 @@ pub trait InvariantChecker<P: Protocol>: Send {
         Ok(())
     }
 
-    /// A restarting node finds all records up to `_up_to` on its disk, possibly more than it was informed of. Later
-    /// records are lost.
+    /// Called when a restarting node finds that the log on its disk ends with the record `_up_to`.
+    ///
+    /// The log may include records that were never reported to the node as durable. Later records are lost.
     fn found(&mut self, _node: NodeId, _up_to: Lsn) -> CheckResult {
         Ok(())
     }

@@ -66,9 +66,13 @@ impl Identity {
         said
     }
 
-    /// Checks a caller: what it says, and the subject of its certificate. Refuses callers of another cluster or
-    /// protocol, callers that meant to call another replica, and callers that are not who they claim to be. `is_member`
-    /// is whether the caller claims to be a member of the cluster.
+    /// Decides whether to accept an incoming stream.
+    ///
+    /// `said` is the caller's introduction, `proved` is the subject of its TLS certificate, and `is_member` is whether
+    /// it claims to be a cluster member.
+    ///
+    /// Fails if the introduction is meant for another cluster, protocol or replica, or if the caller is not who it
+    /// claims to be.
     pub fn admit(&self, said: &Introduction, proved: Option<Subject>, is_member: bool) -> Result<(), String> {
         let Introduction { cluster_id, protocol, caller, callee, .. } = said;
         if *cluster_id != self.cluster_id {

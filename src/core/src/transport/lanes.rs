@@ -9,7 +9,9 @@ use crate::{Decode, DecodeError, Encode, FullProtocol};
 pub enum Lane {
     /// The message is a request, sent on a stream that its sender has opened. The number selects the RPC.
     Request(usize),
-    /// The message is a response, sent on a stream that its receiver has opened. The number selects the RPC.
+    /// The response direction of the RPC with the given number.
+    ///
+    /// The message travels on a stream that its receiver has opened.
     Response(usize),
 }
 
@@ -38,8 +40,10 @@ pub trait Wire: FullProtocol<Message: Sync> {
     /// The lane on which a message is sent.
     fn lane(message: &Self::Message) -> Lane;
 
-    /// The incarnation of the client that makes this request, or to which this is a reply. The incarnation
-    /// distinguishes the processes that share a key. `None` for all other messages.
+    /// Returns the client's incarnation number if the message is a client request or a reply to one, and `None`
+    /// otherwise.
+    ///
+    /// The number distinguishes client processes that share a signing key.
     fn incarnation(_message: &Self::Message) -> Option<u64> {
         None
     }
@@ -51,8 +55,10 @@ pub trait Wire: FullProtocol<Message: Sync> {
     fn decode(lane: Lane, buf: impl Buf) -> Result<Self::Message, Malformed>;
 }
 
-/// A protocol whose messages are sent in their canonical encoding, all on one lane, so that a large message delays the
-/// ones behind it. Clients do not take part. An empty implementation of this trait gives the protocol its [`Wire`].
+/// A marker trait that gives a protocol a default implementation of [`Wire`].
+///
+/// Messages are sent in their canonical encoding. They all share one gRPC stream, so a large message delays those
+/// behind it. Only replicas can exchange messages this way, not clients.
 pub trait CanonicalWire: FullProtocol<Message: Encode + Decode + Sync> {}
 
 impl<P: CanonicalWire> Wire for P {

@@ -4,7 +4,9 @@ use std::fmt;
 
 use crate::NodeId;
 
-/// The domain of the names in certificates. Nobody else can use it, so no host name collides with a subject.
+/// The domain suffix that turns a `Subject` into a DNS name for its certificate.
+///
+/// The domain cannot be registered, so these names do not collide with real host names.
 pub const SUBJECT_DOMAIN: &str = ".consensusctl.internal";
 
 /// The owner of a certificate.

@@ -81,8 +81,12 @@ pub(crate) fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
         && within(kv.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Sorts keys that were read in key order. Without a sort order, this sorts in ascending order, but after the limit was
-/// applied, as in etcd. Entries that compare equal stay in key order (etcd does not define their order).
+/// Sorts `kvs`, which must be in key order, as `request` specifies.
+///
+/// If the request has no sort order, the sort is ascending. As in etcd, the request's limit is then applied before
+/// sorting.
+///
+/// Entries that compare equal stay in key order, although etcd leaves their order undefined.
 pub(crate) fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
     let by_target = |a: &KeyValue, b: &KeyValue| match request.sort_target {
         SortTarget::Key => a.key.cmp(&b.key),

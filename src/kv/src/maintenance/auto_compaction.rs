@@ -7,8 +7,10 @@ use consensusctl_core::Time;
 
 use crate::{Setting, Settings};
 
-/// How much of the history is kept. If there are several limits, the history is kept for as long as any of them asks
-/// for. But once the store has reached half of its quota, only the time counts.
+/// The limits on how much history automatic compaction keeps.
+///
+/// If both limits are set, a revision is kept as long as either requires it. Once the store uses more than half of its
+/// quota, only the `time` limit applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// The number of revisions to keep.

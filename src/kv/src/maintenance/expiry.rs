@@ -11,12 +11,14 @@ use crate::{ExpiryVote, Leases, Renewal};
 /// been lost, or other replicas may not agree yet.
 const VOTE_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tracks on a replica's own clock when each lease expires. Each grant or keep-alive of a lease is a *renewal*, which
-/// restarts its timer.
+/// Tracks when each lease expires, by the local replica's clock.
 ///
-/// The time of a renewal starts when the replica first [sees](Self::check) it, which is after it was executed. So a
-/// lease may end late, but never early. After a restart of the node, all leases get their full time again. After the
-/// replica has fetched a state, leases with renewals that the replica had not seen also get their full time.
+/// Each grant or keep-alive of a lease is a *renewal*. A lease's timer restarts when the replica first
+/// [sees](Self::check) a renewal. That is always after the renewal was executed, so a lease may expire late, but never
+/// early.
+///
+/// Restarting the node restarts all timers. Installing a snapshot restarts the timers of leases with renewals that the
+/// replica had not seen.
 #[derive(Clone, Debug)]
 pub struct Expiry {
     max_votes: usize,
@@ -42,10 +44,10 @@ impl Expiry {
         Self { max_votes, minimum: Duration::ZERO, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
     }
 
-    /// Makes every lease last at least `minimum`, which should cover the time to detect a failed leader.
+    /// Sets the minimum duration of every lease.
     ///
-    /// During that time, leases keep running out although clients cannot renew them. etcd raises short TTLs for the
-    /// same reason.
+    /// `minimum` should cover the time to detect a failed leader, because clients cannot renew their leases during that
+    /// time. etcd raises short TTLs for the same reason.
     #[must_use]
     pub fn outlasting(self, minimum: Duration) -> Self {
         Self { minimum, ..self }

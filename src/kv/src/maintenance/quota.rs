@@ -12,12 +12,14 @@ use crate::{Op, PutRequest, TxnOp, TxnRequest};
 /// The quota, and the members' votes on it. All sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Quota {
-    /// The quota in effect; `None` until enough members have voted. The quota stays when those members leave.
-    pub(crate) bytes: Option<u64>,
-    /// The most recent quota that was confirmed from both sides: enough members voted for at most this size, and enough
-    /// for at least this size.
+    /// The store's current quota in bytes, or `None` until enough members have voted for one.
     ///
-    /// So the value lies between the votes of correct members.
+    /// The quota stays in effect even if the members that voted for it leave the cluster.
+    pub(crate) bytes: Option<u64>,
+    /// The most recent quota, in bytes, that is known to lie within the range of the honest members' votes.
+    ///
+    /// This is known once enough members have voted for at most that size, and enough have voted for at least that
+    /// size.
     pub(crate) agreed: Option<u64>,
     pub(crate) votes: BTreeMap<NodeId, u64>,
 }

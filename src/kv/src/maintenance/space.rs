@@ -9,11 +9,14 @@
 //!    cluster.
 //! 3. When space is no longer tight, the node withdraws its vote. The alarm ends once it has too few votes.
 
-/// The space that is kept free besides the next snapshot, in bytes. The log grows into this space until the alarm is
-/// raised, and between two early snapshots.
+/// The disk space to keep free in addition to the space for the next snapshot, in bytes.
+///
+/// This reserve gives the log room to grow until the alarm for a full disk is raised, and between snapshots that are
+/// taken early to free space.
 const RESERVE_BYTES: u64 = 64 << 20;
 
-/// The divisor that limits the reserve to a fraction of the disk, so that a tiny disk stays usable.
+/// The disk space that is kept free as a reserve is at most the disk's size divided by this number, so that a tiny disk
+/// stays usable.
 const RESERVE_PARTS: u64 = 6;
 
 /// The disk space of a member, in bytes.

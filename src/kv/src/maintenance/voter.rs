@@ -5,15 +5,20 @@ use consensusctl_core::{NodeId, Time, WallTime};
 use super::auto_compaction::{AutoCompaction, HistoryLimits};
 use crate::{DiskSpace, KvError, Maintenance, Store};
 
-/// How often a member votes on the time while auth is enabled, in seconds. The cluster's clock lags by up to this
-/// interval.
+/// The interval at which a member proposes its wall-clock time while authentication is enabled, in seconds.
+///
+/// These proposals advance the store's replicated clock, which therefore lags by up to this interval.
 const TIME_STEP: u64 = 10 * 60;
 
-/// The memory in bytes below which a store counts as small. No member votes on a large quota for a small store, so that
-/// the logs of a new cluster show only what its clients have done.
+/// The memory use below which a store does not need a large quota yet, in bytes.
+///
+/// Members postpone their first vote for a large quota until the store reaches this size. This keeps the votes out of a
+/// new cluster's log, which then shows only the clients' commands.
 const SMALL_STORE: u64 = 1 << 20;
 
-/// The size in bytes from which a quota counts as large: more than can be written between two checks.
+/// The smallest quota, in bytes, for which a member may postpone its first quota vote while the store is small.
+///
+/// Postponing is safe because clients cannot write this much between two maintenance checks.
 const LARGE_QUOTA: u64 = 256 << 20;
 
 /// The quota that a member wants, in bytes.
@@ -35,8 +40,9 @@ impl WantedQuota {
     }
 }
 
-/// Decides from a member's settings which maintenance the member asks for. The member's votes are in the store, so a
-/// vote that was lost is repeated.
+/// Decides which maintenance a member votes for, such as a compaction or a quota, based on the member's settings.
+///
+/// Votes are recorded in the replicated store. The voter can therefore see that a vote was lost, and casts it again.
 #[derive(Clone, Debug)]
 pub struct MaintenanceVoter {
     member: NodeId,
@@ -44,7 +50,10 @@ pub struct MaintenanceVoter {
     compaction: AutoCompaction,
     quota: WantedQuota,
     space: Option<DiskSpace>,
-    /// Whether the store has an alarm, or is still in a compaction that began before the alarm was disarmed.
+    /// Whether the store is still recovering from an alarm.
+    ///
+    /// This is true while an alarm is raised. If a compaction is running when the alarm is disarmed, it stays true
+    /// until the compaction ends.
     awaits_relief: bool,
 }
 
@@ -90,8 +99,9 @@ impl MaintenanceVoter {
         (voted != Some(wanted) && !can_wait).then_some(wanted)
     }
 
-    /// The maintenance to ask for now. Must be called regularly. `continues` is whether this member drives compactions
-    /// to their end.
+    /// Returns the maintenance command that this member should propose now, if any. Must be called regularly.
+    ///
+    /// If `continues` is set, this member also proposes the remaining steps of an unfinished compaction.
     pub fn next(&mut self, store: &Store, now: Time, wall: WallTime, continues: bool) -> Option<Maintenance> {
         self.compaction.limits = self.history.overridden_by(store.settings());
         let is_half_full = store.quota().is_some_and(|quota| store.memory() > quota / 2);

@@ -13,8 +13,11 @@ use consensusctl_core::{Decode, Encode, NodeId};
 pub struct Vote {
     /// The history before this revision may be compacted.
     pub compact: i64,
-    /// Whether the member's disk is nearly full; see [`Maintenance::NoSpace`](crate::Maintenance::NoSpace). Disarming
-    /// the alarm withdraws this vote, and so does a compaction before the alarm.
+    /// Whether the member has reported that its disk is nearly full; see
+    /// [`Maintenance::NoSpace`](crate::Maintenance::NoSpace).
+    ///
+    /// The flag is cleared when the no-space alarm is disarmed. A compaction also clears it, if that alarm has not been
+    /// raised yet.
     pub no_space: bool,
     /// A lower bound of the current time, in seconds since 1970.
     pub time: u64,
@@ -25,8 +28,10 @@ pub struct Vote {
 pub(crate) struct Votes(pub(crate) BTreeMap<NodeId, Vote>);
 
 impl Votes {
-    /// Records a member's vote for `value` in one `field`. Returns the `needed`-th highest vote in that field, or the
-    /// default value if there are too few votes.
+    /// Sets one `field` of a member's vote to `value`.
+    ///
+    /// Returns the `needed`-th highest value of that field among all members' votes, or `T::default()` if fewer than
+    /// `needed` members have voted.
     pub(crate) fn cast<T: Ord + Copy + Default>(
         &mut self,
         member: NodeId,

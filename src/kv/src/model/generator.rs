@@ -26,8 +26,9 @@ const NARROW_RANGE_KEYS: u64 = 8;
 pub struct Generator {
     /// The keys in use, in ascending order. No write touches a key below `a`.
     pub keys: Arc<[Bytes]>,
-    /// The revision near which revisions are drawn. Some drawn revisions exist, some were compacted, and some are in
-    /// the future.
+    /// The revision around which the revisions in generated requests are randomly chosen.
+    ///
+    /// The choices include existing, compacted and future revisions.
     pub revision: i64,
     /// The ids of the leases that requests use.
     pub leases: Vec<i64>,

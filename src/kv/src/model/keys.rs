@@ -76,8 +76,10 @@ fn select<'a>(state: &'a KeySpace, key: &Bytes, end: &Bytes) -> Vec<&'a KeyValue
 }
 
 impl Model {
-    /// The store's [bytes](crate::Store::bytes) and [memory](crate::Store::memory) once a compaction has ended. The
-    /// compaction keeps the keys as of the compacted revision, and all changes from that revision on.
+    /// Returns the expected [bytes](crate::Store::bytes) and [memory](crate::Store::memory) of a store with no
+    /// compaction in progress.
+    ///
+    /// Counts what compaction retains: the keys as of the compacted revision, and all changes from that revision on.
     pub fn size(&self) -> (u64, u64) {
         let oldest = self.states.values().take(1).flat_map(KeySpace::values);
         let older = oldest.filter(|kv| kv.mod_revision < self.compacted).map(|kv| (kv, false));

@@ -32,7 +32,9 @@ use crate::{
     Payload, PinSnapshotResponse, Read, Reply, Response, Setting, StoreConfig, Vote,
 };
 
-/// By how many bytes a result may exceed its limit: a read does not count the fields around its keys.
+/// By how many bytes the model lets a result of the real store exceed the size limit.
+///
+/// A tolerance is needed because the store counts only the key-value pairs of a read, not the response's other fields.
 const RESULT_TOLERANCE: usize = 256;
 
 /// A simple, slow reference implementation of the store, against which tests check the store's replies. It keeps a full
@@ -94,7 +96,9 @@ impl Model {
         }
     }
 
-    /// Notes that the owner of this public key has made a delegation. All other delegations count as forged.
+    /// Tells the model that `delegation` was signed by the owner of the public key `signer`.
+    ///
+    /// The model treats any delegation that was not registered in this way as forged.
     pub fn learn(&mut self, delegation: &Delegation, signer: [u8; 32]) {
         self.users.signers.insert(delegation.to_bytes(), signer);
     }
@@ -127,7 +131,8 @@ impl Model {
         self.quota = votes().filter(is_agreed).min().or(self.quota);
     }
 
-    /// The store becomes the first state of a new cluster: see [`Store::for_new_cluster`](crate::Store::for_new_cluster).
+    /// Models restoring the store as the initial state of a new cluster, like
+    /// [`Store::for_new_cluster`](crate::Store::for_new_cluster).
     pub fn restore(&mut self, cluster_id: u64, index: Index) {
         self.applied = index;
         self.users.validity = self.users.validity.next_epoch(cluster_id);

@@ -51,8 +51,9 @@ impl HashPrefix {
 /// The result of compacting one bucket: the work done, and the data freed.
 #[derive(Debug)]
 pub(crate) struct Reclaimed {
-    /// The units of work: one for the bucket, one for each key in it, and one for each version of the keys that were
-    /// compacted.
+    /// The effort spent on compacting the bucket, in abstract units.
+    ///
+    /// The bucket itself, each of its keys, and each version of a compacted key count as one unit.
     pub(crate) work: usize,
     /// The keys that no longer have a history.
     pub(crate) removed: Vec<Key>,
@@ -135,12 +136,12 @@ impl Bucket {
         self.slots[start..end].binary_search_by(order).map(|at| start + at).map_err(|at| start + at)
     }
 
-    /// A short range of slots around `name`: all earlier slots have a lower hash prefix, and all later slots a higher
-    /// prefix.
+    /// Narrows the search for the hash prefix `name` to a short range of slots. Slots before the range have lower
+    /// prefixes, and slots after it have higher ones.
     ///
-    /// In a large store, nearly every step of a binary search would wait for memory. Hash prefixes are spread evenly,
-    /// so interpolation gets close in three steps. If someone has chosen keys with uneven prefixes, the time is still
-    /// logarithmic.
+    /// This uses interpolation, because in a large store nearly every step of a binary search would miss the cache.
+    /// Three steps normally get close, because hashes are evenly distributed. Even with maliciously chosen keys, the
+    /// time is logarithmic.
     fn around(&self, name: HashPrefix) -> Range<usize> {
         let count = self.slots.len();
         let expected = name.expected_position(count);
@@ -170,8 +171,9 @@ impl Bucket {
         self.digest.get().is_some()
     }
 
-    /// Inserts slots from a snapshot before the existing slots. The order is not checked, because a wrong order gives a
-    /// wrong digest.
+    /// Prepends `slots`, which were read from a snapshot, to this bucket.
+    ///
+    /// Their order is not checked here, because a wrong order is detected when the digest is verified.
     pub(crate) fn restore(&mut self, slots: Vec<BucketSlot>) {
         self.digest.take();
         self.make_room(slots.len());
@@ -186,8 +188,10 @@ impl Bucket {
         }
     }
 
-    /// Appends a version to a key's history, or starts the history if there is none. `version` creates the new version
-    /// from the last version. Returns the key in the history's own allocation, and the size that was added.
+    /// Appends a version to the history of `key`, creating the history if necessary.
+    ///
+    /// `hash` is the hash of `key`. `version` builds the new version from the previous one, if any. Returns a `Key`
+    /// that shares its allocation with the stored key, and the size by which the bucket grew.
     pub(crate) fn push<'a>(
         &mut self,
         hash: &Digest,
@@ -253,9 +257,13 @@ impl Bucket {
     }
 }
 
-/// The digest of a bucket with these slots. The digests of the histories are hashed in order, not summed, because an
-/// attacker who can choose keys could otherwise forge a state with the same digest. Each block is chained to the ones
-/// before it, so that any block can be verified without the others.
+/// Computes the digest of a bucket that consists of `slots`.
+///
+/// The digests of the keys' histories are hashed in order. Summing them would let an attacker who chooses keys forge
+/// another state with the same digest.
+///
+/// The slots are hashed in blocks, each starting from the digest of the preceding blocks. A block can therefore be
+/// verified without the contents of the others.
 fn digest_of(slots: &[BucketSlot]) -> Digest {
     slots.chunks(HISTORIES_PER_BLOCK).fold(EMPTY, |before, block| block_digest(&before, chains(block)))
 }
@@ -264,8 +272,9 @@ fn chains(slots: &[BucketSlot]) -> impl Iterator<Item = &Digest> {
     slots.iter().map(|slot| &slot.chain)
 }
 
-/// Computes the digest of a bucket up to the end of a block, from the digest of what precedes the block and the chains
-/// of its histories.
+/// Extends a bucket's digest by one block of keys.
+///
+/// `before` is the digest of all preceding blocks. `chains` yields the digest of each key's history in this block.
 pub(crate) fn block_digest<'a>(before: &Digest, chains: impl Iterator<Item = &'a Digest>) -> Digest {
     let hasher = Hasher::new(Domain::Bucket).digest(before);
     chains.fold(hasher, Hasher::digest).finish()

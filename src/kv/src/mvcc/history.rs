@@ -17,8 +17,10 @@ const VERSIONS_PER_CHUNK: usize = 64;
 /// The memory that the bookkeeping of a value takes, in bytes.
 const VALUE_MEMORY: u64 = 256;
 
-/// The versions of a key before its last version. Full chunks are shared between clones, so that the first write to a
-/// hot key after a snapshot copies a fraction of its history.
+/// All versions of a key except the newest, stored in chunks.
+///
+/// Full chunks are shared between clones. The first write to a key after a snapshot therefore copies only the versions
+/// in the unfinished chunk, however long the history is.
 #[derive(Clone, Debug, Default)]
 struct Past {
     full: Vec<Arc<[Version]>>,
@@ -54,7 +56,10 @@ impl Past {
     }
 }
 
-/// A key with its versions, oldest first. The oldest is a tombstone only if it was written at the compacted revision.
+/// The versions of one key, oldest first.
+///
+/// The history starts with a tombstone only if the key was deleted at exactly the revision to which the store is
+/// compacted.
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     last: Version,
@@ -162,8 +167,10 @@ impl History {
         })
     }
 
-    /// What compacting at `revision` does to the history. The versions of `revision` itself are needed, because watches
-    /// may start there. Of the older versions, only the newest is needed, if it is still visible at `revision`.
+    /// Returns which versions of this key a compaction at `revision` would remove.
+    ///
+    /// Versions from `revision` on are kept, because a watch may start at `revision`. An older version is kept only if
+    /// it is still the key's value at `revision`.
     pub(crate) fn compaction(&self, revision: i64) -> Compaction {
         let older = self.count_until(revision - 1);
         let Some(newest) = older.checked_sub(1) else { return Compaction::Nothing };

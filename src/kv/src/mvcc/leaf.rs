@@ -14,7 +14,9 @@ use crate::types::key::Key;
 /// A set of positions in a leaf, a bit for each.
 pub(crate) type Positions = u128;
 
-/// The number of keys at which a leaf is split. A write that creates a key copies a leaf if it is shared with a clone.
+/// The number of keys at which a leaf of the key index is split in two.
+///
+/// This bounds the cost of creating a key, which copies the whole leaf if a clone of the store shares it.
 pub(crate) const MAX_LEAF_KEYS: usize = Positions::BITS as usize;
 
 /// By how many entries a leaf grows. Doubling would leave much of the index's memory unused.

@@ -40,10 +40,10 @@ const LEASE_BYTES: usize = 41;
 /// allowed.
 pub(crate) const MAX_LEASES_WITHOUT_KEYS: usize = 100;
 
-/// A user whose share of the leases is limited: any user without the role `root`.
+/// A user who requests a lease and is subject to the per-user limit, which applies to everyone without the role `root`.
 ///
-/// Such a user gets a lease only while holding fewer than are still free. So the user takes at most half of what the
-/// others have left (Choudhury and Hahne's dynamic thresholds, 1998).
+/// The lease is granted only if the user holds fewer leases than the store still has room for. One user can thus take
+/// at most half of the capacity that other users have left (Choudhury and Hahne's dynamic thresholds, 1998).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Grantee {
     /// A hash of the user's name.
@@ -79,7 +79,9 @@ pub struct Leases {
 #[derive(Clone, Debug)]
 struct Lease {
     terms: LeaseState,
-    /// The keys that are attached to the lease. Not part of the digest, because the keys follow from the histories.
+    /// The keys that are attached to the lease.
+    ///
+    /// They are not part of the lease's digest, because they can be derived from the keys' version histories.
     keys: KeyIndex,
 }
 
@@ -92,7 +94,10 @@ struct LeaseState {
     renewal: u64,
     /// The replicas that have voted that the lease has expired: a bit for each position among the members.
     voters: u64,
-    /// The [`Grantee`] towards whose share the lease counts. The owner has no special rights to the lease.
+    /// A hash of the name of the user who was granted the lease.
+    ///
+    /// It is used only to limit the number of leases per user (see [`Grantee`]), and gives the user no special rights
+    /// to the lease.
     owner: Option<u64>,
 }
 
@@ -206,8 +211,10 @@ impl Leases {
         terms.ttl
     }
 
-    /// Records the expiry vote of the replica at a position among the members. Returns how many replicas have voted; 0
-    /// if the lease was renewed since.
+    /// Records a replica's vote that a lease has expired. `place` is the replica's index in the list of members.
+    ///
+    /// Returns the lease's number of expiry votes, or 0 if the lease no longer exists or was renewed after the vote was
+    /// cast.
     pub(crate) fn record_vote(&mut self, vote: ExpiryVote, place: usize) -> usize {
         if !self.is_current(vote) {
             return 0;
@@ -218,7 +225,10 @@ impl Leases {
         terms.voters.count_ones() as usize
     }
 
-    /// Applies a membership change, which moves the members' positions. The votes of the remaining members still count.
+    /// Updates the expiry votes of all leases when the list of members changes from `before` to `now`.
+    ///
+    /// This is needed because votes are stored by the voter's index in that list. The votes of removed members are
+    /// dropped.
     pub(crate) fn change_members(&mut self, before: &[NodeId], now: &[NodeId]) {
         let found: Vec<i64> =
             self.table.iter().filter(|(_, lease)| lease.terms.voters != 0).map(|(id, _)| *id).collect();

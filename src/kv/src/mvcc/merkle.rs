@@ -26,11 +26,11 @@ pub(crate) const BUCKETS: usize = FANOUT * FANOUT;
 /// The number of a bucket's keys that can be hashed in the time that one deletion takes.
 const HASHED_PER_DELETION: usize = 8;
 
-/// A bucket, and deletions that are not in its histories yet.
+/// A bucket of keys, together with deletions that have not been applied to it yet.
 ///
-/// A request can delete a million keys. To append as many tombstones, and to hash them, would hold up other commands
-/// for a second. So the deletions are only recorded at first, and carried out [in steps](Tree::settle), or when the
-/// bucket is needed. Readers of the bucket cannot tell the difference.
+/// Deletions are deferred because one request can delete a million keys. Writing and hashing that many tombstones would
+/// block other commands for a second. The deletions are applied later [in steps](Tree::settle), or when the bucket is
+/// needed, so readers never notice the delay.
 #[derive(Clone, Debug)]
 struct LazyBucket {
     bucket: Arc<Bucket>,
@@ -39,8 +39,10 @@ struct LazyBucket {
 
 #[derive(Clone, Debug, Default)]
 struct PendingDeletions {
-    /// For each command with pending deletions, all its deleted keys and the range of those keys that belongs to this
-    /// bucket.
+    /// The deletions that have yet to be applied to this bucket, with one entry per command.
+    ///
+    /// An entry holds the list of all keys that the command deleted, and the positions in that list of this bucket's
+    /// keys.
     deletions: Vec<(Arc<Deletions>, Range<usize>)>,
     /// The bucket after the deletions, once somebody has read it.
     after: OnceLock<Arc<Bucket>>,
@@ -54,8 +56,10 @@ struct Deletions {
     keys: Vec<DeletedKey>,
 }
 
-/// A key that a command has deleted. The type is small, because there can be millions, and other commands wait while
-/// they are sorted.
+/// The location of a key that a command has deleted.
+///
+/// The type is kept small because one command can delete millions of keys, and sorting their locations blocks other
+/// commands.
 #[derive(Clone, Copy, Debug)]
 struct DeletedKey {
     bucket: u16,
@@ -184,7 +188,7 @@ pub(crate) struct Tree {
     groups: Vec<Arc<Group>>,
     /// The size of all histories. Not part of the digest, because the size follows from the histories.
     size: Size,
-    /// The buckets with deletions that are pending. Some of the deletions may have been carried out since.
+    /// The numbers of the buckets that may have deleted keys whose tombstones are not written yet.
     unsettled: Vec<usize>,
 }
 
@@ -247,8 +251,10 @@ impl Tree {
         compacted
     }
 
-    /// Appends a version to a key's history, or starts the history if there is none. `version` creates the new version
-    /// from the last version. Returns the key's hash prefix, and the key in the history's own allocation.
+    /// Appends a version to the history of `key`, creating the history if necessary.
+    ///
+    /// `version` builds the new version from the previous one, if any. Returns the key's hash prefix, and a `Key` that
+    /// shares its allocation with the stored key.
     pub(crate) fn push<'a>(
         &mut self,
         key: &[u8],

@@ -45,9 +45,11 @@ pub(crate) struct Mvcc {
     pub(crate) writes: Writes,
 }
 
-/// The progress of a compaction. A compaction takes effect at once, but drops old versions bucket by bucket, a
-/// [step](crate::StoreConfig::compaction_step) at a time, so that it never delays other commands for long. The progress
-/// is part of the state, because replicas must drop the same versions at the same time.
+/// The progress of removing old versions after a compaction.
+///
+/// The versions are removed one [step](crate::StoreConfig::compaction_step) at a time, so that other commands are never
+/// delayed for long. The progress is part of the replicated state, because all replicas must remove the same versions
+/// at the same point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Sweep {
     /// The next bucket to compact.
@@ -92,8 +94,10 @@ impl Mvcc {
         one.into_iter().chain(many).filter(move |history| history.exists_at(revision))
     }
 
-    /// How many keys of the interval existed as of `revision`. Examines the keys that were written since then, or all
-    /// keys of the interval if these are fewer.
+    /// Returns how many keys in `interval` existed at `revision`.
+    ///
+    /// The cost is proportional to the number of writes since `revision` or to the number of keys in `interval`,
+    /// whichever is smaller.
     pub(crate) fn count(&self, interval: Interval<'_>, revision: i64) -> usize {
         let Some(bounds) = interval.bounds() else { return 0 };
         let now = self.index.count(bounds);
@@ -109,7 +113,10 @@ impl Mvcc {
         now - exists_now + existed.count()
     }
 
-    /// The keys of a range that may have existed as of `revision`; exactly those that did if nothing was written since.
+    /// Returns the index entries of the keys in `interval` that may have existed at `revision`.
+    ///
+    /// The result is exact if nothing was written after `revision`, and a superset otherwise. It is empty for
+    /// `Interval::One`.
     fn candidates<'a>(
         &'a self,
         interval: Interval<'a>,
@@ -171,8 +178,9 @@ impl Mvcc {
         }
     }
 
-    /// Does the deferred cleanup for about `keys` deleted keys: writes their tombstones, and frees their entries in
-    /// leases.
+    /// Performs part of the cleanup that deletions have deferred, for about `keys` keys.
+    ///
+    /// The cleanup writes each deleted key's tombstone, and frees its entry in the lease that it was attached to.
     pub(crate) fn settle(&mut self, keys: usize) {
         self.tree.settle(keys);
         self.leases.settle(keys);
@@ -238,8 +246,9 @@ impl Mvcc {
     }
 }
 
-/// The first bytes of a key, as numbers that are in the same order as the keys. If the numbers differ, a sort need not
-/// read the keys themselves, which are all over the memory.
+/// Returns the first 24 bytes of `key`, padded with zeros, as integers that sort like those bytes.
+///
+/// Comparing these prefixes first speeds up sorting, because the keys themselves are scattered in memory.
 fn front(key: &[u8]) -> [u64; 3] {
     let mut words = [[0; 8]; 3];
     words.as_flattened_mut().iter_mut().zip(key).for_each(|(to, from)| *to = *from);

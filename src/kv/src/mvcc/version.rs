@@ -34,8 +34,9 @@ pub(crate) struct Content<V> {
 /// two. A header would push such a value into the allocator's next size class, which is a quarter larger.
 const LARGE_VALUE: usize = 1024;
 
-/// A version as the store keeps it: in one allocation with its value, unless the value is large. All clones share the
-/// allocation.
+/// One stored version of a key.
+///
+/// The metadata and the value are in a single allocation, unless the value is large. Clones share the allocation.
 #[derive(Clone, Debug)]
 pub(crate) struct Version(ThinArc<VersionHeader, u8>);
 

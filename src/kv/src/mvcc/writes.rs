@@ -9,8 +9,9 @@ use super::leaf::Deleted;
 use super::version::Moment;
 use crate::types::key::Key;
 
-/// Writes in the order in which they were made, for watches. Not part of the digest, because the list follows from the
-/// histories.
+/// The store's writes in chronological order, used to serve watches.
+///
+/// The list is not part of the state's digest, because it can be derived from the keys' version histories.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Writes(Vector<Write>);
 
@@ -32,8 +33,9 @@ struct WriteRun {
     keys: Vec<Key>,
 }
 
-/// The moment of the write that follows the write at `at`. `is_step` says whether the following write begins the next
-/// revision.
+/// Returns the position (revision and sub-revision) of the write after the one at `at`.
+///
+/// If `is_step` is true, that write is the first of the next revision. Otherwise, it belongs to the same revision.
 fn following(at: Moment, is_step: bool) -> Moment {
     if is_step { Moment { revision: at.revision + 1, sub: 0 } } else { Moment { sub: at.sub + 1, ..at } }
 }

@@ -10,8 +10,11 @@ use crate::types::interval::Interval;
 use crate::{KeyValue, KvError, Store};
 
 impl Store {
-    /// Turns the store into the state of a new cluster with this id, as of the slot `index`. What concerned only the
-    /// old cluster is left out: its sessions, tokens and alarms, and its members' votes, also those on leases.
+    /// Converts this store into the initial state of the new cluster `cluster_id`, with `index` as its last applied
+    /// slot.
+    ///
+    /// Keys, leases, users and settings are kept. Sessions, tokens, alarms and all votes of members are discarded,
+    /// because they belong to the old cluster.
     #[must_use]
     pub fn for_new_cluster(mut self, cluster_id: u64, index: Index) -> Self {
         self.mvcc.leases.change_members(&[], &[]);
@@ -59,11 +62,13 @@ impl Store {
             .for_new_cluster(0, self.applied)
     }
 
-    /// A store at `revision` with these keys, and leases with these ids and times to live in seconds. Earlier revisions
-    /// cannot be read.
+    /// Creates a store at `revision` that contains `keys` and `leases`.
+    ///
+    /// `leases` maps each lease id to its time to live in seconds. Earlier revisions count as compacted.
     ///
     /// # Errors
-    /// If a lease is not valid, or a key is attached to one that is missing.
+    ///
+    /// If a lease is invalid, or if a key is attached to a lease that is not in `leases`.
     // Not generic: it would be compiled with the command line, which is not optimised.
     pub fn with_keys(
         revision: i64,

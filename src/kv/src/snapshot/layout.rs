@@ -145,8 +145,10 @@ impl Layout {
         Some((ABRIDGED_MARKER, fragments).to_bytes())
     }
 
-    /// Undoes [`abridge`](Self::abridge) with the buckets of `store`. Returns `None` if the piece is not abridged, or is
-    /// invalid.
+    /// Reconstructs a full snapshot piece from the output of [`abridge`](Self::abridge), taking the omitted buckets
+    /// from `store`.
+    ///
+    /// Returns `None` if `piece` is not abridged, or is invalid.
     pub(crate) fn complete(&self, store: &State<Store>, piece: Bytes) -> Option<Bytes> {
         let mut reader = Reader::new(piece);
         reader.u32().ok().filter(|first| *first == ABRIDGED_MARKER)?;

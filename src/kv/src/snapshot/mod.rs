@@ -64,9 +64,10 @@ use crate::{Alarm, Settings, Validity};
 /// The version of the piece format.
 pub(crate) const FORMAT: u32 = 11;
 
-/// The versions of the piece format that can be read, because backups use them. Format 10 lacks the owners of leases.
-/// Format 9 also lacks the settings, and 8 also the quota. Format 7 also lacks the validity of tokens, the votes, and
-/// the owners of sessions. A state without these parts has the same digest in all formats.
+/// The snapshot format versions that can be read. Older versions are supported because backups use them.
+///
+/// Version 8 added the validity of tokens, the votes, and the owners of sessions. Version 9 added the quota, version 10
+/// the settings, and version 11 the owners of leases. A state without these parts has the same digest in all versions.
 pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
 
 const _: () = assert!(BUCKETS / 8 <= MAX_SHARED_BYTES);
@@ -121,8 +122,10 @@ impl Snapshot for StoreSnapshot {
         }
     }
 
-    /// A bit for each bucket, set if this snapshot and the manifest have the bucket in common. The other sections are
-    /// not compared, because they change with almost every command.
+    /// Compares this snapshot with the one that `manifest` describes. Returns a bitmap of the buckets of keys that are
+    /// equal in both.
+    ///
+    /// The rest of the snapshot is not compared, because it changes with almost every command.
     fn shared_with(&self, manifest: Bytes) -> Bytes {
         let Ok(Manifest { buckets, .. }) = Manifest::from_bytes(manifest) else { return Bytes::new() };
         let mut bits = [0_u8; BUCKETS / 8];

@@ -113,8 +113,10 @@ impl machine::Restore<Store> for Restore {
         if found == expected { Ok(self.state) } else { Err(RestoreError::Inconsistent { found, expected }) }
     }
 
-    /// The state that is being restored, in place of an empty state. Decoding needs only the kind of the client table,
-    /// which stays the same.
+    /// Returns the partly restored state, although the trait asks for an empty one.
+    ///
+    /// This is sufficient because decoding looks only at which kind of client table the state has, and restoring does
+    /// not change that.
     fn empty(&self) -> &State<Store> {
         &self.state
     }
@@ -210,8 +212,9 @@ impl Part {
         )
     }
 
-    /// Pushes the parts that this part refers to by digest onto the stack `missing`. The part that must arrive next
-    /// ends up on top.
+    /// Pushes the snapshot parts that `self` refers to onto `missing`, the stack of parts that are still expected.
+    ///
+    /// The part that must arrive next ends up on top. `place` is the position of `self` in the snapshot.
     fn add_missing(&self, place: MissingPart, missing: &mut Vec<(MissingPart, Digest)>) {
         let before = match self {
             Self::Block { before, .. } | Self::Outline { before, .. } => {

@@ -360,7 +360,9 @@ fn a_result_above_the_limit_is_refused_and_changes_nothing() {
     store.execute(&Op::DeleteRange(quiet)).unwrap();
 }
 
-/// Validates without a limit on the number of operations. A quadratic check would not end in time.
+/// Validates `op` with no limit on the number of operations in a transaction.
+///
+/// Panics after 30 seconds, so that a test fails if validation takes quadratic time.
 fn validate_many(op: Op) -> Result<(), KvError> {
     let (done, result) = std::sync::mpsc::channel();
     std::thread::spawn(move || done.send(validate(&op, &Limits { max_txn_ops: usize::MAX })));

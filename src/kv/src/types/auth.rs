@@ -8,12 +8,14 @@ use crate::hash::{Domain, Hasher};
 /// The user and the role that may do everything; the same as in etcd.
 pub const ROOT: &str = "root";
 
-/// The role that may save backups. Like [`ROOT`], this role need not be created. The prefix keeps an existing role from
-/// gaining this right by accident.
+/// The name of the role that may save backups. Like [`ROOT`], this role need not be created.
+///
+/// The name starts with `consensusctl-` so that it does not accidentally match a role that users have already defined.
 pub const BACKUP_ROLE: &str = "consensusctl-backup";
 
-/// The maximum size of all users, roles and permissions together, in bytes. This data is part of a snapshot's first
-/// piece.
+/// The maximum total size of all users, roles and permissions, in bytes.
+///
+/// The size is limited because they are all stored in the first piece of a snapshot.
 pub(crate) const MAX_AUTH_BYTES: usize = 512 << 10;
 
 /// The replicated state that decides which tokens are valid.
@@ -26,7 +28,9 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Invalidates all tokens. Clusters that have the same history but different `salt`s get different epochs.
+    /// Returns the validity for a new token epoch, in which all existing tokens are invalid.
+    ///
+    /// `salt` is hashed into the epoch number, so that clusters with the same history can get different epochs.
     pub(crate) fn next_epoch(self, salt: u64) -> Self {
         Self { epoch: Hasher::new(Domain::TokenEpoch).u64(self.epoch).u64(salt).number(), clock: 0 }
     }
@@ -94,7 +98,9 @@ pub enum AuthOp {
     GrantPermission { role: String, permission: Permission },
     /// Revokes the permission of a role for exactly these keys.
     RevokePermission { role: String, keys: KeyRange },
-    /// Reads what a user needs to log in. There is an answer for every name, so that this does not show who exists.
+    /// Reads the login challenge for the named user.
+    ///
+    /// Unknown names also get a challenge, so that the answer does not reveal which users exist.
     Challenge(String),
     /// Checks that the caller is authorized for an [`Action`], which a server performs without a command in the log.
     Check(Action),

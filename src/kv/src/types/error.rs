@@ -265,7 +265,9 @@ impl KvError {
         matches!(self, Self::UserEmpty | Self::InvalidAuthToken | Self::PermissionDenied)
     }
 
-    /// Whether the command was certainly not executed. The answer also covers earlier attempts, unless the error is a
+    /// Whether this error guarantees that the command was not executed.
+    ///
+    /// If the command was retried, the guarantee extends to all earlier attempts, unless the error is a
     /// [denial](Self::is_denial).
     pub fn never_executed(self) -> bool {
         !matches!(self, Self::SessionExpired | Self::SessionReplyLost | Self::SessionSequenceTooOld)

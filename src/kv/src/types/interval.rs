@@ -78,8 +78,10 @@ impl<'a> KeySet<'a> {
         other.0.into_iter().for_each(|ends| self.insert(ends));
     }
 
-    /// Adds an interval to the set. Two stored keys are compared only if one of them is then dropped. Otherwise, each
-    /// of many short intervals could cost as much as the longest key.
+    /// Adds an interval to the set, merging it with the intervals that it overlaps or touches.
+    ///
+    /// Two keys that are already in the set are compared only if one of them is then removed. This bounds the total
+    /// cost, because otherwise many insertions of short keys could each compare the same two long keys.
     fn insert(&mut self, (first, given): (&'a [u8], End<'a>)) {
         if given <= End::Before(first.into()) {
             return;

@@ -83,7 +83,9 @@ pub enum Maintenance {
     NoSpace,
     /// Raises an alarm at once. Only if [nodes are trusted](crate::StoreConfig::trusts_nodes).
     Raise(Alarm),
-    /// Votes for a lower bound of the current time, in seconds since 1970. Tokens expire by the resulting clock.
+    /// A member's vote that the current time is at least this many seconds since 1970.
+    ///
+    /// These votes advance the cluster's clock, which determines when auth tokens expire.
     Time(u64),
     /// Withdraws all of the member's votes, except the vote on the quota.
     Withdraw,

@@ -162,8 +162,10 @@ pub const MAX_LEASES: usize = 50_000;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum LeaseOp {
-    /// Creates a lease whose `id` is neither 0 nor in use. `ttl` is its time to live in seconds, and is raised to at
-    /// least [`MIN_LEASE_TTL`](crate::MIN_LEASE_TTL).
+    /// Creates a lease.
+    ///
+    /// `id` must be nonzero and unused. `ttl` is the time to live in seconds, and is raised to
+    /// [`MIN_LEASE_TTL`](crate::MIN_LEASE_TTL) if it is lower.
     Grant { id: i64, ttl: i64 },
     /// Ends a lease, and deletes all keys that are attached to it.
     Revoke(i64),

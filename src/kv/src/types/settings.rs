@@ -19,8 +19,9 @@ pub enum Setting {
     /// How many revisions to keep: see [`HistoryLimits::revisions`](crate::HistoryLimits::revisions); 0 for no such
     /// limit.
     KeepRevisions,
-    /// How many minutes of history to keep: see [`HistoryLimits::time`](crate::HistoryLimits::time); 0 for no such
-    /// limit.
+    /// The number of minutes of history to keep, or 0 for no time limit.
+    ///
+    /// See [`HistoryLimits::time`](crate::HistoryLimits::time).
     KeepMinutes,
 }
 
@@ -52,6 +53,8 @@ impl Setting {
 pub struct SettingChange {
     /// The setting to change.
     pub setting: Setting,
-    /// The new value, within the setting's [range](Setting::range); `None` to leave the setting to the members again.
+    /// The new value, which must be within the setting's [range](Setting::range).
+    ///
+    /// `None` clears the cluster-wide value, so that the members determine the setting again.
     pub value: Option<u64>,
 }

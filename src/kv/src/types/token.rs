@@ -93,8 +93,10 @@ impl Token {
         Self::lasting(TOKEN_LIFETIME, user, user_key, validity, now, seed)
     }
 
-    /// Creates a token that is valid for `lifetime` seconds, by certifying the key with this random `seed`. `now` is
-    /// the time in seconds since 1970.
+    /// Creates a token for `user` that is valid for `lifetime` seconds.
+    ///
+    /// The token's own key is derived from `seed`, which must be random, and is certified with `user_key`. `now` is the
+    /// Unix time in seconds.
     pub fn lasting(
         lifetime: u64,
         user: String,
@@ -122,9 +124,10 @@ impl Token {
         Delegation { certificate: self.certificate.clone(), origin, signature }
     }
 
-    /// Creates a delegation that is valid only for reads of this replica's own state, under BFT.
+    /// Creates a credential with which `replica` can read its own state on behalf of this token's user.
     ///
-    /// The delegation authorizes no command, and never enters the log. So a Byzantine replica gains nothing from it.
+    /// It is used under BFT. A Byzantine replica gains nothing from the credential, because it authorizes no command
+    /// and never enters the log.
     pub fn read_only_at(&self, replica: NodeId) -> Delegation {
         self.delegate_to(NodeId(READ_ONLY | replica.0))
     }
@@ -137,8 +140,9 @@ impl fmt::Debug for Token {
     }
 }
 
-/// A signed proof that one particular node or client, the *origin*, may act for a user. A delegation is no secret,
-/// unless it is [read-only](Token::read_only_at).
+/// A signed proof that one particular node or client, the *origin*, may act on behalf of a user.
+///
+/// Only [read-only](Token::read_only_at) delegations need to be kept secret.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Delegation {
     certificate: Certificate,
@@ -176,8 +180,9 @@ impl Delegation {
         self.origin.0 & READ_ONLY != 0
     }
 
-    /// Whether the delegation may be used now in a command of `origin`, or in a node's read of its own state if
-    /// `origin` is `None`. Checks no signature.
+    /// Whether the delegation is currently valid for `origin`. Does not verify signatures.
+    ///
+    /// `origin` is the proposer of the command that uses the delegation, or `None` if a node reads its own state.
     pub(crate) fn applies(&self, origin: Option<NodeId>, validity: Validity) -> bool {
         origin.is_none_or(|origin| origin == self.origin)
             && self.certificate.epoch == validity.epoch
@@ -201,8 +206,10 @@ impl Delegation {
 pub(crate) struct DelegationVerifier(Arc<Mutex<BTreeSet<Digest>>>);
 
 impl DelegationVerifier {
-    /// Whether the user with this public key has signed the delegation's certificate, and the certificate's key has
-    /// signed the delegation.
+    /// Whether `delegation` was authorized by the user with the public key `user_key`.
+    ///
+    /// Two signatures must be valid: the user's on the certificate inside the delegation, and the certified key's on
+    /// the delegation itself. Successful checks are cached.
     pub(crate) fn verify(&self, delegation: &Delegation, user_key: &[u8; 32]) -> bool {
         let digest = Hasher::new(Domain::Delegation).bytes(user_key).bytes(&delegation.to_bytes()).finish();
         let verified = || self.0.lock().unwrap_or_else(PoisonError::into_inner);

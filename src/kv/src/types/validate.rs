@@ -7,16 +7,20 @@ use super::interval::{Interval, KeySet};
 use super::request::{Op, PutRequest, TxnOp, TxnRequest};
 use crate::codec::MAX_TXN_DEPTH;
 
-/// How many comparisons and operations of a transaction may examine a range of keys, at all levels together: as many as
-/// a transaction without nesting can have in etcd. Each scan can take time in proportion to the store.
+/// The maximum number of comparisons and operations on key ranges in one transaction, including its nested
+/// transactions.
+///
+/// They are limited because each may scan the whole store. The value is the most that etcd allows in a transaction
+/// without nesting.
 pub(crate) const MAX_SCANS: usize = 3 * 128;
 
 /// The limits for requests to a node. Only the API applies the limits, before it proposes anything, so nodes can have
 /// different limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The maximum number of comparisons, or of operations in one branch, of a transaction. A nested transaction gets
-    /// what its parent does not use.
+    /// The maximum number of comparisons in a transaction, and of operations in each of its branches.
+    ///
+    /// For a nested transaction, the limit is reduced by the amount that its parent uses.
     pub max_txn_ops: usize,
 }
 
@@ -78,8 +82,10 @@ fn check_put(put: &PutRequest) -> Result<(), KvError> {
     if put.ignore_lease && put.lease != 0 { Err(KvError::LeaseProvided) } else { Ok(()) }
 }
 
-/// Checks everything except conflicts between operations: counts and keys, level by level, in the order in which they
-/// are written.
+/// Recursively validates a transaction's size, keys and puts, in request order. Does not check for conflicts between
+/// operations.
+///
+/// `ops` and `depth` are the remaining limits on the number of operations and on nesting.
 fn check_txn(txn: &TxnRequest, ops: usize, depth: usize) -> Result<(), KvError> {
     let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     if count > ops || depth == 0 {
@@ -111,8 +117,11 @@ struct WriteSet<'a> {
 }
 
 impl<'a> WriteSet<'a> {
-    /// Adds the puts of a nested branch. Fails if one of them conflicts with a write of this list. Puts in `exclusive`,
-    /// the other branch of the same transaction, do not count, because only one of the branches is executed.
+    /// Adds the keys that one branch of a nested transaction puts. Fails if this set already puts or deletes one of
+    /// them.
+    ///
+    /// `exclusive` holds the puts of the nested transaction's other branch. They do not conflict with `puts`, because
+    /// only one branch is executed.
     fn add_puts(&mut self, puts: &BTreeSet<&'a [u8]>, exclusive: &BTreeSet<&'a [u8]>) -> Result<(), KvError> {
         for key in puts {
             let taken = self.puts.contains(key) && !exclusive.contains(key);

@@ -19,7 +19,9 @@ pub enum Update {
     Jump(i64),
     /// The next changes.
     Changes(Changes),
-    /// Permissions may have changed. No later change may be sent to a watch before the watch was checked again.
+    /// Permissions may have changed.
+    ///
+    /// Each watch must be authorized again before it is sent any later change.
     Permissions,
 }
 
@@ -29,7 +31,10 @@ pub struct EventBuffer {
     /// The buffer has all changes after this revision, up to `through`.
     after: i64,
     through: i64,
-    /// The buffered changes. The list is behind a single pointer, because every stream takes a clone for every change.
+    /// The buffered changes.
+    ///
+    /// The outer `Arc` makes cloning cheap, which matters because every watch stream clones the buffer after every
+    /// change.
     changes: Arc<Vector<Arc<Change>>>,
     bytes: usize,
     max_bytes: usize,

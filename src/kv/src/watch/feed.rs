@@ -9,7 +9,8 @@ use crate::{KeyRange, Store};
 /// Collects the changes of a store while somebody watches it.
 #[derive(Debug, Default)]
 pub struct ChangeFeed {
-    /// The revision and the version of the permissions that were reported last; `None` while nobody watches.
+    /// The store's revision and its permissions version at the time of the last update, or `None` while there are no
+    /// watches.
     seen: Option<(i64, u64)>,
     updates: Vec<Update>,
 }

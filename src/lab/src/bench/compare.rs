@@ -58,8 +58,9 @@ pub struct Plan {
     pub systems: Vec<System>,
     /// The number of nodes of each cluster. `None` for the smallest cluster that tolerates one fault.
     pub nodes: Option<u64>,
-    /// The faults, which are measured one after the other. Other systems than protocols are measured only without a
-    /// fault.
+    /// The faults under which to measure, each in a separate run.
+    ///
+    /// Faults are injected only into this project's own protocols. Other systems run only for `Outage::None`.
     pub faults: Vec<Outage>,
     /// How many times everything is repeated.
     pub rounds: u32,
@@ -108,7 +109,10 @@ impl Plan {
         self.loads.len() * self.rounds as usize * count_runs(&self.systems, &self.faults)
     }
 
-    /// A quota in bytes that no system reaches, if the loads fill the store. etcd needs twice the size of its values.
+    /// Returns a storage quota in bytes that is large enough for every benchmarked system, or `None` if no load fills
+    /// the store.
+    ///
+    /// The quota has a wide margin, because etcd needs twice the size of the values that it stores.
     fn quota(&self) -> Option<u64> {
         let filling = self
             .loads
@@ -184,7 +188,9 @@ struct RunInfo {
     fault: Outage,
 }
 
-/// Measures a target with each load of the plan. A `cluster` must have a leader before each measurement.
+/// Benchmarks `target` with each load in `plan`.
+///
+/// If `cluster` is given, waits for it to have a leader before each measurement.
 async fn measure_loads(
     plan: &Plan,
     target: &BenchTarget,

@@ -37,7 +37,9 @@ pub struct BenchSummary {
     pub changes: Option<ArrivalsSummary>,
     /// The rate and latency of the list requests of `bench kubernetes`, if there were any.
     pub lists: Option<ArrivalsSummary>,
-    /// What a node needs for a byte of values, if that was measured. Each figure is the median of the rounds.
+    /// A node's disk writes and memory use per byte of stored values, if they were measured.
+    ///
+    /// Each figure is the median over the benchmark's rounds.
     pub footprint: Option<Footprint>,
 }
 
@@ -72,14 +74,17 @@ pub struct Ratio {
     pub p99: Spread,
 }
 
-/// The measurements that are summarized together: a protocol, a fault, and the numbers of callers and keys.
+/// The key by which measurements are grouped for a summary: the protocol, the injected fault, and the numbers of
+/// callers and keys.
 type SummaryKey = (String, Outage, (usize, u64));
 
 fn group(one: &Measurement) -> SummaryKey {
     (one.protocol.clone(), one.fault, (one.concurrency, one.keys))
 }
 
-/// The groups, ordered by fault, then by load, then by the order in which the protocols were measured.
+/// Returns the distinct combinations of protocol, fault and load in the first round of `measurements`.
+///
+/// They are sorted by fault, then by load. Ties stay in the order in which they were measured.
 fn groups(measurements: &[Measurement]) -> Vec<SummaryKey> {
     let mut groups: Vec<SummaryKey> = Vec::new();
     for one in measurements.iter().filter(|one| one.round == 1) {
@@ -167,8 +172,10 @@ fn costs(rounds: &[&Measurement]) -> Option<Costs> {
     })
 }
 
-/// Compares every protocol to the first one that was measured under the same fault. Measurements without any answered
-/// command are left out.
+/// Compares the results of each protocol with a baseline.
+///
+/// The baseline is the first protocol that was measured with the same fault and load. Measurements in which no command
+/// was answered are ignored.
 pub fn ratios(measurements: &[Measurement]) -> Vec<Ratio> {
     let groups = groups(measurements);
     let compared = groups.iter().filter_map(|group| {

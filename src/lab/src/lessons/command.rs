@@ -104,8 +104,9 @@ pub struct LessonCommand {
     /// What the lesson waits for afterwards. All conditions must hold at the same time.
     #[serde(default)]
     pub(super) until: Vec<LessonCondition>,
-    /// The choices that this command proves wrong. They belong to the question of the command's step, or of the
-    /// previous step.
+    /// The multiple-choice answers that running this command proves wrong.
+    ///
+    /// They belong to the question in the same lesson step as this command, or in the previous step.
     #[serde(default)]
     pub(super) refutes: Vec<String>,
 }
@@ -119,7 +120,10 @@ pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Les
     Vec::deserialize(deserializer)?.into_iter().map(command).collect()
 }
 
-/// Checks that a command line reaches only the lesson's cluster, whose addresses have these placeholders.
+/// Checks that a lesson's command line can affect nothing but the lesson's own cluster.
+///
+/// Only certain commands and options are allowed. A node's address must be written as one of the `placeholders`, such
+/// as `{node 1}`.
 pub(super) fn check(line: &str, placeholders: &[String]) -> Result<(), String> {
     /// Any placeholder, as a single word.
     const ADDRESS: &str = "{address}";

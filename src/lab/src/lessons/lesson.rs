@@ -139,8 +139,9 @@ impl Lesson {
         counted(self.steps.len() as u64, "step", "steps")
     }
 
-    /// The choices of the question at step `position` that are refuted by the commands of that step and of the next
-    /// step.
+    /// Returns the answers to the multiple-choice question at step `position` that the lesson shows to be wrong.
+    ///
+    /// Only the commands of that step and the next step are considered.
     pub(super) fn refuted(&self, position: usize) -> Vec<&String> {
         self.steps[position..].iter().take(2).flat_map(LessonStep::refutes).collect()
     }

@@ -12,8 +12,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// How many bytes the proxy reads at once: far more than the answers in a lesson. A word that is split between two
-/// reads is passed on unchanged.
+/// The size of the read buffer of the proxy that falsifies a node's responses, in bytes.
+///
+/// The proxy cannot replace a word that is split between two reads, so the buffer is much larger than any response in a
+/// lesson.
 const READ_BYTES: usize = 64 << 10;
 
 /// A proxy that makes a node appear to lie, by replacing one word with another in the node's responses.

@@ -86,7 +86,9 @@ pub static SCENARIOS: LazyLock<Vec<Scenario>> = LazyLock::new(|| {
     scenarios
 });
 
-/// The scenario for an attack. It waits for evidence only if the attack is expected to leave some.
+/// Generates the text of the scenario that tests `attack`.
+///
+/// The scenario waits until the attacker is proven Byzantine only if the attack always produces evidence.
 fn for_attack(attack: &AttackKind) -> String {
     let result = match attack.proof {
         Proof::Due => "tolerated and convicted",

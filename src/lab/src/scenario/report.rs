@@ -50,8 +50,9 @@ pub struct ScenarioReport {
     pub seed: u64,
     /// How long the scenario took, including the cluster's start and shutdown.
     pub took: Duration,
-    /// Why a violated history does not count as a failure: there were more adversaries than the protocol tolerates, or
-    /// the scenario says so.
+    /// The reason why a consistency violation does not fail this run, if there is one.
+    ///
+    /// Either the run had more Byzantine nodes than the protocol tolerates, or the scenario itself permits violations.
     pub outside_the_fault_model: Option<String>,
     /// Where the script failed, if it did.
     pub failure: Option<Failure>,
@@ -159,7 +160,10 @@ impl ScenarioReport {
         )
     }
 
-    /// The label of a scenario outside the fault model. It includes the verdict, which does not affect the outcome.
+    /// Returns a note that the scenario exceeds the protocol's fault model, or `None` if it does not.
+    ///
+    /// The note includes the history checker's verdict, for information only: the verdict does not decide whether such
+    /// a scenario passes.
     pub(super) fn label(&self) -> Option<String> {
         let outside = self.outside_the_fault_model.as_ref()?;
         let verdict = match &self.verdict {

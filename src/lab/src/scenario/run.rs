@@ -38,8 +38,10 @@ pub struct TestSetup {
     pub keep: bool,
     /// A directory for the histories of all scenarios, including those that passed.
     pub histories: Option<PathBuf>,
-    /// A directory for the HTML reports. If it is `None`, a report is written only to a cluster's directory that is
-    /// kept.
+    /// The directory for HTML reports.
+    ///
+    /// With `None`, a report goes into the test cluster's own directory, and only if that directory is kept after the
+    /// test.
     pub reports: Option<PathBuf>,
     /// Determines the random faults, and which requests the clients send.
     pub seed: u64,
@@ -97,7 +99,9 @@ impl RecordedRun {
     }
 }
 
-/// A function that keeps a cluster's directory, and returns its path. Dropping the function removes the directory.
+/// A closure that saves a cluster's temporary directory from deletion, and returns its path.
+///
+/// If the closure is dropped without being called, the directory is deleted.
 pub(super) type Keep = Box<dyn FnOnce() -> PathBuf>;
 
 /// Runs a scenario that has passed [`Subject::check`]. `on_progress` is called with a description of each step.

@@ -3,8 +3,10 @@
 use axum::extract::FromRef;
 use consensusctl_cluster::{Cluster, Result, StateDir, SupervisedCluster};
 
-/// All clusters in a state directory, and perhaps one cluster without a supervisor. That cluster hides a local cluster
-/// of the same name.
+/// The clusters that the web UI can show.
+///
+/// These are all clusters in the state directory, and optionally one `other` cluster that has no supervisor. If two
+/// have the same name, `other` takes precedence.
 #[derive(Clone, Debug)]
 pub(super) struct Clusters {
     pub(super) state: StateDir,

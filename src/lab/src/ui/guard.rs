@@ -16,8 +16,10 @@ use super::peer::PeerUser;
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Refuses requests that a page of another origin can cause, and adds headers to all responses. The token is checked by
-/// the routes.
+/// Middleware that protects the web UI from other websites and other users.
+///
+/// It refuses requests that a page of another origin could have caused, and connections from anyone but the cluster's
+/// user or root. It adds security headers to all responses. Checking the access token is left to the routes.
 pub(super) async fn guard(port: u16, request: Request, next: Next) -> Response {
     let caller = request.extensions().get::<ConnectInfo<PeerUser>>();
     let mut response = match problem(port, request.method(), request.headers()) {

@@ -11,8 +11,10 @@ use tokio::time::timeout;
 
 use super::actions::{client, failed};
 
-/// How many bytes of values are read for one listing. The page shows only the beginnings of values, and asks again each
-/// second while the store changes.
+/// The limit on the total size of the values that the web UI reads for one key listing, in bytes.
+///
+/// The limit is low because the UI shows only the start of each value, and reloads the listing every second while the
+/// store changes.
 const MAX_BYTES: usize = 1 << 20;
 /// How long the key browser waits for a node's own values. A node that takes longer has probably been paused.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -77,7 +79,9 @@ fn version(kv: &KeyValue) -> KeyVersion {
     KeyVersion::new(&kv.key, &kv.value, (kv.mod_revision, kv.version), kv.lease)
 }
 
-/// The leases of these keys. Reading a lease needs a quorum, so the first read that fails ends the list.
+/// Returns the hexadecimal id, the TTL and the number of keys of each lease that `kvs` are attached to.
+///
+/// Stops at the first lookup that fails, because every lookup needs a quorum, which may be unavailable.
 async fn leases(client: &Client, kvs: &[KeyValue]) -> Vec<(String, i64, usize)> {
     let ids: std::collections::BTreeSet<_> = kvs.iter().map(|kv| kv.lease).filter(|id| *id != 0).collect();
     let mut leases = Vec::new();

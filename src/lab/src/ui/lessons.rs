@@ -24,7 +24,9 @@ use crate::lessons::{Lesson, LessonRun, LessonStep, built_in, judge};
 /// How often an empty line is sent. Writing it reveals a connection that is gone.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lessons in progress, by id. Ids are not reused, so a tab cannot reach the successor of its lesson.
+/// The lessons in progress, by id.
+///
+/// Ids are never reused, so that a browser tab whose lesson has ended cannot control a later lesson.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Runs(Arc<Mutex<BTreeMap<u64, Weak<LessonRun>>>>);
 
@@ -53,7 +55,10 @@ struct GivenAnswer {
     answer: String,
 }
 
-/// Lists the lessons. The web UI of a lesson's own cluster has none, because it ends with the lesson.
+/// Responds with the list of built-in lessons.
+///
+/// `is_lesson` means that this web UI belongs to a cluster that a lesson has started. The list is then empty, because
+/// that UI shuts down when its lesson ends.
 pub(super) fn list(is_lesson: bool) -> Response {
     let lessons = built_in().filter(|_| !is_lesson).map(|(name, lesson)| describe(name, &lesson));
     respond(Ok(lessons.collect::<Vec<_>>()))
@@ -123,7 +128,10 @@ pub(super) async fn run(Extension(runs): Extension<Runs>, Path((id, step)): Path
     respond(ran.await)
 }
 
-/// Judges an answer. An answer that is not understood reveals nothing, because the reader is asked again.
+/// Checks the user's answer to a question in a lesson.
+///
+/// The response includes the correct answer and its explanation. Both are withheld if the user's answer is not
+/// understood, because the question is then asked again.
 pub(super) async fn answer(
     Extension(runs): Extension<Runs>,
     Path((id, step)): Path<(u64, usize)>,

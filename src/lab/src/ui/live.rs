@@ -16,36 +16,47 @@ use super::scene::scene;
 /// How often the web UI gets new events.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The number of intervals between two fetches of the status. Logs and timers are fetched in every interval.
+/// The number of polling intervals between two fetches of the cluster's status for the web UI.
+///
+/// The nodes' logs and timers are fetched in every interval.
 const STATUS_EVERY: u64 = 2;
 
-/// How many events of a node are fetched at once unless the cluster is busy: all that fit into a response, because a
-/// view change begins a burst.
+/// The maximum number of events to fetch from a node at once while the cluster is not busy.
+///
+/// This is as many as fit into a response, so that the burst of events from a view change is captured.
 const ALL_EVENTS: u32 = 4096;
 
 /// How many of a node's newest events are fetched at once while the cluster is busy.
 const NEWEST_EVENTS: u32 = 300;
 
-/// The largest burst of events that the web UI gets in full. The web UI keeps no more events, so it gets a [`sample`]
-/// of the rest of a larger burst.
+/// The maximum number of events in a burst that are all sent to the web UI.
+///
+/// Beyond this number, only a [`sample`] is sent, because the UI does not retain more events anyway.
 const MAX_BURST: usize = 2000;
 
-/// The number of events per second above which an interval counts as busy. After several busy intervals in a row, the
-/// web UI gets only a [`sample`]. Short bursts stay as they are. Events that a node has skipped count; heartbeats and
-/// lost messages, which a partition causes without end, do not.
+/// The number of events per second above which a polling interval counts as busy.
+///
+/// After several busy intervals in a row, the web UI gets only a [`sample`] of the events. Shorter bursts are shown in
+/// full.
+///
+/// The rate includes events that a node has skipped. It excludes heartbeats and lost messages, because a partition
+/// causes a constant stream of those.
 const BUSY_RATE: f64 = 400.0;
 
 /// The number of busy intervals in a row after which the web UI gets only a sample.
 const BUSY_INTERVALS: u32 = 5;
 
-/// The number of messages in a sample of a busy cluster. A browser's memory grows with the rate at which it gets
-/// events.
+/// The number of protocol messages in each sample that the web UI gets from a busy cluster.
+///
+/// The number is small because a browser's memory use grows with the rate of events.
 const SAMPLE_MESSAGES: usize = 40;
 
 /// The number of intervals between two samples of a busy cluster's messages.
 const INTERVALS_PER_SAMPLE: u64 = 25;
 
-/// The most events in one message. A browser needs several times the size of a message to read it.
+/// The maximum number of events in one message to the browser.
+///
+/// Messages are kept small because reading one takes the browser several times its size in memory.
 const MESSAGE_EVENTS: usize = 250;
 
 /// A server-sent event with JSON data.

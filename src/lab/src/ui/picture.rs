@@ -36,8 +36,9 @@ pub struct PicturedViolation {
     pub index: Option<Index>,
 }
 
-/// Draws the events as a page with the views of the live web UI. `kinds` are the types of messages of the run's
-/// protocol.
+/// Renders `events` as a self-contained HTML page with the same diagrams as the live web UI.
+///
+/// `kinds` lists the message types of the protocol that produced the events.
 pub fn html(caption: &Caption, events: &[Event], kinds: &'static [MessageKind]) -> String {
     let Caption { title, notes, violation, scene, evidence } = caption;
     let protocol = protocols().find(|entry| entry.message_kinds == kinds);

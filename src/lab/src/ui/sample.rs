@@ -5,15 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::{Heartbeat, MessageKind, MessagePhase};
 use consensusctl_telemetry::{Event, EventKind, Fact, ProtocolFact};
 
-/// The maximum number of election events in a sample: enough for an election among nine nodes. A liar may send any
-/// number of such messages.
+/// The maximum number of events that a sample keeps because they belong to election messages.
+///
+/// This is enough for an election among nine nodes. A limit is needed because a Byzantine node can send any number of
+/// such messages.
 const MAX_ELECTION_EVENTS: usize = 200;
 
 /// The maximum number of heartbeats that are kept. Raft's reads cause any number of heartbeats.
 const MAX_HEARTBEATS: usize = 200;
 
-/// If any node's events were truncated at `limit`, drops the events from before the period that all nodes cover.
-/// Otherwise the diagram could mislead, for example by showing half of an election.
+/// Drops the oldest events, so that only a period remains for which every node's events are complete.
+///
+/// A node that reported `limit` events may have omitted earlier ones. Keeping the other nodes' events from that time
+/// could mislead, for example by showing only half of an election.
 pub(super) fn drop_incomplete(events: &mut Vec<Event>, limit: usize) {
     let mut reports = BTreeMap::new();
     for event in &*events {
@@ -23,8 +27,10 @@ pub(super) fn drop_incomplete(events: &mut Vec<Event>, limit: usize) {
     events.retain(|event| Some(event.at_us) >= begins);
 }
 
-/// Splits `events` into notable events and recent heartbeats, and drops the events that the web UI does not draw. This
-/// leaves room to send all notable events to a newly opened page.
+/// Splits the events that the web UI draws into `(non_heartbeats, heartbeats)`, and drops the rest.
+///
+/// Only the most recent heartbeats are kept, so that they do not crowd out the other events that are sent to a newly
+/// opened page.
 pub(super) fn split_off_heartbeats(events: Vec<Event>, kinds: &[MessageKind]) -> (Vec<Event>, Vec<Event>) {
     let mut acknowledged = BTreeSet::new();
     let is_heartbeat = |event: &Event| {
@@ -45,7 +51,10 @@ pub(super) fn split_off_heartbeats(events: Vec<Event>, kinds: &[MessageKind]) ->
     (notable, heartbeats)
 }
 
-/// Keeps the latest `kept` messages that have both ends, as many other events, and all elections, convictions and faults.
+/// Selects a subset of `events` to show in the web UI.
+///
+/// The subset has the latest `kept` messages that were both sent and received, and the latest `kept` other events. It
+/// also has all major events, such as faults, and up to `MAX_ELECTION_EVENTS` events of election messages.
 pub(super) fn sample<'a>(events: &'a [Event], kinds: &[MessageKind], kept: usize) -> Vec<&'a Event> {
     let ends =
         |kind| events.iter().rev().filter(move |event| event.kind() == kind).filter_map(Event::message_key);

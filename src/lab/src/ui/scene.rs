@@ -21,8 +21,10 @@ pub(super) fn protocol_info(entry: &Entry) -> ProtocolInfo {
     )
 }
 
-/// Builds the scene of a real cluster. `clock_leads_us` is how far the clock of each place is at least ahead of the
-/// slowest clock.
+/// Builds the `Scene` that the web UI draws for a real cluster: the current state of its nodes and links.
+///
+/// `clock_leads_us` gives, for each node, a lower bound on how far its clock is ahead of the slowest clock, in
+/// microseconds.
 pub(super) fn scene(
     cluster: &Cluster,
     status: &ClusterStatus,

@@ -24,8 +24,10 @@ use super::peer::PeerUser;
 use super::respond::respond;
 use super::{actions, assets, guard, keys, lessons, scene};
 
-/// Serves the web UI until the runtime ends, on behalf of this cluster but for all clusters in its state directory.
-/// Port 0 picks a free port. Returns the address to open, which contains the token.
+/// Starts the web UI in the background, and returns its URL, which includes the access token.
+///
+/// The UI shows the cluster in `dir` and all other clusters in the same state directory. It runs until the tokio
+/// runtime shuts down. If `port` is 0, a free port is chosen.
 pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
     serve_all(Clusters { state: dir.state_dir(), other: None }, dir.lesson().exists(), port).await
 }

@@ -54,7 +54,9 @@ impl ClientFiles {
         }
     }
 
-    /// Takes a file that a [CA](super::CertificateAuthority) has issued. The file includes the CA's certificate.
+    /// Parses the contents of a credentials file that a [CA](super::CertificateAuthority) has issued.
+    ///
+    /// Such a file holds both the client's own credentials and the CA's certificate.
     pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
         let (own, ca) = split(text)?;
         Ok(Self::new(ca, Some(own)))
@@ -64,7 +66,9 @@ impl ClientFiles {
 /// Reads a client's files, or says why it cannot.
 type ReadFiles = dyn Fn() -> Result<ClientFiles, String> + Send + Sync;
 
-/// The CA whose nodes a client accepts, and the client's own certificate if it has one. All clones change together.
+/// A client's TLS settings: the CA against which it verifies nodes, and optionally its own certificate.
+///
+/// Clones share state, so reloading the files affects all of them.
 #[derive(Clone)]
 pub struct ClientTls {
     state: Arc<Mutex<LoadedFiles>>,

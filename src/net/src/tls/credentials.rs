@@ -218,7 +218,10 @@ impl Admitted {
         self.tls.trust().map_or(Ok(()), |trust| trust.check_server(&self.chain))
     }
 
-    /// Whether the holder, who is a member, may call from this address. May have to resolve the certificate's names.
+    /// Whether the member that presented this certificate may connect from the address `caller`.
+    ///
+    /// If the trust policy checks members' addresses, `caller` must match a host in the certificate, which may take DNS
+    /// lookups. Otherwise, any address is allowed.
     pub(super) async fn may_call_from(&self, caller: IpAddr) -> bool {
         if !self.tls.trust().is_some_and(|trust| trust.policy.checks_member_address) {
             return true;
@@ -251,7 +254,8 @@ impl Admitted {
 }
 
 impl Credentials {
-    /// Reads a file that a [`CertificateAuthority`](super::CertificateAuthority) has issued to this subject.
+    /// Parses credentials from `text`, the contents of a file that a
+    /// [`CertificateAuthority`](super::CertificateAuthority) has issued to `subject`.
     pub fn of(subject: Subject, text: &str) -> Result<Self, InvalidCredentials> {
         Self::new(subject, &CredentialFiles::issued(text)?)
     }

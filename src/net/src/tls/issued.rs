@@ -14,7 +14,9 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name};
 /// that, so its certificates never become due.
 const RENEWAL_TIME: Duration = Duration::from_hours(180 * 24);
 
-/// Whether a certificate should have been renewed, given the time that it has left, and its whole validity.
+/// Whether a certificate is due for renewal.
+///
+/// `left` is the time until it expires, and `validity` is its total lifetime.
 pub fn is_due((left, validity): (Duration, Duration)) -> bool {
     left < RENEWAL_TIME.min(validity / 4)
 }
@@ -83,7 +85,9 @@ impl Issued {
 /// The name by which a revocation list is matched with a CA, in lowercase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CaName {
-    /// All attributes of the name. Tools write them in different ways: Go, for example, drops the attributes that it
+    /// The CA's name with all its attributes, in lower case.
+    ///
+    /// Different tools may write different full names for the same CA. For example, Go drops the attributes that it
     /// does not know.
     pub(super) full: String,
     /// The common name, or else the full name. Several CAs may share a common name.

@@ -211,8 +211,11 @@ impl Trust {
         self.roles().filter_map(|role| role.authorities.newest()).filter(|ca| !ca.time_left().is_zero())
     }
 
-    /// The first problem with a revocation list. `own` are the certificates that this end presents. Their issuers count
-    /// as known, too.
+    /// Returns the first problem with the certificate revocation lists: a list that is invalid, or whose issuer is
+    /// unknown.
+    ///
+    /// An issuer is known if it is named in a trusted certificate or in `own`, the certificates that this side of the
+    /// connection presents.
     pub(super) fn list_problem(&self, own: &[Issued]) -> Option<ListProblem> {
         if let Some(path) = self.roles().find_map(|role| role.invalid_list.clone()) {
             return Some(ListProblem::Invalid(path));
@@ -223,13 +226,16 @@ impl Trust {
         Some(ListProblem::Unmatched { path, issuer })
     }
 
-    /// Whether new connections of this certificate holder are refused, because the revocation list for its role is
-    /// invalid. Open connections are kept, because the file may just be half written.
+    /// Whether new connections from `holder` must be refused, because the revocation list for its role is invalid.
+    ///
+    /// Existing connections stay open, because the list's file may merely be half written.
     pub(super) fn is_suspended(&self, holder: &Certified) -> bool {
         self.role_of(holder).invalid_list.is_some()
     }
 
-    /// The holder of the first certificate of a chain; `None` if the certificate is valid, but has none of these roles.
+    /// Verifies a certificate chain, and returns who holds its first certificate.
+    ///
+    /// Returns `None` if the certificate is valid, but its holder has none of the given `roles`.
     pub(super) fn identify(
         &self,
         chain: &[CertificateDer<'_>],

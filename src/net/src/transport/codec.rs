@@ -18,8 +18,10 @@ const COALESCED_BYTES: usize = 64 * 1024;
 /// The steps in which a buffer grows, in bytes.
 const BUFFER_BYTES: usize = 16 * 1024;
 
-/// The slack in the test for padded messages, in bytes. A message is padded if its encoding is longer than twice its
-/// decoded size plus this slack.
+/// The number of bytes by which an encoded message may exceed twice its decoded size.
+///
+/// Beyond that, the message is copied out of its receive buffer, so that a small message cannot keep a large buffer
+/// alive.
 const PADDING_BYTES: usize = 256;
 
 /// The codec of one stream.

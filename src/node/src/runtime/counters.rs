@@ -45,7 +45,9 @@ struct DiskSamples {
     free_bytes: Option<u64>,
 }
 
-/// The space that a user without privileges may still use on the file system of `dir`, in bytes; 0 without a free inode.
+/// Returns the space available to unprivileged users on the file system of `dir`, in bytes.
+///
+/// Returns 0 if the file system has run out of inodes, and `None` if it cannot be queried.
 pub fn free_bytes(dir: &Path) -> Option<u64> {
     let system = nix::sys::statvfs::statvfs(dir).ok()?;
     if system.files() > 0 && system.files_available() == 0 {

@@ -23,7 +23,9 @@ use crate::failure::NodeFailure;
 /// The pause between two checks of the files.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many bytes each check rereads: 4 MiB a second, so that the log hardly has to share the disk.
+/// The number of bytes that each periodic file check rereads from disk.
+///
+/// This amounts to 4 MiB per second, which leaves nearly all of the disk's bandwidth to the log.
 const SCRUB_BYTES: u64 = 2 << 20;
 
 /// Records whether a storage fault has put the node into quarantine. A quarantined node takes no part in the protocol,

@@ -91,8 +91,10 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     Ok((vec![log_thread, segment_thread, apply_thread, query_thread, snapshot_thread], work))
 }
 
-/// Runs the core as a task. A panic in the core means a broken invariant, and becomes the node's failure. The task ends
-/// once any part of the node is broken, so that no request waits for a thread that is gone.
+/// Spawns the task that runs the node's protocol core.
+///
+/// If the task panics, the node is reported as broken through `failed`. If another part of the node is reported as
+/// broken, the task is aborted, so that no request waits for a thread that has died.
 pub(crate) fn spawn_core(
     core: impl Future<Output = ()> + Send + 'static,
     failed: watch::Sender<Option<NodeFailure>>,

@@ -48,7 +48,10 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// quarter of the disk's time and of a core, and few syncs of the log coincide with a sync of the snapshot.
 const REST_PER_STEP: u32 = 3;
 
-/// The longest rest of the snapshot thread after a step. A step that took longer has mostly waited for other work.
+/// The maximum pause that the snapshot thread makes between two steps of writing a snapshot.
+///
+/// A pause is proportional to the duration of the preceding step. It is capped because a very slow step has spent most
+/// of its time waiting for other work.
 const LONGEST_REST: Duration = Duration::from_millis(30);
 
 /// Whether the log grows so fast that a snapshot must be written without pauses.
@@ -176,8 +179,9 @@ pub(crate) fn run_log<P: Protocol>(
     Ok(())
 }
 
-/// Prepares the segments of the log, and reads records from them. Returns when the other threads have ended, with the
-/// error if the disk failed.
+/// Runs the thread that creates log segments ahead of time and reads records from the log.
+///
+/// Returns `Ok` when the node shuts down, or an error if the disk fails.
 pub(crate) fn run_segments<P: Protocol>(
     context: &ThreadContext<P>,
     reader: &RecordReader,

@@ -33,8 +33,10 @@ pub enum MembershipRequestError {
 }
 
 impl<M: StateMachine> Handle<M> {
-    /// Begins a membership change, and returns the configuration with which it begins. The leader completes the change
-    /// by itself, which [`configuration`](Self::configuration) shows.
+    /// Starts a membership change, and returns the configuration after the change's first step.
+    ///
+    /// The leader carries out any remaining steps by itself. Poll [`configuration`](Self::configuration) to see when it
+    /// has finished.
     pub async fn change_members(
         &self,
         request: &MembershipRequest,

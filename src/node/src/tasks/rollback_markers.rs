@@ -31,8 +31,10 @@ pub(crate) enum ToMarkers {
     /// The given peer has shown that this node's data directory or incarnation number is outdated, so the node must
     /// restart.
     Outdated(NodeId),
-    /// The replicated client table has this higher incarnation number for the node. The cluster ignores the node's
-    /// commands until the node restarts with a number above it.
+    /// The cluster knows a higher incarnation number for this node than the one that the node is using.
+    ///
+    /// An incarnation number identifies one start of a node. The field holds the higher number. The cluster ignores the
+    /// node's commands until the node restarts with a number above it.
     Superseded(u64),
     Stop,
 }
@@ -48,8 +50,10 @@ impl SharedCommits {
     }
 }
 
-/// Periodically checks whether the cluster knows a [higher incarnation](Markers::superseded) of this node. If so,
-/// notifies `markers`, which ends the node.
+/// Periodically checks whether the cluster has seen a [higher incarnation number](Markers::superseded) for this node
+/// than its current one.
+///
+/// If so, sends that number to `markers`, whose receiver shuts the node down.
 pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers: Sender<ToMarkers>) {
     let origin = (node.id(), node.incarnation());
     while let Ok(floor) = node.inspect(move |state| Markers::superseded(&state.clients, origin)).await {
@@ -86,10 +90,10 @@ impl MarkerFiles {
         })
     }
 
-    /// Records this start of the node on disk, and creates the state for handshakes with peers and for tracking
-    /// commits.
+    /// Records on disk that the node has started.
     ///
-    /// If a later handshake shows that the node must restart, a message is sent to `alarm`.
+    /// Returns the shared state for handshakes with peers, and the shared state for tracking commits. `alarm` is
+    /// notified if a handshake later shows that the node must restart.
     pub(crate) fn begin<P: FullProtocol>(
         &mut self,
         config: &NodeConfig,
@@ -132,9 +136,10 @@ impl MarkerFiles {
         Ok((Arc::new(handshake), SharedCommits(Arc::new(Mutex::new(commits)))))
     }
 
-    /// Writes the rollback markers until the node ends.
+    /// Keeps the rollback marker files up to date until the node stops. These files record how far the log has come.
     ///
-    /// The node waits for this thread. Otherwise, a late write could replace its next incarnation's marker.
+    /// A stopping node waits for this method to return, so that a late write cannot overwrite a marker that is written
+    /// after the restart.
     pub(crate) fn run(
         mut self,
         handshake: &SharedHandshake,
@@ -188,8 +193,9 @@ impl MarkerFiles {
         Err(failure)
     }
 
-    /// Writes the node's own rollback marker. Also replaces a marker that was removed or damaged, but not the marker of
-    /// another node.
+    /// Writes this node's rollback marker, which records how far its log is durable, unless the file is up to date.
+    ///
+    /// A missing or damaged file is replaced. Fails if the file belongs to another node.
     fn write_own(&self, marker: Option<RollbackMarker>) -> Result<(), WalError> {
         let Some((path, marker)) = self.own_file.as_ref().zip(marker) else { return Ok(()) };
         match RollbackMarker::read(&RealDisk, path, self.disk.owner()) {

@@ -7,8 +7,9 @@ use consensusctl_core::{Digest, NodeId, Outgoing};
 use super::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields, immediate};
 use crate::message::{Message, Sequence, View};
 
-/// The number of slots and checkpoints for which the accomplice remembers the votes of others: more than the widest
-/// window.
+/// The maximum number of slots and checkpoints for which the accomplice remembers other replicas' votes.
+///
+/// This exceeds the largest possible distance between the low and high water marks.
 const MAX_SLOTS: usize = 2048;
 
 /// The attack that agrees with everyone: each replica is sent votes for the digests that it has voted for itself.

@@ -15,8 +15,9 @@ const ATTACK: u64 = 1;
 /// Creates the strategy of an attack.
 type Create = fn(&Attack) -> Result<Box<dyn AttackStrategy>, String>;
 
-/// Divides time into periods of equal length, and draws an attack for each. Everything that an attack remembered or
-/// held back is lost when its period ends.
+/// The `any` attack, which switches to a randomly chosen attack at regular intervals.
+///
+/// Each switch discards the previous attack's state, including any messages that it held back.
 #[derive(Debug)]
 pub(super) struct Any {
     /// The attacks to draw from.

@@ -43,7 +43,9 @@ pub(super) trait AttackStrategy: Debug + Send {
         None
     }
 
-    /// The deadline has passed. Adds the messages to send to `out`, and sets the next deadline later than now.
+    /// Called when the attack's deadline has passed.
+    ///
+    /// An implementation adds any messages to send to the outbox, and must move its deadline into the future.
     fn on_timeout(&mut self, _me: &FaultyReplica, _out: &mut Outbox) {}
 }
 

@@ -5,10 +5,13 @@ use consensusctl_core::Attack;
 use super::attack::FaultyReplica;
 use crate::message::{Message, ReadReport, Signed};
 
-/// A domain separator that keeps these choices apart from those of the attacks, see [`FaultyReplica::choose`].
+/// The domain separator for the random choice of when to attack.
+///
+/// It is passed to [`FaultyReplica::choose`], so that this choice is independent of the random choices within an
+/// attack.
 const OCCASION: u64 = 0x0CCA_5104;
 
-/// Tags for what a message is about, such as a slot. They are mixed into the pseudorandom choice in [`draw`].
+/// The tag for messages that concern a log slot. It is one of the inputs to the pseudorandom choice in [`draw`].
 const SLOT: u64 = 1;
 const CHECKPOINT: u64 = 2;
 const VIEW: u64 = 3;

@@ -237,7 +237,10 @@ impl Checker {
         })
     }
 
-    /// Checks a PRE-PREPARE with its batch. An empty batch is the null request, or one that the receiver already has.
+    /// Validates a PRE-PREPARE and the batch sent with it.
+    ///
+    /// An empty batch need not match the PRE-PREPARE's digest. It stands either for the null request, or for a batch
+    /// that was omitted because the receiver already has it.
     fn check_proposal(
         &self,
         pre_prepare: &Signed<PrePrepare>,
@@ -299,8 +302,9 @@ fn check_stable(stable: &Stable, members: &VerifiedConfiguration) -> Validated {
     require(stable.verify(&members.verifier), FORGED)
 }
 
-/// Checks a STATUS. It must come from its signer: a STATUS that was passed on would be answered to the wrong replica.
-/// Learners send STATUS messages, too.
+/// Validates a STATUS message from a voter or a learner.
+///
+/// The sender `from` must be the signer, because the response to a relayed STATUS would go to the wrong replica.
 fn check_status(from: NodeId, status: &Signed<Status>, members: &VerifiedConfiguration) -> Validated {
     let Status { stable, committed, fetching, replica, .. } = status.body;
     require(replica == from, "a STATUS is not from its sender")?;

@@ -254,8 +254,10 @@ fn proofs() {
     assert_eq!(verdict(1, Message::ViewChange(unsigned)), Err(FORGED), "it proves nothing against anyone");
 }
 
-/// Most of a NEW-VIEW repeats messages that the replica has already seen. Only the new signatures are checked: its own,
-/// and those of O.
+/// Checks that validating a NEW-VIEW skips the signatures that the replica has verified before.
+///
+/// If the included VIEW-CHANGEs are known, only the signatures of the NEW-VIEW itself and of its PRE-PREPAREs (O in the
+/// paper) remain.
 #[test]
 fn only_the_new_signatures_of_a_new_view_are_checked() {
     const SLOTS: u64 = 10;

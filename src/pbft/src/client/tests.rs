@@ -56,8 +56,9 @@ impl Process {
         self.receive(1, Message::Members(chain.to_vec()));
     }
 
-    /// Whether the client accepts the answer that these replicas give to a new command, as members of the configuration
-    /// `after`.
+    /// Returns whether the client accepts an answer to a new command from `replicas`.
+    ///
+    /// The replicas answer as members of the configuration that begins after slot `after`.
     fn believes(&mut self, replicas: &[u64], after: u64) -> bool {
         let known = self.links.configurations().beginning_after(Sequence(after));
         self.believes_in(

@@ -80,8 +80,9 @@ impl ReportedViews {
         *known = view.max(*known);
     }
 
-    /// The highest view that at least `weak` replicas have reached, one of which is honest. `None` if fewer have
-    /// replied.
+    /// Returns the highest view that at least `weak` replicas report having reached, or `None` if fewer have replied.
+    ///
+    /// `weak` is f + 1, so at least one honest replica has reached that view.
     pub(super) fn confirmed(&self, weak: usize) -> Option<View> {
         let mut views: Vec<View> = self.0.values().copied().collect();
         views.sort_unstable_by(|a, b| b.cmp(a));

@@ -13,7 +13,9 @@ use crate::message::{
 };
 use crate::proof::ConfigurationChain;
 
-/// The maximum number of members of a cluster whose evidence is checked. The list of members comes from a file.
+/// The largest number of cluster members that is accepted when verifying evidence.
+///
+/// A limit is needed because the member list is read from a file.
 const MAX_MEMBERS: usize = 1024;
 
 /// Decodes, checks and describes a piece of evidence. `members` are the encoded configuration certificates.
@@ -37,7 +39,9 @@ pub(crate) fn judge_bytes(
     Ok(describe(&evidence, verdict))
 }
 
-/// Describes evidence and its verdict. All texts are part of evidence files, so a change makes existing files invalid.
+/// Builds a human-readable description of `evidence` and of what it proves.
+///
+/// Changing any of the wording invalidates existing evidence files, because they contain these texts.
 fn describe(evidence: &Evidence, verdict: Verdict) -> Judgement {
     const FAULT_MODEL: &str =
         "at most f members lie: then no two certificates of one view and sequence differ";

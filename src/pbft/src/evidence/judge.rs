@@ -67,15 +67,19 @@ impl Evidence {
         Ok(verdict)
     }
 
-    /// What two statements prove if their signatures are valid. `None` for a single statement, because its verdict
-    /// depends on the signatures inside it.
+    /// Returns what a pair of contradictory statements proves, assuming that their signatures are valid.
+    ///
+    /// Returns `None` if the pair proves nothing. Also returns `None` for evidence that consists of a single statement,
+    /// because judging it requires verifying the signatures inside it.
     pub(super) fn unverified_verdict(&self, configurations: &ConfigurationChain) -> Option<Verdict> {
         let [one, other] = self.statements() else { return None };
         contradiction(one, other, &*self.members(configurations).ok()?).ok()
     }
 
-    /// The configuration at the time of the statements. Statements of different configurations never contradict each
-    /// other.
+    /// Returns the cluster configuration in which the statements in this evidence were signed.
+    ///
+    /// Fails if the configuration is unknown. Also fails if the statements belong to different configurations, because
+    /// such statements cannot contradict each other.
     pub(super) fn members(
         &self,
         configurations: &ConfigurationChain,
@@ -244,8 +248,10 @@ fn has_valid_v(new_view: &NewView, members: &VerifiedConfiguration) -> bool {
         && new_view.view_changes.iter().all(valid)
 }
 
-/// Whether a NEW-VIEW has as many PRE-PREPAREs (O) as follow from its VIEW-CHANGEs (V). Checked before O itself,
-/// because forged sequence numbers would make the expected O extremely long.
+/// Whether a NEW-VIEW has the number of PRE-PREPAREs (O in the paper) that its VIEW-CHANGEs (V) require.
+///
+/// Call this before computing the expected PRE-PREPAREs, because forged sequence numbers could make that list extremely
+/// long.
 fn has_the_right_length(new_view: &NewView) -> bool {
     let view_changes = || new_view.view_changes.iter().map(|view_change| &view_change.body);
     let min = view_changes().map(|body| body.stable.sequence()).max().unwrap_or_default();

@@ -62,7 +62,11 @@ impl Memory {
         contradiction
     }
 
-    /// Adds a certificate, and returns the COMMITs that contradict it. Its votes must have been added before.
+    /// Records a prepared certificate, and returns evidence for each known COMMIT that has the same view and sequence
+    /// number but another digest.
+    ///
+    /// The votes in the certificate must already have been added. `now` is the current view, which determines what is
+    /// dropped if too many views are stored.
     pub(super) fn add_certificate(&mut self, certificate: &Prepared, now: View) -> Vec<Evidence> {
         let slot = self.slots.entry(certificate.sequence()).or_default();
         let view = certificate.view();
@@ -118,7 +122,10 @@ fn uncertified(vote: &SignedStatement, certificate: &Prepared) -> Option<Evidenc
     (*digest != certificate.digest()).then(pair)
 }
 
-/// If there are too many views, drops one: the one furthest ahead, which may be made up, or otherwise the oldest.
+/// Removes one entry from `views` if there are more than `MAX_VIEWS`.
+///
+/// If the highest view is more than one ahead of the current view `now`, it is removed, because a Byzantine replica may
+/// have made it up. Otherwise, the lowest view is removed.
 fn limit_views<T>(views: &mut BTreeMap<View, T>, now: View) {
     if views.len() <= MAX_VIEWS {
         return;

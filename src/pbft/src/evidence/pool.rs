@@ -73,8 +73,10 @@ impl EvidencePool {
         Ok(if pieces.len() == 1 { Added::First(verdict) } else { Added::Another(verdict) })
     }
 
-    /// Whether evidence with this verdict would be kept: the limit for its kind is not reached, and no evidence of that
-    /// kind covers the same view and sequence number.
+    /// Whether the pool would keep new evidence against `culprit` with this verdict.
+    ///
+    /// For each culprit and kind of misbehaviour, the pool keeps a limited number of pieces, and only one per view and
+    /// sequence number.
     fn has_room_for(&self, culprit: Culprit, verdict: &Verdict) -> bool {
         let subject = |verdict: &Verdict| (verdict.kind, verdict.view, verdict.sequence);
         let pieces = self.pieces.get(&culprit).map_or(&[][..], Vec::as_slice);
@@ -82,7 +84,9 @@ impl EvidencePool {
             && pieces.iter().all(|piece| subject(&piece.verdict) != subject(verdict))
     }
 
-    /// Whether another piece of this kind against this replica would be kept, so that it is worth looking for one.
+    /// Whether the pool has room for more evidence of this `kind` against `culprit`.
+    ///
+    /// If it does not, callers need not search for such evidence.
     pub(super) fn wants(&self, culprit: NodeId, kind: Kind) -> bool {
         has_room_for_kind(self.against(culprit), kind)
     }

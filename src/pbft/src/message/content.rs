@@ -33,8 +33,10 @@ pub trait Statement: Encode {
     fn signer(&self) -> NodeId;
 }
 
-/// <REQUEST, o, t, c> from a client (TOCS §4.2). It contains one or more commands, which are executed in order. Each
-/// has an id of its own, and so a timestamp t, under which it is executed at most once.
+/// A client's request: <REQUEST, o, t, c> in TOCS §4.2.
+///
+/// A request contains one or more commands, which are executed in order. Each command has its own id, which serves as
+/// the paper's timestamp t and ensures that the command is executed at most once.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Request {
     /// c: the client.
@@ -159,7 +161,9 @@ pub struct NewView {
     pub replica: NodeId,
 }
 
-/// <REPLY, v, t, c, i, r> (TOCS §4.2): one for all commands of a client that were executed together.
+/// A replica's reply to a client: <REPLY, v, t, c, i, r> (TOCS §4.2).
+///
+/// One reply covers all of the client's commands that were executed together.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Reply {
     /// v: the view, which shows the client who the primary is. The client does not compare this field between replies.

@@ -50,7 +50,9 @@ pub enum Message {
     FetchMembers(FetchMembers),
     /// The answer to [`FetchMembers`]: the next configurations, in order.
     Members(Vec<ConfigurationCertificate>),
-    /// The next configurations, in order, sent unasked because the receiver may not know the sender yet.
+    /// Certificates for the configurations that follow the receiver's, in order.
+    ///
+    /// They are sent without a request, because the receiver may not yet know that the sender is a member.
     Successors(Vec<ConfigurationCertificate>),
     Read(ReadRound),
     ReadReport(ReadReport),

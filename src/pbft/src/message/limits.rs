@@ -2,8 +2,9 @@
 
 /// The maximum number of commands in one request.
 pub(crate) const MAX_COMMANDS: usize = 256;
-/// The maximum size of all commands in one request, in bytes. Only a single command may be larger. Several such
-/// requests fit into a batch.
+/// The maximum total size of the commands in one request, in bytes.
+///
+/// A request with a single command may exceed this limit. A batch has room for several requests of this size.
 pub(crate) const REQUEST_BYTES: usize = 256 * 1024;
 /// The limit on how far a client may run ahead: the counters of its unanswered commands differ by less than this.
 pub(crate) const REQUEST_SPAN: u64 = 1024;

@@ -10,10 +10,13 @@ use super::content::{Sequence, View};
 /// overflow. A cluster that orders a million batches a second gets there in 290,000 years.
 pub(crate) const NUMBERS_END: u64 = u64::MAX / 2;
 
-/// The number of views that are reserved for each configuration. A configuration's first view is this number times the
-/// sequence number after which the configuration begins, so the views of a cluster never go back. A cluster that
-/// changes its view every second uses up these views in eleven days, and then needs a new configuration. Honest
-/// replicas stop far earlier, because they wait longer each time.
+/// The number of view numbers reserved for each cluster configuration.
+///
+/// A configuration that begins after sequence number n starts at view n times this constant, so that view numbers never
+/// decrease.
+///
+/// A cluster that runs out of views needs a new configuration. That would take eleven days at one view change per
+/// second. Honest replicas come nowhere near this rate, because they wait longer after each view change.
 const VIEWS_PER_CONFIGURATION: u64 = 1_000_000;
 
 impl View {
@@ -66,8 +69,10 @@ macro_rules! number {
     };
 }
 
-/// The number of the view within its configuration, such as `2`, or `2@128` in the configuration that begins after slot
-/// 128.
+/// Formats the view as its number within its configuration.
+///
+/// For example, `2` is view 2 of the initial configuration, and `2@128` is view 2 of the configuration that begins
+/// after slot 128.
 impl fmt::Display for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.config_index() {

@@ -64,8 +64,10 @@ pub(crate) fn new_view_size(new_view: &NewView) -> usize {
     view_changes + STATEMENT_BYTES * (1 + new_view.pre_prepares.len())
 }
 
-/// The approximate size in bytes of the largest record: a batch with its PRE-PREPARE or, with many replicas or a large
-/// window, a NEW-VIEW in which all slots of the window have prepared at every replica.
+/// Estimates the size of the largest possible log record, in bytes.
+///
+/// This is usually a full batch with its PRE-PREPARE. With many replicas or a large window, it is a NEW-VIEW in which
+/// every VIEW-CHANGE has a prepared certificate for every slot of the window.
 pub(crate) fn largest_record(options: &Options, members: usize) -> usize {
     let quorum = FaultModel::Byzantine.quorum(members.max(1));
     let window = options.window as usize;

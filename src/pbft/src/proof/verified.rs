@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// The number of signatures in each of the two generations of the signature cache.
 ///
-/// A NEW-VIEW of seven replicas with the default window has at most 6,500 signatures. The remaining room is for
-/// requests, which arrive from the client, from each relaying backup and in a batch.
+/// A generation fits a whole NEW-VIEW, which has at most 6,500 signatures with seven replicas and the default window.
+/// The remaining room is for client requests. These are worth caching because each arrives several times: from the
+/// client, from relaying backups, and in a batch.
 const GENERATION_SIZE: usize = 32_768;
 
 /// A bounded cache of the signatures that were found valid, identified by SHA-256 hashes.

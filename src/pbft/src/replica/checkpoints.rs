@@ -31,16 +31,18 @@ impl Replica {
 
     /// Adopts a stable checkpoint, unless too many writes are waiting for the disk.
     ///
-    /// Ignoring the checkpoint keeps the water marks in place, which bounds memory use. The checkpoint is not lost:
-    /// peers resend its proof, and a sole voter recounts its own CHECKPOINT.
+    /// Ignoring the checkpoint keeps the window of accepted sequence numbers from advancing, which bounds memory use
+    /// while the disk is slow. The replica can adopt the checkpoint later, because its peers resend the proof. If it is
+    /// the only voter, it counts its own CHECKPOINT again.
     pub(super) fn follow_stable(&mut self, stable: Stable, out: &mut Out) {
         if !self.ctx.disk.is_behind() {
             self.become_stable(stable, out);
         }
     }
 
-    /// A checkpoint is stable: moves the water marks and discards what is below them, except for what replicas that are
-    /// behind still need.
+    /// Handles a new stable checkpoint.
+    ///
+    /// Advances the water marks, and discards the slots up to the checkpoint unless lagging replicas still need them.
     pub(super) fn become_stable(&mut self, stable: Stable, out: &mut Out) {
         let sequence = stable.sequence();
         let previous = self.checkpoints.low_water_mark();
@@ -95,8 +97,9 @@ impl Replica {
         out.retain_from = Some(self.ctx.disk.forget(self.last_unneeded()));
     }
 
-    /// Lets the log delete the slots that it has kept for other replicas, once they have caught up or fallen too far
-    /// behind.
+    /// Lets the log delete old slots that no peer needs any more.
+    ///
+    /// A peer stops needing old slots when it catches up, or when it falls too far behind to catch up from the log.
     pub(super) fn trim_log(&mut self, out: &mut Out) {
         let last = self.last_unneeded();
         if self.ctx.disk.written_again == Lsn::ZERO && self.checkpoints.saved() > Sequence::ZERO {

@@ -49,8 +49,9 @@ impl Replica {
         Some(since + self.request_timeout())
     }
 
-    /// Records how long the oldest request has waited, to adapt the timeouts. The primary does so too, because it will
-    /// be a backup in the next view.
+    /// Records how long the oldest pending request has waited, so that the timeouts can adapt to the cluster's speed.
+    ///
+    /// The primary records this too, because it will need the timeouts as a backup in the next view.
     pub(super) fn note_wait(&mut self) {
         if let Some(oldest) = self.pool.oldest().filter(|_| self.views.is_active()) {
             self.views.note_wait(oldest, &self.ctx);

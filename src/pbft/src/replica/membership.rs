@@ -29,9 +29,12 @@ use crate::message::{
 };
 use crate::state::context::{Handled, Out};
 
-/// The approximate maximum size in bytes of the membership changes in one message: room for thousands. The changes must
-/// travel together, because a receiver with only some of them may know only members that are gone, and could not ask
-/// for the rest. A change takes about ten times its size once it is decoded.
+/// The approximate size limit for the membership changes in one message, in bytes.
+///
+/// The limit allows thousands of changes, because they must all arrive together. A receiver with only the older changes
+/// might know only former members, and have nobody to ask for the rest.
+///
+/// It is a fraction of the limit for decoded messages, because decoding makes a change about ten times larger.
 const CHANGES_BYTES: usize = crate::options::MAX_DECODED_BYTES / 12;
 
 impl Replica {
@@ -79,8 +82,10 @@ impl Replica {
         self.relay_all(out);
     }
 
-    /// Handles later configurations from another replica. If the message only shows that later configurations exist,
-    /// this replica asks for them.
+    /// Adopts the newer membership configurations that the replica `from` has sent.
+    ///
+    /// An empty `successors` only announces that newer configurations exist. In that case, this replica requests them
+    /// from the sender.
     pub(super) fn on_successors(
         &mut self,
         from: NodeId,
@@ -146,8 +151,9 @@ impl Replica {
         self.introduce_members(status.replica, status.view.config_index().into(), out);
     }
 
-    /// Sends the configuration chain to the members that this replica has never heard from: a new member may know
-    /// nobody.
+    /// Sends the history of membership changes to each member that this replica has never heard from.
+    ///
+    /// This replica has to make the first contact, because a new member may not know any other member yet.
     pub(super) fn invite_silent_members(&self, out: &mut Out) {
         if self.ctx.configuration.index > Index::ZERO && !self.ctx.is_recovering() {
             let silent = self.peers.all().filter(|(_, status, _)| status.is_none());

@@ -78,8 +78,10 @@ impl Replica {
         }
     }
 
-    /// Accepts PRE-PREPAREs of this view that arrived before the view was installed, or while the disk was behind. Also
-    /// counts the votes that arrived then.
+    /// Processes the deferred PRE-PREPAREs and votes of the current view.
+    ///
+    /// Messages are deferred if they arrive before their view is installed, or while the disk cannot keep up. Does
+    /// nothing if either is still the case.
     pub(super) fn accept_early(&mut self, out: &mut Out) {
         let at = self.position();
         if !at.active || self.ctx.disk.is_behind() {

@@ -27,8 +27,10 @@ impl Replica {
         Ok(())
     }
 
-    /// The highest slot for which this replica may have sent a COMMIT. Certificates are dropped only below a stable
-    /// checkpoint.
+    /// Returns the highest slot for which this replica may have sent a COMMIT.
+    ///
+    /// This is the last slot with a prepared certificate. The result is at least the stable checkpoint, because the
+    /// certificates up to that checkpoint may have been discarded.
     fn last_prepared(&self) -> Sequence {
         self.ordering.last_prepared().max(self.checkpoints.low_water_mark())
     }
@@ -70,8 +72,9 @@ impl Replica {
         }
     }
 
-    /// Lets the engine serve these reads once the store has executed all slots that it was given so far. A state that
-    /// is known to be wrong serves no reads.
+    /// Tells the engine to serve the reads `ids` once the state machine has executed all slots passed to it so far.
+    ///
+    /// Rejects the reads instead if this replica's state is known to have diverged.
     pub(super) fn serve_reads(&self, ids: Vec<ReadId>, out: &mut Out) {
         if self.checkpoints.diverged().is_some() {
             return self.reject_reads(ids, RejectReason::TimedOut, out);

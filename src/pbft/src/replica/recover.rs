@@ -137,8 +137,10 @@ impl LogReplay {
         Some(Committed { configuration: configuration.clone().map(Arc::new), ..committed(sequence, batch) })
     }
 
-    /// Drops the slots that are more than a window ahead of execution and at least two windows below the stable
-    /// checkpoint. [`Ordering::forget`] does the same in a running replica.
+    /// Drops old slots that the replica will not execute soon, as [`Ordering::forget`] does in a running replica.
+    ///
+    /// A slot is dropped if it is at least `2 * window` below the stable checkpoint, and more than `window` above the
+    /// last executed or decided slot.
     fn forget_lost(&mut self, window: u64) {
         let due_soon = Sequence(self.executed.max(self.last_decided).0.saturating_add(window));
         let lost = Sequence(self.stable.sequence().0.saturating_sub(2 * window));
@@ -159,8 +161,10 @@ impl LogReplay {
         self.evidence.push(piece);
     }
 
-    /// Rebuilds the chain of configurations, and returns it with the number of the log record that began the current
-    /// configuration. Discards the votes of former configurations for slots after their end.
+    /// Rebuilds the chain of membership configurations from the log. Returns it with the number of the log record that
+    /// began the current configuration.
+    ///
+    /// Also discards each slot's votes from configurations that had ended before that slot.
     fn members(&mut self, bootstrap: ConfigurationChain) -> (ConfigurationChain, Lsn) {
         let mut began = Lsn::ZERO;
         // The records are written again before the log is truncated, so it may begin with a later change than the

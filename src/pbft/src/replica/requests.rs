@@ -126,8 +126,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Handles the store's report about requests: repeats the answers of those that were executed, and keeps the
-    /// others.
+    /// Handles the store's answers about whether requests were already executed.
+    ///
+    /// The results of executed requests are sent to their clients again. The other requests keep waiting to be ordered.
     pub(super) fn on_request_status(
         &mut self,
         request_statuses: Vec<(RequestId, RequestStatus)>,
@@ -166,8 +167,10 @@ impl Replica {
         }
     }
 
-    /// Relays again the requests that have waited for a long time. If the primary's pool was full, or a message was
-    /// lost, the primary must still hear of a request before this replica leaves the view over that request.
+    /// Relays requests to the primary again if they have waited for a quarter of the request timeout.
+    ///
+    /// The primary may have missed them because its pool was full or a message was lost. This gives it another chance
+    /// before a request times out and causes a view change.
     pub(super) fn relay_neglected(&mut self, out: &mut Out) {
         let long = self.ctx.options.request_timer() / 4;
         for name in self.pool.neglected(self.ctx.now, long, NEGLECTED_AT_ONCE) {
@@ -197,8 +200,10 @@ impl Replica {
         }
     }
 
-    /// Sends a client the outcomes of its commands, in messages of bounded size. The messages name the last view that
-    /// was installed here, because the primary of an unfinished view cannot serve requests.
+    /// Sends a client the outcomes of its commands, split into REPLYs of bounded size.
+    ///
+    /// The client finds the primary from the view in a REPLY. So during a view change, REPLYs still carry the last
+    /// installed view, because the next primary cannot serve requests yet.
     fn reply(&mut self, client: NodeId, incarnation: u64, results: Results, out: &mut Out) {
         let is_known = self.ctx.configurations.latest().verifier.knows(client);
         if results.is_empty() || !is_known || !self.ctx.is_voter() {

@@ -36,10 +36,10 @@ impl Replica {
         }
     }
 
-    /// Completes a checkpoint, view change or membership change that a crash or a slow disk has interrupted.
+    /// Resumes a checkpoint, view change or membership change that was interrupted by a crash or a slow disk.
     ///
-    /// Usually a retransmitted message triggers this work. That is not enough, because a sole voter receives no votes,
-    /// and all replicas may have crashed at the same point.
+    /// Normally, such work resumes when a peer retransmits a message. But that message may never come, because this
+    /// replica may be the only voter, or all replicas may have crashed at the same point.
     fn recount(&mut self, out: &mut Out) {
         if !self.ctx.is_voter() || self.ctx.disk.is_behind() {
             return;
@@ -61,8 +61,10 @@ impl Replica {
         }
     }
 
-    /// Asks for the next slots as soon as this replica has executed those that it was sent. So a replica that is far
-    /// behind catches up as fast as the others can send, and not by a window per status interval.
+    /// Asks a peer for more slots if this replica is far behind and has executed all that it was sent.
+    ///
+    /// Without this request, the replica would get more slots only after its next periodic STATUS, and would catch up
+    /// much more slowly.
     pub(super) fn ask_for_more(&mut self, out: &mut Out) {
         let executed = self.ordering.executed();
         if executed < self.checkpoints.low_water_mark()

@@ -47,12 +47,16 @@ impl SalvagedLog {
 /// All logs that do not contradict themselves.
 struct Logs<'a> {
     all: Vec<&'a SalvagedLog>,
-    /// The configuration chain, as far as any log proves it. Only the bootstrap members if no log leads to the trusted
-    /// checkpoint.
+    /// The newest history of membership changes that any of the logs proves.
+    ///
+    /// If no log's history includes the trusted checkpoint, this holds only the initial configuration.
     proven: ConfigurationChain,
 }
 
-/// Rebuilds the order from the logs of stopped replicas: see [`consensusctl_core::DisasterRecovery::salvage`].
+/// Reconstructs the sequence of slots from the logs of stopped replicas, for disaster recovery.
+///
+/// For each replica in `remains`, returns the slots that follow its snapshot. See
+/// [`consensusctl_core::DisasterRecovery::salvage`].
 pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,
@@ -157,9 +161,10 @@ impl<'a> Logs<'a> {
         logged.chain([Batch::default()]).find(|batch| batch.digest() == *digest)
     }
 
-    /// Returns why the recovery may be incomplete, if the intact logs do not come from a quorum of `members`.
+    /// Returns `Incomplete::NoQuorum` if the replicas with intact logs do not form a quorum of `members`.
     ///
-    /// A replica that has changed its key since does not count, because it has lost its earlier votes.
+    /// A replica does not count if its key differs from the key in `members`, because a replica with a new key has lost
+    /// its earlier votes.
     fn lacks_quorum(&self, members: &VerifiedConfiguration) -> Option<Incomplete> {
         let counts = |Remains { id, intact, key, .. }: &Remains<Record>| {
             intact.is_some() && members.quorum.contains(*id) && key.as_ref() == members.verifier.key(*id)
@@ -169,7 +174,9 @@ impl<'a> Logs<'a> {
         (!tally.is_quorum()).then_some(Incomplete::NoQuorum(tally))
     }
 
-    /// Whether a checkpoint after `last` is stable. Then the logs may have dropped the slots before that checkpoint.
+    /// Whether the logs prove that there is a stable checkpoint after the slot `last`.
+    ///
+    /// If so, the slots between `last` and that checkpoint may already have been truncated from the logs.
     fn go_beyond(&self, last: Sequence) -> bool {
         let proves = |stable: &Stable| {
             let members = self.proven.of_slot(stable.sequence());

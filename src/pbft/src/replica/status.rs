@@ -55,10 +55,10 @@ impl Replica {
         Inspection { slots, timer, ..Inspection::default() }
     }
 
-    /// The current primary; `None` during a view change or while this replica does not hear from a quorum.
+    /// Returns the current primary; `None` during a view change, or while this replica does not hear from a quorum.
     ///
-    /// A silent primary is still returned, because it is replaced only once a request times out. That request may have
-    /// to come from this node, for example its vote to expire a lease.
+    /// The primary is returned even if it is silent, so that this node keeps sending requests, such as votes to expire
+    /// a lease. This matters because a primary is replaced only after a request times out.
     pub(crate) fn working_primary(&self) -> Option<NodeId> {
         (self.views.is_active() && self.peers.hears_a_quorum(&self.ctx)).then(|| self.primary())
     }

@@ -20,8 +20,9 @@ impl Replica {
         }
     }
 
-    /// Starts or updates a transfer if messages cannot bring this replica to the last stable checkpoint, or if its own
-    /// state is wrong.
+    /// Starts or updates a state transfer from a peer, if this replica needs one.
+    ///
+    /// It needs one if it cannot reach the last stable checkpoint by executing slots, or if its state has diverged.
     pub(super) fn consider_transfer(&mut self, out: &mut Out) {
         if !self.ctx.is_member() {
             return;

@@ -26,8 +26,10 @@ impl Replica {
         self.settle_view_change(out);
     }
 
-    /// Handles an operator's request to transfer leadership. A primary cannot choose its successor, because two
-    /// Byzantine replicas could then pass the role back and forth forever.
+    /// Starts a view change in response to an operator's request to transfer leadership.
+    ///
+    /// The request is ignored if this replica is not the primary, or if `successor` names any replica but the primary
+    /// of the next view. A free choice would let two Byzantine replicas pass the role back and forth forever.
     pub(super) fn resign(&mut self, successor: Option<NodeId>, out: &mut Out) {
         let next = self.view().next();
         if self.is_primary() && successor.is_none_or(|id| id == self.ctx.quorum.primary(next)) {
@@ -88,7 +90,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Installs a view. Everything that may have been decided is proposed again, but no replica executes a slot twice.
+    /// Enters the view that `new_view` starts, and processes the PRE-PREPAREs in that message.
+    ///
+    /// They repeat every slot that may have been decided in an earlier view. A slot that was already executed is not
+    /// executed again.
     fn enter_view(&mut self, new_view: Signed<NewView>, lsn: Lsn, out: &mut Out) {
         let plan = Plan::of(&new_view.body.view_changes);
         let pre_prepares = new_view.body.pre_prepares.clone();

@@ -119,8 +119,9 @@ impl Certificates {
         }
     }
 
-    /// Checks that a replica that restarts knows all membership changes up to its last one, so that it can prove them
-    /// to others.
+    /// Checks that `changes`, the membership changes that a replica has recovered at a restart, have no gaps.
+    ///
+    /// The replica needs the unbroken sequence to prove its configuration to others.
     pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> CheckResult {
         let mut earlier = changes.iter().map(|change| self.voter_sets.ordering(*change));
         let Some(lost) = earlier.find(|change| *change > Sequence::ZERO && !changes.contains(change)) else {
@@ -157,8 +158,10 @@ impl Certificates {
         Err(Violation::new("committed-survives", detail))
     }
 
-    /// Checks that a slot is decided only when the honest replicas that have its certificate on disk form a quorum
-    /// together with the Byzantine replicas.
+    /// Checks that a quorum had prepared the batch `digest` at `sequence` when `node` considered it committed.
+    ///
+    /// An honest replica counts towards the quorum only if it has the prepared certificate on disk. Byzantine replicas
+    /// always count.
     pub(super) fn committed(&self, node: NodeId, sequence: Sequence, digest: Digest) -> CheckResult {
         let ordering = self.voter_sets.ordering(sequence);
         let views = self.holders.get(&(sequence, digest)).into_iter().flatten();

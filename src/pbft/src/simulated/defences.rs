@@ -48,8 +48,10 @@ struct Wait {
 }
 
 impl Defences {
-    /// Checks after a simulation step that the replica's queues are within their limits. Also checks that it has left
-    /// any primary that is too slow, is proven Byzantine, or has let a request time out.
+    /// Checks a replica's defences after a simulation step.
+    ///
+    /// Its queues must be within their limits. It must not stay in a view whose primary is too slow, is proven
+    /// Byzantine, or has let a request time out.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if replica.is_overfull() {
             return Err(Violation::new("queues-bounded", format!("node {node} keeps too many requests")));
@@ -154,9 +156,13 @@ fn votes_bounded(node: NodeId, replica: &Replica) -> CheckResult {
     }
 }
 
-/// The number of undecided slots and its limit, if it is exceeded. A replica keeps undecided slots in its window, in
-/// the two windows before it, and among the next slots to execute. Decided slots stay until they are executed. After a
-/// restart, these are all slots since the last snapshot.
+/// Returns `(count, limit)` if the replica holds more undecided slots than it should.
+///
+/// The limit is four times the window size. It covers the current window, the two windows before it, and the slots that
+/// are next to be executed.
+///
+/// Decided slots are not counted, because they must be kept until they are executed. After a restart, that applies to
+/// all slots since the last snapshot.
 fn too_many_slots(replica: &Replica) -> Option<(usize, usize)> {
     let most = 4 * replica.context().options.window as usize;
     if replica.slots().len() <= most {

@@ -17,16 +17,21 @@ use crate::state::record::Record;
 /// The number of slots by which a replica may lag and still blame the primary for a delayed request.
 const SLIGHTLY_BEHIND: u64 = 8;
 
-/// How long after its start a lagging replica may ask for a view change, in request timeouts: one until the first
-/// expiry, two to catch up, and one until the second expiry.
+/// How long a replica that is lagging after a restart must wait before it may request a view change, in request
+/// timeouts.
+///
+/// Its timer first expires after one timeout. It then gets two timeouts to catch up, and the timer expires again after
+/// the fourth.
 const CATCHES_UP_FOR: u32 = 4;
 
 /// How long the others must wait before they join a view change that only one replica asked for, in request timeouts.
 /// The wait doubles each time they join that replica.
 const FOLLOWED_AFTER: u32 = 20;
 
-/// How many slots must have been proposed late before a replica may leave the view because the primary is slow.
-/// Replicas judge by the median of eight slots, so half of them suffice.
+/// How many slots the primary must have proposed late before a replica may request a view change on grounds of
+/// slowness.
+///
+/// Replicas rate the primary by its median delay over eight slots, so four late slots can be enough.
 const SLOW_SLOTS: usize = 4;
 
 /// Checks that honest replicas ask for a view change only with a valid reason.
@@ -46,7 +51,7 @@ struct ObservedReplica {
     view: View,
     /// Whether the view has started here.
     active: bool,
-    /// When the replica entered the view or started to wait for it. All times are those of its own clock.
+    /// When the replica entered its current view or began to wait for it, by the replica's own clock.
     since: Time,
     /// The requests that the replica knows, and when it learned of them.
     known: BTreeMap<RequestId, Time>,
@@ -60,8 +65,10 @@ struct ObservedReplica {
     started: (Time, Sequence),
     /// What each honest replica reports as committed.
     reported: BTreeMap<NodeId, Sequence>,
-    /// When the STATUS messages of f + 1 honest peers first told this replica how far the cluster had got at the time
-    /// of its restart.
+    /// When this replica learned how far the cluster had progressed by the time of the replica's restart; `None` if it
+    /// has not learned that yet.
+    ///
+    /// It takes STATUS messages from f + 1 honest peers to learn this.
     informed: Option<Time>,
     /// For each peer: since when it has been waiting for a later view, if it is, and how often this replica has changed
     /// views just to join it.
@@ -221,7 +228,10 @@ impl Departures {
         state.informed = informed.then(|| state.informed.unwrap_or(now));
     }
 
-    /// The last slot that at least f + 1 replicas have executed, according to what is known about the honest ones.
+    /// Returns the highest slot that at least f + 1 replicas have executed.
+    ///
+    /// `executed` yields the last executed slot of each honest replica. f is the number of faults that are tolerated in
+    /// `view`.
     fn settled(&self, executed: impl Iterator<Item = Sequence>, view: View) -> Sequence {
         let mut executed: Vec<Sequence> = executed.collect();
         executed.sort_unstable();
@@ -270,14 +280,19 @@ impl Departures {
             && waited >= replica.context().options.view_change_timer()
     }
 
-    /// Whether a replica may ask for `view` to join others: f + 1 others want later views, and the replica asks for the
-    /// lowest of these views.
+    /// Whether the replica may request `view` under the rule for joining other replicas' view change.
+    ///
+    /// At least f + 1 other replicas must have requested views above its current one, and `view` must be the lowest of
+    /// those.
     fn may_join(&self, state: &ObservedReplica, view: View) -> bool {
         let later: BTreeMap<_, _> = state.wanted.iter().filter(|(_, wanted)| **wanted > state.view).collect();
         later.len() > self.voter_sets.thresholds(state.view).f && later.values().min() == Some(&&view)
     }
 
-    /// Whether a replica may ask for `view` to leave a convicted primary for the next primary that is not convicted.
+    /// Returns whether a replica's change to `view` is justified by proof that primaries are Byzantine.
+    ///
+    /// The replica must hold such proof against the primaries of its current view and of all skipped views, but not
+    /// against the primary of `view`.
     fn may_leave_convicted(&self, state: &ObservedReplica, view: View, replica: &Replica) -> bool {
         let convicted: BTreeSet<NodeId> = replica.convicted().collect();
         let is_convicted = |view: u64| {
@@ -322,8 +337,9 @@ fn is_catching_up(state: &ObservedReplica, replica: &Replica) -> bool {
     knew && !is_late && state.executed.0 + SLIGHTLY_BEHIND < others.0
 }
 
-/// Whether the replica may ask for `view` to join a single peer that has waited long enough for a view change. If so,
-/// doubles that peer's next wait.
+/// Whether the replica may request `view` in order to join a view change that only a single peer has requested.
+///
+/// The peer must have waited long enough. If this returns `true`, that peer must wait twice as long the next time.
 fn may_follow(state: &mut ObservedReplica, view: View, replica: &Replica) -> bool {
     let context = replica.context();
     let first = context.options.request_timer() * FOLLOWED_AFTER;

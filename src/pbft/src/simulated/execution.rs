@@ -14,7 +14,10 @@ pub(super) struct Execution {
     sent: BTreeMap<RequestId, u64>,
     /// For each index, the first replica that committed it, and the fingerprint of its batch.
     committed: BTreeMap<Index, (NodeId, u64)>,
-    /// For each request, the first store that answered it, and the answer. A second execution gives another answer.
+    /// For each request, the first node that answered it, and that answer.
+    ///
+    /// This is used to detect a request that is executed twice, because the second execution would give a different
+    /// answer.
     answered: BTreeMap<RequestId, (NodeId, Bytes)>,
 }
 

@@ -127,10 +127,11 @@ impl Simulated for Pbft {
         Some(options.max_pending_requests + REQUEST_SPAN as usize)
     }
 
-    /// An upper bound on the checkpoint states that a replica keeps in memory.
+    /// Returns an upper bound on the number of checkpoint states that a replica keeps in memory.
     ///
-    /// Counts the states in the window, the states of the last two stable checkpoints, a state for each replica that is
-    /// fetching, and the states that a replica passes at once while it catches up.
+    /// The bound allows for the checkpoints within the window, the last two stable checkpoints, and one state for each
+    /// peer that fetches a snapshot. It also allows for the checkpoints within the `SLOTS_AT_ONCE` slots that a lagging
+    /// replica executes at once.
     fn most_states(options: &Options, nodes: usize) -> Option<usize> {
         Some(
             nodes
@@ -139,8 +140,10 @@ impl Simulated for Pbft {
         )
     }
 
-    /// An upper bound on the size of a replica's log, in bytes. Counts the records since the last snapshot and during
-    /// the next snapshot, including records that are written again.
+    /// Returns an upper bound on the size of a replica's log, in bytes.
+    ///
+    /// The bound covers the records since the last snapshot, those appended while the next snapshot is being saved, and
+    /// those that are written a second time.
     fn most_logged(options: &Options, nodes: usize) -> Option<usize> {
         // Another part is written while a snapshot is made.
         Some(3 * (options.snapshot_bytes + largest_record(options, nodes)) + options.keep_bytes)

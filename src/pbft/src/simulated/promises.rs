@@ -118,14 +118,18 @@ struct ReplicaFacts {
     /// The newest configuration at the time when the replica lost its disk.
     lost_in: Option<Sequence>,
     pending: VecDeque<(Lsn, Promise)>,
-    /// The promises in all messages that the replica has ever sent. Later messages must not contradict them.
+    /// Everything that the replica has committed itself to in the messages it has sent, such as having accepted a
+    /// PRE-PREPARE.
+    ///
+    /// Its later messages must not contradict any of this.
     sent: BTreeMap<(u8, View, Sequence), Promise>,
     /// The view that the replica is in or wants to enter, according to its records.
     view: View,
     /// The newest snapshot on the replica's disk.
     snapshot: Sequence,
-    /// The digest of the replica's own state at each checkpoint since it started. After a restart, the state may be
-    /// correct again.
+    /// The digest of the replica's own state at each checkpoint.
+    ///
+    /// The map is cleared on restart, because a state that was wrong may then be correct again.
     states: BTreeMap<Sequence, Digest>,
     /// The checkpoint at which the replica knows that its state differs from that of the others.
     damaged: Option<Sequence>,
@@ -181,7 +185,8 @@ impl Promises {
         }
     }
 
-    /// The log is durable up to `up_to`. Returns the promises that are durable now and were not before.
+    /// Records that the log of `node` is durable up to `up_to`. Returns the promises that have become durable as a
+    /// result.
     pub(super) fn durable(&mut self, node: NodeId, up_to: Lsn) -> Vec<Promise> {
         let state = self.nodes.entry(node).or_default();
         let mut news = Vec::new();
@@ -320,7 +325,7 @@ impl ReplicaFacts {
         }
     }
 
-    /// A replica that sends a CHECKPOINT must be able to rebuild the state from its disk: from the log, or from a
+    /// Checks that a replica which sends a CHECKPOINT for `sequence` could rebuild that state from its durable log or
     /// snapshot.
     fn check_checkpoint(&self, node: NodeId, sequence: Sequence) -> CheckResult {
         let first = Promise::Committed(sequence, Digest([0; 32]));

@@ -28,8 +28,10 @@ pub(crate) struct Archive {
     decision: Option<(Sequence, Lsn)>,
 }
 
-/// The positions of an executed slot's records in the log. A record may be missing, because the log was truncated or
-/// was written by a version that stored no COMMITs.
+/// The log positions of the records that hold an executed slot's decision and batch.
+///
+/// A position is `None` if the record is missing. This happens after log truncation, and in logs from program versions
+/// that did not store COMMITs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ArchivedSlot {
     pub(crate) decision: Option<Lsn>,
@@ -83,7 +85,9 @@ impl Archive {
         (sequence >= self.base).then_some(self.end - end)
     }
 
-    /// The last slot that can be deleted while retaining at least `keep` bytes of records up to the slot `saved`.
+    /// Returns the slot up to which the log can be deleted, so that at least `keep` bytes of records remain.
+    ///
+    /// Only the records up to the slot `saved` count towards `keep`.
     pub(crate) fn before_tail(&self, saved: Sequence, keep: usize) -> Sequence {
         let Some(last) = self.get(saved) else { return saved };
         Sequence(

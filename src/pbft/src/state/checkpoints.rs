@@ -39,11 +39,15 @@ pub(crate) struct Checkpoints {
     saving: Option<Sequence>,
     /// The stable checkpoint at which this replica's own state differs from the digest that Q replicas signed.
     diverged: Option<Sequence>,
-    /// The slot that the stable checkpoint must reach so that memory or disk space can be freed, for example after a
-    /// large deletion. Until then, the replica proposes empty commands.
+    /// The slot that the stable checkpoint must reach before memory or disk space can be freed, for example after a
+    /// large deletion.
+    ///
+    /// The replica proposes empty commands to advance the checkpoint that far.
     outdated_until: Sequence,
-    /// The last executed slot at the time when this replica last proposed an empty command to advance towards
-    /// `outdated_until`.
+    /// The last executed slot at the time when this replica last proposed an empty command to reach a checkpoint
+    /// sooner.
+    ///
+    /// The next such command is proposed only after a later slot has been executed. See `outdated_until`.
     hurried: Sequence,
 }
 
@@ -131,8 +135,10 @@ impl Checkpoints {
 
 /// This replica's own checkpoints.
 impl Checkpoints {
-    /// The digest of a checkpoint of this replica's own state is ready: signs it, unless the checkpoint is already
-    /// stable.
+    /// Records the digest of this replica's state at the checkpoint `sequence`, and broadcasts a signed CHECKPOINT.
+    ///
+    /// Sends nothing if the checkpoint is already stable, if this replica is not a voter, or if it has signed a
+    /// different CHECKPOINT for `sequence`.
     pub(crate) fn on_computed(
         &mut self,
         sequence: Sequence,
@@ -172,7 +178,8 @@ impl Checkpoints {
     /// Returns the proof that the checkpoint at `sequence` is stable, if a quorum's CHECKPOINTs match this replica's
     /// state.
     ///
-    /// Learners need this, because they sign no CHECKPOINT that would trigger the count.
+    /// A voter checks this when it counts its own CHECKPOINT. A learner signs no CHECKPOINTs, so it needs this method
+    /// instead.
     pub(crate) fn confirmed(&self, sequence: Sequence, ctx: &ReplicaContext) -> Option<Stable> {
         let digest = *self.own.get(&sequence)?;
         let configuration = ctx.configuration_digest(sequence);
@@ -195,16 +202,20 @@ impl Checkpoints {
         self.on_checkpoint(checkpoint, ctx)
     }
 
-    /// Counts this replica's last durable CHECKPOINT up to slot `executed` again. Returns the proof of a stable
-    /// checkpoint if the CHECKPOINT completes that proof.
+    /// Recounts this replica's own vote for its latest checkpoint. Returns the checkpoint's proof if the vote makes it
+    /// stable.
+    ///
+    /// Only durable CHECKPOINTs for slots up to `executed` are considered.
     pub(crate) fn recount_own(&mut self, executed: Sequence, ctx: &ReplicaContext) -> Option<Stable> {
         let (sequence, _) =
             self.signed.range(..=executed).rfind(|(_, (_, lsn))| ctx.disk.is_durable(*lsn))?;
         self.count_own(*sequence, ctx)
     }
 
-    /// Compares this replica's own state with the stable state if both are known, and saves the state when a save is
-    /// due. Returns whether the replica's state is wrong.
+    /// Returns whether this replica's state at the stable checkpoint differs from the state on which the quorum agreed.
+    ///
+    /// Returns `false` if either digest is still unknown. A mismatch is recorded. A matching state is saved to disk if
+    /// a snapshot is due.
     pub(crate) fn is_state_wrong(&mut self, ctx: &mut ReplicaContext, out: &mut Out) -> bool {
         let sequence = self.low_water_mark();
         let (Some(own), Some(digest)) = (self.own.get(&sequence).copied(), self.stable.digest()) else {

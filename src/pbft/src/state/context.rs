@@ -93,8 +93,10 @@ impl Position {
         self.high_water_mark.0 - self.low_water_mark.0
     }
 
-    /// The sequence number two windows below the low water mark. The replica gives up on undecided slots up to here,
-    /// unless they are among the next to execute.
+    /// Returns the sequence number up to which the replica gives up on undecided slots, except those that are among the
+    /// next to execute.
+    ///
+    /// This is the low water mark minus twice the window size.
     pub(crate) fn lost(&self) -> Sequence {
         Sequence(self.low_water_mark.0.saturating_sub(2 * self.window()))
     }
@@ -130,9 +132,10 @@ impl ReplicaContext {
 
     /// Chooses the trusted checkpoint against which a starting replica verifies membership changes.
     ///
-    /// A joining replica uses the checkpoint from its cluster file. An existing member ignores that checkpoint and
-    /// continues from its own log, because the others may need its vote to complete a membership change. Neither
-    /// requires a minimum fault tolerance: a replica follows any change that the operator has signed.
+    /// A joining replica uses the checkpoint from its cluster file. An existing member relies on its own log instead,
+    /// because the others may need its vote to complete a membership change.
+    ///
+    /// In both cases, `min_faults` is set to zero, so that the replica accepts any change that the operator has signed.
     pub(crate) fn choose_checkpoint(&self) {
         let given =
             if self.has_known_key { TrustedCheckpoint::default() } else { self.configurations.trusted() };
@@ -184,8 +187,10 @@ impl ReplicaContext {
         self.quorum.contains(self.id) && !self.is_recovering()
     }
 
-    /// Whether this replica has lost data or changed its key, and so cannot act as the member whose id it has. It then
-    /// only waits for a membership change that registers its new key.
+    /// Whether this replica is waiting for a membership change to register its new key.
+    ///
+    /// This happens after it has lost data or changed its key. Until the key is registered, the replica cannot act as a
+    /// member.
     pub(crate) fn is_recovering(&self) -> bool {
         self.key_is_spent || !self.has_known_key && self.configuration.get(self.id).is_some()
     }

@@ -19,8 +19,10 @@ pub(crate) struct ReplicaDisk {
     /// An index for truncating the log: pairs of a slot and its first record, both ascending. A slot is listed only if
     /// it is higher than all slots logged before it.
     first: VecDeque<(Sequence, Lsn)>,
-    /// The log position at which the view, checkpoint and evidence records were rewritten after the last snapshot. The
-    /// log must not be truncated beyond it.
+    /// The log position at which the latest copies of the view, checkpoint and evidence records begin.
+    ///
+    /// These records are appended again after each snapshot so that they survive log truncation. The log must therefore
+    /// keep everything from this position on.
     pub(crate) written_again: Lsn,
     pub(crate) archive: Archive,
     pub(crate) snapshot_size: SnapshotSize,
@@ -105,8 +107,10 @@ impl ReplicaDisk {
         due
     }
 
-    /// Whether too much is waiting for the disk. Then the replica does nothing that needs another record, because a
-    /// disk that stalls while the others go on must not fill the memory.
+    /// Whether the size of the records that are not yet durable exceeds the limit.
+    ///
+    /// While it does, the replica does nothing that would write another record, so that a stalled disk cannot make
+    /// records fill the memory.
     pub(crate) fn is_behind(&self) -> bool {
         self.undurable_bytes > self.limit
     }

@@ -12,30 +12,42 @@ use super::context::{Handled, ReplicaContext};
 use super::transfer::{PIECES_AT_ONCE, PIECES_PER_REPLICA};
 use crate::message::{Sequence, Status};
 
-/// The maximum number of slots in the answer to a STATUS if its sender has made progress since the last answer.
+/// The maximum number of slots that are resent to a peer in response to one STATUS message.
+///
+/// A peer that makes no progress is sent fewer.
 pub(crate) const SLOTS_AT_ONCE: usize = 64;
-/// The maximum number of consecutive STATUS messages for which no slots are resent to a peer that makes no progress.
+/// The longest pause in resending slots to a peer, measured in STATUS messages from that peer.
+///
+/// While the peer makes no progress, the pause grows exponentially up to this limit.
 const LONGEST_PAUSE: u32 = 15;
-/// The maximum number of batches that are sent to one replica per status interval. A whole window takes a few
-/// intervals, and a flood of requests costs no more than this.
+/// The maximum number of batches that one peer may fetch per status interval.
+///
+/// This bounds the cost of a flood of requests. A lagging peer can still fetch a whole window of slots within a few
+/// intervals.
 const BATCHES_AT_ONCE: usize = 128;
-/// The maximum number of reads from the log that are in progress for one replica: its batches, and a few lists of COMMITs.
+/// The maximum number of concurrent log reads on behalf of one peer.
+///
+/// This is enough for the batches that a lagging peer fetches at once, plus a few lists of COMMITs.
 const READS_PER_REPLICA: usize = 2 * SLOTS_AT_ONCE;
 /// The maximum number of "snapshot no longer available" answers to one peer per status interval. This matches the
 /// number of pieces that a peer requests at once.
 const REFUSALS_AT_ONCE: usize = PIECES_AT_ONCE as usize;
 /// How many status intervals a peer counts as reachable after its last message.
 const HEARD_INTERVALS: u32 = 5;
-/// The number of slots by which a replica may seem to be behind without lacking anything. About as many slots are
-/// executed under full load while a STATUS is in transit.
+/// The number of slots by which a replica may trail others before it counts as lagging.
+///
+/// Some slack is needed because a STATUS is outdated when it arrives: under full load, about this many slots are
+/// executed while it is in transit.
 const LAG_THRESHOLD: u64 = 8;
 /// The number of status intervals without a message after which a peer counts as absent.
 const AWAY_INTERVALS: u32 = 3;
 /// The grace period in which a peer that was unreachable is assumed to be catching up.
 pub(crate) const CATCH_UP_PERIOD: Duration = Duration::from_secs(3);
 
-/// How many bytes the log may grow before this replica stops retaining data for a peer's state transfer. The limit is
-/// higher for large states. Beyond it, the peer has to fetch a newer state.
+/// How many bytes the log may grow while this replica retains data for a peer's state transfer.
+///
+/// If the log grows further, the data is released, and the peer has to fetch a newer state. A higher limit applies if
+/// the state is large.
 const KEPT_BYTES: usize = 64 << 20;
 
 /// Tracks the progress and reachability of the other replicas, and rate-limits what is sent at their request.
@@ -82,7 +94,10 @@ struct PeerState {
     pieces: usize,
     /// The number of reads from the log that are in progress for the peer.
     reads: usize,
-    /// Whether the peer is fetching a state, or has fetched one and not reached the last stable checkpoint since.
+    /// Whether the peer is catching up by state transfer.
+    ///
+    /// Set when the peer reports that it is fetching a snapshot. Cleared once it has finished fetching and has reached
+    /// the last stable checkpoint.
     catches_up: bool,
 }
 
@@ -202,8 +217,9 @@ impl Peers {
         returned.is_some_and(|returned| now.since(returned) < CATCH_UP_PERIOD)
     }
 
-    /// The last slot that f + 1 others have reported as committed. One of these replicas is honest, so this replica can
-    /// get the slot.
+    /// Returns the highest sequence number up to which at least f + 1 other voters report having committed.
+    ///
+    /// At least one of them is honest, so this replica can catch up that far.
     pub(crate) fn settled(&self, ctx: &ReplicaContext) -> Sequence {
         let voters = self.others.iter().filter(|(id, _)| ctx.quorum.contains(**id));
         let reported = voters.filter_map(|(_, peer)| peer.status);
@@ -252,8 +268,10 @@ impl Peers {
         self.others.iter().filter_map(needed).min()
     }
 
-    /// Keeps a STATUS. Returns what to send to its sender, or `None` if it was sent what it lacks a moment ago.
-    /// `stable` and `executed` are this replica's own.
+    /// Records a peer's STATUS, and returns what should be resent to help the peer catch up. Returns `None` if the peer
+    /// was helped too recently.
+    ///
+    /// `stable` and `executed` are this replica's stable checkpoint and last executed slot.
     pub(crate) fn on_status(
         &mut self,
         status: Status,
@@ -292,8 +310,11 @@ impl Peers {
         self.reported = executed;
     }
 
-    /// The next peer that is ahead, to ask for more slots. Returns a peer only if this replica has executed all that it
-    /// was sent after its last STATUS.
+    /// Chooses the peer to ask for more slots while this replica catches up, rotating among the peers that are ahead of
+    /// `executed`.
+    ///
+    /// Returns `None` if no peer is ahead. Also returns `None` until this replica has executed, since its last STATUS,
+    /// as many slots as a peer resends at once.
     pub(crate) fn next_to_ask(&mut self, executed: Sequence, ctx: &ReplicaContext) -> Option<NodeId> {
         if executed.0 < self.reported.0 + slots_at_once(ctx) as u64 {
             return None;

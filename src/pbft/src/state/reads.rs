@@ -39,8 +39,11 @@ pub(crate) struct Reads {
     wants_barrier: bool,
     /// The empty commands that were proposed to release waiting reads, oldest first.
     barriers: VecDeque<Barrier>,
-    /// Until this time, a barrier (an empty command that reads wait for) is proposed without first waiting for answers
-    /// to the READ.
+    /// Until this time, linearizable reads fall back to a barrier immediately.
+    ///
+    /// A barrier is an empty command whose execution shows that this replica's state is recent enough. Normally, a read
+    /// first waits for the peers to answer a READ message. That wait is skipped for a while after a barrier was needed,
+    /// so that a faulty primary cannot delay every read.
     impatient_until: Time,
     /// The status interval.
     interval: Duration,
@@ -59,7 +62,9 @@ struct Round {
 #[derive(Debug)]
 struct Barrier {
     id: RequestId,
-    /// The number of the newest round of reads that may be served once this barrier command is executed.
+    /// The last round of reads that this barrier covers.
+    ///
+    /// Once the barrier is executed, the reads of all rounds up to this number can be served.
     last: u64,
     proposed: Time,
 }
@@ -88,8 +93,10 @@ impl Reads {
         self.next.extend(ids.into_iter().map(|id| (now, id)));
     }
 
-    /// The READ to send now, if any. A new round begins once the last round has `quorum` reports. Otherwise, a READ is
-    /// sent once in each interval.
+    /// Returns the round for which a READ message should be sent now, or `None` if no message is due.
+    ///
+    /// Newly queued reads start a round as soon as the previous round has `quorum` answers. A READ is also due after
+    /// each retry interval, as long as any reads are waiting.
     pub(crate) fn ask(&mut self, now: Time, quorum: usize) -> Option<ReadRound> {
         let is_answered = self.rounds.back().is_none_or(|round| round.reports.len() >= quorum);
         let is_due = (is_answered && !self.next.is_empty()) || (self.retry_at <= now && !self.is_empty());
@@ -105,7 +112,10 @@ impl Reads {
         Some(self.newest)
     }
 
-    /// Records a voter's answer to the READ `asked`. The answer also counts for all earlier rounds of reads.
+    /// Records a voter's answer to the READ message of round `asked`. `prepared` is the prepared sequence number that
+    /// the voter reports.
+    ///
+    /// The answer also counts for all earlier rounds that are still waiting.
     pub(crate) fn on_report(&mut self, from: NodeId, asked: ReadRound, prepared: Sequence) {
         if asked.incarnation != self.newest.incarnation {
             return;
@@ -149,18 +159,22 @@ impl Reads {
         is_needed
     }
 
-    /// Records the command `id` as the barrier that reads wait for, if [`needs_barrier`](Self::needs_barrier) has
-    /// requested one.
+    /// Makes the newly proposed command `id` a barrier, if [`needs_barrier`](Self::needs_barrier) has asked for one.
+    ///
+    /// Once a barrier is executed, all reads that arrived before it can be served.
     pub(crate) fn on_proposed(&mut self, now: Time, id: RequestId) {
         if std::mem::take(&mut self.wants_barrier) {
             self.barriers.push_back(Barrier { id, last: self.newest.number, proposed: now });
         }
     }
 
-    /// Removes and returns the reads that were waiting for the barrier command `id` to be executed.
+    /// Removes and returns the reads that can be served now that the command `id` has been executed.
     ///
-    /// If there are any, barriers are proposed without delay for a while. Otherwise, a primary that leaves a gap below
-    /// a prepared slot could delay every read by a status interval.
+    /// This applies only if the command is a barrier: a command whose execution shows that the state is recent enough
+    /// for all earlier reads.
+    ///
+    /// Once reads have needed a barrier, further barriers are proposed without the usual delay for a while. Otherwise,
+    /// a primary could delay every read by a status interval, by leaving a gap below a prepared slot.
     pub(crate) fn on_executed(&mut self, now: Time, id: RequestId) -> Vec<ReadId> {
         let Some(&Barrier { last, .. }) = self.barriers.iter().find(|it| it.id == id) else {
             return Vec::new();

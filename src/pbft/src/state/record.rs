@@ -14,8 +14,10 @@ use crate::message::{
 /// A record of the log on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Record {
-    /// The replica accepted a PRE-PREPARE in its view, or made it. A backup's PREPARE follows from it. Includes the
-    /// batch, unless an earlier record has it.
+    /// The replica has accepted a PRE-PREPARE, or has created one as the primary.
+    ///
+    /// A backup's PREPARE needs no record of its own, because it can be derived from this one. `batch` is `None` if an
+    /// earlier record contains the batch.
     #[codec(tag = 1)]
     PrePrepare { pre_prepare: Signed<PrePrepare>, batch: Option<Batch> },
     /// A slot has prepared, with this certificate. The replica's COMMIT is not logged, because it can be recreated from
@@ -46,8 +48,10 @@ pub enum Record {
         sequence: Sequence,
         /// The COMMITs that have decided the slot, for replicas that are behind.
         commits: Vec<Signed<Commit>>,
-        /// The configuration that begins after the slot, if any. With this field, a replica that restarts can execute
-        /// the slot before it has read all configuration certificates.
+        /// The membership configuration that takes effect after this slot, if the slot changes the membership.
+        ///
+        /// It is stored here so that recovery can execute the slot before it has read all configuration certificates
+        /// from the log.
         configuration: Option<Configuration>,
     },
 }

@@ -43,16 +43,21 @@ const TURN_INTERVALS: u32 = 50;
 /// How many status intervals a lagging replica tries to catch up from resent messages before it fetches a snapshot. The
 /// wait is renewed if the replica makes enough progress.
 const GAP_INTERVALS: u32 = 4;
-/// The snapshot size that adds one status interval to [`GAP_INTERVALS`]. The larger the snapshot, the longer it pays to
-/// wait for resent messages instead of fetching it.
-const BYTES_PER_GAP_INTERVAL: usize = 128 << 20;
-/// The progress that justifies waiting for more resent messages instead of fetching a snapshot: `1 / GAP_PART` of the
-/// missing slots per wait, or `SLOTS_AT_ONCE` slots if that is less.
+/// The number of snapshot bytes for which a lagging replica waits one extra status interval before it fetches a
+/// snapshot.
 ///
-/// This keeps a Byzantine peer from delaying a replica by sending slots one at a time.
+/// The extra time is added to [`GAP_INTERVALS`]. A large snapshot is expensive to fetch, so it is worth trying longer
+/// to catch up from resent messages.
+const BYTES_PER_GAP_INTERVAL: usize = 128 << 20;
+/// Determines how fast a lagging replica must catch up from resent messages to avoid fetching a snapshot.
+///
+/// In each waiting period, the replica must gain `1 / GAP_PART` of its missing slots, or `SLOTS_AT_ONCE` slots if that
+/// is less. This keeps a Byzantine peer from delaying the replica by sending slots one at a time.
 const GAP_PART: u64 = 8;
-/// How often a lagging replica renews its wait for resent messages without reducing its lag by a quarter. After that it
-/// fetches a snapshot, so that a Byzantine peer cannot keep it behind forever.
+/// How many times a lagging replica extends its wait for retransmitted messages before it fetches a snapshot instead.
+///
+/// The count restarts whenever the lag shrinks by more than a quarter. The limit prevents a Byzantine peer from keeping
+/// the replica behind forever.
 const GAP_WAITS: u32 = 32;
 
 /// What happens to the pieces that the store already has when another replica is asked.
@@ -153,7 +158,9 @@ struct IncomingTransfer {
     handed: u32,
     /// The pieces that arrived out of order and wait for their predecessors, by piece number.
     arrived: BTreeMap<u32, Bytes>,
-    /// How many replicas in a row did not have the state. If none of them has it, a newer one must be fetched.
+    /// How many peers in a row have answered that they do not have the requested snapshot.
+    ///
+    /// Once all peers have said so, a newer snapshot must be fetched instead.
     refusals: usize,
     /// When to ask another replica; at first, when to stop waiting for messages.
     deadline: Time,
@@ -161,13 +168,19 @@ struct IncomingTransfer {
     turn: Time,
     /// How many status intervals to wait for a piece.
     patience: u32,
-    /// A score that rises when a peer times out, and falls when a peer keeps sending for its whole turn. When it
-    /// reaches the number of peers, `patience` doubles.
+    /// A count of timeouts, used to detect that the timeout for a snapshot piece (`patience`) is too short.
+    ///
+    /// The count drops by one when a peer keeps sending until it is time to switch peers. When the count reaches the
+    /// number of peers, `patience` doubles.
     too_slow: usize,
-    /// The last executed slot when the current wait for resent messages began; `None` once the snapshot is being
-    /// fetched.
+    /// Set while the replica waits for retransmitted messages to catch up, and `None` once it fetches the snapshot
+    /// instead.
+    ///
+    /// The value is the last slot that had been executed when the current wait began.
     waiting: Option<Sequence>,
-    /// How often the wait for resent messages was renewed since the replica's lag was last recorded in `gap`.
+    /// How many times the replica has postponed the transfer to wait for peers to resend missed messages.
+    ///
+    /// The count is reset whenever the replica's lag has shrunk by more than a quarter.
     waits: u32,
     gap: u64,
     /// Which parts of the snapshot this replica already has, so that peers can omit them; `None` until its state has
@@ -237,7 +250,9 @@ impl StateTransfer {
         self.current.as_ref().and_then(IncomingTransfer::deadline)
     }
 
-    /// The state that is being fetched; 0 if there is none, or while the transfer is still waiting for messages.
+    /// Returns the sequence number of the snapshot that is being fetched, or 0 if there is none.
+    ///
+    /// The result is also 0 while the replica is still trying to catch up from resent messages instead.
     pub(crate) fn fetching(&self) -> Sequence {
         let fetching = self.current.as_ref().filter(|transfer| transfer.waiting.is_none());
         fetching.map_or(Sequence::ZERO, |transfer| transfer.sequence)
@@ -258,8 +273,10 @@ impl StateTransfer {
         })
     }
 
-    /// Starts or updates a transfer if messages cannot bring this replica to the last stable checkpoint, or if its own
-    /// state is wrong. `can_execute` tells whether a slot is here.
+    /// Starts or updates a state transfer from a peer, if this replica needs one.
+    ///
+    /// It needs one if it cannot reach the last stable checkpoint by executing slots, or if its state has diverged.
+    /// `can_execute` tells whether the replica has what it needs to execute a given slot.
     pub(crate) fn consider(
         &mut self,
         at: &Situation,
@@ -444,8 +461,10 @@ impl StateTransfer {
         Ok(())
     }
 
-    /// The source no longer has the state. If no replica has it, a newer state is fetched. If no newer state is known,
-    /// this replica keeps asking once per status interval, until a STATUS brings the proof of a newer one.
+    /// Handles a peer's answer that it no longer has the state that is being fetched.
+    ///
+    /// The next peer is asked. Once all peers have refused, the transfer switches to a newer stable checkpoint. If none
+    /// is known, the peers are asked again once per status interval, until a STATUS proves a newer one.
     pub(crate) fn on_gone(&mut self, at: &Situation, ctx: &ReplicaContext, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         transfer.refusals += 1;
@@ -465,7 +484,9 @@ impl StateTransfer {
         self.ask_next_source(StoredPieces::Lost, ctx, out)
     }
 
-    /// The store has stored pieces, and expects `next`. If it has lost them, the transfer starts again.
+    /// Handles the snapshot store's report that it expects piece number `next` of the snapshot at `sequence`.
+    ///
+    /// If the report shows that the store has lost the earlier pieces, the transfer restarts from another peer.
     pub(crate) fn on_stored(
         &mut self,
         sequence: Sequence,
@@ -505,9 +526,12 @@ impl StateTransfer {
         self.current.as_mut().filter(|it| it.sequence == sequence && it.handed > 0 && it.shared.is_none())
     }
 
-    /// The store cannot install the state. Pauses for a status interval before asking the next replica, because the
-    /// cause may be this replica's own disk, which may be full for a while. Returns the replica that sent the state,
-    /// unless parts of this replica's own state may have been at fault.
+    /// Handles a failure to install the fetched snapshot at `sequence`.
+    ///
+    /// The next peer is asked only after a status interval, because the cause may be local, such as a full disk.
+    ///
+    /// Returns the peer that sent the snapshot. Returns `None` if the transfer reused parts of this replica's own
+    /// state, because those parts may have caused the failure.
     pub(crate) fn on_install_failed(&mut self, sequence: Sequence, ctx: &ReplicaContext) -> Option<NodeId> {
         let transfer = self.current.as_mut().filter(|transfer| transfer.sequence == sequence)?;
         transfer.pieces = None;
@@ -519,7 +543,9 @@ impl StateTransfer {
         shared.iter().all(|bits| *bits == 0).then_some(transfer.source)
     }
 
-    /// Ends the transfer, whose state has replaced the store's state. Returns whether the replaced state was wrong.
+    /// Ends the transfer after the fetched state has been installed.
+    ///
+    /// Returns whether the transfer was a repair, which means that this replica's previous state was wrong.
     pub(crate) fn finish(&mut self, ctx: &ReplicaContext) -> bool {
         let Some(transfer) = self.current.take() else { return false };
         let until = (ctx.now + ctx.now.since(transfer.began)).min(after(TURN_INTERVALS, ctx));
@@ -555,8 +581,10 @@ fn after(intervals: u32, ctx: &ReplicaContext) -> Time {
     ctx.now + ctx.options.status_interval() * intervals
 }
 
-/// The deadline of a wait for resent messages that starts now. Without enough progress by then, the replica fetches a
-/// snapshot.
+/// Returns the time until which a lagging replica waits for its peers to resend the messages that it has missed.
+///
+/// If it has made too little progress by then, it fetches a snapshot instead. The wait starts now, and grows with the
+/// size of a snapshot.
 fn after_gap_wait(ctx: &ReplicaContext) -> Time {
     after(GAP_INTERVALS + (ctx.disk.snapshot_size.0 / BYTES_PER_GAP_INTERVAL) as u32, ctx)
 }

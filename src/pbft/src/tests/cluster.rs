@@ -418,7 +418,9 @@ impl Cluster {
         self.handle(id, Input::Piece(SnapshotPiece { peer: to, meta, number, data }));
     }
 
-    /// Works like the snapshot store: the first piece starts a new transfer, and each piece is checked separately.
+    /// Simulates how node `id` stores a received snapshot piece.
+    ///
+    /// As in the real snapshot store, piece 0 starts a new transfer, and each piece is verified on arrival.
     fn store_piece(&mut self, id: u64, install: Install) {
         let Install { piece: SnapshotPiece { meta, number, data, .. }, repair } = install;
         let index = meta.index;

@@ -72,8 +72,10 @@ fn view_changes_and_new_views_are_sent_only_when_they_are_durable() {
     cluster.wait_executed(&["a"]);
 }
 
-/// Takes a request through all phases, including a view change, and crashes `victim` after `messages` deliveries.
-/// Returns whether no messages were left.
+/// Checks that a request is executed although node `victim` crashes and restarts after `messages` deliveries.
+///
+/// If `with_disk` is `false`, the victim's disk is stalled during these deliveries. Returns whether all messages had
+/// been delivered before the crash.
 fn crash_after(victim: u64, messages: usize, with_disk: bool) -> bool {
     let mut cluster = Cluster::new(4);
     cluster.put(1, "a");

@@ -114,8 +114,10 @@ fn a_large_batch_is_sent_again_only_to_a_replica_that_asks_for_it() {
     cluster.assert_equal(&[&command]);
 }
 
-/// Slots are proposed one after the other, each as soon as the one before is executed. A backup waits a little for each
-/// of them, and for some of them longer, which would add up for the last requests.
+/// A primary that steadily works through a long queue of requests is not judged to be slow.
+///
+/// The primary proposes each slot as soon as the previous one is executed. A backup sees a short delay before each
+/// proposal, and must not blame the primary for the sum of these delays.
 #[test]
 fn a_primary_with_a_long_queue_is_not_slow() {
     for pause in [0, 100] {
@@ -187,8 +189,10 @@ fn a_silent_replica_is_suspected_until_it_sends_something() {
     assert_eq!(suspected(&cluster, 1), []);
 }
 
-/// Node 3 was down while slots were decided. After its return, it sends this many messages and then votes for the
-/// slots.
+/// Runs a test in which node 3 votes late, and returns whom replica 1 then suspects.
+///
+/// Twelve slots are decided while node 3 is down. It then sends `messages` unrelated messages, followed by its COMMITs
+/// for those slots.
 fn vote_late(messages: u64) -> Vec<(u64, String)> {
     let roomy = |options: &mut Options| (options.checkpoint_interval, options.window) = (64, 128);
     let mut cluster = Cluster::with_options(4, roomy);
@@ -312,7 +316,10 @@ fn with_forty_slots() -> Cluster {
     cluster
 }
 
-/// After `millis`, replica 4 claims to have committed the first slots. Returns how many messages replica 1 sends it.
+/// Advances time by `millis`, then sends replica 1 a STATUS in which replica 4 claims to have committed up to slot
+/// `committed`.
+///
+/// Returns the number of messages that replica 1 sends back.
 fn claim(cluster: &mut Cluster, committed: u64, millis: u64) -> usize {
     let zero = sequence(0);
     let committed = sequence(committed);
@@ -367,7 +374,10 @@ fn a_primary_is_not_blamed_for_slow_stores() {
     assert_eq!(cluster.answered(3), 4, "all replicas answer");
 }
 
-/// The stores create the checkpoints. Until they do, the window is full and nothing can be ordered.
+/// Checks that replicas do not blame the primary while their own state machines (the stores) are stalled.
+///
+/// Stalled stores produce no checkpoints, so the window of sequence numbers fills up and the primary cannot order
+/// anything.
 #[test]
 fn a_primary_is_not_blamed_for_a_window_that_waits_for_the_stores() {
     let mut cluster = Cluster::new(4);

@@ -376,7 +376,10 @@ fn a_replica_that_lacks_a_committed_batch_that_all_have_dropped_fetches_the_stat
     cluster.wait_executed(&["x"; 14]);
 }
 
-/// With a part of the changes, the receiver might know only members that are gone, and have nobody to ask for the rest.
+/// Checks that a replica sends all missing membership changes in one message.
+///
+/// If the receiver got only some of them, it might know only members that have since left, and have nobody to ask for
+/// the rest.
 #[test]
 fn whoever_lacks_many_changes_of_the_members_is_sent_all_of_them_at_once() {
     const CHANGES: u64 = 300;

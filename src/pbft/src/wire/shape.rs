@@ -13,7 +13,9 @@ use crate::options::MAX_BATCH_COMMANDS;
 /// The size of a signature, and so the smallest size of a signed statement.
 const SIGNED_BYTES: u64 = 64;
 
-/// The maximum number of statements in a message: more than a replica puts into a message of the maximum size.
+/// The maximum number of signed statements, such as PREPAREs, in a received message.
+///
+/// An honest replica stays below this limit even in a message of the maximum size.
 const MAX_STATEMENTS: usize = 1 << 19;
 
 /// The remaining budget of nested protobuf messages while an encoded message is checked.

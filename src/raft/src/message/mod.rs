@@ -11,8 +11,10 @@ use consensusctl_core::{
 
 use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
 
-/// A message between Raft servers. A message always carries its sender's current term, so that the highest term
-/// spreads. Even a pre-vote does not carry the term that the sender wants to campaign in.
+/// A message between Raft servers.
+///
+/// Every message carries its sender's current term, so that all servers learn of the highest term. This includes
+/// pre-vote requests, which carry the current term rather than the term of the planned election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub(crate) term: Term,
@@ -43,9 +45,10 @@ pub(crate) enum Body {
     /// A follower asks the leader for the index that it must apply before serving linearizable reads (Diss. §6.4).
     ReadIndex(Attempt),
     ReadIndexResponse(ReadIndexResponse),
-    /// The response to a request from an earlier term (§5.1): the message's own term is the current one. The response
-    /// repeats nothing from the request, because it may arrive late, when the sender of the request leads again in a
-    /// later term.
+    /// Rejects a request from an earlier term (§5.1). The enclosing message carries the responder's current term.
+    ///
+    /// Only the kind of the request is included. The response may arrive when the requester is the leader again in a
+    /// later term, and must not be mistaken for the answer to a newer request.
     TermOver(Rpc),
 }
 
@@ -159,8 +162,10 @@ pub(crate) enum InstallOutcome {
 /// Proposals on their way to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Forward {
-    /// Identifies this message, and grows with every forward of the sender. A leader accepts only increasing attempts,
-    /// and only in its own term. So the leader accepts a repeated message at most once, and a refusal is final.
+    /// The id of this message, which increases with each `Forward` that a server sends.
+    ///
+    /// A leader accepts a `Forward` only if it is from the leader's own term, and has a higher id than the sender's
+    /// earlier ones. A duplicate is therefore never accepted, even if the original was refused.
     pub(crate) attempt: Attempt,
     pub(crate) proposals: Vec<Proposal>,
 }

@@ -107,8 +107,10 @@ pub(crate) fn recover(
 
 /// Extracts the log entries from the data of stopped servers, for disaster recovery.
 ///
-/// See [`consensusctl_core::DisasterRecovery::salvage`]. A log has every committed entry if it could win an election
-/// among the intact logs (§5.4.1).
+/// A log is marked as possibly incomplete unless it is at least as up to date as the intact logs of a quorum. A server
+/// with such a log could win an election, and so has every committed entry (§5.4.1).
+///
+/// See [`consensusctl_core::DisasterRecovery::salvage`].
 pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,
@@ -281,10 +283,12 @@ impl ReplayedState {
         self.log.as_ref().filter(|log| log.last_index() > log.base_index())
     }
 
-    /// Takes the current term from the last entry if no record of that term exists. Returns whether it did so.
+    /// Raises the current term to the term of the last log entry, if the stored term is lower or missing. Returns
+    /// whether it did so.
     ///
-    /// The record can be lost when the end of the log is cut off. Guessing is safe, because the data directory then
-    /// gets a new id, and the server does not count in quorums until it has caught up.
+    /// The record that stores the term and vote can be lost when the end of the log is cut off. Inferring the term is
+    /// safe, because the data directory then gets a new id, so the server does not count towards quorums until it has
+    /// caught up.
     fn assume_term(&mut self) -> bool {
         let last = self.entries().map(Log::last_term);
         let missing = last.filter(|last| self.hard_state.is_none_or(|(term, _)| term < *last));

@@ -17,9 +17,10 @@ pub(crate) struct Campaign {
     pub(crate) transfer: bool,
     /// The servers that granted their vote, including the candidate itself once its own vote is durable.
     pub(crate) granted: BTreeSet<NodeId>,
-    /// The servers that refused their vote for the term. Refused pre-votes are not recorded, and the server is asked
-    /// again: it may have refused only because it still heard from a leader, and the refusal may belong to an earlier
-    /// campaign in the same term.
+    /// The servers that have refused their vote in this term, and are not asked again.
+    ///
+    /// Refused pre-votes are not recorded, because they are not final. A server may refuse a pre-vote merely because it
+    /// still hears from a leader, or its response may belong to an earlier campaign in the same term.
     pub(crate) refused: BTreeSet<NodeId>,
     /// When to ask again the servers that did not answer.
     pub(crate) retry_deadline: Time,
@@ -75,11 +76,11 @@ impl Campaigning<'_> {
         is_durable.then_some(Won::Election(Elected { handed_over: campaign.transfer }))
     }
 
-    /// Counts another server's vote (§5.2), and returns what this server has won, if it now has a quorum.
+    /// Counts another server's vote (§5.2). Returns `Some` if this server has now won the pre-vote or the election.
     ///
-    /// The vote counts only if the id of the voter's data directory matches the configuration (invariant 10), because a
-    /// server that lost its data could vote twice. The voter's own check is not enough: its configuration may come from
-    /// a deposed leader.
+    /// A server that has lost its data could vote twice, so a vote counts only if the id of the voter's data directory
+    /// matches the configuration (invariant 10). The candidate cannot leave this check to the voter, because the
+    /// voter's configuration may come from a deposed leader.
     fn count_vote(&mut self, from: NodeId, response: &RequestVoteResponse) -> Option<Won> {
         let is_trusted = response.data.is_none_or(|data| self.server.configuration().trusts(from, data));
         if response.granted && is_trusted {
@@ -120,8 +121,10 @@ impl Server {
         self.is_leader() || (self.election.leader.is_some() && heard)
     }
 
-    /// Why this server cannot campaign now: its disk has stalled. With a stalled disk, a server could neither vote for
-    /// itself nor write as a leader.
+    /// Returns the reason why this server cannot start an election now, or `None` if it can.
+    ///
+    /// The only reason is an unresponsive disk, with which the server could neither persist its own vote nor append
+    /// entries as leader.
     fn cannot_campaign(&self) -> Option<&'static str> {
         let stalled = self.disk.lag(self.now) >= self.options.election_timeout_max();
         (stalled || !self.disk.is_hard_state_durable()).then_some("no campaign: the disk does not respond")

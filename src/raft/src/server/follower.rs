@@ -7,8 +7,10 @@ use crate::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body};
 use crate::storage::record::Entry;
 
 impl Raft {
-    /// §5.3: appends the leader's entries if the entry before them matches, and commits up to what the message proves
-    /// to match.
+    /// Handles an `AppendEntries` message from the leader (§5.3).
+    ///
+    /// The entries are appended if the local log matches the leader's at the preceding index. The commit index advances
+    /// only over entries that this message shows to match the leader's.
     pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries, out: &mut Out) {
         if self.server.is_leader() {
             return ignore_kind(out, from, "AppendEntries", "this server is the leader of this term");
@@ -93,8 +95,11 @@ impl Server {
             .any(|entry| self.log.term_at(entry.index) != Some(entry.term))
     }
 
-    /// §5.3: a conflicting entry is replaced, together with all entries after it. A matching entry stays, and so do the
-    /// entries after it, because a delayed message must not undo later ones.
+    /// Appends those of the leader's `entries` that the log does not have yet (§5.3).
+    ///
+    /// If an existing entry has the same index but a different term, it is removed first, together with all later
+    /// entries. The log is truncated only on such a conflict, so that a delayed message cannot remove entries that
+    /// newer messages have added.
     fn append_new(&mut self, entries: Vec<Entry>, out: &mut Out) {
         for entry in entries {
             match self.log.term_at(entry.index) {

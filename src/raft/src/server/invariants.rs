@@ -155,8 +155,10 @@ impl Server {
         assert!(self.commit_index >= before.commit_index, "invariant 4: the commit index never goes back");
     }
 
-    /// Asserts that no committed entry was replaced. It suffices to compare the record number at the old commit index,
-    /// which changes if that entry or any earlier one is replaced.
+    /// Asserts that no committed entry has been replaced or lost since `before`.
+    ///
+    /// To detect a replacement, it is enough to compare the LSN of the entry at the old commit index. Replacing that
+    /// entry or any earlier one would change this LSN.
     fn invariant_5_committed_entries_are_kept(&self, before: &Before) {
         let base = self.log.base_index();
         assert!(

@@ -69,8 +69,10 @@ impl Leader {
 }
 
 impl Server {
-    /// Whether a follower responded within the shortest election timeout. That is less time than it takes a leader to
-    /// step down, so `status` can show the reason in advance.
+    /// Whether a follower has responded within the minimum election timeout.
+    ///
+    /// A leader without a quorum waits longer than this before it steps down, so `status` can report the silent
+    /// followers before that happens.
     pub(crate) fn is_active(&self, peer: &Progress) -> bool {
         self.now.since(peer.last_heard) < self.options.election_timeout_min()
     }
@@ -116,8 +118,10 @@ impl Leading<'_> {
         self.server.append_to_log(Entry { index, term, payload }, out);
     }
 
-    /// Starts the term with a no-op (§5.3, Diss. §6.4). The first leader of a cluster appends the configuration
-    /// instead, for servers that join later.
+    /// Begins a new leader's term by appending a no-op entry (§5.3, Diss. §6.4).
+    ///
+    /// A cluster's first leader appends the initial configuration instead, so that servers that join later find it in
+    /// the log. `handed_over` is whether this server became the leader through a leadership transfer.
     fn start_term(&mut self, handed_over: bool, out: &mut Out) {
         let configuration = self.server.configuration();
         if configuration.index == Index::ZERO {

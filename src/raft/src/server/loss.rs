@@ -25,8 +25,10 @@ impl Server {
         }
     }
 
-    /// Detects lost writes: records a loss if the leader's entry at `index` with `term` shows that its log cannot
-    /// contain an entry known to be committed.
+    /// Checks whether the leader has lost committed entries, and records the loss if so.
+    ///
+    /// `index` and `term` describe an entry in the leader's log. There is a loss if no log could contain both that
+    /// entry and the one at `commit_point`, which this server knows to be committed.
     pub(crate) fn check_for_loss(&mut self, index: Index, term: Term, out: &mut Out) {
         let Some(point) = self.commit_point.filter(|point| point.epoch <= self.term) else { return };
         let fits = match index.cmp(&point.index) {

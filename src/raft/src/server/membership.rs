@@ -171,9 +171,11 @@ impl Leading<'_> {
         }
     }
 
-    /// Whether a server has responded recently, and the id of its data directory matches the configuration.
+    /// Whether server `id` has responded recently, from the data directory that the configuration lists for it. Always
+    /// `true` for the leader itself.
     ///
-    /// A server that was not heard in this term may have lost its data, and a quorum that needs it would never agree.
+    /// A server that has not responded in this term does not count, because it may have lost its data and could then
+    /// not help to form a quorum.
     fn responds(&self, id: NodeId) -> bool {
         let trusted = |data| self.server.configuration().trusts(id, data);
         let responds = |peer: &Progress| self.server.is_active(peer) && peer.data.is_some_and(trusted);

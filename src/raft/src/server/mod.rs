@@ -65,8 +65,9 @@ pub(crate) enum RoleState {
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) id: NodeId,
-    /// The id of the server's data directory. It changes if the server loses data, and with it votes or acknowledged
-    /// entries.
+    /// The id of the server's data directory.
+    ///
+    /// The id changes when the server loses data, which shows that it may have forgotten votes or acknowledged entries.
     pub(crate) data: DataId,
     pub(crate) configurations: Configurations,
     pub(crate) options: Options,
@@ -225,16 +226,20 @@ impl Server {
         Outgoing { to, message: Message { term: self.term, body }, after: self.disk.after(promise) }
     }
 
-    /// Sends a message once the log is durable up to the record `promise`. Drops the message if messages are blocked,
-    /// because they would pile up while they wait for the disk.
+    /// Queues a message, to be sent once the log is durable up to the record `promise`.
+    ///
+    /// While `messages_blocked` is true, the message is dropped instead, so that messages do not pile up waiting for
+    /// the disk.
     pub(crate) fn send(&self, to: NodeId, body: Body, promise: Lsn, out: &mut Out) {
         if !self.messages_blocked() {
             out.messages.push(self.outgoing(to, body, promise));
         }
     }
 
-    /// A request from an earlier term is answered, so that its sender learns the current term (§5.1). Without an
-    /// answer, a server with the only up-to-date log could keep asking in its old term forever.
+    /// Handles a message from an earlier term.
+    ///
+    /// A request is answered so that its sender learns the current term (§5.1). Otherwise, the only server with an
+    /// up-to-date log could keep campaigning in an old term forever. Other messages are ignored.
     pub(crate) fn on_stale_message(&self, from: NodeId, message: &Message, out: &mut Out) {
         let rpc = match &message.body {
             Body::RequestVote(_) => Rpc::RequestVote,
@@ -268,9 +273,10 @@ impl Server {
         self.draw_election_timeout(1);
     }
 
-    /// Restarts the election timer after a message from the leader. Clients wait for this timeout if the leader fails,
-    /// so the timeout is drawn from the first third of the range. If the vote then splits, later timeouts use the whole
-    /// range.
+    /// Restarts the election timer after a message from the leader.
+    ///
+    /// The timeout is drawn from the lowest third of the configured range, because it determines how long clients wait
+    /// if the leader fails. After a split vote, timeouts are drawn from the whole range.
     pub(crate) fn await_leader(&mut self) {
         self.draw_election_timeout(3);
     }

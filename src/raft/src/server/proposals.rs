@@ -91,7 +91,9 @@ impl Raft {
 
 /// Appending.
 impl Leading<'_> {
-    /// Appends proposals of this server's clients. During a leadership transfer, the proposals wait for its outcome.
+    /// Appends the waiting proposals `ids` of this server's own clients to the log, and replicates them.
+    ///
+    /// Does nothing during a leadership transfer, so the proposals keep waiting until the transfer has ended.
     fn append_own(&mut self, ids: &[RequestId], out: &mut Out) {
         if ids.is_empty() || self.leader.transfer.is_some() {
             return;
@@ -110,8 +112,9 @@ impl Leading<'_> {
         self.broadcast_append_entries(out);
     }
 
-    /// §5.3: the leader appends the command to its log, unless its uncommitted part already contains it. Refuses
-    /// membership changes that cannot begin now.
+    /// Appends a proposal to the leader's log (§5.3), unless it is already among the uncommitted entries.
+    ///
+    /// Fails if the proposal is a membership change that cannot begin now.
     fn append_proposal(&mut self, proposal: Proposal, out: &mut Out) -> Result<(), RejectReason> {
         let id = proposal.id;
         if self.leader.tail.contains(&id) {
@@ -208,8 +211,10 @@ impl Server {
         }
     }
 
-    /// Forwards proposals of this server's clients to the leader, if it is known. If messages are blocked, the retry
-    /// timer forwards the proposals once the disk responds.
+    /// Forwards the pending proposals `ids` to the leader.
+    ///
+    /// Does nothing if the leader is unknown, or if a stalled disk blocks outgoing messages. In the latter case, the
+    /// retry timer forwards the proposals once the disk responds.
     fn forward(&mut self, ids: &[RequestId], out: &mut Out) {
         let Some(leader) = self.election.leader.filter(|_| !self.messages_blocked()) else { return };
         let mut batch = Vec::new();
@@ -239,8 +244,10 @@ impl Server {
         self.send(leader, Body::Forward(forward), Lsn::ZERO, out);
     }
 
-    /// The leader refused some proposals. A proposal that was also forwarded at another time, or was in this server's
-    /// own log, may still be executed, so it keeps waiting.
+    /// Handles the leader's refusal of forwarded proposals, by rejecting them to their clients.
+    ///
+    /// A proposal stays pending if it was forwarded more than once or was ever in this server's own log, because
+    /// another copy of it may still be executed.
     pub(crate) fn on_forward_rejected(&mut self, rejected: &ForwardRejected, out: &mut Out) {
         for id in &rejected.ids {
             let refused = |waiting: &Waiting| waiting.forwards == 1 && !waiting.logged;
@@ -258,7 +265,9 @@ impl Server {
         self.ask_read_index(out);
     }
 
-    /// Restarts the retry timer if no other request is waiting, because the old deadline may have passed.
+    /// Starts the retry timer for a new proposal or read, unless other requests are already waiting.
+    ///
+    /// The timer must be reset after an idle period, because its deadline may have passed in the meantime.
     pub(crate) fn arm_retry(&mut self) {
         if self.clients.proposals.is_empty() && self.clients.reads.is_empty() {
             self.clients.retry_deadline = self.now + self.options.retry_interval();

@@ -49,7 +49,7 @@ impl Reads {
         self.groups.is_empty()
     }
 
-    /// When the oldest read times out. Groups are in order of arrival, and the timeout is the same for all.
+    /// Returns the time at which the next pending read times out; `None` if no read is pending.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.groups.first().map(|group| group.deadline)
     }

@@ -58,8 +58,9 @@ impl Leading<'_> {
         true
     }
 
-    /// Sends a follower the entries that were read for it, if it still needs them. If no entry could be read, the
-    /// follower's next response leads to another attempt.
+    /// Sends a follower the log entries that were read from disk for it, if it still needs them.
+    ///
+    /// If the read returned no usable entry, it is retried when the follower next responds.
     pub(crate) fn on_records(&mut self, ReadRecords { peer: to, records }: ReadRecords, out: &mut Out) {
         let Server { log, options, .. } = &*self.server;
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
@@ -95,9 +96,11 @@ impl Leading<'_> {
         out.messages.push(server.outgoing(to, Body::AppendEntries(append), Lsn::ZERO));
     }
 
-    /// Sends `to` a message without entries: a heartbeat, a round of read confirmation, or (without `reply`) a notice
-    /// of a higher commit index. The commit index in the message does not exceed the entry that the follower is asked
-    /// to match.
+    /// Sends an `AppendEntries` without entries to the follower `to`.
+    ///
+    /// With `reply`, the message asks for a response, and serves as a heartbeat or confirms leadership for reads.
+    /// Without `reply`, it only announces the commit index. That index is capped at `prev_index`, because the
+    /// follower's log is only checked to match up to there.
     pub(crate) fn send_empty(&mut self, to: NodeId, reply: bool, out: &mut Out) {
         let server = &*self.server;
         let round = self.leader.round;
@@ -122,7 +125,9 @@ impl Leading<'_> {
 
 /// Responses, and what they commit.
 impl Leading<'_> {
-    /// §5.3, §5.4: handles the response: the follower has the entries, or reports where the logs may match.
+    /// Handles a follower's response to `AppendEntries` (§5.3, §5.4).
+    ///
+    /// The response either acknowledges the entries, or hints at where the follower's log may match the leader's.
     pub(crate) fn on_append_entries_response(
         &mut self,
         from: NodeId,
@@ -222,9 +227,10 @@ impl Leading<'_> {
         }
     }
 
-    /// Moves a follower's next index back after a conflict, using the follower's hint (§5.3, end). The last position
-    /// that could match is the leader's last entry whose term is not above the hint's. Each exchange skips at least one
-    /// whole term on one side.
+    /// Lowers a follower's next index after its log has failed to match at `prev_index` (end of §5.3).
+    ///
+    /// `hint` is an index and a term from the follower's log. The leader next tries its own last entry that exceeds
+    /// neither of them. Each round trip thus skips at least one whole term in one of the two logs.
     fn back_off(&mut self, from: NodeId, prev_index: Index, hint: (Index, Term), out: &mut Out) {
         let log = &self.server.log;
         let Some(peer) = self.leader.peers.get_mut(&from) else { return };

@@ -15,12 +15,14 @@ use crate::message::{Body, InstallOutcome, InstallSnapshot, InstallSnapshotRespo
 use crate::storage::log::Log;
 use crate::storage::record::{Record, Term};
 
-/// How many times unconfirmed pieces are resent to a follower before the leader switches to a newer snapshot, which
-/// starts from the first piece.
+/// How many times the leader resends unacknowledged snapshot pieces before it starts over with a newer snapshot, if it
+/// has one.
 const MAX_PIECE_RETRIES: u32 = 3;
 
-/// How many retry intervals a follower waits for the next piece of a snapshot. The wait should be longer than a leader
-/// with a slow disk needs to read the pieces for several followers: otherwise, the transfer starts again each time.
+/// How long a follower waits for the next piece of a snapshot, in retry intervals.
+///
+/// A timeout restarts the transfer, so the wait must allow for a leader that reads pieces for several followers from a
+/// slow disk.
 const PIECE_TIMEOUT_INTERVALS: u32 = 8;
 
 /// A snapshot that this server is receiving from a leader.
@@ -28,8 +30,10 @@ const PIECE_TIMEOUT_INTERVALS: u32 = 8;
 pub(crate) struct IncomingSnapshot {
     from: NodeId,
     meta: SnapshotMeta,
-    /// The number of pieces that were handed to the engine. Once the engine has all pieces, the installation cannot be
-    /// cancelled. The engine is then about to replace the state, and must not get entries before it reports the result.
+    /// The number of snapshot pieces that have been passed to the engine.
+    ///
+    /// Once the engine has all pieces, it replaces the state machine's state, and this cannot be cancelled. It must
+    /// then be given no entries to apply until it reports the result.
     handed: u32,
     /// When to give up waiting for the next piece.
     deadline: Time,
@@ -57,8 +61,10 @@ impl IncomingSnapshot {
 }
 
 impl Raft {
-    /// Evicts from memory what is durable and committed, and removes from disk what the snapshot covers and no follower
-    /// needs.
+    /// Frees the memory and disk space of old log entries.
+    ///
+    /// An entry can be evicted from memory once it is durable and committed. It can be removed from disk once a
+    /// snapshot covers it and no follower needs it.
     pub(crate) fn trim_log(&mut self, out: &mut Out) {
         let server = &mut self.server;
         server.log.evict(server.commit_index, server.options.keep_log_bytes, &server.options);
@@ -80,8 +86,10 @@ impl Raft {
 
 /// Taking snapshots.
 impl Server {
-    /// Handles a durable snapshot of this server's own state. Writes term and vote again at the end of the log, so that
-    /// their record does not keep old segments alive.
+    /// Handles the news that a snapshot taken by this server is durable, and plans the log's compaction.
+    ///
+    /// The current term and vote are appended to the log again, so that the segment with their previous record can be
+    /// deleted.
     pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) {
         if self.snapshots.requested.is_some_and(|wanted| wanted <= meta.index) {
             self.snapshots.requested = None;
@@ -212,7 +220,9 @@ impl Leading<'_> {
         }
     }
 
-    /// Sends a piece that was read. If the snapshot no longer exists, starts sending the newest one instead.
+    /// Sends a follower the snapshot piece that was read for it.
+    ///
+    /// If the piece's snapshot no longer exists, the transfer starts over with the newest snapshot.
     pub(crate) fn on_piece(&mut self, piece: SnapshotPiece, out: &mut Out) {
         let newest = self.server.snapshot_index();
         let Some(sending) = self.sending(piece.peer) else { return };
@@ -304,7 +314,10 @@ impl Leading<'_> {
 
 /// Receiving snapshots.
 impl Raft {
-    /// §7: accepts a piece of the leader's snapshot, unless the log already contains everything in it.
+    /// Handles a piece of the leader's snapshot (§7).
+    ///
+    /// If this server already has all entries that the snapshot covers, it discards the piece and reports the
+    /// installation as done.
     pub(crate) fn on_install_snapshot(&mut self, from: NodeId, piece: InstallSnapshot, out: &mut Out) {
         if self.server.is_leader() {
             return ignore_kind(out, from, "InstallSnapshot", "this server is the leader of this term");
@@ -337,8 +350,10 @@ impl Raft {
         }
     }
 
-    /// §7: the snapshot has replaced the replicated state. The log continues after the snapshot. If the log has the
-    /// snapshot's last entry, the later entries stay. Otherwise, the log is emptied.
+    /// Updates the log after a received snapshot has replaced the state machine's state (§7).
+    ///
+    /// If the log contains the last entry that the snapshot covers, the entries after it are kept. Otherwise, the whole
+    /// log is discarded.
     fn on_installed(&mut self, meta: SnapshotMeta, out: &mut Out) {
         assert!(
             meta.index > self.server.commit_index,

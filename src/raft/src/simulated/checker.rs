@@ -147,7 +147,10 @@ impl InvariantChecker<Raft> for RaftInvariants {
         Ok(())
     }
 
-    /// Term and commit index never go back. A leader is checked when it is elected, and when it commits.
+    /// Checks Raft's invariants after `node` has taken a step.
+    ///
+    /// Its term and commit index must never decrease. Further checks apply to a leader, in particular when it has just
+    /// been elected or has advanced its commit index.
     fn stepped(&mut self, node: NodeId, replica: &Raft) -> CheckResult {
         replica.assert_log_invariants();
         self.quorums.stepped(node, replica, &self.committed)?;
@@ -189,8 +192,9 @@ impl InvariantChecker<Raft> for RaftInvariants {
         Ok(())
     }
 
-    /// Everything that was durable is still there after a restart. The disk may also have a prefix of the pending
-    /// writes.
+    /// Checks that a restarted server has recovered everything that was durable before the restart.
+    ///
+    /// The server may also have recovered a prefix of the writes that were not yet durable.
     fn restarted(&mut self, node: NodeId, replica: &Raft, snapshot: Option<&SnapshotMeta>) -> CheckResult {
         let view = self.view(node);
         let newest = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));

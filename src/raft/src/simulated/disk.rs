@@ -97,7 +97,8 @@ pub(super) struct NodeView {
 }
 
 impl NodeView {
-    /// Whether the entry and everything before it are on the node's disk, in the log or in a snapshot.
+    /// Whether the node's disk holds the entry with this `index` and `term`, and all earlier entries. They may be in
+    /// the log or covered by a snapshot.
     pub(super) fn holds(&self, index: Index, term: Term) -> bool {
         index <= self.snapshot.0 || index < self.durable.base || self.durable.term_at(index) == Some(term)
     }

@@ -146,10 +146,11 @@ impl RaftInvariants {
         Err(Violation::new("recorded-commits-are-true", detail).at(index))
     }
 
-    /// Checks the memory limit of the log.
+    /// Checks that a server's log stays within its memory limits.
     ///
-    /// A leader whose entries take more memory than allowed adds no commands until it can evict some. Its last
-    /// proposals may exceed the limit. All servers evict the entries that are committed and durable, except for a tail.
+    /// No server may keep more than `keep_log_bytes` of committed, durable entries in memory. A leader whose log has
+    /// reached `max_log_bytes` must not append further commands, although the append that reaches the limit may
+    /// overshoot it.
     pub(super) fn full_log_stays(&mut self, node: NodeId, replica: &Raft, led: bool) -> CheckResult {
         let most = replica.server.options.max_log_bytes;
         let tail = replica.server.options.keep_log_bytes;
@@ -202,8 +203,10 @@ impl RaftInvariants {
         Err(Violation::new("leader-append-only", detail))
     }
 
-    /// Election safety: a term has at most one leader. Leader completeness: the leader has every entry that was
-    /// committed in an earlier term (§5.4.3).
+    /// Checks Raft's invariants when `node` becomes the leader.
+    ///
+    /// No other node may have led the same term (Election Safety). The node must have every entry that was committed in
+    /// an earlier term (Leader Completeness, §5.4.3).
     pub(super) fn new_leader(&mut self, node: NodeId, replica: &Raft) -> CheckResult {
         let term = replica.term();
         let first = *self.leaders.entry(term).or_insert(node);
@@ -281,7 +284,9 @@ impl RaftInvariants {
         Err(Violation::new("neighbouring-quorums-meet", detail))
     }
 
-    /// A leader commits only entries of its own term by counting (§5.4.2), and only if a quorum has them on disk.
+    /// Checks that a leader was allowed to advance its commit index.
+    ///
+    /// The entry at the commit index must be from the leader's own term (§5.4.2), and a quorum must have it on disk.
     pub(super) fn leader_commit(&self, node: NodeId, replica: &Raft) -> CheckResult {
         let commit = replica.commit_index();
         let Some(term) = replica.term_at(commit) else { return Ok(()) };

@@ -50,8 +50,10 @@ impl Simulated for Raft {
         )
     }
 
-    /// An upper bound on the number of messages. For each follower, the bound counts the entries, the commit index, a
-    /// round for reads, forwarded requests, and heartbeats, all with responses.
+    /// Returns an upper bound on the number of messages in a fault-free run.
+    ///
+    /// Each call may cost ten messages per follower, which covers replication, commit notices, read confirmation and
+    /// forwarding. Each heartbeat costs two: the request and its response.
     fn most_messages(nodes: u64, calls: u64, time_us: u64) -> Option<u64> {
         let heartbeats = time_us / 1000 / Options::default().heartbeat_interval_ms;
         Some((nodes - 1) * (10 * calls + 2 * heartbeats))

@@ -9,8 +9,10 @@ use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, Install
 use crate::options::Options;
 use crate::storage::record::{Entry, Term};
 
-/// How many times a leader may repeat entries, or a piece of a snapshot, while the follower answers nothing. The limit
-/// is above zero, because an answer may have arrived while messages were waiting for the leader's own disk.
+/// How many times a leader may resend the same entries or snapshot piece without a response from the follower.
+///
+/// A few repeats are allowed because messages can wait for the leader's disk. A response that justifies them may
+/// therefore have arrived before they leave.
 const MOST_REPEATS: u32 = 10;
 
 /// How many times a leader may lower a follower's next index before it must have found where their logs match.
@@ -44,8 +46,10 @@ struct LinkState {
     began: Index,
     /// How many times the leader has resent entries since the follower last responded.
     repeats: u32,
-    /// The simulation step in which `repeats` last grew. It grows at most once per step, because messages that waited
-    /// for the leader's disk are all released together.
+    /// The simulation step in which the leader's last resend was counted in `repeats`.
+    ///
+    /// At most one resend is counted per step, because messages that waited for the leader's disk are all released
+    /// together.
     last_repeat: u64,
     /// How many times each piece of a snapshot was sent since the last answer.
     pieces: BTreeMap<(Index, u32), u32>,

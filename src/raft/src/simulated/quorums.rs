@@ -185,7 +185,10 @@ impl Quorums {
         Err(Violation::new("reads-rest-on-a-quorum", detail))
     }
 
-    /// Checks a server after a step. `committed` has the term of each committed entry, from index 1 on.
+    /// Checks the quorum invariants after the server `node` has handled an input.
+    ///
+    /// `committed` has one pair for each committed entry, starting at index 1. The first element of a pair is the
+    /// entry's term.
     pub(super) fn stepped(
         &mut self,
         node: NodeId,

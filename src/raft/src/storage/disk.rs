@@ -16,7 +16,10 @@ pub(crate) struct ServerDisk {
     durable: Lsn,
     /// The newest record of term and vote.
     hard_state: Lsn,
-    /// The writes that are not durable yet, grouped by when they were issued: each group's last record, and its time.
+    /// The writes that are not durable yet, oldest first.
+    ///
+    /// Writes are grouped by the time at which they were issued. Each element holds the number of a group's last
+    /// record, and that time.
     waiting: VecDeque<(Lsn, Time)>,
     /// When the pending health check of the disk was requested; `None` if none is pending.
     probed: Option<Time>,
@@ -27,7 +30,9 @@ pub(crate) struct ServerDisk {
 }
 
 impl ServerDisk {
-    /// Starts with all records below `next` durable, of which `hard_state` is the newest one of term and vote.
+    /// Creates the disk state of a server whose log records before `next` are all durable.
+    ///
+    /// `hard_state` is the LSN of the newest record that holds the term and the vote.
     pub(crate) fn new(next: Lsn, hard_state: Lsn, now: Time) -> Self {
         Self { next, durable: next.prev(), hard_state, answered: now, ..Self::default() }
     }
@@ -80,8 +85,10 @@ impl ServerDisk {
         if self.is_durable(needed) { Lsn::ZERO } else { needed }
     }
 
-    /// Whether all messages have been blocked for at least `patience`, because the term waits for a disk that does not
-    /// respond. New messages would only pile up.
+    /// Whether outgoing messages are blocked by a disk that has not responded for at least `patience`.
+    ///
+    /// No message may leave until the current term and vote are durable, so creating more messages would only make them
+    /// pile up.
     pub(crate) fn blocks_messages(&self, now: Time, patience: Duration) -> bool {
         !self.is_hard_state_durable() && self.lag(now) >= patience
     }

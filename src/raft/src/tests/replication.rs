@@ -260,7 +260,8 @@ fn invalid_responses_do_no_harm() {
     assert_eq!(cluster.commands(2), ["a"]);
 }
 
-/// A follower that does not answer heartbeats does not need the same entries with every new command.
+/// Checks that the leader sends only empty heartbeats to an unresponsive follower, instead of resending entries with
+/// every new command.
 #[test]
 fn entries_are_not_repeated_to_a_follower_that_does_not_answer() {
     let mut cluster = Cluster::new(3);

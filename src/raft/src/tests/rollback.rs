@@ -6,7 +6,10 @@ use super::cluster::Cluster;
 use crate::message::AppendEntries;
 use crate::{Body, Entry, Payload};
 
-/// Stops a server that has acknowledged an entry which only `holders` have, and puts an older copy of its disk back.
+/// Makes server `id` forget a committed entry, by rolling back its disk.
+///
+/// The entry is first committed on `id` and `holders` only. Then all of these servers crash, and the disk of `id` is
+/// reset to its state before the entry.
 fn with_old_copy(cluster: &mut Cluster, id: u64, holders: &[u64]) {
     let copy = cluster.records(id).len();
     for other in (1..=5).filter(|other| *other != id && !holders.contains(other)) {

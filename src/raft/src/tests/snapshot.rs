@@ -77,8 +77,11 @@ fn a_tail_is_kept_for_followers_that_are_slightly_behind() {
     assert!(cluster.records(1).len() > 2);
 }
 
-/// The leader's window for the follower was full when it compacted the follower's next entries. Heartbeats then ask
-/// about the base, and the response must not be ignored as outdated.
+/// The leader compacts entries that a follower still needs, while the limit on in-flight messages to that follower is
+/// reached.
+///
+/// Heartbeats then refer to the last compacted entry. The leader must not ignore the follower's response to them as
+/// outdated.
 #[test]
 fn a_follower_behind_a_full_window_and_a_compacted_log_gets_the_snapshot() {
     let mut cluster = Cluster::led_with(3, |options| {

@@ -30,8 +30,10 @@ const READ_INDEX: usize = 5;
 /// The maximum number of fields in an encoded message: enough for the longest list and all other fields.
 const MAX_FIELDS: usize = 2 * MAX_MESSAGE_ITEMS;
 
-/// Refuses a message with too many fields. An empty item of a list has two bytes, but takes dozens once it is decoded.
-/// The messages have lists only at their top level.
+/// Fails if an encoded protobuf message has more than `MAX_FIELDS` top-level fields.
+///
+/// This bounds the memory for decoding, because a list item of two bytes can take dozens once it is decoded. Nested
+/// messages need no check, because they contain no lists.
 fn check_field_count(mut encoded: &[u8]) -> Result<(), Malformed> {
     for room in (0..=MAX_FIELDS).rev() {
         if encoded.len() <= room {

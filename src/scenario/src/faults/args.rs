@@ -261,7 +261,9 @@ impl PartitionArgs {
         self.sides.iter().map(|side| Target::parse_list(side).map_err(invalid)).collect()
     }
 
-    /// The partition of `members`, given the nodes that each of its [groups of targets](Self::targets) stands for.
+    /// Builds the network partition of `members` that these arguments describe.
+    ///
+    /// `groups` holds the [groups of targets](Self::targets), resolved to node ids.
     pub fn partition(
         &self,
         members: &BTreeSet<NodeId>,

@@ -18,8 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AttackSpec, DiskFault, LinkEffect, LinkFault, Partition};
 
-/// A fault, or the end of one. It is displayed as the command that causes it. As JSON, it is a request to a supervisor, to
-/// the web UI or to the playground.
+/// A request to inject or remove a fault.
+///
+/// `Display` formats it as the equivalent command. It is sent as JSON to a supervisor, the web UI or the playground.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the variants describe their fields")]

@@ -102,7 +102,9 @@ pub enum FaultName {
     Group(FaultGroup),
 }
 
-/// Each kind of fault with its name and group, in the order of the variants. The simulator's draws depend on the order.
+/// The name and group of each `FaultKind`, in the order of the variants.
+///
+/// Changing the order changes which faults the simulator picks for a given seed.
 const KINDS: [(FaultKind, &str, FaultGroup); FaultKind::COUNT] = [
     (FaultKind::Loss, "loss", Links),
     (FaultKind::Delay, "delay", Links),
@@ -140,7 +142,9 @@ const KINDS: [(FaultKind, &str, FaultGroup); FaultKind::COUNT] = [
     (FaultKind::Recover, "recover", Nodes),
 ];
 
-/// Other accepted names, which are the words of the commands that inject the faults, as in `link set --lose`.
+/// Alternative names for faults and groups of faults.
+///
+/// They match the words in the commands that inject the faults, such as `lose` in `link set --lose`.
 const SYNONYMS: [(&str, FaultName); 9] = [
     ("lose", FaultName::Kind(FaultKind::Loss)),
     ("cut", FaultName::Kind(FaultKind::OneWay)),

@@ -85,7 +85,9 @@ impl Partition {
         Self { groups }
     }
 
-    /// The partition in which two members are cut off from each other if either of them `blocks` the other.
+    /// Builds a partition of `members` from pairwise blocks.
+    ///
+    /// Two members `a` and `b` are cut off from each other if `blocks(a, b)` or `blocks(b, a)` is true.
     pub fn of_blocked(members: &BTreeSet<NodeId>, blocks: impl Fn(NodeId, NodeId) -> bool) -> Self {
         let reach = |one, other| one == other || !(blocks(one, other) || blocks(other, one));
         let mut groups: Vec<BTreeSet<NodeId>> = Vec::new();

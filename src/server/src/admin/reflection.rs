@@ -10,8 +10,9 @@ use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
-/// The size limit for a request for reflection or health, in bytes. Such a request has only a name, which the response
-/// may repeat.
+/// The maximum size of a gRPC reflection or health request, in bytes.
+///
+/// The limit is small because such a request contains only a name, and because the response may echo it.
 pub(crate) const MAX_QUERY_BYTES: usize = 1024;
 
 /// The names of the gRPC services for clients.

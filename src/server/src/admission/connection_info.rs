@@ -28,8 +28,9 @@ impl ConnectionInfo {
         (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
     }
 
-    /// Keeps the connection open while the result exists, even if nothing is sent. `None` if the connection is closed
-    /// already.
+    /// Returns a guard that keeps the connection open, even while it is idle, until the guard is dropped.
+    ///
+    /// Returns `None` if the connection is already closed.
     pub(crate) fn keep_open(&self) -> Option<Arc<()>> {
         self.kept_open.upgrade()
     }

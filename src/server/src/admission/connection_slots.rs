@@ -30,8 +30,10 @@ use super::result_queue::{ConnectionResults, POLL, ResultQueue, Room};
 use super::throttle::{CpuBudget, Throttle};
 use crate::api::flow::{Flow, Principal};
 
-/// The minimum number of file descriptors that stay free for logs, snapshots, links and everything else. Applies only
-/// if the process may have many descriptors.
+/// The number of file descriptors that incoming connections must leave free for logs, snapshots, peer links and other
+/// uses.
+///
+/// At most half of the process's descriptor limit is reserved.
 const RESERVED_DESCRIPTORS: u64 = 256;
 
 /// The upper limit for the number of connections, which is more than any process needs.
@@ -130,8 +132,10 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlots {
-    /// The slots of this process: one for each descriptor that it may have, less a reserve. All ports share the slots,
-    /// as they share the descriptors.
+    /// Returns the process-wide pool of connection slots.
+    ///
+    /// Its capacity is the process's limit on file descriptors, minus a reserve. All ports share one pool because that
+    /// limit applies to them together.
     pub(crate) fn of_this_process() -> Self {
         static SLOTS: LazyLock<ConnectionSlots> = LazyLock::new(|| {
             // If the system does not report a limit, assume the usual one.
@@ -414,7 +418,7 @@ impl Drop for HeldMemory {
 
 /// Returns how many connections a process may serve if it may open `limit` file descriptors.
 ///
-/// The result leaves [`RESERVED_DESCRIPTORS`] free, but never more than half of `limit`.
+/// [`RESERVED_DESCRIPTORS`] descriptors are set aside for other uses, or half of `limit` if that is less.
 fn capacity_of(limit: u64) -> usize {
     limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2).clamp(1, MAX_CONNECTIONS) as usize
 }

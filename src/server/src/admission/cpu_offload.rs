@@ -27,8 +27,10 @@ fn thread(name: &str) -> Runtime {
     runtime.expect("the system can start a thread")
 }
 
-/// Serves a compressed request on the thread for compression, which then also decodes its messages and encodes the
-/// response. The work stops when the returned future is dropped.
+/// Runs `serving`, the handler of a compressed request, on the dedicated compression thread.
+///
+/// The request is decoded and the response body is encoded on that thread. Dropping the returned future cancels the
+/// work.
 pub(crate) async fn serve_offloaded(serving: impl Future<Output = Response> + Send + 'static) -> Response {
     let (mut responded, response) = oneshot::channel();
     COMPRESSION.spawn(async move {

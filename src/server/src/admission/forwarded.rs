@@ -11,8 +11,9 @@ use crate::api::errors::too_many_requests;
 /// replica keeps for one client.
 pub(crate) const MAX_UNITS: usize = 4096;
 
-/// The size of a unit of a gateway's call limit, in bytes. A call takes one unit, and one more for each unit that its
-/// request fills. In total, at most 64 MiB of requests are in progress.
+/// The number of request bytes that count as one unit towards a gateway's limit on concurrent calls.
+///
+/// A call costs `1 + bytes / UNIT_BYTES` units. As a result, at most 64 MiB of requests are in progress at a time.
 pub(crate) const UNIT_BYTES: usize = 16 * 1024;
 
 /// The calls that wait for an answer of the cluster, limited by number and by bytes.

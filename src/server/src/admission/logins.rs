@@ -15,8 +15,9 @@ use super::fair_queue::{FairQueue, Permit};
 use crate::api::errors::stopped;
 use crate::api::flow::Flow;
 
-/// How many passwords or tokens a server works on at the same time. A password takes 19 MiB of memory and a processor
-/// for a while.
+/// The maximum number of passwords or tokens that a server processes at the same time.
+///
+/// The limit is low because each password takes 19 MiB of memory and considerable processor time.
 const MAX_LOGINS: usize = 2;
 
 /// How long a failed login keeps occupying one of the [`MAX_LOGINS`] permits. This limits a server to ten password

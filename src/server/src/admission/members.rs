@@ -22,11 +22,15 @@ use super::connection_slots::SlotState;
 /// host.
 const MAX_CONNECTIONS: usize = 8;
 
-/// The memory for the calls of one member, in bytes: room for two of the largest pieces of a backup.
+/// The maximum memory that the calls from one cluster member may use, in bytes.
+///
+/// This is enough for two backup pieces of the maximum size.
 const MAX_BYTES: usize = 32 << 20;
 
-/// The shortest average time between two calls of a member. A member's calls share the protocol's threads with the
-/// other links.
+/// The minimum average interval between two calls from one member.
+///
+/// The rate is limited because these calls run on the threads that also serve the protocol's links to all other
+/// members.
 const CALL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The burst allowance of a member's rate limit: this much time's worth of calls may arrive at once. That is enough to

@@ -42,8 +42,7 @@ const MIN_COUNTED_BYTES: usize = 1024;
 /// The bytes of memory that a call takes until its response has been sent, apart from its headers and messages.
 const CALL_BYTES: usize = 3 << 10;
 
-/// The bytes of memory that a call takes in addition if it goes through the gRPC library, which has buffers for both
-/// directions.
+/// The memory that the gRPC library's send and receive buffers take for one call, in bytes.
 const BUFFER_BYTES: usize = 12 << 10;
 
 /// The memory in bytes of the gzip decoder that measures the decompressed size of an arriving message.
@@ -207,8 +206,9 @@ impl Drop for LinkPart {
     }
 }
 
-/// Passes on the body of a response. The body's parts count as memory until they have been sent, and `call` is kept
-/// until the body has ended.
+/// Wraps a response body so that each chunk counts towards the memory use of `connection` until it has been sent.
+///
+/// `call` is a guard that is kept alive until the body ends.
 pub(crate) fn count_response(
     body: impl HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
     call: impl Send + Unpin + 'static,
@@ -224,7 +224,10 @@ struct CountedResponse<B, C> {
     _call: C,
     memory: ConnectionMemory,
     throttle: Arc<Throttle>,
-    /// Whether the last frame was data. The library asks for the next frame once the client has room for the data.
+    /// Whether the last poll of the body returned a data frame.
+    ///
+    /// If so, the next poll counts the data as sent, because the HTTP library polls again only once the client has room
+    /// for that data.
     is_sending: bool,
 }
 
@@ -284,7 +287,9 @@ struct ArrivingMessages {
     arrived: usize,
     /// The length of the current message without its prefix, as far as the prefix has arrived.
     length: usize,
-    /// Measures the current message, if it is compressed. The size in the gzip trailer could be false.
+    /// Decompresses the message that is being received, only to count its bytes. `None` if it is not compressed.
+    ///
+    /// The size in the gzip trailer is not used, because the sender could forge it.
     inflater: Option<GzDecoder<ByteCounter>>,
     /// The most memory that any message so far can have taken.
     largest: usize,

@@ -7,7 +7,9 @@ use tokio::sync::{AcquireError, Semaphore, SemaphorePermit};
 /// How many reads of past changes a node runs at a time. Further reads wait, so that they do not delay other reads.
 const MAX_FROM_STORE: usize = 2;
 
-/// How many reads of past changes a gateway runs at a time. Each read takes a stream of every replica.
+/// The maximum number of concurrent reads of past changes at a gateway.
+///
+/// The limit is low because each such read occupies a stream on every replica.
 const MAX_FROM_CLUSTER: usize = 16;
 
 /// The queue in which reads of past changes wait, in the order of arrival. Clones share the queue.

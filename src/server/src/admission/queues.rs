@@ -13,8 +13,10 @@ use crate::api::flow::Flow;
 /// left the fair queue waits behind the executing calls, so a higher limit would only add latency.
 pub(crate) const MAX_EXECUTING: usize = 1024;
 
-/// How many calls of clients are executed at the same time under BFT. A call takes longer under BFT. If too many calls
-/// wait, replicas suspect that their primary is withholding them.
+/// The maximum number of client calls that are executed concurrently under BFT.
+///
+/// BFT has a limit of its own because its calls take longer. If too many were pending, the replicas would suspect the
+/// primary of withholding them.
 pub(crate) const MAX_EXECUTING_BFT: usize = 256;
 
 /// The size of a unit in the fair queue for large requests, in bytes.

@@ -25,12 +25,16 @@ use crate::api::flow::Flow;
 /// second.
 const SLOWEST_RATE: u32 = 2 << 20;
 
-/// How far a connection may fall behind [`SLOWEST_RATE`] before it is overdue. This is shorter than the usual timeout
-/// of the calls that wait for its memory.
+/// How far a connection that receives a result may fall behind [`SLOWEST_RATE`] before it counts as overdue.
+///
+/// Other calls may be waiting for the memory that the result occupies, so this period is shorter than a typical call
+/// timeout.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// How long a connection may be overdue in receiving a result before it counts as stalled. A connection that still
-/// makes progress is never more than [`GRACE_PERIOD`] overdue.
+/// How far past its deadline for receiving a result a connection must be to count as stalled.
+///
+/// A stalled connection is closed if others are waiting for memory. A connection that is still receiving data is never
+/// more than [`GRACE_PERIOD`] past its deadline.
 const STALL_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// How often a result that waits for memory checks for free memory, or for slow connections to close.
@@ -59,10 +63,11 @@ pub(super) struct ResultQueue {
 struct Sending {
     /// The connections to which results are being sent.
     receivers: BTreeMap<Flow, ResultReceiver>,
-    /// When the combined rate of all receiving connections falls below the minimum.
+    /// The time at which all connections together count as too slow in receiving their results. Every byte that they
+    /// take postpones it.
     ///
-    /// Until then, only stalled connections are closed, because a connection may be slow merely from sharing a network
-    /// link.
+    /// Before this time, a connection is closed only if it has stalled, because it may be slow merely from sharing a
+    /// network link.
     deadline: Option<Instant>,
     /// When the receivers' deadlines were last checked. Thousands of waiters may ask for a check.
     checked: Option<Instant>,
@@ -71,7 +76,9 @@ struct Sending {
 
 struct ResultReceiver {
     results: usize,
-    /// When the connection becomes overdue. Every byte that the connection takes postpones the deadline.
+    /// The time after which this connection counts as too slow at receiving its results.
+    ///
+    /// Each byte that it receives extends the deadline.
     deadline: Instant,
     evicted: Arc<Notify>,
 }

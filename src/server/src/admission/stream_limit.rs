@@ -32,8 +32,9 @@ struct Holdings {
     streams: BTreeMap<(Flow, u64), (usize, Arc<Notify>)>,
 }
 
-/// Represents a stream towards a [`StreamLimit`], which may evict the stream to make room for other streams. Cheap to
-/// clone.
+/// A handle that identifies a stream to a [`StreamLimit`]. Cheap to clone.
+///
+/// The handle is notified when the stream is evicted to make room for other streams.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamHolder {
     key: (Flow, u64),
@@ -54,8 +55,10 @@ impl StreamLimit {
         Self(Arc::new(Mutex::new(Holdings { free: units, ..Holdings::default() })))
     }
 
-    /// Takes `units` units (not zero). Evicts other streams if necessary, or returns `None` if that would not be
-    /// fair.
+    /// Reserves `units` of the limit's capacity for the stream `holder`. `units` must not be zero.
+    ///
+    /// If too little is free, evicts streams of callers or connections that hold more than this one would. Returns
+    /// `None` if that cannot free enough.
     pub(crate) fn take(&self, holder: &StreamHolder, units: usize) -> Option<Share> {
         let mut holdings = self.lock();
         let (flow, _) = &holder.key;
@@ -78,10 +81,14 @@ impl StreamLimit {
 }
 
 impl Holdings {
-    /// Chooses the stream to evict so that `flow` can take `units`. Returns the stream's key and its eviction signal,
-    /// or `None` if no eviction would be fair.
+    /// Chooses a stream to evict so that the connection `flow` can take `units` more of the resource.
     ///
-    /// Within a connection, the largest stream is chosen, and among equal streams the newest.
+    /// If some principal (a user or client address) holds more than the requesting principal would, the victim is on
+    /// the largest connection of the largest principal. Otherwise, it is on the requesting principal's own largest
+    /// connection, if that holds more than `flow` would. The connection's largest stream is chosen, or the newest in a
+    /// tie.
+    ///
+    /// Returns the stream's key and its eviction signal, or `None` if no stream qualifies.
     fn victim(&self, flow: &Flow, units: usize) -> Option<((Flow, u64), Arc<Notify>)> {
         let wanted = |held: Option<&usize>| held.unwrap_or(&0) + units;
         let (richest, held) = self.principals.iter().max_by_key(|(_, held)| **held)?;
@@ -180,7 +187,9 @@ mod tests {
         Flow::new([10, 0, 0, host].into(), connection)
     }
 
-    /// How many streams each flow has in the end, if they open as many as they can, one flow after the other.
+    /// Lets each of `flows` in turn open as many streams as it can, under a shared limit of 12.
+    ///
+    /// Returns how many streams each flow keeps, since later flows may evict the streams of earlier ones.
     fn shares_of<const N: usize>(flows: [Flow; N]) -> [usize; N] {
         let limit = StreamLimit::new(12);
         let open = |flow: &Flow| {

@@ -10,8 +10,10 @@ use super::stream_limit::{Share, StreamHolder, StreamLimit};
 use crate::api::errors::too_many_streams;
 use crate::api::is_for_peers;
 
-/// The maximum number of watch streams on a server. For a client that does not read, up to one watch response stays in
-/// memory, so this limits all such responses to 512 MiB.
+/// The maximum number of watch streams on a server.
+///
+/// Each stream can hold one unsent response in memory if its client stops reading. With this limit, those responses
+/// take at most 512 MiB in total.
 const MAX_WATCH_STREAMS: usize = 4096;
 
 /// The maximum number of streams of keep-alives on a server.
@@ -29,8 +31,9 @@ const MAX_SNAPSHOTS: usize = 4;
 /// How much memory the keys of all watches of a server may take, in units of [`WATCH_UNIT_BYTES`]: 256 MiB.
 const MAX_WATCH_UNITS: usize = 512 * 1024;
 
-/// The size of a unit of the memory for watches, in bytes. A watch takes one unit, and one more for each unit that its
-/// keys fill.
+/// The size of the units in which the memory of watches is counted, in bytes.
+///
+/// A watch is charged one unit, plus the length of its `key` and `range_end` in units, rounded down.
 pub(crate) const WATCH_UNIT_BYTES: usize = 512;
 
 /// The streaming methods whose limit is shared out by user instead of by address. Their handlers apply the limit
@@ -76,14 +79,18 @@ impl StreamSlots {
         Self { kind: kind.to_owned(), capacity, limit: StreamLimit::new(capacity) }
     }
 
-    /// Takes a slot for a stream. If no slot is free, refuses a holder that already has its fair share.
+    /// Reserves a slot for a new stream of `holder`.
+    ///
+    /// Fails if all slots are taken and `holder` already has its fair share of them.
     pub(crate) fn take(&self, holder: &StreamHolder) -> Result<Share, Status> {
         self.limit.take(holder, 1).ok_or_else(|| too_many_streams(&self.kind, self.capacity))
     }
 }
 
-/// The slots of the streaming methods. The methods come from the descriptors, so a new streaming method is limited
-/// without further code.
+/// Creates a limit on concurrent streams for each streaming gRPC method, by request path.
+///
+/// The methods are read from the protobuf descriptors, so new methods are covered automatically. Peer methods and those
+/// in `LIMITED_BY_USER` are left out.
 fn slots_by_method() -> BTreeMap<String, StreamSlots> {
     let mut limits = BTreeMap::new();
     for descriptors in [

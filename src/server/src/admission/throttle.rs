@@ -34,8 +34,9 @@ const MAX_DEBT: Duration = Duration::from_micros(500);
 
 /// The longest time that a new connection waits for the shared [`CpuBudget`] before it is read again.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// The longest time that an accepted connection waits for the shared [`CpuBudget`] before it is served. Members wait
-/// too, because they are not authenticated yet.
+/// The longest time that a newly accepted connection waits for the shared [`CpuBudget`] before it is served.
+///
+/// This also applies to connections from cluster members, because a connection is not yet authenticated at that point.
 const MAX_FIRST_WAIT: Duration = Duration::from_millis(300);
 
 /// The estimated processor time for opening a connection.
@@ -53,10 +54,10 @@ const CALL_COST: Duration = Duration::from_micros(50);
 /// The estimated processor time for decompressing the messages of a call.
 const DECOMPRESSION_COST: Duration = Duration::from_millis(2);
 
-/// The number of HTTP/2 control frames above which a connection counts as flooding, and is throttled like a new
-/// connection.
+/// The number of excess HTTP/2 control frames above which a connection is throttled again, as if it were new.
 ///
-/// One frame for each call is not counted. Neither are a few frames for each write and for each KiB written.
+/// Frames that normal traffic explains are not excess: one for each call, four for each write to the connection, and
+/// one for each KiB written.
 const FLOOD_FRAMES: usize = 256;
 
 /// How many range reads a new connection may have in progress. Such reads are limited because a request of a few bytes
@@ -124,7 +125,9 @@ pub(crate) struct Throttle {
     budget: Arc<CpuBudget>,
     flow: Flow,
     account: Mutex<CpuAccount>,
-    /// Limits the concurrent reads of keys on a new connection. Closed when the connection is first established.
+    /// Limits the number of concurrent range reads while the connection is new.
+    ///
+    /// The semaphore is closed, which lifts the limit, when the connection first reaches `ThrottleStage::Established`.
     first_ranges: Arc<Semaphore>,
 }
 
@@ -183,8 +186,10 @@ impl Throttle {
         Arc::clone(&self.first_ranges).acquire_owned().await.ok()
     }
 
-    /// Adds the estimated processor time for a read to a new connection's debt. Returns whether the connection must
-    /// [pay](Self::pay) before it is read again.
+    /// Charges the connection the estimated CPU time for the data that was just read from it. Established connections
+    /// are exempt, unless they flood the server with control frames.
+    ///
+    /// Returns whether the connection must [pay](Self::pay) its accumulated charges before more data is read.
     pub(crate) fn on_read(&self, frames: Frames, bytes: usize) -> bool {
         let mut account = self.lock();
         account.control_frames = (account.control_frames + frames.control).saturating_sub(frames.calls);

@@ -30,9 +30,10 @@ impl Deadline {
     }
 }
 
-/// Returns the caller's timeout, less a small margin for the response to arrive; `None` without a timeout.
+/// Returns how long the server may take to respond to a call; `None` if the caller has set no timeout.
 ///
-/// This is a last resort: the services use a larger margin, and so normally respond earlier.
+/// The result is the caller's timeout minus a small margin for delivering the response. Services normally respond
+/// before this limit, because their own deadlines have a larger margin.
 pub(crate) fn latest_response(metadata: &MetadataMap) -> Option<Duration> {
     let time = timeout(metadata)?;
     Some(time.saturating_sub((time / 20).min(MAX_MARGIN / 2)))

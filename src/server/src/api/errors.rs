@@ -113,8 +113,9 @@ pub(crate) fn not_keeping_up(obstacle: Obstacle) -> Status {
     unavailable(format!("this server cannot serve the call, because {obstacle}: use another one"), None)
 }
 
-/// The status that makes etcd's Go client send a write to its next endpoint. That client repeats a write only after
-/// this text, which tells it that the write was not executed.
+/// Returns the error that makes etcd's Go client retry a write at its next endpoint.
+///
+/// The message must not change, because that client relies on its exact text to know that the write was not executed.
 pub(crate) fn no_connection() -> Status {
     unavailable("there is no connection available".to_owned(), None)
 }

@@ -34,7 +34,9 @@ impl Default for ApiSettings {
 }
 
 impl ApiSettings {
-    /// The largest request that etcd recommends, in bytes. A request delays all others while it is replicated.
+    /// The highest allowed value of `max_request_bytes`, which is the maximum that etcd recommends.
+    ///
+    /// The size is limited because replicating a large request delays all other requests.
     pub const LARGEST_REQUEST: usize = 10 << 20;
 
     /// Checks that all settings are within their ranges. The error names the first setting that is not.
@@ -51,7 +53,9 @@ impl ApiSettings {
         }
     }
 
-    /// The size of command that the protocol must accept: the largest request, and room for its encoding.
+    /// Returns the size of the largest command that the protocol must accept, in bytes.
+    ///
+    /// This is `max_request_bytes` plus an allowance for encoding overhead.
     pub fn max_command_bytes(&self) -> usize {
         self.max_request_bytes + (64 << 10)
     }

@@ -114,7 +114,10 @@ impl Election for ElectionService {
     }
 }
 
-/// Reports each leader and its values until an error occurs. If leaders or values change quickly, some may be left out.
+/// Serves the `Observe` call of etcd's election API: sends a response whenever the election's leader or its value
+/// changes.
+///
+/// Runs until an error occurs or the caller is gone. Changes in quick succession may be skipped.
 async fn observe(
     service: &SharedService,
     caller: &Caller,

@@ -49,7 +49,9 @@ use crate::api::deadline::{TIMEOUT, latest_response};
 use crate::api::errors::{stopped, too_large};
 use crate::api::flow::Flow;
 
-/// How long a body may take to arrive. Otherwise, a caller could keep its connection forever with a byte now and then.
+/// The time limit for receiving the body of a request.
+///
+/// Without it, a caller could occupy a connection forever by sending the body very slowly.
 const BODY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The size limit for a message in a JSON response, in bytes. Large ranges can be read in pages.

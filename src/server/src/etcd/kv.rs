@@ -47,8 +47,10 @@ pub(crate) trait KvCall: Message + Clone + Default + 'static {
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
-    /// The request, if it is a `Range`. A `Range` may be repeated, and its result may be
-    /// [too large](super::large_reads) for `execute`.
+    /// Returns this request as a `RangeRequest`, or `None` if it is of another type.
+    ///
+    /// Range requests get special treatment, because they are safe to retry and their results may be [too
+    /// large](super::large_reads) for `execute`.
     fn as_range(&self) -> Option<&pb::RangeRequest> {
         None
     }

@@ -139,8 +139,9 @@ impl LargeRead {
         Ok(header.range(range))
     }
 
-    /// The parts of the result that are still to be read. Merged, the parts form the response. The last part has the
-    /// response's other fields.
+    /// Streams the rest of the result as partial responses, which can be merged into one.
+    ///
+    /// Only the last of them has the fields other than the keys, such as the header.
     fn parts(self) -> impl Stream<Item = Result<pb::RangeResponse, Status>> + Send {
         stream::try_unfold(Some(self), |read| async {
             let Some(mut read) = read else { return Ok(None) };

@@ -55,7 +55,9 @@ impl LeaseService {
     }
 }
 
-/// Proposes keep-alives. Waiting keep-alives with the same token or certificate share one command.
+/// Renews leases for the keep-alive requests from `waiting`, until that channel closes.
+///
+/// Requests that are queued at the same time are combined into one command if they have the same token or certificate.
 async fn keep_alive(service: Arc<SharedService>, mut waiting: mpsc::Receiver<KeepAlive>) {
     let mut batch = Vec::new();
     while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {

@@ -272,8 +272,10 @@ impl Cluster for MaintenanceService {
     }
 }
 
-/// Refuses a long list of URLs before its call waits for anything. Such a list takes many times the memory that was
-/// counted for its message.
+/// Fails if a request contains too many URLs.
+///
+/// Call this before the request waits for anything. Once decoded, a long list takes many times more memory than was
+/// accounted for the encoded message.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     const MAX_URLS: usize = 16;
     if urls.len() > MAX_URLS { Err(too_large()) } else { Ok(()) }

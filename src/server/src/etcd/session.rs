@@ -138,7 +138,9 @@ async fn serve(
     Ok(response)
 }
 
-/// Executes a command of a batch. Also returns whether the command only reads, so that its reply may be left out.
+/// Executes one command of a batch, and returns `(is_read_only, result)`.
+///
+/// The flag matters because the batch's response may omit the replies to read-only commands.
 async fn serve_in_batch(
     service: &SharedService,
     caller: &Caller,

@@ -34,7 +34,9 @@ pub(super) async fn lease_for(service: &SharedService, caller: &Caller, named: i
     Ok(id)
 }
 
-/// Joins the waiters for the lock or election with this name, and waits until the key of `lease` is first in line.
+/// Acquires the lock or wins the election called `name`.
+///
+/// Adds a key for `lease` to the queue of waiters, and waits until that key is first in the queue.
 pub(super) async fn acquire(
     service: &Arc<SharedService>,
     caller: &Caller,

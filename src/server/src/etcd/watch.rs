@@ -96,13 +96,18 @@ impl pb::watch_server::Watch for WatchService {
     }
 }
 
-/// Keeps a stream open for a moment after its refusal. If the stream ended together with the refusal, etcd's client may
-/// miss the refusal, and wait forever.
+/// Returns an empty stream that ends after a short delay.
+///
+/// It keeps a watch stream open after a refusal has been sent. If the stream ended immediately, etcd's client could
+/// miss the refusal and wait forever.
 fn linger<T>() -> impl Stream<Item = T> {
     once(tokio::time::sleep(Duration::from_millis(500))).flat_map(|()| futures_util::stream::empty())
 }
 
-/// Refuses the first watch of a caller without a login, in the way in which etcd does: its clients then log in again.
+/// Waits for the first request on the watch stream of an unauthenticated caller, and returns a response that refuses
+/// it.
+///
+/// The refusal has the same form as in etcd, so that etcd's clients react by logging in again.
 async fn refuse(
     mut requests: Streaming<pb::WatchRequest>,
     header: Header,
@@ -115,7 +120,9 @@ async fn refuse(
     ))
 }
 
-/// Completes when a watch can be created, or with the reason why the client may not read its keys.
+/// A running check that must finish before a watch is created.
+///
+/// The future yields an error if the client is not allowed to read the watched keys.
 type PendingCheck = Pin<Box<dyn Future<Output = Result<Result<WatchCheck, KvError>, Status>> + Send>>;
 
 /// A stream of watches. It ends when it is dropped, because the client is gone.
@@ -148,8 +155,10 @@ struct WatchSession {
 }
 
 impl WatchSession {
-    /// The next response, or the error that ends the stream. Called only while the client reads: otherwise, nothing is
-    /// done for the stream.
+    /// Waits for the next response on the watch stream. An error ends the stream.
+    ///
+    /// This method drives the stream, and is called only while the client is reading. So no work is done for a client
+    /// that has stopped reading.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
             if let Some(watch_response) = self.watches.next_response() {
@@ -311,7 +320,9 @@ fn signals(
     signals
 }
 
-/// Converts a request. As in etcd, an empty key is the smallest one, and unknown filters have no effect.
+/// Converts etcd's `WatchCreateRequest` to the store's `WatchRequest`.
+///
+/// As in etcd, an empty key stands for the smallest possible key, and unknown filters are ignored.
 fn watch_request(create: &pb::WatchCreateRequest) -> WatchRequest {
     let filters: Vec<FilterType> = create.filters().collect();
     // Copies, because a slice would keep the whole message in memory.

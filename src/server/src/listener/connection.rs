@@ -17,8 +17,9 @@ use super::h2_authority::AuthorityRewriter;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::{ConnectionSlot, HeldMemory};
 
-/// How long a connection may be idle before it becomes HTTP/2. After that, HTTP/2's own pings find out whether the
-/// other end is still there.
+/// The idle timeout for a connection that is not, or not yet, using HTTP/2.
+///
+/// HTTP/2 connections do not need it, because their pings detect a dead peer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time between the reads of a connection that holds much memory while little is left.
@@ -48,7 +49,9 @@ pub(crate) struct Connection {
     buffered: HeldMemory,
     /// Fires when the connection has been idle for too long; `None` once it is HTTP/2.
     idle_timer: Option<Pin<Box<Sleep>>>,
-    /// Keeps an idle connection open. The `Arc` has clones while a response is in progress that may take a long time.
+    /// A reference count of the long-running responses on this connection.
+    ///
+    /// Each such response holds a clone. The connection is not closed for being idle while any clone exists.
     kept_open: Arc<()>,
     rewriter: AuthorityRewriter,
     /// Completes when the connection must be closed; `None` afterwards.
@@ -115,7 +118,9 @@ impl Connection {
         Poll::Ready(Ok(()))
     }
 
-    /// Notes what was read, and decides whether the next read has to wait. A member waits only after a flood of calls.
+    /// Accounts for `bytes` that were just read, and delays the next read if the connection must be throttled.
+    ///
+    /// A connection from a cluster member is delayed only if the member exceeds its rate limit for calls.
     fn note_read(&mut self, bytes: usize) {
         self.read_since_yield += bytes;
         self.slot.record_activity();
@@ -140,7 +145,9 @@ impl Connection {
         }
     }
 
-    /// Ready when the connection may be read, or with an error if its caller has gone in the meantime.
+    /// Polls the delay, if any, that must pass before the connection is read again.
+    ///
+    /// Returns an error if the client has reset the connection during the delay.
     fn poll_delay(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(delay) = &mut self.delay else { return Poll::Ready(Ok(())) };
         ready!(delay.as_mut().poll(context));

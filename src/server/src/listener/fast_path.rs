@@ -29,10 +29,12 @@ const PART_BYTES: usize = 64 << 10;
 /// The body of a request, as the gRPC library passes it on.
 pub(crate) type RequestBody = tonic::body::Body;
 
-/// Decodes a request body that consists of one frame with one small, uncompressed message. Any other body is returned
-/// unchanged as the error.
+/// Decodes a request body that consists of a single frame with one small, uncompressed message.
 ///
-/// The message's size is added to `held`, because a client can keep the message in memory by not ending the body.
+/// Any other body is returned unchanged in `Err`.
+///
+/// The message's size is charged to `held` while this function waits for the end of the body, because the client can
+/// delay that end and so tie up the memory.
 pub(crate) async fn read_message<M: Message + Default>(
     mut body: RequestBody,
     held: &mut HeldMemory,

@@ -41,8 +41,10 @@ use crate::admission::cpu_offload::HANDSHAKES;
 use crate::admission::members::MemberAccounts;
 use crate::service::SharedService;
 
-/// How long a closing port must have no call in progress before it counts as drained. In this time, clients learn that
-/// the port closes, and responses leave. Streams are not waited for, because most never end by themselves.
+/// How long a port that is shutting down must be free of calls before it is closed.
+///
+/// The delay lets the last responses be sent, and lets clients learn of the shutdown. Open streams do not count as
+/// calls, because most never end by themselves.
 const QUIET_PERIOD: Duration = Duration::from_millis(250);
 
 /// How many calls one connection may have in progress. Clients put all their writers on one connection. HTTP/2's usual
@@ -57,14 +59,18 @@ struct Windows {
     calls: u32,
 }
 
-/// The flow control windows for members. A batch of entries or a piece of a snapshot should not need a round trip for
-/// every 64 KiB, HTTP/2's default.
+/// The HTTP/2 limits for connections from cluster members.
+///
+/// The flow control windows are far above the default of 64 KiB, so that a batch of entries or a snapshot piece does
+/// not take many round trips.
 const FOR_MEMBERS: Windows = Windows { stream: 2 << 20, connection: 8 << 20, calls: MAX_MEMBER_CALLS };
 
 const FOR_OPERATOR: Windows = Windows { calls: MAX_CALLS, ..FOR_MEMBERS };
 
-/// The flow control windows for clients. What clients send ahead takes memory before it can be counted, and there can
-/// be thousands of clients.
+/// The HTTP/2 limits for connections from clients.
+///
+/// The flow control windows are small because there can be thousands of clients, and their unread data takes memory
+/// that is not yet accounted for.
 const FOR_CLIENTS: Windows = Windows { stream: 256 << 10, connection: 1 << 20, calls: MAX_CALLS };
 
 /// How long a client may be silent before it is pinged, so that connections of vanished clients do not accumulate.
@@ -79,8 +85,10 @@ const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait after the system refused a connection, for example because no file descriptor is left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How many connections may wait to be accepted; the system may have a lower limit. If there are more, clients try
-/// again only after a second. The default of 128 is not enough for hundreds of clients that arrive at the same time.
+/// The maximum number of connections that wait to be accepted. The operating system may impose a lower limit.
+///
+/// The default of 128 is too small when hundreds of clients connect at once, because a client that finds the queue full
+/// retries only after a second.
 const BACKLOG: i32 = 4096;
 
 /// Why a port is no longer served.
@@ -240,7 +248,10 @@ impl Port {
     }
 }
 
-/// Passes a connection on after the first byte and any TLS handshake. If this takes too long, the connection is closed.
+/// Waits for a new connection's first byte, performs any TLS handshake, and queues the connection in `accepted` to be
+/// served.
+///
+/// The connection is closed if it is not ready within `OPENING_TIMEOUT`.
 async fn open(
     stream: TcpStream,
     slot: ConnectionSlot,
@@ -286,8 +297,10 @@ async fn open(
     }
 }
 
-/// Disables batching of small packets, because responses are small and should be sent immediately. Lets the system find
-/// out whether the other end still exists: HTTP/1.1, unlike HTTP/2, has no pings.
+/// Enables `TCP_NODELAY` and TCP keepalive on an accepted connection.
+///
+/// `TCP_NODELAY` lets small responses be sent immediately. Keepalive is needed to detect vanished HTTP/1.1 clients,
+/// because only HTTP/2 has pings of its own.
 fn prepare(stream: TcpStream) -> io::Result<TcpStream> {
     // The caller may have gone by now.
     stream.take_error()?.map_or(Ok(()), Err)?;

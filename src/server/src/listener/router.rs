@@ -83,7 +83,9 @@ impl PortRouter {
         }))
     }
 
-    /// Refuses a request that the port does not accept. Sends any other request down the fast path or the general path.
+    /// Passes a request to its handler, unless this port's policy refuses it.
+    ///
+    /// Plain gRPC calls of `Put`, `Range`, `Txn` and `DeleteRange` take a fast path that bypasses the general router.
     fn dispatch(&self, request: Request<RequestBody>) -> Responding {
         if let Some(refusal) = self.0.policy.refusal(&request) {
             return Box::pin(std::future::ready(Ok(refusal)));

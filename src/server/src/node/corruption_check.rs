@@ -24,7 +24,9 @@ use tonic::transport::Endpoint;
 
 use super::Handle;
 
-/// How long a new leader waits before it compares the nodes' data hashes. By then, clients have found the new leader.
+/// How long a new leader waits before it first compares the nodes' data hashes.
+///
+/// The delay gives clients time to find the new leader first.
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(10);
 /// How often a leader compares the data of the nodes again. A check reads all keys on each node.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
@@ -37,7 +39,10 @@ const MIN_INTERVAL: Duration = Duration::from_mins(1);
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the hash of a node, which may have to catch up first.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
-/// The hashing speed that the timeout assumes, in bytes per second. A small machine is about ten times as fast.
+/// The assumed speed of hashing a store, in bytes per second.
+///
+/// It is used to compute the timeout for a hash. The value is conservative: even a small machine is about ten times as
+/// fast.
 const HASHED_PER_SECOND: u64 = 16 << 20;
 /// How long to wait before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -135,8 +140,9 @@ impl CorruptionChecker {
     }
 }
 
-/// How long to wait for the hash of a store that takes `memory` bytes. With a fixed time, large stores would never be
-/// compared.
+/// Returns the timeout for hashing a store that takes `memory` bytes.
+///
+/// The timeout grows with the size, because a large store would always exceed a fixed timeout.
 fn hash_timeout(memory: u64) -> Duration {
     HASH_TIMEOUT + Duration::from_secs(memory / HASHED_PER_SECOND)
 }

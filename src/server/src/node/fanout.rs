@@ -9,8 +9,10 @@ use consensusctl_kv::{EventBuffer, Update, Watches};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 
-/// How many streams are woken at a time, so that the first changes are on their way to clients while the others are
-/// still being encoded. A group is large enough to amortize a system call.
+/// How many watch streams are woken at a time.
+///
+/// Waking them in groups lets the first responses go out while later ones are still being encoded. A group is large
+/// enough to amortize the cost of a system call.
 const GROUP_SIZE: usize = 32;
 
 /// Buffers the store's latest changes, and wakes the subscribers that they may concern.

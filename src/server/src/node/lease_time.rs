@@ -29,8 +29,9 @@ use crate::api::errors::{deadline_exceeded, node_error, stopped};
 /// How long to wait for the remaining peers once enough peers have answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The minimum time between two requests to a peer for lease times. This stays below the peer's rate limit for members,
-/// even if the peer is called at two addresses.
+/// The minimum time between two calls that ask a peer how much time leases have left.
+///
+/// The interval keeps this node within the peer's rate limit, even if it calls the peer at two addresses.
 const CALL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The size limit for a peer's response, in bytes. The response has one remaining time for each requested lease.
@@ -60,8 +61,9 @@ impl LeaseClocks {
         Self { questions }
     }
 
-    /// Returns how much time a lease has left of this renewal, according to the nodes that decide when the lease
-    /// expires.
+    /// Returns the time left until a lease expires, according to the nodes that decide on its expiry.
+    ///
+    /// `renewal` identifies the lease and its latest grant or keep-alive.
     pub(super) async fn remaining_time(&self, node: &Handle, renewal: Renewal) -> Result<Duration, Status> {
         let (reply, remaining) = oneshot::channel();
         self.questions.send(Question { node: node.clone(), renewal, reply }).await.map_err(|_| stopped())?;
@@ -99,8 +101,10 @@ struct PeerConnection {
 }
 
 impl Peers {
-    /// Answers the waiting requests for lease times, one batch after another. A request is dropped if too few nodes
-    /// report a time for it.
+    /// Answers requests for the remaining time of leases until the channel closes.
+    ///
+    /// Requests are handled in batches, with one poll of the nodes per batch. A request is dropped without a reply if
+    /// too few nodes report a time for its lease.
     async fn answer(self, mut waiting: mpsc::Receiver<Question>) {
         let mut batch = Vec::new();
         while waiting.recv_many(&mut batch, LEASE_QUESTIONS_PER_ROUND).await > 0 {

@@ -11,8 +11,9 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{Handle, StoreLimits};
 
-/// The growth of the log, in bytes of commands, that triggers maintenance before its regular interval. Otherwise,
-/// clients could use up the disk's reserve between two checks.
+/// How many bytes of commands may be appended to the log before the maintenance task is woken early.
+///
+/// If the task ran only at its regular interval, clients could use up the reserved disk space between two runs.
 const CHECK_BYTES: usize = 4 << 20;
 
 /// Wakes the maintenance task when the log has grown by [`CHECK_BYTES`].

@@ -77,8 +77,9 @@ pub(crate) async fn change(node: &Handle, request: &MemberRequest) -> Result<Nod
     }
 }
 
-/// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start
-/// the new node with the returned id.
+/// Implements etcd's `MemberAdd`: adds a member under the next free id, and returns that id.
+///
+/// The caller must start the new node with this id, and with a certificate that names it.
 async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
     refuse_if_static(node)?;
     let address = address_of(urls)?;

@@ -210,10 +210,10 @@ impl Observer<Store> for StoreObserver {
         self.feed.on_replaced(store);
     }
 
-    /// Publishes the store's status and changes.
+    /// Publishes the store's current status, and forwards its latest changes to the watches.
     ///
-    /// The status is updated before replies are sent, so a caller finds the effect of its command there. Replies do not
-    /// wait for all watches, because the publishing task yields after each group of watches.
+    /// This runs before replies are sent, so a client that has its reply sees the command's effect in the status. A
+    /// separate task notifies the watches, and yields after each group of them so that it does not hold up the replies.
     fn on_idle(&mut self, store: &Store) {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
@@ -304,8 +304,9 @@ impl Handle {
         self.inspect(State::clone).await
     }
 
-    /// Returns how much time a lease has left of this renewal, according to the nodes that decide when the lease
-    /// expires.
+    /// Returns the time left until a lease expires, according to the nodes that decide on its expiry.
+    ///
+    /// `renewal` identifies the lease and its latest grant or keep-alive.
     pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, tonic::Status> {
         self.shared.lease_clocks.remaining_time(self, renewal).await
     }
@@ -345,7 +346,9 @@ impl Handle {
         .reported())
     }
 
-    /// The status of the node with its measurements, settings and activity, which take longer to collect.
+    /// Returns the node's status, including its measurements, settings and activity.
+    ///
+    /// This is slower than `status`. If `digest` is set, the digest of the node's state is included too.
     pub async fn full_status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
         let status = self.status(digest).await?;
         let measurements = self.measurements().await?;
@@ -378,7 +381,10 @@ impl Handle {
         &self.shared.activity
     }
 
-    /// Prepares a stop: the node is no longer ready, and hands its leadership over if another voter can take it.
+    /// Prepares the node for a graceful shutdown.
+    ///
+    /// The node stops reporting itself as ready. If it is the leader, it transfers leadership to another voter if
+    /// possible.
     pub async fn retire(&self) {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         leadership::hand_over(self).await;

@@ -82,8 +82,10 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Notes a request. `describe` returns the request's kind, key and client, and is not called for most requests of a
-    /// busy port.
+    /// Records a finished request in the activity statistics.
+    ///
+    /// `describe` returns the request's kind, key and client. Under load, it is called only for slow requests and for a
+    /// random sample of the others.
     pub(crate) fn record<K: AsRef<[u8]>>(
         &self,
         took: Duration,
@@ -144,7 +146,10 @@ impl Activity {
     }
 }
 
-/// The first two directories of a key, such as `/registry/pods/`; without any, the key up to its first digit.
+/// Returns the first two directories of a key, such as `/registry/pods/`.
+///
+/// For a key without directories, returns the part before the first digit. If there is no digit, or the key starts with
+/// one, returns the whole key.
 fn prefix(key: &str) -> &str {
     let directory = key.match_indices('/').map(|(at, _)| at + 1).filter(|end| *end > 1).take(2).last();
     &key[..directory

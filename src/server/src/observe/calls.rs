@@ -11,7 +11,9 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tokio::time::Instant;
 use tonic::Code;
 
-/// The counters of the methods for clients, by path. Other paths are not counted, since callers can invent them.
+/// The call counters of each client API method, by request path.
+///
+/// Unknown paths are not counted, because callers could make up any number of them.
 #[derive(Debug)]
 pub(crate) struct CallCounters(pub(crate) BTreeMap<String, Arc<MethodCounters>>);
 

@@ -19,9 +19,9 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-/// The metrics of one scrape. The response also has the metrics of this process.
+/// Collects the metrics for the response to one Prometheus scrape. Process metrics are added automatically.
 ///
-/// The library appends a full stop to each help text, and `_total` to the name of each counter.
+/// The Prometheus client library appends a full stop to each help text, and `_total` to the name of each counter.
 pub struct Metrics {
     is_open_metrics: bool,
     registry: Registry,
@@ -133,7 +133,9 @@ fn add_process(metrics: &mut Metrics) {
 /// The names and values of the labels of one series.
 pub(crate) type Labels = Vec<(&'static str, String)>;
 
-/// A metric for each set of labels. The library's `Family` cannot hold constant metrics, and does not keep their
+/// A metric family: one metric for each set of labels.
+///
+/// This replaces the metrics library's own `Family`, which cannot hold constant metrics and does not preserve their
 /// order.
 #[derive(Debug)]
 struct Family<M> {

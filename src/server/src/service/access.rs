@@ -36,10 +36,11 @@ impl SharedService {
         name.map_or_else(|| host.clone(), |name| format!("{}@{host}", printable(name.as_bytes())))
     }
 
-    /// Returns when the caller's streams must end, in seconds since 1970; `None` if they may stay open.
+    /// Returns the time at which the caller's streams must be closed, in seconds since the Unix epoch, or `None` if
+    /// they may stay open.
     ///
-    /// Only a read-only credential, which quorum clients use, ends streams when it expires. Clients with ordinary
-    /// tokens cannot be expected to log in again.
+    /// Streams that were opened with a read-only credential, as BFT clients use, end when it expires. Streams that were
+    /// opened with an ordinary token stay open, because their clients cannot be expected to log in again.
     pub(crate) async fn end_of_streams(&self, caller: &Caller) -> Result<Option<u64>, Status> {
         self.identify(caller).await.map(|identity| identity.expires().filter(|_| identity.is_read_only))
     }
@@ -144,8 +145,9 @@ impl SharedService {
         })
     }
 
-    /// Derives what the store keeps of a new password. That is a lot of work, so callers who may not set a password are
-    /// refused first.
+    /// Hashes a new password for storage.
+    ///
+    /// Hashing is expensive, so this first checks that `caller` is allowed to set passwords.
     pub(crate) async fn hash_password(&self, caller: &Caller, password: String) -> Result<Password, Status> {
         self.authorize(caller, Action::SetPassword).await?;
         self.queues.logins.run(caller.flow.as_ref(), hash_password(password), |_| None).await

@@ -186,7 +186,10 @@ impl Authenticator {
         Ok(TokenStatus::Refuted)
     }
 
-    /// Checks a token, subject to the login throttle. A failure is remembered only if the attempt `is_last`.
+    /// Makes one attempt to verify a token, subject to the rate limit for logins.
+    ///
+    /// A valid token is always cached. A rejection is cached only if `is_last` is set, because otherwise another
+    /// attempt follows against more recent state.
     async fn attempt(
         self: &Arc<Self>,
         text: TokenText,

@@ -19,8 +19,9 @@ use crate::upstream::availability::RECOVERY_INTERVAL;
 /// How long to wait for the next availability check, which may show that the server has just recovered.
 const OBSERVATION_WAIT: Duration = RECOVERY_INTERVAL.saturating_mul(3);
 
-/// How long a new call waits for an election. A new stream also waits this long before it is refused, because
-/// clients reopen streams without a pause.
+/// How long a new call waits for a leader to be elected before it is refused.
+///
+/// New streams wait too, because clients would otherwise reopen a refused stream in a tight loop.
 const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
 /// The period after a port's start in which new streams wait for the server to become available instead of being
@@ -58,7 +59,10 @@ impl AvailabilityMonitor {
         Self { sampler, upstream, started: Instant::now() }
     }
 
-    /// Returns a guard that ends the monitoring. Detached tasks may keep the monitor alive after the ports have closed.
+    /// Returns a guard that stops the monitoring when it is dropped.
+    ///
+    /// The guard is needed because detached tasks may keep the monitor itself alive after the server's ports have
+    /// closed.
     pub(crate) fn stop_on_drop(&self) -> StopOnDrop {
         self.sampler.stop_on_drop()
     }

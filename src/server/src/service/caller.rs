@@ -32,7 +32,9 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// The caller who has sent this metadata. `vouches` is whether a client certificate can name a user.
+    /// Identifies a caller from the metadata and the connection of its request.
+    ///
+    /// If `vouches` is set, a TLS client certificate is accepted as proof of a user's identity.
     pub(super) fn new(metadata: &MetadataMap, connection: Option<&ConnectionInfo>, vouches: bool) -> Self {
         let peer = connection.map(|connection| &connection.caller);
         Self {
@@ -60,8 +62,10 @@ impl Caller {
         Self { flow: None, ..self.clone() }
     }
 
-    /// Counts the memory of a decoded request, before the request waits for anything. The encoded bytes are counted
-    /// already.
+    /// Charges the caller for the memory of the lists in the decoded request `op`.
+    ///
+    /// Call this before the request waits for anything. The request's encoded bytes are not included, because they have
+    /// been charged already.
     pub(super) fn hold_decoded(&self, op: &Op) -> Option<HeldMemory> {
         let bytes = Some(op.list_bytes()).filter(|bytes| *bytes > 0)?;
         self.hold(bytes)
@@ -78,8 +82,10 @@ impl Caller {
         self.memory.as_ref()?.hold_if_member(bytes)
     }
 
-    /// Returns a guard that counts zero bytes towards the caller's connection, and can grow with a large result. Fails
-    /// for calls from within this process, which have no connection.
+    /// Returns an empty memory reservation on the caller's connection. The reservation can be grown later to cover a
+    /// large result.
+    ///
+    /// Fails for calls from within this process, because they have no connection.
     pub(crate) fn hold_nothing(&self) -> Result<HeldMemory, Status> {
         self.hold(0).ok_or_else(|| store_error(KvError::ResultTooLarge))
     }

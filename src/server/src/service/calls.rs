@@ -79,8 +79,10 @@ impl SharedService {
         Ok(answer)
     }
 
-    /// Waits for an answer until the caller's deadline, and then returns an error that says why there is no answer.
-    /// `writes` is whether the command may still be executed.
+    /// Awaits `answer`, but fails if the caller's deadline in `metadata` passes first.
+    ///
+    /// `writes` is whether the call is a write, which may still be executed after the deadline. It is used to choose
+    /// the error.
     pub(crate) async fn until_deadline<T>(
         &self,
         metadata: &MetadataMap,

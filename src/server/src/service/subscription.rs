@@ -16,8 +16,9 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Starts to follow the changes. [`events`](Self::events) then includes everything that was executed before the
-    /// call.
+    /// Subscribes to the store's changes.
+    ///
+    /// Waits until [`events`](Self::events) has caught up with all commands that were executed before this call.
     pub(crate) async fn start(upstream: &Arc<dyn Upstream>) -> Result<Self, Status> {
         let subscription = Self { subscriber: upstream.subscribe(), upstream: Arc::clone(upstream) };
         subscription.sync().await?;

@@ -13,7 +13,9 @@ pub(crate) struct UserIdentity {
     /// The client with which a gateway passes the caller's requests on, if the caller has a token. The client has a
     /// session of its own.
     pub(crate) client: Option<Arc<Client>>,
-    /// Whether the caller may only read, and the credential must stay out of the log; see
+    /// Whether the caller's credential is valid only for reads.
+    ///
+    /// Such a credential must never be written to the replicated log. See
     /// [`Token::read_only_at`](consensusctl_kv::Token::read_only_at).
     pub(crate) is_read_only: bool,
 }

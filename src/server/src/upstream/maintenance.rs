@@ -12,7 +12,9 @@ use crate::admission::stream_limit::Share;
 /// What a hash of the store covers.
 #[derive(Clone, Copy)]
 pub(crate) enum HashScope {
-    /// The whole current state, as far as the server can hash it. A gateway gets only the hash of the keys.
+    /// Hash the whole current state.
+    ///
+    /// On a gateway, the hash covers only the keys.
     Everything,
     /// The keys at a revision; 0 means the current revision.
     KeysAt(i64),

@@ -59,8 +59,10 @@ pub(crate) trait SummarySigner: Sync {
     fn sign(&self, nonce: u64, range: &Bytes, summary: &Bytes) -> Option<Bytes>;
 }
 
-/// The caller's identity, the size and the queue permit of a request on its way to the store. The default is for an
-/// anonymous request of the server itself.
+/// The context that accompanies a request to the store: the caller's identity, the request's size, and its fair queue
+/// permit.
+///
+/// The default value describes an anonymous request that the server makes itself.
 #[derive(Default)]
 pub(crate) struct RequestTicket {
     /// The identity under which the store authorizes the request.
@@ -72,7 +74,8 @@ pub(crate) struct RequestTicket {
 }
 
 impl RequestTicket {
-    /// The ticket for a small request that the server itself makes under a user's identity, without queueing.
+    /// Creates a ticket that bypasses the admission queues, for a small request that the server itself makes on behalf
+    /// of a user.
     pub(crate) fn unqueued(identity: UserIdentity) -> Self {
         Self { identity, bytes: 0, permit: None }
     }
@@ -123,8 +126,10 @@ pub(crate) trait Upstream: Send + Sync {
     /// stale; call [`catch_up`](Self::catch_up) first to limit that.
     async fn read_nearest(&self, op: Op, ticket: RequestTicket) -> ExecuteResult;
 
-    /// Lets the upstream serve a linearizable read that needs more than one pass through the queues. The upstream then
-    /// calls [`CallerAccess::admit`] itself. Returns `None` if [`read`](Self::read) should serve the request.
+    /// Gives the backend the chance to serve a linearizable read with its own admission control.
+    ///
+    /// This is for reads that must pass the server's admission queues more than once. The returned future calls
+    /// [`CallerAccess::admit`] itself. Returns `None` if the request should go through [`read`](Self::read) as usual.
     fn take_over_read<'a>(
         &'a self,
         caller: &'a dyn CallerAccess,
@@ -144,8 +149,9 @@ pub(crate) trait Upstream: Send + Sync {
 
     // The freshness of the nearest state.
 
-    /// Returns the source of the cluster's current revision and auth status, which serves all waiting callers with one
-    /// linearizable read.
+    /// Returns the `ReadPoints`, which look up the cluster's current revision and auth status.
+    ///
+    /// All callers that wait for such a lookup share one linearizable read.
     fn read_points(&self) -> &ReadPoints;
 
     /// The levels of freshness at which to try a check of a login or a permission, the cheapest first.
@@ -179,8 +185,9 @@ pub(crate) trait Upstream: Send + Sync {
     /// Whether auth is enabled, as far as is known without asking the cluster.
     fn needs_login(&self) -> bool;
 
-    /// Whether a caller with an invalid token may count as anonymous, without asking the cluster whether auth is
-    /// enabled.
+    /// Whether a caller with an invalid token can be treated as anonymous right away.
+    ///
+    /// If not, the server must first ask the cluster whether authentication is enabled.
     fn ignores_invalid_tokens(&self) -> bool;
 
     /// Reads the login challenge of `user`: the data that is needed, besides the password, to create a token. `flow`

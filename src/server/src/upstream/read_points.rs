@@ -114,7 +114,10 @@ impl ReadPoints {
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
     }
 
-    /// The result of the last read if it is no older than [`MAX_AGE`], and otherwise of the next read to end.
+    /// Returns a recent reading of the cluster's revision and auth status.
+    ///
+    /// Uses the cached result if it is younger than [`MAX_AGE`]. Otherwise, waits for the read in progress, or starts a
+    /// new one.
     pub(crate) async fn recent(&self) -> Result<ReadPoint, Status> {
         let mut rounds = self.shared.rounds.subscribe();
         let wanted = {

@@ -23,8 +23,9 @@ use crate::api::version::CLUSTER_VERSION;
 use crate::node::Handle;
 use crate::registry;
 
-/// How long a client may take to read a piece of a snapshot. The old state stays in memory until the client has read
-/// everything.
+/// How long a client may take to read one piece of a snapshot download.
+///
+/// The limit is needed because a download keeps an old state of the store in memory until it ends.
 const PIECE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The size of the pieces in which a gateway sends a snapshot, in bytes.
@@ -71,7 +72,9 @@ pub(super) async fn send(
     }))
 }
 
-/// Sends the state of the cluster behind a gateway. The state waits in a temporary file until it has been verified.
+/// Downloads a snapshot from the cluster, and streams it to a gateway's caller.
+///
+/// The snapshot is buffered in a temporary file, so that it can be verified before any of it is sent.
 pub(super) async fn relay(
     client: &Client,
     cluster_id: u64,
@@ -102,7 +105,9 @@ pub(super) async fn relay(
     }))
 }
 
-/// Downloads a state to a file without a name. Under BFT, the state must have the digest on which the replicas agree.
+/// Downloads a snapshot of the store to an anonymous temporary file.
+///
+/// Under BFT, fails if the snapshot exceeds `max_bytes`, or does not have the digest on which the replicas agree.
 fn fetch(
     SnapshotSink { runtime, responses, .. }: &SnapshotSink,
     mut download: Download,

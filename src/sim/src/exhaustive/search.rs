@@ -91,8 +91,9 @@ impl<'a, P: Simulated> Search<'a, P> {
         }
     }
 
-    /// Checks all runs with at most `deviations` deviations. The rounds with fewer deviations must have been run
-    /// before.
+    /// Checks all runs that deviate from the default schedule at most `deviations` times.
+    ///
+    /// This method must already have been called with each smaller value of `deviations`.
     pub(super) fn run(&mut self, deviations: u8) -> Explored {
         self.round = deviations;
         let ended = catching(|| {

@@ -16,7 +16,9 @@ pub(crate) fn fingerprint(slot: &Committed) -> u64 {
 /// reported.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
-    /// The epoch and fingerprint of each slot, and the first node that executed it. Index 1 comes first.
+    /// For each executed slot: its epoch, its fingerprint, and the first node that executed it.
+    ///
+    /// The slot with log index `i` is at position `i - 1`.
     slots: Vec<(Epoch, u64, NodeId)>,
     /// The agreed slots, in order.
     order: Vec<Committed>,
@@ -79,7 +81,8 @@ impl Agreement {
         ).at(at))
     }
 
-    /// Checks that a snapshot has the members as of its own index, not the members that its node has learned since.
+    /// Checks that a snapshot contains the membership configuration that was in effect at the snapshot's index, rather
+    /// than a later one.
     pub(crate) fn snapshot(&self, node: NodeId, meta: &SnapshotMeta) -> CheckResult {
         let covered = self.order.iter().take(meta.index.0 as usize);
         let applies = covered.rev().find_map(|slot| slot.configuration.as_deref());

@@ -45,8 +45,9 @@ fn field(line: &str) -> Option<(&str, &str)> {
     line.split_once(": ").filter(|(name, _)| name.chars().all(|c| c.is_alphanumeric() || c == '_'))
 }
 
-/// The path segment, such as `.kvs[2]`, for a line of `Debug` output that opens a bracket. If the line opens a list,
-/// `items` is the index in the list.
+/// Converts a line of `Debug` output that opens a bracket into a segment of a field path, such as `.kvs[2]`.
+///
+/// If the line opens a list, `items` is used as the index.
 fn step(line: &str, items: usize) -> String {
     let name = field(line).map(|(name, _)| name).or(line.strip_suffix('('));
     let position = if line.ends_with('[') { format!("[{items}]") } else { String::new() };

@@ -283,8 +283,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// Flips a bit of durable data, so that the node must notice it: in the newest snapshot, or in the log before its
-    /// last batch. Damage in the last batch looks like a torn write, which is outside the fault model.
+    /// Flips a random bit in the newest snapshot or the log of node `n`, if such a fault is pending.
+    ///
+    /// The node is expected to detect the damage. The log's last batch is never chosen: damage there looks like a torn
+    /// write, and so is outside the fault model.
     pub(crate) fn damage(&mut self, n: usize) {
         let Some(seed) = self.nodes[n].storage.rot.take() else { return };
         let mut rng = Rng::new(seed, 2);
@@ -408,8 +410,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.trace_elsewhere(Place::World, || HealFact::FaultsEnd);
     }
 
-    /// In some runs, some of the remaining healthy nodes stay down or cut off: at most as many as the protocol
-    /// tolerates in total.
+    /// Randomly crashes or isolates some healthy nodes for the rest of the run.
+    ///
+    /// The total number of faulty nodes stays within what the protocol tolerates.
     fn leave_some_away(&mut self, rng: &mut Rng) {
         let spare = self.spare();
         if spare == 0 || self.plan.options.faults.is_none() || !rng.chance(500) {
@@ -438,8 +441,10 @@ const PARTIAL: [FaultKind; 4] = [FaultKind::Bridge, FaultKind::Ring, FaultKind::
 const LASTING_FAULT: usize = usize::MAX;
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// In some runs, a partial partition, a slow disk and different clocks stay to the end. A quorum is still
-    /// connected, so it must work.
+    /// Randomly starts faults that last until the end of the run: a partial partition, a slow disk, or differing
+    /// clocks.
+    ///
+    /// A quorum stays connected, so the cluster is expected to work despite these faults.
     fn leave_some_faults(&mut self, rng: &mut Rng) {
         if !rng.chance(400) {
             return;

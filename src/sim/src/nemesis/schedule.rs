@@ -108,8 +108,10 @@ pub(crate) fn draw(
     injections
 }
 
-/// The weights of the faults in one run: up to three are very frequent, and in some runs, most others are left out.
-/// Faults that are mixed evenly undo each other's work (Groce et al., "Swarm Testing", 2012).
+/// Draws the weights of the kinds of faults for one run, starting from their `usual` weights.
+///
+/// Up to three kinds become much more frequent. In some runs, most other kinds are disabled. The mix is skewed because
+/// evenly mixed faults cancel each other's effects (Groce et al., "Swarm Testing", 2012).
 fn theme(rng: &mut Rng, usual: impl Iterator<Item = u32>) -> Vec<u32> {
     let usual: Vec<u32> = usual.collect();
     let left_out = *rng.pick(&[0, 0, 600]);

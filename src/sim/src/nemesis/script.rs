@@ -47,7 +47,8 @@ pub(crate) struct Scripted {
     asking: Option<Asking>,
 }
 
-/// The faults that a script or a user has [caused](World::cause), and that the nodes do not keep track of.
+/// The active faults that a script or a user has [injected](World::cause), except those that are stored in the
+/// simulated nodes themselves.
 pub(crate) struct Injected {
     rng: Rng,
     pub(crate) partition: Partition,
@@ -334,8 +335,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Sets or ends a node's attack. A node that has lied once counts as an adversary until the end of the run: what it
-    /// has signed stays valid.
+    /// Makes node `n` run `attack`, or stop attacking if `attack` is `None`.
+    ///
+    /// A node that has attacked counts as Byzantine for the rest of the run, because the messages that it signed remain
+    /// valid.
     fn set_attack(&mut self, n: usize, attack: Option<Attack>) -> CheckResult {
         let node = &mut self.nodes[n];
         if let Some(attack) = &attack

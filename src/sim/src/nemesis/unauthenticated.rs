@@ -99,8 +99,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// The peer's introduction, and the subject of its certificate. Everything is as the real member would do it, except
-/// for the flaw.
+/// Builds a connection attempt to `callee` in the name of the member `claimed`. The attempt is valid except for `flaw`.
+///
+/// Returns the handshake introduction, and the subject of the presented certificate, if any.
 fn attempt(flaw: Flaw, claimed: &Identity, callee: NodeId, rng: &mut Rng) -> (Introduction, Option<Subject>) {
     let mut said = claimed.introduce(callee);
     let mut proved = Some(Subject::Node(claimed.me));

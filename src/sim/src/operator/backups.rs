@@ -51,7 +51,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         (state, &self.observed.agreement.order()[skipped..])
     }
 
-    /// In some runs, the operator writes a backup of a former cluster to the disks of the bootstrap members.
+    /// Makes a random share of the simulations start from a restored backup instead of an empty state.
+    ///
+    /// The backup comes from a simulated earlier cluster, and is written to the disks of all initial members.
     pub(crate) fn restore_backup(&mut self) -> CheckResult {
         let mut rng = Rng::new(self.plan.options.seed, RngStream::Restore as u64);
         let is_wanted = self.plan.options.faults.has(FaultKind::Backup) && rng.chance(RESTORED_PER_MILLE);
@@ -269,7 +271,9 @@ fn pieces_of(snapshot: &dyn Snapshot) -> Vec<Bytes> {
     (0..snapshot.pieces()).filter_map(|number| snapshot.piece(number)).collect()
 }
 
-/// Reads the state in `pieces`; `None` if the pieces are refused when they are checked against `snapshot`.
+/// Restores a state from the snapshot pieces in `pieces`.
+///
+/// Returns `None` if the pieces are invalid, or do not match the index and digest of `snapshot`.
 fn read_state<M: StateMachine>(
     empty: State<M>,
     snapshot: &dyn Snapshot,

@@ -19,8 +19,10 @@ use crate::world::{CLUSTER_ID, Workload, World};
 /// key, so this id must never appear in a committed configuration.
 const THIEF: NodeId = NodeId(6666);
 
-/// For how many microseconds a leader may still count on a node that has lost its disk. After that, the leader must
-/// itself refuse a change that needs this node.
+/// How long a leader may take to notice that a node has lost its disk, in microseconds.
+///
+/// During this time, the simulated operator counts the node as faulty when it chooses a membership change. Afterwards,
+/// it is up to the leader to refuse a change that depends on the node.
 const UNNOTICED_LOSS_US: u64 = 1_000_000;
 
 /// What was observed about the members so far.
@@ -138,7 +140,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             })
     }
 
-    /// Whether a node with a new key has yet to catch up. Until then, the other nodes must not lose their data, too.
+    /// Whether node `n` has been given a new key, but has not yet applied the slot in which that key was accepted.
+    ///
+    /// Such a node still counts as failed when the simulator decides how many more failures the cluster can tolerate.
     fn is_behind(&self, n: usize) -> bool {
         let applied = self.nodes[n].replica.as_ref().map(|replica| replica.executor.state().applied);
         self.nodes[n].storage.key_accepted_at.is_some_and(|slot| applied.is_none_or(|applied| applied < slot))
@@ -229,7 +233,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.wake_operator();
     }
 
-    /// The address of a node in the operator's file. The addresses in the bootstrap configuration are stale.
+    /// Returns the address that the simulated operator's configuration file lists for node `id`.
+    ///
+    /// Only nodes that joined after the bootstrap have their real address there. The initial members have an empty
+    /// string, which stands for a stale address.
     pub(super) fn listed_address(&self, id: NodeId) -> String {
         let is_late = id.0 > self.plan.participants.bootstrap().len() as u64;
         if is_late { address_of(id) } else { String::new() }
@@ -267,8 +274,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if current == Some(&Some(second.public())) { [second, first] } else { [first, second] }
     }
 
-    /// Draws the next voters: half of the time one node more or less, and otherwise any other set. Nodes that were
-    /// removed never return.
+    /// Chooses a random set of voters for the next membership change.
+    ///
+    /// Half of the time, a single node is added to or removed from the current voters. Otherwise, the result is a
+    /// random subset of all nodes. A node that was removed from the cluster is never chosen again.
     fn draw_voters(&self, rng: &mut Rng) -> BTreeSet<NodeId> {
         let all = self.plan.participants.nodes as u64;
         let mut voters: BTreeSet<NodeId> = self.observed.members.committed.voters().swap_remove(0);

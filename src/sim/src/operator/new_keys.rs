@@ -88,9 +88,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// Sends the next command with the stolen client key. `left` is the number of commands still to be sent.
+    /// Sends the next command of a simulated attacker who has stolen the clients' signing key.
     ///
-    /// The operator begins to replace the key when [`LATE_COMMANDS`] are left, or earlier if the faults end.
+    /// `left` is the number of commands that the attacker has yet to send. The operator begins to replace the key when
+    /// [`LATE_COMMANDS`] are left, or earlier if fault injection ends.
     pub(crate) fn on_thief(&mut self, n: usize, left: u64) {
         let is_calm = self.progress.calm.is_some();
         if left == LATE_COMMANDS || (is_calm && left > LATE_COMMANDS) {

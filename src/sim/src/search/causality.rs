@@ -15,8 +15,10 @@ use crate::trace::Tracing;
 /// How many differently seeded continuations of a failed run are tried from each point in time.
 const CONTINUATIONS: u64 = 20;
 
-/// The share of continuations that must fail for a failure to count as inevitable, in percent. Some continuations avoid
-/// the failure by chance.
+/// The percentage of reruns that must fail for a failure to count as inevitable.
+///
+/// A rerun repeats the failed simulation up to some moment, and continues with different randomness. The value is below
+/// 100 because some reruns avoid the failure by chance.
 const INEVITABLE_PERCENT: u64 = 95;
 
 /// How many times the interval in which the failure becomes inevitable is halved.
@@ -53,8 +55,9 @@ pub struct Chances {
 }
 
 impl Chances {
-    /// The last moment at which the failure could still be avoided, and the first moment at which it could not; `None`
-    /// if the failure was inevitable from the start, or never.
+    /// Returns the two moments of a failed simulation between which the failure became inevitable.
+    ///
+    /// Returns `None` if the failure was inevitable from the start, or was still avoidable at the last moment examined.
     pub fn turning_point(&self) -> Option<(u64, u64)> {
         let avoidable = self.moments.iter().rposition(|chance| !chance.is_inevitable())?;
         Some((self.moments[avoidable].at, self.moments.get(avoidable + 1)?.at))

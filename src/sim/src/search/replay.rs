@@ -11,7 +11,10 @@ use consensusctl_scenario::{Invalid, Mistake, ReplaySection, ReplayedFault, Scen
 use crate::{FaultKind, FaultMix, Injection, RunOptions, Shrunk, Target};
 
 impl Shrunk {
-    /// A scenario whose `[replay]` repeats the run exactly, and whose steps come as close to it as a real cluster can.
+    /// Returns the text of a scenario file that reproduces this simulation.
+    ///
+    /// The file's `[replay]` section repeats the run exactly in the simulator. Its steps approximate the same faults on
+    /// a real cluster.
     pub fn to_scenario(&self, protocol: &str) -> String {
         let RunOptions { seed, variant, clients, rate, time_us, faults, signatures, .. } = &self.options;
         let report = &self.report;
@@ -108,7 +111,10 @@ fn steps_of(injection: &Injection, nodes: usize) -> Vec<(u64, String)> {
     vec![(injection.at, begin), (injection.at + injection.lasts, end)]
 }
 
-/// The options that repeat a saved run. `nodes` is the size of its cluster, and `probes` are those of its protocol.
+/// Returns the options that reproduce a saved simulation run.
+///
+/// `nodes` is the cluster size. `probes` lists the protocol's instrumented code locations, which saved faults can name
+/// as their triggers.
 pub(crate) fn options_for(
     scenario: &Scenario,
     replay: &ReplaySection,

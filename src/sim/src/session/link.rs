@@ -96,7 +96,9 @@ impl Link {
         UserAction::parse::<P>(at_us, &words.iter().map(AsRef::as_ref).collect::<Vec<_>>(), self.nodes)
     }
 
-    /// Replaces the actions from this position on by one action, unless the link would exceed its limits.
+    /// Truncates the list of actions to `position` entries, and appends `action`.
+    ///
+    /// Fails without changing anything if the session's URL would become too long, or have too many actions.
     pub(super) fn replace_from(&mut self, position: usize, action: UserAction) -> Result<(), Invalid> {
         let bytes: usize =
             self.actions[..position].iter().chain([&action]).map(|it| it.encoded.len() + 1).sum();

@@ -34,8 +34,10 @@ use crate::{Failure, FaultMix, RunOptions, RunReport, Tracing};
 
 const SECOND_US: u64 = 1_000_000;
 
-/// The maximum number of events in a session. The limit bounds the time and the memory of a replay, also under an
-/// attack that floods the cluster. Nine idle nodes need fewer in ten minutes.
+/// The maximum number of simulation events in an interactive session.
+///
+/// This bounds the time and memory needed to replay a session, even if an attack floods the cluster. It is enough to
+/// simulate nine idle nodes for ten minutes.
 const MAX_STEPS: u64 = 1_000_000;
 
 /// The maximum number of samples that a session keeps for each node: ten minutes, which is more than a chart shows.
@@ -53,7 +55,10 @@ pub struct Session<P: Simulated> {
 }
 
 impl<P: Simulated> Session<P> {
-    /// Replays a link up to its time, or up to a violation. Its later actions happen as the session advances.
+    /// Restores a session from its URL, `link`.
+    ///
+    /// Runs the simulation up to the time given in the URL, or until an invariant is violated. Actions that the URL
+    /// schedules after that time are performed as the session advances.
     pub fn open(link: Link, tracing: Tracing) -> Result<Self, Invalid> {
         let until_us = link.until_us;
         let mut session = Self::new(link, tracing);
@@ -80,8 +85,9 @@ impl<P: Simulated> Session<P> {
         Self { world, link, performed: 0, checked, samples: BTreeMap::new() }
     }
 
-    /// A copy of the session, replayed up to another time, in microseconds. Later actions stay scheduled until the user
-    /// acts.
+    /// Returns a copy of the session, replayed from the start up to the time `to_us`, in microseconds.
+    ///
+    /// The user's recorded actions after that time stay scheduled until the user takes a new action.
     pub fn rewound(&self, to_us: u64) -> Result<Self, Invalid> {
         let mut link = self.link.clone();
         link.until_us = to_us.min(MAX_TIME_US);
@@ -93,9 +99,10 @@ impl<P: Simulated> Session<P> {
         self.run_until(to_us, |_| false)
     }
 
-    /// Runs until something happens that is worth a look: a message is delivered, a role changes, a request is answered
-    /// or an action is due. Heartbeats count only if the cluster has a leader and no request waits. A step takes at
-    /// most a second. It sees only what is traced.
+    /// Runs the simulation until the next notable event, but for at most one simulated second.
+    ///
+    /// Notable events include a delivered message, a change of role, an answered request and a fault. Heartbeats are
+    /// notable only while the cluster has a leader and no request is waiting. Events that are not traced are ignored.
     pub fn step(&mut self) -> Result<(), Invalid> {
         let began = self.now_us();
         let scene = self.scene();

@@ -30,7 +30,7 @@ pub trait SimulatedMachine: SimpleStateMachine {
 pub(crate) struct Simple<M: SimulatedMachine> {
     clients: Vec<SimpleClient<M>>,
     pause: u64,
-    /// The answered calls, each with the last slot that was committed at its answer, and with its encoded reply.
+    /// The calls that have been answered, as `(call, last committed slot at the time of the answer, encoded reply)`.
     answered: Vec<(SimpleCall<M>, Index, Bytes)>,
 }
 

@@ -21,12 +21,15 @@ struct Prices {
     heavy_per_mille: u64,
     /// The shortest and the longest time of a heavy command or listing, in microseconds.
     heavy: (u64, u64),
-    /// The minimum number of ordinary commands and listings between two that are made slow to execute.
+    /// The minimum number of normal operations between two operations that the simulator makes artificially slow.
+    ///
+    /// An operation is a command or a range read.
     apart: u64,
 }
 
-/// The cost profiles, of which each run draws one. In all of them, slow commands occupy the apply thread for less than
-/// a quarter of the time.
+/// The profiles of simulated execution times. Each run picks one at random.
+///
+/// In every profile, slow commands occupy the apply thread for less than a quarter of the time.
 const PRICES: [Prices; 5] = [
     Prices { command: 5, key: 1, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
     Prices { command: 20, key: 5, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },

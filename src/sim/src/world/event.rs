@@ -51,7 +51,9 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// The fault at this position in the schedule starts, after having waited for its trigger.
     Triggered(usize),
     Heal(usize),
-    /// The steps of a scenario continue. `polls` marks the periodic event, which schedules itself again.
+    /// The scenario's script resumes.
+    ///
+    /// If `polls` is set, this is the script's periodic wake-up, and handling it schedules the next one.
     Script {
         polls: bool,
     },
@@ -66,8 +68,9 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     RecoveryDrill(u64),
     /// The operator's commands poll the cluster.
     Operator,
-    /// The thief of the clients' key starts a command at a node. The fields are the node's position and the number of
-    /// commands that are left.
+    /// An attacker who has stolen the clients' signing key submits a command.
+    ///
+    /// The fields are the index of the node that the attacker uses, and the number of commands that remain.
     Thief(usize, u64),
     /// A step of the client process with this pid, if it still runs.
     Process(u32, ProcessStep<P::Message>),

@@ -158,8 +158,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.open_links(n)
     }
 
-    /// Checks why a node did not start. A node must refuse to start if its disk is damaged. It also cannot start if the
-    /// disk is full or fails.
+    /// Handles the failure of node `n` to start.
+    ///
+    /// The failure is expected if the simulator has corrupted the node's disk, filled it, or made it fail. Any other
+    /// failure is reported as a violation.
     fn did_not_start(&mut self, n: usize, error: &OpenError) -> CheckResult {
         let node = &mut self.nodes[n];
         if std::mem::take(&mut node.storage.rotten) {

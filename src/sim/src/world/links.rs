@@ -49,7 +49,9 @@ pub(crate) struct NodeLinks {
     cut_off: BTreeSet<NodeId>,
     /// The peers that have said that this node was removed.
     reporting: BTreeSet<NodeId>,
-    /// The connections that the node has opened: each peer's position, and how often the peer had crashed by then.
+    /// The connections that this node has opened, keyed by the peer's index in the list of nodes.
+    ///
+    /// Each value is the number of times the peer had crashed when the connection was opened.
     connections: BTreeMap<usize, u32>,
     /// The address that each calling peer gave for itself in its handshake, so that it can be called back.
     named: BTreeMap<NodeId, String>,
@@ -60,8 +62,10 @@ pub(crate) struct NodeLinks {
 }
 
 impl NodeLinks {
-    /// Checks that a node calls each other member at the address in its configuration, unless it knows that the member
-    /// was removed.
+    /// Checks that node `me` would connect to each other member at the address that the cluster's configuration lists
+    /// for that member.
+    ///
+    /// Members that `me` knows to have been removed are skipped.
     fn check_addresses(&self, me: NodeId) -> CheckResult {
         let mut others =
             self.configuration.members().filter(|(id, _)| *id != me && !self.cut_off.contains(id));
@@ -144,9 +148,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Whether there is a connection that can carry `message` from `from` to `to`.
+    /// Whether there is a connection that can carry `message` from node `from` to node `to`.
     ///
-    /// If the sender has to call the receiver back first, this schedules the call, so that later messages get through.
+    /// If the sender must first open its own connection to the receiver, this also schedules a connection attempt, so
+    /// that later messages get through.
     pub(super) fn has_link(&mut self, from: usize, to: usize, message: &P::Message) -> bool {
         let lane = P::lane(message);
         let id = self.nodes[to].id;
@@ -226,7 +231,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Whether an honest node calls a peer at the right address, and both can take part in a handshake.
+    /// Whether node `caller` can currently connect to node `target`.
+    ///
+    /// Both must be running, unpaused and able to exchange messages. In addition, `caller` must be honest and know the
+    /// correct address of `target`.
     fn reaches(&self, caller: usize, target: usize) -> bool {
         let is_awake = |n: usize| self.nodes[n].replica.is_some() && self.nodes[n].pause.faults == 0;
         let id = self.nodes[target].id;
@@ -383,11 +391,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Returns a violation if a removed node still runs, although it reaches enough of `members` to learn of its
-    /// removal.
+    /// Returns a violation if a removed node is still running, although it can reach enough of `members` to learn of
+    /// its removal.
     ///
-    /// Under crash faults, one member is enough. Under BFT, it takes f + 1 members, with f computed from all nodes of
-    /// the run. Each of these must be in the removed node's configuration file, and be known to it as a voter.
+    /// Under crash faults, one member is enough. Under BFT, f + 1 members are needed, where f is based on the total
+    /// number of simulated nodes. A member then counts only if the removed node has it in its configuration file and
+    /// knows it as a voter.
     pub(super) fn unfinished_removal(&self, members: &[usize]) -> Option<Violation> {
         let is_told = |n: &usize| {
             let Some(replica) = &self.nodes[*n].replica else { return false };

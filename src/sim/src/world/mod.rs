@@ -54,8 +54,9 @@ const TWINS_PERIOD_US: u64 = 2_000_000;
 /// The maximum number of steps per simulated second. If a run needs more, something is looping.
 const STEPS_PER_SECOND: u64 = 200_000;
 
-/// What a correct wall clock shows at the beginning of a run, in milliseconds since 1970. Incarnations follow it, so a
-/// small number keeps traces readable.
+/// The wall-clock time at which a simulated run begins, in milliseconds since the Unix epoch.
+///
+/// The value is small so that incarnation numbers, which are derived from the wall clock, are easy to read in traces.
 const WALL_CLOCK_START_MS: u64 = 1_000_000;
 
 /// The size of a log segment in an interactive run, in bytes: enough for any record of nine nodes with small requests.
@@ -442,8 +443,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The nodes that a message reaches: if the receiver runs twice, one of the twins or both. Each sender reaches the
-    /// same twins for a while, so that each twin sees a different part of the cluster.
+    /// Returns the indices of the nodes that receive a message from `from` to `to`.
+    ///
+    /// This is normally just `to`. If `to` is a Byzantine node that runs as two copies (twins), it is either copy or
+    /// both. The choice stays the same for each sender for a while, so that the copies see different parts of the
+    /// cluster.
     pub(crate) fn places(&self, from: usize, to: usize) -> Vec<usize> {
         let id = self.nodes[to].id;
         let twin = (self.plan.participants.nodes..self.nodes.len()).find(|twin| self.nodes[*twin].id == id);

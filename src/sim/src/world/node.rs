@@ -132,7 +132,9 @@ pub(crate) struct PendingCrash {
     pub(crate) crash: NodeCrash,
 }
 
-/// A copy of a node's disk, with the id of its data directory and the last record that may be in it.
+/// A copy of a simulated node's disk.
+///
+/// `data` is the id of the data directory on it. `last_lsn` is the last log record that the copy may contain.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskCopy {
     pub(crate) disk: FaultyDisk,
@@ -189,8 +191,11 @@ pub(crate) struct Storage {
     /// The node's rollback marker: its durable position, stored outside the disk so that the node can detect an older
     /// copy of the disk.
     pub(crate) marker: Option<RollbackMarker>,
-    /// The rollback marker that was lost with the node's whole host. It is kept until the node has a higher incarnation
-    /// and a higher data id again.
+    /// The node's last rollback marker (its record of how far its log was durable), if the marker was lost together
+    /// with the host.
+    ///
+    /// Cleared once the node starts with an incarnation number and a data directory id that are both higher than the
+    /// marker's.
     pub(crate) forgotten: Option<RollbackMarker>,
     /// Whether a peer has told the node, since its last start, that the node's disk was rolled back to an older copy.
     pub(crate) is_exposed: bool,
@@ -268,8 +273,10 @@ impl<P: Simulated, W: Workload> SimNode<P, W> {
         }
     }
 
-    /// A second replica with the same id and key, but with its own disk. The two do not know about each other, and
-    /// together they equivocate.
+    /// Creates a twin of node `id`: a second replica with the same id and key, but its own disk.
+    ///
+    /// Neither replica knows of the other, so together they act like one node that equivocates. `shows` is the initial
+    /// time on the twin's clock.
     pub(crate) fn twin(id: NodeId, shows: u64) -> Self {
         Self { name: format!("n{id}'"), place: Place::Twin(id), ..Self::new(id, shows, true) }
     }
@@ -279,8 +286,10 @@ impl<P: Simulated, W: Workload> SimNode<P, W> {
         &self.name
     }
 
-    /// Whether the node is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until
-    /// it has a new key.
+    /// Returns whether the node counts towards the number of faults that the protocol must tolerate.
+    ///
+    /// Examples are a Byzantine node, and a node with a corrupt state or an unusable key. A node stays faulty until the
+    /// run ends, or until it gets a new key.
     pub(crate) fn is_faulty(&self) -> bool {
         self.byzantine
             || self.is_lost()
@@ -349,8 +358,9 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) effects: Effects<P, W::Machine>,
     /// The time for which the timer is set.
     pub(crate) timer_at: Option<u64>,
-    /// When the last event that the node's other threads have sent to this thread arrives. Later events must not
-    /// overtake it.
+    /// The arrival time of the latest event sent to this thread by the node's other threads.
+    ///
+    /// New events are scheduled no earlier than this, so that events arrive in order.
     pub(crate) reports_at: u64,
     /// The requests that wait until the core wakes up.
     pub(crate) requests: Vec<(ReplyTo, ClientRequest<W::Machine>)>,
@@ -404,16 +414,20 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct LogThread {
     pub(crate) last_lsn: Lsn,
-    /// The records that are not durable yet as far as the log thread has reported, each with its size in bytes.
+    /// The number and the size in bytes of each record that the log thread has not yet reported as durable.
     pub(crate) undurable: VecDeque<(Lsn, usize)>,
     pub(crate) undurable_bytes: usize,
     /// The records of this incarnation that the protocol still needs, with the bytes that they take in the log.
     pub(crate) logged: VecDeque<(Lsn, usize)>,
     pub(crate) logged_bytes: usize,
-    /// For each [`Simulated::lasting_subject`], the number of the newest log record on that subject since the node
-    /// started.
+    /// The number of the newest log record for each kind of state that snapshots do not include, such as a vote.
+    ///
+    /// The keys are the names from [`Simulated::lasting_subject`]. Only records written since the node started are
+    /// tracked.
     pub(crate) lasting: BTreeMap<&'static str, Lsn>,
-    /// The number of segments that earlier incarnations left, until the protocol needs none of their records.
+    /// The number of log segments that existed when the node started.
+    ///
+    /// Reset to zero once the protocol no longer needs any of their records.
     pub(crate) old_segments: usize,
     /// Whether a write is due, or a sync is in progress.
     pub(crate) busy: bool,
@@ -434,7 +448,9 @@ pub(crate) struct ApplyThread<M: StateMachine> {
     /// The queued work, each item with the time at which it was queued.
     pub(crate) work: VecDeque<(u64, ExecutorWork<M>)>,
     pub(crate) busy: bool,
-    /// When the apply thread would have been done with all slots so far if it had executed nothing else.
+    /// The time at which the apply thread would finish its work so far if it served no reads, in microseconds.
+    ///
+    /// This is the baseline for checking that reads do not delay commands for too long.
     pub(crate) busy_until: u64,
     /// The reads of several keys that have not been served yet.
     pub(crate) listings: BTreeSet<ReadId>,

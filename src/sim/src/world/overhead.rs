@@ -13,11 +13,12 @@ const MESSAGES_TO_CATCH_UP: u64 = 350;
 /// The number of extra bytes that each link may carry, for the states and logs of nodes that catch up.
 const BYTES_TO_CATCH_UP: u64 = 500_000;
 
-/// The number of extra bytes per second that each link may carry, for heartbeats and status messages.
+/// The traffic allowance for heartbeats and status messages on each link, in bytes per second.
 const IDLE_BYTES: u64 = 5_000;
 
-/// The number of syncs that each node may make in addition to the syncs for slots. A leader also tests its disk about
-/// once per second.
+/// How many disk syncs each node is allowed on top of the budget for executed slots.
+///
+/// The allowance covers catching up, and the disk check that a leader makes about once per second.
 const SYNCS_TO_CATCH_UP: u64 = 100;
 
 /// The work that the honest nodes have done so far in a run, such as messages sent and logs synced.
@@ -49,7 +50,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Checks at the end of a run that, since the faults ended, the nodes have done no more than the calls needed.
+    /// Checks at the end of a simulation that the cluster has worked efficiently since the faults ended.
+    ///
+    /// Counts such as those of elections, messages and bytes sent must stay within the protocol's bounds for the client
+    /// calls made in that time.
     pub(crate) fn overhead_is_bounded(&self) -> CheckResult {
         let Some(before) =
             self.progress.overhead_until_calm.filter(|_| !self.plan.participants.outside_the_fault_model)

@@ -24,14 +24,18 @@ const WITH_ADVERSARY: u64 = 7;
 /// How many runs in a thousand have several adversaries, if the cluster tolerates that.
 const SEVERAL_PER_MILLE: u64 = 400;
 
-/// How many runs in a thousand with at most one adversary grow from a cluster that tolerates none.
+/// The probability, per thousand, that a BFT run starts with too few members to tolerate a fault, and adds more later.
+///
+/// This applies only to runs with at most one Byzantine node.
 const GROWING_PER_MILLE: u64 = 200;
 
 /// The name of the attack in which a node runs twice.
 pub(crate) const TWIN: &str = "twin";
 
-/// The streams of a run's seed that determine the participants. They are separate from the others, so that naming an
-/// adversary on the command line changes nothing else.
+/// The ids of the random number streams that choose a run's nodes, adversaries and keys.
+///
+/// These choices have their own streams, so that naming an adversary on the command line does not affect the run's
+/// other random choices.
 #[derive(Clone, Copy)]
 enum ParticipantStream {
     Nodes = 500,
@@ -59,7 +63,9 @@ pub struct Participants {
 }
 
 impl Participants {
-    /// Chooses what the options leave open: the size, and at most as many adversaries as the protocol tolerates.
+    /// Chooses the cluster size and the Byzantine nodes from the run's seed, unless `options` specifies them.
+    ///
+    /// It never picks more Byzantine nodes than the protocol tolerates.
     pub(crate) fn draw<P: Simulated>(options: &RunOptions) -> Self {
         let rotation = SeedRotation::of(options.seed, P::SIZES.len(), attacks::<P>().len());
         let nodes = options.nodes.unwrap_or_else(|| {
@@ -181,12 +187,12 @@ struct SeedRotation {
 }
 
 impl SeedRotation {
-    /// Maps a seed to one of `sizes` cluster sizes and, for most seeds, to one of `attacks` attacks and an attacker's
+    /// Maps a seed to one of `sizes` cluster sizes and, for most seeds, to one of `attacks` attacks and the attacker's
     /// role.
     ///
-    /// Successive seeds cycle through the attacks, and the role changes after each full cycle. The size advances with
-    /// each seed by a step that is coprime to `sizes`. It advances by one more after all pairs of attack and role have
-    /// been used.
+    /// Successive seeds cycle through the attacks, and the role changes after each cycle. The size changes with each
+    /// seed, by a step that must be coprime to `sizes`. After all pairs of attack and role, the size shifts by one more
+    /// to vary the combinations.
     fn of(seed: u64, sizes: usize, attacks: usize) -> Self {
         const SIZE_STEP: usize = 7;
         let ten = seed / 10;
@@ -237,16 +243,20 @@ fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -
     adversaries
 }
 
-/// Parses an adversary as given on the command line: `ID=ATTACK`.
-/// [`Simulator::check_adversaries`](crate::Simulator::check_adversaries) checks both.
+/// Parses a command-line argument of the form `ID=ATTACK` into a node id and an attack name.
+///
+/// Only the syntax is checked here. [`Simulator::check_adversaries`](crate::Simulator::check_adversaries) validates the
+/// id and the name.
 pub fn parse_adversary(text: &str) -> Result<(NodeId, String), String> {
     let (id, attack_kind) = text.split_once('=').ok_or("expected ID=ATTACK, such as 1=equivocate")?;
     let id = id.parse().ok().filter(|id| *id > 0).ok_or("the id must be a number from 1 on")?;
     Ok((NodeId(id), attack_kind.to_owned()))
 }
 
-/// Refuses adversaries that are not nodes of the cluster, are named twice, or have an unknown attack. At least one node
-/// must be honest. If the number of nodes is open, this checks against the smallest possible cluster.
+/// Validates the Byzantine nodes of a simulation, given as pairs of node id and attack.
+///
+/// Fails if a node is not in the cluster or is listed twice, if an attack is unknown, or if no honest node remains.
+/// `nodes` is the size of the cluster. With `None`, the smallest size that is simulated for `P` is assumed.
 pub(crate) fn check_adversaries<P: Simulated>(
     adversaries: &[(NodeId, String)],
     nodes: Option<usize>,
@@ -269,8 +279,10 @@ fn check(adversaries: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind])
     if adversaries.len() >= nodes { Err("at least one node must be honest".to_owned()) } else { Ok(()) }
 }
 
-/// The keys of all nodes, of the clients and of the operator, each with its own secret key. Everyone knows the public
-/// keys, except the keys of the nodes that join later.
+/// Generates the `Keys` of each node in `all`, of the client and of the operator.
+///
+/// Each gets its own secret key, and the public keys of the client, the operator and the first `bootstrap` nodes. The
+/// other nodes join later, so nobody knows their public keys at first.
 pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], bootstrap: usize) -> BTreeMap<NodeId, Keys> {
     let mut rng = Rng::new(seed, ParticipantStream::Keys as u64);
     let secrets: BTreeMap<NodeId, SecretKey> = all

@@ -11,9 +11,10 @@ use super::event::{Phase, SimEvent};
 use super::stages::RECORD_OVERHEAD;
 use super::{DATA_DIR, RngStream, Workload, World};
 
-/// How long it may take, in microseconds, until every client is served after the faults have ended. This is enough for
-/// several election timeouts, client timeouts, and the transfer of a snapshot. With slow disks, it may take twice as
-/// long, and faulty nodes may lead first, one after another.
+/// The base time limit for serving every client after the faults have ended, in microseconds.
+///
+/// It allows for several election timeouts, client timeouts and a snapshot transfer. The limit is doubled if disks are
+/// slow, and is extended because several faulty nodes may become leader in turn.
 pub(crate) const SERVED_BOUND: u64 = 15_000_000;
 
 /// How long it may take, in microseconds, until all connected replicas have the same state once the clients stop.
@@ -22,8 +23,9 @@ const CONVERGED_BOUND: u64 = 30_000_000;
 /// How often convergence is checked, in microseconds.
 const CONVERGE_EVERY: u64 = 50_000;
 
-/// How many segments a log may have in addition to the segments that its records fill: the current segment, the next
-/// one, and the segments at both ends of what was deleted.
+/// How many more segment files a log may have than its records need.
+///
+/// This allows for the segment being written, the next segment, and the segments at both ends of the deleted records.
 const SPARE_SEGMENTS: usize = 4;
 
 /// How many snapshots a node may have on its disk: the newest one, its next one and a received one.
@@ -110,8 +112,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         (0..self.plan.options.clients).filter(|client| !self.workload.is_served(*client)).collect()
     }
 
-    /// Convergence: all connected replicas have executed the same, with the same result, and none of them was left
-    /// behind in an earlier epoch.
+    /// Checks whether the cluster has converged, and ends the simulation if so.
+    ///
+    /// All connected replicas must have applied the same slots and have the same state. None of them may be stuck in an
+    /// earlier epoch.
     fn converge(&mut self) -> CheckResult {
         let able = self.able_to_converge();
         let mut states = Vec::new();
@@ -160,8 +164,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The first replica in `able` that has no leader although another replica has a leader in the same or a later
-    /// epoch. A replica in a later epoch than all others is not left behind, because the others may still follow it.
+    /// Finds a node in `able` that knows no leader, although another one knows a leader of the same or a later epoch
+    /// (term or view).
+    ///
+    /// A node whose epoch is later than that of every known leader does not count, because the others may still join
+    /// its epoch.
     fn left_behind(&self, able: &[usize]) -> Option<usize> {
         let status = |n: &usize| Some(self.nodes[*n].replica.as_ref()?.sequencer.status());
         let led = able.iter().filter_map(status).filter(|status| status.leader.is_some());
@@ -180,9 +187,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         able.filter(|n| !self.nodes[*n].is_lost() && self.hear_each_other(*n, leader)).collect()
     }
 
-    /// Checks that the logs contain only what the last snapshot lacks, and have no more segments than these records
-    /// need. Snapshots replace each other. A log may be longer on nodes that are cut off, or whose disk is still
-    /// writing.
+    /// Checks that honest nodes delete the log records, segments and snapshots that they no longer need.
+    ///
+    /// The limit on records applies only to `connected` nodes that are not taking a snapshot. The limit on segments
+    /// does not apply while a node's log is being written.
     fn logs_are_short(&self, connected: &[usize]) -> CheckResult {
         let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {

@@ -58,14 +58,18 @@ pub(crate) struct VotingClients<P: Simulated> {
     running: BTreeMap<u32, VotingProcess<P>>,
     last_pid: u32,
     gateway: Option<u32>,
-    /// The trusted checkpoint that a client process last saved to disk, and the index of the operator's checkpoint with
-    /// which that process started.
+    /// The trusted membership checkpoint that a client process last saved to disk.
+    ///
+    /// The second element is the index of the checkpoint that the operator had given to that process, from which the
+    /// saved one was verified.
     saved: (TrustedCheckpoint, Index),
     /// The key that was stolen last, and how many times the key had been replaced by then.
     pub(crate) stolen: Option<(Keys, usize)>,
     /// The configurations that have replaced the clients' key.
     replaced: Vec<Index>,
-    /// For each incarnation, the generation of its key: how many times the clients' key had been replaced before.
+    /// Maps each client incarnation to the generation of the key that it signs with.
+    ///
+    /// The generation increases by one each time the clients' key is replaced.
     generations: BTreeMap<u64, usize>,
     rng: Rng,
 }
@@ -87,8 +91,9 @@ struct VotingProcess<P: Simulated> {
     version: Option<u64>,
     callers: BTreeMap<u64, WaitingCaller>,
     timer_at: u64,
-    /// How many of a thousand replies the process misses during the faults, so that calls stay open with too few
-    /// replies.
+    /// The probability, in thousandths, that the process misses a reply while faults are being injected.
+    ///
+    /// This tests calls that get too few replies to complete.
     loss: u64,
     /// When the process last handed a command to the protocol's client.
     proposed_at: u64,
@@ -260,7 +265,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The configuration at `index` has replaced the clients' key. The gateway starts again with the new key.
+    /// Records that the configuration at `index` has replaced the clients' signing key.
+    ///
+    /// Stops the gateway, so that it restarts with the new `keys`.
     pub(crate) fn on_client_key(&mut self, index: Index, keys: Keys) {
         self.plan.keys.insert(CLIENT, keys);
         self.clients.replaced.push(index);

@@ -146,7 +146,9 @@ pub(crate) trait Workload: Sized {
     /// Called when a fault begins, with a description of the fault.
     fn on_fault(&mut self, _now: u64, _what: String) {}
 
-    /// Returns a violation if `nodes`, whose states are equal, still have work to do before the run can end.
+    /// Returns a violation that describes any work that `nodes` must still do before the simulation can end.
+    ///
+    /// Called only once all of `nodes` have reached the same state.
     fn unfinished<P: Simulated>(_world: &mut World<P, Self>, _nodes: &[usize]) -> Option<Violation> {
         None
     }

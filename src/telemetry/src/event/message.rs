@@ -14,7 +14,9 @@ pub struct TracedMessage {
     /// The name of the message's type, such as `AppendEntries`.
     #[serde(rename = "message")]
     pub name: Cow<'static, str>,
-    /// Identifies the message on its link. A message has no id if the other end can never report the message.
+    /// The id that matches the message's send event with its receive event.
+    ///
+    /// `None` if the other end of the link can never report the message in a trace.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<MessageId>,
     /// The place at the other end of the link.

@@ -78,8 +78,10 @@ impl Event {
         Self { at_us, earlier_us: None, place, lies: false, cause: None, fact: fact.into() }
     }
 
-    /// Reads an event that `node` has reported. The node may lie, so the event's place is always the node itself.
-    /// Returns `None` if the JSON is too long, or is no event that nodes of this version record.
+    /// Parses an event that `node` has reported as JSON.
+    ///
+    /// The event is attributed to `node` whatever the JSON says, because the node may lie. Returns `None` if the JSON
+    /// is too long, or is not an event that nodes of this version record.
     pub fn reported_by(node: NodeId, json: &str) -> Option<Self> {
         if json.len() > MAX_REPORTED_BYTES {
             return None;

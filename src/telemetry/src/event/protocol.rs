@@ -5,7 +5,9 @@ use std::fmt;
 use consensusctl_core::{Epoch, Index, MessagePhase, NodeId, Role, TraceEvent};
 use serde::{Deserialize, Serialize};
 
-/// A decision of a replica. Each protocol has its own terms, so the protocol itself words the `summary`.
+/// An event in a replica's consensus protocol, such as a change of role.
+///
+/// The `summary` fields describe the event in that protocol's own terminology.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
@@ -47,7 +49,9 @@ impl fmt::Display for ProtocolFact {
 }
 
 impl ProtocolFact {
-    /// Converts what a protocol has reported. `describe` words the report in the protocol's own terms.
+    /// Converts a protocol's trace event into a `ProtocolFact`.
+    ///
+    /// `describe` produces the human-readable summary, in the protocol's own terminology.
     pub fn new(decision: &TraceEvent, describe: fn(&TraceEvent) -> String) -> Self {
         let summary = describe(decision);
         match decision.clone() {

@@ -34,13 +34,15 @@ pub struct PeerMarkers {
     ///
     /// A log that ends before this position has lost durable records, which a crash alone cannot explain.
     pub reached: Option<RollbackMarker>,
-    /// The history of the node's starts with this log. If a peer remembers a log position of this node that is not in
-    /// this history, the directory is an older copy.
+    /// The history of this node's starts, each with the log position that the node found on disk.
+    ///
+    /// Used to detect a rollback. If a peer remembers a log position of this node that does not fit this history, the
+    /// data directory was replaced by an older copy.
     pub runs: Lineage,
     /// Set to this directory's id once a peer has shown that the directory was replaced by an older copy.
     pub old_copy: Option<DataId>,
-    /// A lower bound for the node's incarnation number at its next start. The cluster has already seen this number, so
-    /// the next one must be higher.
+    /// An incarnation number of this node that the cluster has already seen. The node must use a higher number at its
+    /// next start.
     pub floor: Option<u64>,
     /// How far the node knew its log to be committed. It is saved here because the log itself does not record this.
     pub committed: Option<CommitPoint>,
@@ -50,10 +52,11 @@ pub struct PeerMarkers {
     /// The last command that the node committed for one of its own clients, as (the node's incarnation at the time, log
     /// index).
     pub answered: Option<(u64, Index)>,
-    /// The index of a write that the cluster has probably lost: the last one that the node committed for its clients
-    /// while it ran on an outdated copy of its directory.
+    /// The index of a write that the cluster has probably lost, because this node ran on an outdated copy of its data
+    /// directory.
     ///
-    /// The index is kept until an alarm about the loss is committed.
+    /// It is the last write that the node committed for its clients during that time. The index is kept until an alarm
+    /// about the loss is committed.
     pub lost: Option<Index>,
 }
 

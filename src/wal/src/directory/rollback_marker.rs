@@ -73,8 +73,10 @@ impl RollbackMarker {
 pub struct Lineage(pub(crate) Vec<(u64, Lsn)>);
 
 impl Lineage {
-    /// How many starts of the node are remembered. A marker from an earlier start can only be compared with the length
-    /// of the log.
+    /// The maximum number of node starts that are remembered.
+    ///
+    /// If a peer reports a log position from a start that has been forgotten, the position can be checked only against
+    /// the log's length.
     const MAX_INCARNATIONS: usize = 1024;
 
     /// Adds a start of the node to the history. The history must be saved durably before the node's first handshake
@@ -128,9 +130,9 @@ impl IncarnationStart {
         self.found.incarnation == self.found.data_id.first_incarnation()
     }
 
-    /// Whether the marker `other` is ahead of what the node found at this start, so that the directory lacks data.
+    /// Whether the data directory, as the node found it at startup, lacks data that the marker `other` records.
     ///
-    /// A marker with a higher directory id is always ahead, because a node's directory ids only grow.
+    /// This is always true if `other` has a higher directory id, because each new directory of a node gets a higher id.
     pub fn lacks(&self, other: &RollbackMarker) -> bool {
         match other.data_id.cmp(&self.found.data_id) {
             std::cmp::Ordering::Equal => {

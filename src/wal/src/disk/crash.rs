@@ -8,7 +8,7 @@ use super::change::FileChange;
 /// The size of a sector, in bytes. Disks read and write whole sectors.
 const SECTOR_BYTES: usize = 512;
 
-/// What a crash does to changes that are not durable, both to files' contents and to names in directories.
+/// Which unsynced changes survive a simulated crash. This applies to both file contents and directory entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
     /// All changes are lost.

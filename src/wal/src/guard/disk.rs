@@ -28,10 +28,14 @@ pub struct GuardedDisk(Arc<GuardState>);
 struct GuardState {
     dir: PathBuf,
     owner: Identity,
-    /// The lock file. The mutex is held while names are changed or compared, so that no check sees half of a change.
+    /// The data directory's lock file, which also lists the expected files.
+    ///
+    /// The mutex is held while files are created, renamed or removed, and while their names are checked, so that a
+    /// check never sees a partial change.
     lock_file: Mutex<Option<LockFile>>,
-    /// The guarded files, which are those that have their final names. Never locked during I/O, because each sync of
-    /// the log needs this map.
+    /// The guarded files, by path. A file is added once it has its final name.
+    ///
+    /// This mutex is never held during I/O, because every sync of the log needs it.
     files: Mutex<BTreeMap<PathBuf, KnownFile>>,
 }
 
@@ -67,7 +71,9 @@ impl FileId {
     }
 }
 
-/// The identity and length of a guarded file. Neither may change once the file has its final name.
+/// The expected identity and length of a file in the data directory.
+///
+/// Neither may change once the file has its final name.
 #[derive(Clone, Copy, Debug)]
 struct KnownFile {
     id: FileId,
@@ -140,7 +146,10 @@ impl GuardedDisk {
         &self.0.owner
     }
 
-    /// Begins to guard the files that are in the directory now. The caller has locked and recovered the directory.
+    /// Records the files that are now in the data directory, so that later changes from outside the node can be
+    /// detected.
+    ///
+    /// The caller must have locked the directory and completed recovery.
     pub fn guard(&self) -> Result<(), WalError> {
         for dir in [self.dir().to_owned(), self.dir().join(LOG), self.dir().join(SNAPSHOTS)] {
             let names = RealDisk.list(&dir).map_err(cannot("list", &dir))?;

@@ -141,7 +141,9 @@ fn change_time(path: &Path) -> ChangeTime {
     fs::metadata(path).ok().map(|metadata| (metadata.ctime(), metadata.ctime_nsec()))
 }
 
-/// Asks the kernel to serve the next read of a file from the device. If that fails, the cached content is checked.
+/// Asks the kernel to drop a file from the page cache, so that the next read comes from the device.
+///
+/// Errors are ignored. The scrubber then checks the cached content instead.
 #[cfg(target_os = "linux")]
 fn evict_from_cache(path: &Path) {
     use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};

@@ -162,8 +162,10 @@ impl Wal {
         Ok(self.durable)
     }
 
-    /// Lets the log forget records below `lsn`, a whole segment at a time. Nothing is removed here: the next
-    /// [`preparation`](Self::preparation) does that. If a crash comes first, the records come back, which is harmless.
+    /// Marks the full log segments whose records are all below `lsn` as obsolete.
+    ///
+    /// Their files are removed later, by the next [`preparation`](Self::preparation). If the node crashes before that,
+    /// the records reappear in the log, which is harmless.
     pub fn retain_from(&mut self, lsn: Lsn) {
         while let Some(oldest) = self.full.front()
             && oldest.last < lsn

@@ -12,8 +12,9 @@ use crate::error::{WalError, cannot};
 use crate::identity::Identity;
 use crate::options::WalOptions;
 
-/// The maximum number of obsolete segments that one background job removes. The same job prepares the next segment, and
-/// the log may be waiting for that.
+/// The maximum number of obsolete segments that one background job removes.
+///
+/// The number is limited because the same job also prepares the next segment, for which writes may be waiting.
 const REMOVED_AT_ONCE: usize = 8;
 
 /// An open segment.
@@ -79,8 +80,10 @@ impl Prepared {
 }
 
 impl Preparation {
-    /// Runs the job. The oldest segment always goes first, and its removal is durable before the next one goes:
-    /// otherwise a crash could leave a gap in the log that looks like damage.
+    /// Prepares the next log segment, and disposes of obsolete segments.
+    ///
+    /// Segments are removed oldest first, and each removal is made durable before the next. Otherwise, a crash could
+    /// leave a gap in the log that would look like damage.
     pub fn run(mut self) -> Prepared {
         let retired = self.retired.len();
         let segment = self.make_ready();
@@ -115,11 +118,12 @@ impl Preparation {
         Ok(())
     }
 
-    /// Reuses the file of the oldest obsolete segment as segment `id`, if the file has the right length. This takes no
-    /// disk space.
+    /// Reuses the file of the oldest obsolete segment as segment `id`, which needs no additional disk space.
     ///
-    /// The old batches stay in the file. They cannot pass for new batches, because checksums are salted with the
-    /// segment's id.
+    /// Returns `None` if there is no such file, or if it has the wrong length.
+    ///
+    /// The file's old contents are not erased. They cannot be mistaken for new records, because checksums are salted
+    /// with the segment's id.
     fn recycle(&mut self, id: u64) -> Result<Option<Segment>, WalError> {
         let Some(&oldest) = self.retired.front() else { return Ok(None) };
         let old = segment_path(&self.dir, oldest);

@@ -64,11 +64,14 @@ impl Wal {
         disk.sync_dir(dir).map_err(cannot("sync", dir))
     }
 
-    /// Opens the log in `dir` and checks all of it.
+    /// Opens the log in `dir` and verifies all of it.
     ///
-    /// A torn write at the end is cut off. Damage anywhere before the end is [`WalError::Rot`], and nothing is changed.
-    /// Everything found is durable when this returns, even if the previous incarnation ended with a failed sync: the
-    /// last batch is written again, because the system may consider a page clean although writing it back failed.
+    /// A torn write at the end is cut off. Damage anywhere else fails with [`WalError::Rot`], and leaves the files
+    /// unchanged.
+    ///
+    /// All records found are durable when this returns, even if the last sync before the restart failed. To ensure
+    /// this, the last batch is rewritten, because the operating system may mark a page as clean after failing to write
+    /// it.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,

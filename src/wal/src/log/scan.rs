@@ -175,10 +175,10 @@ fn check_segment(dir: &Path, scans: &[SegmentScan], position: usize) -> Result<(
     Ok(())
 }
 
-/// Returns the segment and the offset at which a missing batch should have been.
+/// Locates a gap in the log: returns the segment and offset at which the first missing batch should be.
 ///
-/// `end` is the end of the intact log. The next readable batch is `scans[position].batches[number]`, and its segment
-/// has no unreadable bytes before it.
+/// `end` is where the intact log ends, before the gap. `scans[position].batches[number]` is the first readable batch
+/// after the gap. No unreadable bytes may precede that batch in its segment.
 fn missing_from<'a>(
     scans: &'a [SegmentScan],
     end: &LogEnd,

@@ -127,8 +127,10 @@ fn after_a_failed_write_every_call_returns_the_same_error_and_the_partial_batch_
     assert_eq!(opened.torn.map(|torn| (torn.batch, torn.offset)), Some((2, 512 + 56)));
 }
 
-/// After a failed sync the system may consider pages clean that never reached the disk. The next run of the node would
-/// read them and could lose them later, so opening the log writes the last batch again.
+/// Checks that reopening the log makes a batch durable even if its sync had failed.
+///
+/// After a failed sync, the operating system may mark pages as clean although they never reached the disk. A restarted
+/// node could read these pages and lose them later. To prevent that, opening the log rewrites the last batch.
 #[test]
 fn data_from_a_failed_sync_is_durable_after_the_log_is_reopened() {
     let mut model = Model::new();

@@ -100,7 +100,9 @@ pub struct RecordReport {
     pub text: String,
 }
 
-/// The directory of the log: the log's directory within `dir` if that is a data directory, otherwise `dir` itself.
+/// Returns the directory that holds the log's files.
+///
+/// `dir` may be a node's data directory, which has the log in a subdirectory, or the log's directory itself.
 pub(crate) fn log_dir(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, WalError> {
     let log = dir.join(LOG);
     let inside = disk.exists(&log).map_err(cannot("access", &log))?;

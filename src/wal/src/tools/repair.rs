@@ -145,8 +145,9 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
     Ok((records, Some(Damage { error, first_lost, readable, cut })))
 }
 
-/// Cuts a damaged log off where the damage begins, and gives the directory this id. The files that change are first
-/// copied to `kept`, which must not exist.
+/// Truncates a damaged log at `cut`, and gives the data directory a new id based on `data_id`.
+///
+/// The affected log segments are first backed up to the directory `kept`, which must not exist yet.
 pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &Path) -> Result<(), WalError> {
     let _lock = lock(disk, dir)?;
     let owner = read_identity(disk, dir)?.ok_or_else(|| WalError::Missing { dir: dir.to_owned() })?;

@@ -102,8 +102,10 @@ fn put_of(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
     PutRequest { key: key.clone(), value: value.clone(), lease: *lease, ..PutRequest::default() }
 }
 
-/// Writes one key at a time in the order of their creation, which decides who holds a lock. Keys with a lease come
-/// last, because a lease's time runs from its grant.
+/// Writes the keys and leases in `contents` to etcd.
+///
+/// Keys are written one at a time in order of creation, because that order determines who holds a lock. Keys with a
+/// lease come last, so that their leases start to run out as late as possible.
 async fn write(etcd: &Client, contents: &Contents, bar: ProgressBar) -> Result<(), Error> {
     let mut keys = Vec::from_iter(&contents.keys);
     let mut leases = contents.leases.clone();

@@ -30,8 +30,10 @@ pub(crate) struct EtcdArgs {
     flags: Vec<String>,
 }
 
-/// The arguments of this process. The arguments for `etcd` are hidden from the parser, whose global options would
-/// capture `--name`.
+/// Returns this process's command-line arguments, adjusted for the `etcd` subcommand.
+///
+/// If the program was invoked under the name `etcd`, that subcommand is inserted. `--` is inserted after the
+/// subcommand, so that etcd's flags, such as `--name`, are not parsed as global options.
 pub(crate) fn arguments() -> Vec<OsString> {
     let mut args: Vec<_> = env::args_os().collect();
     if args.first().is_some_and(|program| Path::new(program).ends_with(NAME)) {

@@ -118,8 +118,10 @@ pub(super) fn run(
     context.out.result(&json!({ "id": id, "unit": unit, "data_dir": data_dir }), &text)
 }
 
-/// Copies the configuration and the keys, and returns their digests. A file that was installed last time is not copied again,
-/// because that would undo renewals, revocations and edits.
+/// Installs a node's configuration and key files, and returns a list of their digests.
+///
+/// The file `record` holds that list from the previous installation. A source file that has not changed since then is
+/// skipped, because copying it would undo renewals, revocations and edits in the installed copy.
 fn install_files(
     context: &mut CliContext<'_>,
     config: &ClusterConfig,
@@ -255,8 +257,10 @@ type FileAccess = (u32, u32, u32);
 const PUBLIC: FileAccess = (0, 0, 0o644);
 const PRIVATE: FileAccess = (0, 0, 0o600);
 
-/// Reads a file only if it is a regular file. The service's user could have put a link or a pipe in the place of a
-/// file.
+/// Reads `file` as text. Returns `None` if it cannot be read or is not a regular file.
+///
+/// The file type is checked because the account that runs the service could have replaced the file with a symbolic link
+/// or a pipe.
 fn read_regular(file: &Path) -> Option<String> {
     file.symlink_metadata().ok().filter(fs::Metadata::is_file).and_then(|_| fs::read_to_string(file).ok())
 }

@@ -36,7 +36,10 @@ pub(super) fn write(archive: NewFile, findings: &Value, details: &Value, logs: &
     archive.finish()
 }
 
-/// Cuts the message of a panic from a line of JSON. The message says why a node has failed, and may quote data.
+/// Removes the panic message, if any, from a line of JSON.
+///
+/// A panic message can appear as the reason for a node's failure. It must not be shared, because it may quote stored
+/// data.
 fn without_panic(line: &str) -> String {
     match line.split_once(NodeFailure::PANIC_MARKER) {
         Some((before, _)) => format!("{before}panicked\"{}\n", if line.ends_with(',') { "," } else { "" }),
@@ -44,8 +47,9 @@ fn without_panic(line: &str) -> String {
     }
 }
 
-/// Whether a line is known to name no key, value or user. Libraries, debug lines and the messages of panics may name
-/// them.
+/// Whether a log line is safe to share, because it cannot contain a key, a value or a user name.
+///
+/// This excludes the output of libraries, debug and trace lines, audit and request logs, and panic messages.
 fn is_shareable(line: &str) -> bool {
     let has = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
     let is_ours = has(&[

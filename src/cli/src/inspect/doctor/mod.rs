@@ -112,8 +112,9 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliRe
     })
 }
 
-/// The faults in the files of the chosen cluster. `None` unless the cluster was started by `cluster up`, is down, and
-/// has such a fault.
+/// Examines the files of the selected cluster while it is stopped, and returns the damage found.
+///
+/// Returns `None` if there is no damage, if the cluster is running, or if it was not started by `cluster up`.
 fn damage_of_stopped_cluster(context: &mut CliContext<'_>) -> Option<Vec<Diagnosis>> {
     let dir = context.dir().ok()?;
     Some(storage::examine_stopped_cluster(&dir)).filter(|found| !found.is_empty())

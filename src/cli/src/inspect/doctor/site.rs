@@ -55,7 +55,10 @@ impl Site {
         }
     }
 
-    /// How to start a node that is down. `doctor` has examined the node's files only if the files are on this machine.
+    /// Returns the suggested fix for starting node `id`, which is down.
+    ///
+    /// If the node's files are not on this machine, `doctor` could not examine them, so the fix also explains how to do
+    /// that.
     pub(super) fn start(&self, id: &str) -> Fix {
         match self.dir() {
             Some(_) => self.restart(id),
@@ -101,7 +104,9 @@ impl Site {
         self.command("backup save").arg(BACKUP).option("--from", id)
     }
 
-    /// How to start a new cluster with the data on the disks. On this machine, the new cluster has this `shape`.
+    /// Returns instructions for starting a new cluster from the data that is left on the nodes' disks.
+    ///
+    /// `shape` describes the new cluster. It is used only if the nodes run on this machine.
     pub(super) fn rescue_disks(&self, shape: &Shape<'_>) -> Fix {
         let fix = Fix::advise("restore a backup, or use what is left");
         match self {
@@ -113,7 +118,9 @@ impl Site {
         }
     }
 
-    /// How to start a new cluster with the memory of a node. On this machine, the new cluster has this `shape`.
+    /// Suggests the commands that back up the in-memory state of node `id` and restore it as a new cluster.
+    ///
+    /// If the cluster runs on this machine, `shape` supplies the options for the new cluster.
     pub(super) fn rescue_memory(&self, id: &str, shape: &Shape<'_>) -> Fix {
         let save = self.save_memory(id);
         let Some(dir) = self.dir() else { return restore_on_hosts(save) };

@@ -245,7 +245,7 @@ fn clean_all(context: &mut CliContext<'_>, args: &CleanArgs) -> CliResult {
     show_cleaned(context.out, &held, args.dry_run)
 }
 
-/// Fails if a directory has data of several clusters. Whoever names a directory means the data of one cluster.
+/// Fails if `dir` contains files that belong to different clusters.
 fn refuse_mixed_clusters(dir: &Path) -> CliResult {
     let owners = file_owners(&RealDisk, dir);
     let named = directory_owner(&RealDisk, dir).ok().flatten();

@@ -101,8 +101,9 @@ fn data_dir(context: &mut CliContext<'_>, files: &ClusterFiles, args: &RepairArg
     std::path::absolute(&dir).map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))
 }
 
-/// Checks that the data belongs to node `id` of the chosen cluster. The quorum of another cluster would say nothing
-/// about this data.
+/// Checks that the data directory `dir`, whose recorded identity is `owner`, belongs to node `id` of `cluster`.
+///
+/// This keeps a repair from relying on the quorum of an unrelated cluster.
 fn check_owner(cluster: &Cluster, dir: &Path, id: NodeId, owner: &Identity) -> CliResult {
     if owner.node == id && owner.cluster_id == cluster.id()? {
         return Ok(());
@@ -163,8 +164,10 @@ fn show(context: &mut CliContext<'_>, dir: &Path, found: &Readable, damage: &Dam
     })
 }
 
-/// Refuses a repair that might lose acknowledged writes. A leader that a quorum of the others follows has all
-/// acknowledged writes.
+/// Fails unless the cluster has a leader and a quorum without node `id`.
+///
+/// Only then is it safe to repair that node's log, because such a leader has every acknowledged write that the repair
+/// may discard.
 async fn require_quorum_without(cluster: &mut Cluster, id: NodeId) -> CliResult {
     // Without a leader, the error below says more.
     let status = match cluster.await_leader().await {

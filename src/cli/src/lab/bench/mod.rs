@@ -283,8 +283,9 @@ fn save(
     written.map(drop).map_err(|error| CliError::cannot("write", file, error))
 }
 
-/// Prints one measurement while the others continue. The tables combine all rounds; JSON output contains each
-/// measurement.
+/// Prints a finished measurement as a progress line while the benchmark continues.
+///
+/// Prints nothing in JSON mode, because the JSON output already lists every measurement.
 fn note(context: &mut CliContext<'_>, load: &Load, one: &Measurement) {
     if !context.out.is_json() {
         context.out.note(&print::line(load, one));
@@ -343,8 +344,10 @@ async fn local_target(context: &mut CliContext<'_>) -> CliResult<(BenchTarget, u
     Ok((BenchTarget { endpoints, connector: Connector::to_local(cluster.dir())?, processes }, nodes))
 }
 
-/// The protocol, as reported by the first node that does so. Nodes that answer but cannot report a protocol belong to
-/// another program with the same API.
+/// Asks the target's nodes which protocol they run, and returns the first successful answer.
+///
+/// Returns `"other"` if nodes are reachable but none reports a protocol, because they then belong to another
+/// implementation of the etcd API.
 async fn protocol_of(BenchTarget { endpoints, connector, .. }: &BenchTarget) -> CliResult<String> {
     let mut asked = JoinSet::new();
     for endpoint in endpoints {

@@ -20,7 +20,9 @@ struct Document<'a> {
     at_us: u64,
     /// For each examined moment of the simulation, how many reruns from that moment failed.
     moments: &'a [Chance],
-    /// The last moment at which the failure could be avoided, and the first moment at which it could not.
+    /// The interval in which the simulation's failure became inevitable, in microseconds.
+    ///
+    /// The failure was still avoidable at the first time, but no longer at the second.
     turn_us: Option<(u64, u64)>,
     events: &'a [Event],
 }

@@ -226,8 +226,9 @@ struct SweepSummary<'a> {
     factor: f64,
     jobs: usize,
     stats: &'a Stats,
-    /// The number of runs that violated each invariant. It exceeds 1 only with more adversaries than the protocol
-    /// tolerates.
+    /// For each invariant, the number of runs that violated it.
+    ///
+    /// A count can exceed 1 only if the runs have more Byzantine nodes than the protocol tolerates.
     violations: &'a BTreeMap<&'static str, u64>,
     unknown: &'a [(u64, String)],
     /// The code probes (instrumented places in the code) that no simulation has reached.
@@ -376,7 +377,10 @@ fn verdict(summary: SweepSummary<'_>, outcome: &SweepReport, require_probes: boo
     }
 }
 
-/// The error for a failure: which invariant was violated, and whether that may happen with these adversaries.
+/// Formats the error message for a simulation that violated an invariant.
+///
+/// If the simulated faults exceed what the protocol tolerates, the message says so, and counts the violations of each
+/// invariant over all seeds.
 fn violation_message(failure: &FailureReport, outcome: &SweepReport) -> String {
     if !failure.outside_the_fault_model {
         return format!("seed {} violated an invariant: {}", failure.seed, failure.invariant);
@@ -407,7 +411,10 @@ fn options(args: &SimArgs) -> RunOptions {
     }
 }
 
-/// The options of a scenario, with the options of the command line that do not contradict the scenario.
+/// Validates `scenario`, and returns the simulator options for running it.
+///
+/// The command line (`given` and `seed`) can override only the seed, the variant, the signature scheme, `keep` and
+/// `tracing`.
 fn options_for(
     scenario: &Scenario,
     (entry, simulator): (&'static registry::Entry, Simulator),

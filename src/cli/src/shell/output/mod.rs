@@ -104,7 +104,9 @@ impl Output {
         }
     }
 
-    /// Reserves standard output for a file if one of `outputs` is `-`. Results then go to standard error.
+    /// Redirects the command's results to standard error if one of the output files is `-` (standard output).
+    ///
+    /// Fails if more than one of `outputs` is `-`.
     pub(crate) fn yield_to(&mut self, outputs: impl IntoIterator<Item: AsRef<Path>>) -> CliResult {
         match outputs.into_iter().filter(|file| files::is_standard(file.as_ref())).count() {
             0 => {}
@@ -369,8 +371,9 @@ fn visible(text: &str) -> Cow<'_, str> {
     escape_hidden(text, |c| matches!(c, '\n' | '\t'), |c| c.escape_unicode().to_string())
 }
 
-/// Escapes control characters and changes of the writing direction in JSON text, with JSON's escapes. Control
-/// characters below 0x20 are already escaped there.
+/// Replaces control characters and text direction controls in serialized JSON with `\uXXXX` escapes.
+///
+/// Characters below 0x20 are left as they are, because the serializer has already escaped those inside strings.
 fn json_visible(text: &str) -> Cow<'_, str> {
     escape_hidden(text, |c| c < ' ', |c| format!("\\u{:04x}", u32::from(c)))
 }

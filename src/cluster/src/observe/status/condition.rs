@@ -20,8 +20,8 @@ pub enum Condition {
     Ready,
     /// The cluster is ready. Its only faults, if any, are nodes that were stopped on purpose, and Byzantine nodes.
     Healthy,
-    /// The leader has nothing left to commit or execute, and all nodes that should be running have its state. See the
-    /// [module](super).
+    /// The leader has committed and executed its whole log, and every node that should be running has the same state as
+    /// the leader. See the [module](super).
     Converged,
     /// All honest nodes that should be running have executed everything up to this index.
     Applied(u64),

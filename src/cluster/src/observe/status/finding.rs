@@ -28,10 +28,14 @@ pub enum Finding {
     TooFewWriters { writers: usize, voters: usize, quorum: usize },
     /// A node does not tell its status.
     Absent { node: NodeId, absence: Absence },
-    /// A node's measurements show a problem, perhaps with a `file`. `node` is `None` if the problem concerns the whole
-    /// cluster, or if the node is unknown.
+    /// A problem that a node has detected in its own measurements.
+    ///
+    /// `node` is the affected node, or `None` if it is unknown or the whole cluster is affected. `file` describes the
+    /// faulty file, if the problem concerns one.
     Reported { node: Option<NodeId>, problem: Problem, file: Option<StorageFault> },
-    /// A file in the data directory of a stopped node is unusable. The damage may hide which `node` that is.
+    /// A file in the data directory of a stopped node is unusable.
+    ///
+    /// `node` is `None` if the damage makes it impossible to tell which node owns the directory.
     UnusableFile { node: Option<NodeId>, file: StorageFault },
     /// The rollback marker of a stopped node is unusable, and keeps the node from starting.
     UnusableMarker { node: NodeId, file: StorageFault },
@@ -41,7 +45,9 @@ pub enum Finding {
     Byzantine { node: NodeId, accusation: Option<String> },
     /// Enough nodes suspect a node, without enough proof.
     Suspected { node: NodeId, accusation: String },
-    /// A node answers, but neither hears a peer nor is heard. `refusal` is set if a link to the node is refused.
+    /// A node answers status requests, but is cut off from all its peers in both directions.
+    ///
+    /// `refusal` holds the error if a connection to the node was refused.
     Isolated { node: NodeId, refusal: Option<DialError> },
     /// The peers of a node cannot connect to the node because of a certificate.
     Untrusted { node: NodeId, problem: TlsProblem },
@@ -73,7 +79,9 @@ pub enum Finding {
     AuthOff,
 }
 
-/// Why a node does not tell its status, given what its supervisor and its peers know. The text follows the node's name.
+/// The reason why a node does not report its status, inferred from what its supervisor and its peers know.
+///
+/// The `Display` text completes a sentence that starts with the node's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each variant describes the variant and its fields")]
 pub enum Absence {
@@ -195,7 +203,9 @@ impl FindingKind {
         (Self::Corrupt..=Self::Partition).contains(&self)
     }
 
-    /// Whether only measurements reveal this kind of finding, so that the nodes' own reasons may not mention it.
+    /// Whether findings of this kind come only from health measurements, such as those of disks and links.
+    ///
+    /// Such a problem may be missing from the explanations that the nodes give for their own state.
     pub fn is_measured(self) -> bool {
         (Self::FullDisk..=Self::SlowLink).contains(&self)
             || matches!(self, Self::NodeIsolated | Self::NodeUntrusted | Self::Corrupt | Self::Storage)

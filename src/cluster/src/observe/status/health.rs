@@ -25,8 +25,10 @@ pub enum Health {
     Unknown,
 }
 
-/// The node that a quorum follows, although the node does not confirm that it leads. Perhaps only the caller cannot
-/// reach the node. A faulty primary also keeps its role until a request waits for it, which then succeeds.
+/// Returns the node that a quorum follows as leader, if no node itself reports that it leads.
+///
+/// Such a cluster may still serve requests. The leader may be unreachable only from this process. Under BFT, it may
+/// also be a faulty primary that will be replaced once a request waits for it.
 pub(super) fn absent_leader(status: &ClusterStatus) -> Option<NodeId> {
     let entry = status.entry();
     let voters = || status.nodes.iter().filter(|node| node.votes());

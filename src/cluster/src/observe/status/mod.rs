@@ -64,7 +64,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a node may take to report its status. This is ample, as a node needs neither its disk nor its peers for
 /// that.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a node that may be far away may take to report its status. A connection takes four round trips.
+/// The timeout for a status request to a node that may be on another host.
+///
+/// It allows for the four round trips that it takes to connect.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the status of nodes. Reuses its connections, so that repeated calls are cheap.
@@ -163,8 +165,10 @@ impl StatusCollector {
     }
 }
 
-/// Asks a node for its status. If that fails or takes long, a plain TCP connection shows whether the cause is the process or
-/// the host.
+/// Asks a node for its status.
+///
+/// If the request fails or is slow, also tries a plain TCP connection, to distinguish a stopped or frozen process from
+/// an unreachable host.
 async fn ask_node(client: ControlClient, limit: Duration, with_digest: bool) -> StatusReply {
     let began = Instant::now();
     let mut status = std::pin::pin!(client.diagnosed_status(!with_digest));
@@ -231,8 +235,9 @@ fn committed(info: &Roster, answers: &StatusReplies) -> u64 {
     }
 }
 
-/// The newest members that an honest node knows. If reports with the same index differ, the most frequent report
-/// counts.
+/// Returns the newest membership in `answers` whose index at least one honest node has reached.
+///
+/// If nodes report different memberships for that index, the most frequent one is returned.
 fn newest_members<'a>(
     entry: &Entry,
     info: &Roster,
@@ -253,7 +258,9 @@ fn lagging(info: &Roster, answers: &StatusReplies, goal: u64) -> Vec<NodeId> {
     honest.map(|node| node.id).filter(lags).collect()
 }
 
-/// Combines what is known into a status. A node that has not applied everything up to `goal` is behind.
+/// Builds the cluster's status from its list of nodes, `info`, and from their `answers` to status requests.
+///
+/// A member whose applied index is below `goal` is reported as lagging.
 fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> ClusterStatus {
     let node = |node: &NodeInfo| of_node(node.clone(), answers.get(&node.id).cloned(), &info.partition);
     let mut nodes: Vec<ObservedNode> = info.nodes.iter().map(node).collect();
@@ -325,8 +332,10 @@ fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> C
     status
 }
 
-/// Adds convictions to the problems of the convicted nodes. This comes last, as the cluster can be ready
-/// unless the leader is convicted.
+/// Adds a "convicted" entry to the problems of each node that is proven to be Byzantine.
+///
+/// Call this after `status.why` has been computed from the nodes' problems, so that a convicted backup does not keep
+/// the cluster from counting as ready.
 fn name_convicted(status: &mut ClusterStatus) {
     for ConvictedNode { id, newest, .. } in &status.convicted {
         if let Some(node) = status.nodes.iter_mut().find(|node| node.id == *id) {

@@ -101,7 +101,9 @@ impl<'a> Network<'a> {
         findings
     }
 
-    /// The finding about a node that is cut off from all other nodes, given why these nodes cannot connect.
+    /// Diagnoses why `node` is cut off from all other nodes, based on the errors that they get when they connect to it.
+    ///
+    /// Returns `Finding::Untrusted` for a certificate problem, and `Finding::Isolated` otherwise.
     fn isolation_of(&self, node: NodeId) -> Finding {
         let mut refusal = None;
         for link in self.links.values().filter(|link| link.peer == node) {

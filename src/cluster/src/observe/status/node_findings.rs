@@ -155,7 +155,9 @@ fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {
     (!nodes.is_empty()).then_some(Finding::MissedRevocation { nodes })
 }
 
-/// The settings that should be the same in all files, and are not. Each finding names the nodes with the rarer values.
+/// Returns a finding for each setting that should be the same in all nodes' configuration files, but differs.
+///
+/// A finding lists each value with the nodes that use it, rarest value first.
 fn differing_settings(status: &ClusterStatus) -> Vec<Finding> {
     let is_local = |name: &str| {
         ["log", "member.", "data_dir", "slow_", "record_"].iter().any(|it| name.starts_with(it))

@@ -16,9 +16,13 @@ fn needed(entry: &Entry, nodes: &[ObservedNode]) -> usize {
     (entry.quorum(voters().count() as u64) as usize).min(honest).max(1)
 }
 
-/// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. Under BFT, a claim
-/// counts only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so:
-/// in PBFT, nodes know the leader of an epoch in advance, without hearing from it.
+/// Returns the cluster's leader: the node that claims leadership in the highest epoch, provided that a quorum follows
+/// it.
+///
+/// Under BFT, claims without a quorum are discarded before epochs are compared, because they may be lies.
+///
+/// A node that is cut off from the leader never counts as following it, because a PBFT node can name an epoch's leader
+/// without having heard from it.
 pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<NodeId> {
     let needed = needed(entry, nodes);
     let is_followed = |leader: &ObservedNode| {
@@ -38,8 +42,9 @@ pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<NodeId>
     credible.max_by_key(|node| node.epoch()).filter(|leader| is_followed(leader)).map(|leader| leader.id)
 }
 
-/// Adds the leader's reports about its peers to their status, except about nodes that do not run, whose reason is
-/// known.
+/// Adds the problem that `leader` reports for each of its peers to that peer's entry in `status`.
+///
+/// Stopped and failed nodes are skipped, because their state already explains the problem.
 pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeStatus) {
     for peer in &leader.replica.peers {
         let node = status.nodes.iter_mut().find(|node| node.id == peer.id);
@@ -51,7 +56,10 @@ pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeStatus
     }
 }
 
-/// Compares the nodes with the leader, or with the [reference](ClusterStatus::reference) if the leader is an adversary.
+/// Records a problem for each member that does not follow the leader, or whose state differs from the
+/// [reference](ClusterStatus::reference) node's at the same index.
+///
+/// Under BFT, states are instead compared with the most common state at the reference node's index.
 pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
     let Some(leader) = status.leader else { return };
     let Some(first) = status.reference() else { return };

@@ -184,8 +184,10 @@ impl ClusterStatus {
             && self.links_show(node.id, |link| link.is_heard() && !link.is_deaf && link.dial_error.is_none())
     }
 
-    /// Whether `holds` is true for the link from node `id` to an honest member that has answered. If too few members
-    /// have answered to include an honest one for certain, `holds` must be true for the links to all of them.
+    /// Whether enough nodes report that their link with node `id` satisfies `holds`.
+    ///
+    /// There must be more such reports than possible adversaries, so that at least one is honest. If fewer other nodes
+    /// have answered, all of them must report it.
     pub(super) fn links_show(&self, id: NodeId, holds: fn(&LinkReport) -> bool) -> bool {
         let hears = |report: &&NodeStatus| {
             report.measurements.links.iter().any(|link| link.peer == id && holds(link))
@@ -215,8 +217,10 @@ impl ClusterStatus {
         values
     }
 
-    /// Whether a quorum of the voters can decide without this node. Under BFT, that does not depend on the leader,
-    /// which could deny that it leads.
+    /// Returns whether the working voters other than node `id` form a quorum.
+    ///
+    /// Under BFT, this works without a known leader, because a Byzantine leader could deny that it leads. Under crash
+    /// faults, the result is `false` unless a leader has reported the membership.
     pub fn has_quorum_without(&self, id: NodeId) -> bool {
         let entry = self.entry();
         let voters: Vec<NodeId> = match &self.configuration {
@@ -250,7 +254,9 @@ impl ClusterStatus {
         }
     }
 
-    /// Whether a quorum of the voters has files without a known fault. If so, the others can recover from that quorum.
+    /// Whether the voters whose data has no known fault form a quorum.
+    ///
+    /// If they do, nodes with faulty data can recover from them.
     pub fn has_quorum_of_files(&self) -> bool {
         let has_fault = |node: &ObservedNode| {
             self.findings.iter().any(|finding| finding.is_fault_of_data() && finding.nodes() == [node.id])
@@ -268,15 +274,20 @@ impl ClusterStatus {
             .map(|node| node.id)
     }
 
-    /// Whether a repair of this node is complete: it has no problem apart from a conviction and the cluster's alarms.
+    /// Whether `node` is healthy enough for its repair to count as complete.
+    ///
+    /// Two kinds of problems are ignored: cluster-wide alarms, and evidence that has convicted the node of Byzantine
+    /// behaviour.
     pub(crate) fn is_ready(&self, node: &ObservedNode) -> bool {
         let convicted = self.convicted.iter().any(|one| one.id == node.id);
         let has_alarm = node.report.as_ref().is_some_and(NodeStatus::has_alarm_among_reasons);
         node.why.len() == usize::from(convicted) + usize::from(has_alarm)
     }
 
-    /// The node with which the others are compared: the leader or, if it is an adversary, the most advanced honest
-    /// node.
+    /// Returns the node against which the other nodes are compared; `None` if there is no leader.
+    ///
+    /// This is normally the leader. If the leader is Byzantine, it is the reachable honest node whose log is furthest
+    /// ahead.
     pub fn reference(&self) -> Option<&ObservedNode> {
         let leader = self.node(self.leader?)?;
         if leader.is_honest() {
@@ -346,7 +357,9 @@ impl ObservedNode {
         matches!(self.standing, None | Some(Standing::Member(MemberRole::Voter | MemberRole::Leaving)))
     }
 
-    /// Whether the node does not hear another node, which has been running for long enough to connect.
+    /// Returns whether this node reports that it receives nothing from `other`.
+    ///
+    /// Returns `false` if either node's report is missing, or if `other` has started too recently to have connected.
     pub(super) fn has_lost(&self, other: &Self) -> bool {
         let (Some(own), Some(other)) = (&self.report, &other.report) else { return false };
         other.measurements.is_settled()
@@ -358,7 +371,7 @@ impl ObservedNode {
         Some(self.no_answer.as_ref()?.silence)
     }
 
-    /// Whether the node's only problem is that its link to `peer` is refused. A node gives one reason for each such link.
+    /// Whether the node's only problem is that its connection to `peer` is refused.
     pub(super) fn has_only_refused_link_to(&self, peer: NodeId) -> bool {
         let mut links = self.report.iter().flat_map(|report| &report.measurements.links);
         let error = links.find(|link| link.peer == peer).and_then(|link| link.dial_error.as_ref());

@@ -27,9 +27,10 @@ impl From<KeyFileError> for Error {
     }
 }
 
-/// The client ids for gateways on this machine. A gateway needs its own key: replicas remember the executed requests of
-/// only the last few processes that used a key, and every `kv` command is such a process. Four are enough for the
-/// applications on one machine. Until a key is used, it costs a replica only its entry in the configuration.
+/// The four client ids that are reserved for gateways on this machine, each with its own key.
+///
+/// Replicas remember executed requests only for the last few processes that used a key. So a gateway cannot share a key
+/// with `kv` commands, each of which is a new process and would soon displace it.
 pub const GATEWAY_CLIENTS: RangeInclusive<NodeId> =
     NodeId::FIRST_CLIENT.next()..=NodeId(NodeId::FIRST_CLIENT.0 + 4);
 
@@ -109,8 +110,10 @@ pub fn claim(file: &Path) -> Result<Option<KeyClaim>> {
     }
 }
 
-/// Checks that the keys of a configuration can be used, before anything is changed or deleted. `fresh_command` is the
-/// command that deletes the data.
+/// Checks that the private keys which `config` needs are usable. Call this before changing or deleting anything.
+///
+/// `fresh` means that the cluster's data is about to be deleted, including the keys in `dir`. If a key is lost, the
+/// error suggests `fresh_command` as the way to start over.
 pub(crate) fn check(
     config: &ClusterConfig,
     dir: &ClusterDir,
@@ -171,8 +174,10 @@ pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<(
     Ok(())
 }
 
-/// Copies the operator's key from beside the configuration `file`, if it is there and the cluster's directory lacks it.
-/// Unlike other keys, the operator's key has no `key_file`. Returns what the operator has to know about the key.
+/// Copies the operator's private key into the cluster's directory, unless it is already there.
+///
+/// The key is looked up relative to the configuration `file`, because no `key_file` setting names it. Returns a message
+/// for the user if the key was copied, or a warning if no usable key was found.
 pub(crate) fn adopt_operator_key(
     config: &ClusterConfig,
     file: &Path,

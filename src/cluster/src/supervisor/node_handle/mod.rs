@@ -73,8 +73,9 @@ impl NodeHandle {
         self.state.clone()
     }
 
-    /// Gives an order. To wait for its effect, pass a [`watch`](Self::watch) to [`wait`]. Does nothing if the member
-    /// has exited.
+    /// Sends `order` to the task that manages the node, without waiting for it to be carried out.
+    ///
+    /// To wait for its effect, pass a [`watch`](Self::watch) to [`wait`]. Does nothing if the task has exited.
     pub(crate) fn order(&self, order: Order) {
         let _ = self.orders.send(order);
     }

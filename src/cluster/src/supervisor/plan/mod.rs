@@ -186,8 +186,9 @@ impl LaunchOptions {
     }
 }
 
-/// Copies this machine's own client from the existing configuration if the new configuration lacks the client, so that
-/// the client keeps its key.
+/// Copies the entry for this machine's own client from `existing` to `config`, unless `config` already has one.
+///
+/// This lets the client keep its key when the configuration is replaced.
 fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
     let local = |client: &&ClientConfig| client.id == NodeId::FIRST_CLIENT;
     if config.clients.iter().any(|client| client.id == NodeId::FIRST_CLIENT) {
@@ -198,8 +199,10 @@ fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
     }
 }
 
-/// Copies the history of membership and key changes from the existing configuration. The nodes' data can be checked
-/// only with that history.
+/// Copies the initial members, the initial keys and the trusted checkpoint from `existing` to `config`.
+///
+/// These are needed to verify the nodes' existing data after changes of members or keys. If keys have changed, the
+/// current keys of the clients and the operator are copied too.
 fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
     config.bootstrap_members.clone_from(&existing.bootstrap_members);
     config.first_keys.clone_from(&existing.first_keys);
@@ -254,9 +257,13 @@ fn read_if_there(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// Removes all files of a cluster except its lock, which the caller holds, and the supervisor's socket and log, as the
-/// supervisor may be the caller. Removes only files that a supervisor creates. If a node directory contains anything
-/// else, has data of another cluster or is a symbolic link, this fails before it removes the first file.
+/// Deletes the files that a supervisor has created for a cluster, including the nodes' data.
+///
+/// The caller must hold the cluster's lock file, which is kept. The supervisor's socket and log are also kept, because
+/// the supervisor itself may be the caller.
+///
+/// Fails without deleting anything if a node's directory is in use, is a symbolic link, or contains unknown files or
+/// another cluster's data.
 pub fn wipe(dir: &ClusterDir) -> Result<()> {
     let entries = match fs::read_dir(dir.path()) {
         Ok(entries) => entries,

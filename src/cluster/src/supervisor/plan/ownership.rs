@@ -13,7 +13,9 @@ use super::is_node;
 use crate::{ClusterDir, Error, Result};
 
 impl ClusterDir {
-    /// Fails if the directory has data or a rollback marker of any cluster but the one that a supervisor has run there.
+    /// Fails if this directory contains node data or a rollback marker that belongs to another cluster.
+    ///
+    /// The directory's own cluster is the one whose id a supervisor has recorded there.
     pub fn refuse_foreign_files(&self) -> Result<()> {
         self.refuse_files_not_of(self.recorded_cluster_id())
     }

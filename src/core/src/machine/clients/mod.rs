@@ -140,9 +140,9 @@ pub enum TablePlace {
 
 /// Writing the table to a snapshot, and restoring it.
 impl ClientTable {
-    /// The digest of each origin, by its position. Hashes only what has changed since the last call.
+    /// Returns the digest of each section of the table, by section number.
     ///
-    /// An origin is a node or client that proposes requests.
+    /// A section covers the requests of one node or client. Only what has changed since the last call is hashed again.
     pub fn digests(&mut self) -> BTreeMap<u32, Digest> {
         match &mut self.0 {
             Table::Ids(ids) => ids.section_digests(),
@@ -165,7 +165,9 @@ impl ClientTable {
         }
     }
 
-    /// Encodes a part, beginning with its kind, which is 0 or 1. The [digests](Self::digests) must be up to date.
+    /// Appends one part of the table to `buf`, for a snapshot.
+    ///
+    /// The first byte, 0 or 1, identifies the kind of part. The table's [digests](Self::digests) must be up to date.
     pub fn encode_part(&self, TablePartId(number, incarnation): TablePartId, buf: &mut BytesMut) {
         buf.put_u8(if incarnation.is_some() { INCARNATION_TAG } else { ORIGIN_TAG });
         match (&self.0, incarnation) {
@@ -238,8 +240,10 @@ impl TablePart {
         matches!(self.0, Part::Incarnation(_)) == matches!(place, TablePlace::Incarnation(..))
     }
 
-    /// The parts that must follow this part in a snapshot, each with its expected digest. Only the part for an origin
-    /// has children: one for each incarnation whose replies are kept.
+    /// Returns the parts that must follow this one in a snapshot, each with its expected digest.
+    ///
+    /// Only a part that describes an origin (a node or client that proposes requests) has children. It has one child
+    /// for each incarnation (start) of that origin whose replies are kept.
     pub fn children(&self) -> impl DoubleEndedIterator<Item = (TablePlace, Digest)> {
         let header = if let Part::Origin(header) = &self.0 { Some(header) } else { None };
         header.into_iter().flat_map(|OriginHeader { id, incarnations, .. }| {

@@ -53,7 +53,9 @@ const LIMITS: ReplyLimits =
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyTable {
     origins: OrdMap<NodeId, Origin>,
-    /// The clients' keys in the current configuration. Not part of the state: a snapshot has its configuration.
+    /// The clients' public keys in the current configuration, used to detect when a key changes.
+    ///
+    /// They are not saved with the table, because a snapshot already contains the configuration.
     keys: Arc<KeyChanges>,
 }
 
@@ -147,8 +149,9 @@ impl ReplyTable {
         self.origins.insert(id, Origin { dropped, uses, incarnations: OrdMap::new() });
     }
 
-    /// Adds an incarnation from a snapshot to an origin that is already restored. The incarnation's digest was
-    /// verified.
+    /// Restores one incarnation of the node or client `id` from a snapshot.
+    ///
+    /// The entry for `id` must already be restored, and the caller must have verified the digest of `state`.
     pub(super) fn restore_incarnation(&mut self, id: NodeId, incarnation: u64, state: Incarnation) {
         self.origins.entry(id).or_default().incarnations.insert(incarnation, state);
     }

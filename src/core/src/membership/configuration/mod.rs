@@ -435,9 +435,10 @@ impl Configuration {
         Ok(self.with_members(members))
     }
 
-    /// Returns the configuration that results from applying all of `change` at `index`, without joint consensus.
+    /// Returns the configuration after applying `change` at `index` in a single step, without joint consensus.
     ///
-    /// This is for protocols that identify a member by its key, so the result records no data directories.
+    /// The result has no ids of data directories, because the protocols that use this method identify members by their
+    /// public keys.
     #[must_use]
     pub fn after(&self, change: &MembershipChange, index: Index) -> Self {
         let member = |(id, MemberSpec { address, votes, key }): (&NodeId, &MemberSpec)| {
@@ -494,8 +495,11 @@ impl Configuration {
         *self = self.with_members(members);
     }
 
-    /// Records the directories of members that responded for the first time. A voter whose directory has changed has
-    /// lost its data, and leaves the voters, unless it is the last. Returns whether anything has changed.
+    /// Updates the configuration with the data directory ids that members have reported. Returns whether anything
+    /// changed.
+    ///
+    /// A non-voter's id is simply recorded. A voter that reports a different id has lost its data, so it is removed
+    /// from the incoming voters, unless all voters have lost their data.
     fn learn_directories(&mut self, observe: impl Fn(NodeId) -> Observed) -> bool {
         let voters = self.members.values().filter(|member| member.votes()).count();
         let differs = |(id, member): &(&NodeId, &mut Member)| {

@@ -32,8 +32,9 @@ fn describe(configuration: &Configuration) -> String {
     members.collect::<Vec<_>>().join(" ") + joint
 }
 
-/// Every step of a membership change, until nothing is left to do. Members above 3 are new. Each step must overlap with
-/// the one before.
+/// Runs a membership change to completion, and returns a description of each configuration, starting with `now`.
+///
+/// Asserts that the quorums of consecutive configurations overlap.
 fn steps(mut now: Configuration, observe: impl Fn(NodeId) -> Observed) -> Vec<String> {
     let mut steps = vec![describe(&now)];
     while let Some(next) = now.next(&observe) {

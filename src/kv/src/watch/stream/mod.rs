@@ -38,8 +38,9 @@ pub struct WatchLimits {
     pub fragment_bytes: usize,
     /// How many changes may be queued at a time. A change counts for each watch that gets it.
     pub max_queued: usize,
-    /// How many changes are compared with the ranges of watches at a time, counted for each range. By default, this
-    /// takes about a millisecond.
+    /// The limit on comparisons between changes and watched key ranges in one step of a watch stream.
+    ///
+    /// Each change costs one comparison per range. The default amounts to about a millisecond of work.
     pub max_compared: usize,
     /// How many watches a stream may have.
     pub max_watches: usize,
@@ -359,7 +360,9 @@ impl Watches {
         }
     }
 
-    /// Marks the watches as behind, because the stream was too slow: the missing changes are now only in the store.
+    /// Marks the watches as lagging after `buffer` has dropped changes that this stream had not processed yet.
+    ///
+    /// A lagging watch must read the missed changes from the store.
     fn fall_behind(&mut self, buffer: &EventBuffer) {
         for (id, watch) in self.by_id.iter_mut().filter(|(_, watch)| !watch.is_behind) {
             watch.next = watch.next.max(self.position + 1);

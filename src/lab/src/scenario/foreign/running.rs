@@ -109,7 +109,10 @@ struct HookControl<'a> {
     cluster: &'a RunningCluster,
     /// The links that may be cut.
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// The hook that is running. It outlives an interrupted step, so that its fault cannot begin after the healing.
+    /// The task that runs the current hook, a shell command that injects or removes a fault.
+    ///
+    /// The task is kept when a scenario step is interrupted, so that it can be awaited. Otherwise, it could inject its
+    /// fault after all faults have been removed.
     running: JoinSet<Result<(), Error>>,
 }
 
@@ -244,7 +247,9 @@ pub(crate) async fn run_on(
     Ok((Ended { failure, history, diagnostics, outside_the_fault_model: None }, Box::new(|| temp.keep())))
 }
 
-/// Deletes a range of keys once the cluster is back. Repeats the deletion until no late write has brought a key back.
+/// Deletes a range of keys, retrying for a limited time while the cluster is unavailable.
+///
+/// A delayed write may recreate a key, so the deletion is repeated every second until it finds no more keys.
 async fn delete(
     client: &Client,
     KeyRange { key, range_end }: KeyRange,

@@ -24,9 +24,12 @@ use super::{Control, Foreign, LinkConditions, NodeFault, shell};
 use crate::scenario::run::{Ended, Keep, RecordedRun, ScenarioRun};
 use crate::scenario::{Diagnostics, POLL_INTERVAL, RunError, STEP_TIMEOUT, StepResult};
 
-/// A shell script that runs the command in `$1`, beside a process that kills their whole group once its standard input
-/// is closed. So no node outlives this program, however the program ends. If the group is paused then, the kernel sends
-/// it SIGHUP and SIGCONT. After SIGTERM, the shell waits until the command has ended.
+/// A shell script that runs the node command in `$1`, and ensures that the node does not outlive this program.
+///
+/// A background process kills the node's process group when the script's standard input is closed, which happens
+/// however this program ends. This also works for a paused group, because the kernel then sends it SIGHUP and SIGCONT.
+///
+/// On SIGTERM, the script waits for the command to exit.
 const WRAPPER: &str = r#"exec 3<&0 </dev/null; (trap "" HUP TERM; read -r _ <&3; kill -KILL 0) & exec sh -c "trap 'exit 143' TERM; $1" 3<&-"#;
 
 /// The placeholders for a node.
@@ -66,8 +69,10 @@ impl System {
         Ok(Self { name, source: source.to_owned(), ..system })
     }
 
-    /// Fails if `action` cannot be performed on another system, where faults are limited to process signals and a TCP
-    /// proxy.
+    /// Checks that `action` can be performed on a third-party system.
+    ///
+    /// Only some actions are supported, because faults can be injected into such a system only with process signals and
+    /// a TCP proxy.
     pub(crate) fn accepts(action: &Action) -> Result<(), Invalid> {
         let why = match action {
             Action::Fault(Fault::Partition(_) | Fault::Link(_)) if !cfg!(target_os = "linux") => {

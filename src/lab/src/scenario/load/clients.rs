@@ -23,7 +23,9 @@ pub(super) const COUNTER: &str = "counter";
 pub(super) const TALLY: &str = "tally";
 /// The prefix of the keys of the ledger's rows.
 pub(super) const LEDGER_PREFIX: &str = "ledger/";
-/// The minimum length of values. A few hundred writes then fill a log that a scenario keeps short.
+/// The length to which written values are padded, in bytes.
+///
+/// With this length, a few hundred writes fill the log in scenarios that configure a small log.
 const VALUE_BYTES: usize = 96;
 /// The longest pause between two compactions.
 const COMPACTION_PAUSE: Duration = Duration::from_millis(400);
@@ -37,14 +39,19 @@ pub(super) trait LoadClient: Send {
     fn step(&mut self, rng: &mut ChaCha8Rng) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
-/// Runs a client until it is stopped. Its steps begin `interval` apart on average, or else follow each other closely.
+/// Runs the steps of `client` in a loop until `stopped` is set.
+///
+/// With an `interval`, the steps start that far apart on average. Without one, they are separated by at most a few
+/// milliseconds.
 pub(super) async fn run_client(
     mut client: impl LoadClient,
     mut rng: ChaCha8Rng,
     interval: Option<Duration>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    /// The longest pause between two steps without a rate. It leaves most of a small machine to the nodes.
+    /// The longest random pause between two steps of a client if no request rate is set.
+    ///
+    /// The pauses leave most of a small machine's processor time to the nodes.
     const MAX_PAUSE: Duration = Duration::from_millis(4);
     while !*stopped.borrow() {
         let began = Instant::now();

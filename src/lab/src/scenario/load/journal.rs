@@ -37,7 +37,8 @@ pub(crate) struct Observations {
     pub(crate) guarded: Increments,
     /// A lease that ended early, or did not end.
     pub(crate) broken_lease: Option<String>,
-    /// The lease of a client whose key was taken out of the lock's queue although the lease was alive.
+    /// The id of a lease whose key was wrongly removed from the lock's wait queue while the lease was still valid, if
+    /// that has happened.
     pub(crate) robbed_lease: Option<i64>,
     /// The revision of the last compaction that was acknowledged.
     pub(crate) compacted: Option<i64>,
@@ -115,7 +116,10 @@ impl Journal {
         answer
     }
 
-    /// Records a call that gets no answer. Its outcome stays unknown, unless it is [ruled out](Self::rule_out).
+    /// Records a call for which no response will be recorded.
+    ///
+    /// The history shows its outcome as unknown, unless [`rule_out`](Self::rule_out) later records that it had no
+    /// effect.
     pub(crate) fn attempt(&self, call: Invocation) -> Ticket {
         self.recorder.invoke(self.now(), call)
     }

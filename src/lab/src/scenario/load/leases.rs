@@ -86,7 +86,9 @@ impl ImpatientLockUser {
     /// How many calls may fail before the client gives up its lease.
     const MAX_CALLS: usize = 12;
 
-    /// Takes the lock, uses it and releases it. Returns whether the client's key was there until then.
+    /// Acquires the lock, increments the counter that it protects, and releases it.
+    ///
+    /// Returns `false` if the lease was not found, or if the client's lock key had disappeared before the release.
     async fn take_turn(&self, lease: i64, first_node: usize) -> Result<bool, Error> {
         for node in self.nodes.iter().cycle().skip(first_node).take(Self::MAX_CALLS) {
             match self.caller.lock_at(node, LOCK, lease).await {

@@ -57,15 +57,19 @@ use watcher::Watcher;
 use super::run::ScenarioRun;
 use super::{STEP_TIMEOUT, StepResult};
 
-/// The options of patient clients. The timeout is long enough to outlast a fault and the election after it, so that few
-/// outcomes stay unknown. Calls are made in a session, so that writes can be repeated safely.
+/// The options for clients that keep retrying during a fault.
+///
+/// The timeout outlasts a fault and the following election, so that few calls end with an unknown outcome. Sessions are
+/// enabled, so that writes can be retried safely.
 pub(crate) const PATIENT: Options = Options {
     timeout: Duration::from_secs(20),
     attempt_timeout: Duration::from_millis(500),
     ..Options::DEFAULT
 };
-/// The options of clients that use only etcd's standard API. Without a session, a client can turn to another node only
-/// by giving up its write.
+/// The options of clients that use only etcd's standard API.
+///
+/// These clients have no sessions, which make it safe to retry a write. Their timeout is short because they must give
+/// up a pending write before they can try another node.
 const STANDARD: Options = Options { timeout: Duration::from_secs(2), sessions: false, ..PATIENT };
 /// The options of a client of a single node. Such a client has no other node to turn to, and should not wait long for a
 /// dead one.
@@ -132,7 +136,10 @@ impl ScenarioClients {
         }
     }
 
-    /// Starts `count` more clients of one kind. If the kind has several sorts of clients, the sorts take turns.
+    /// Starts `count` more clients of the given kind.
+    ///
+    /// Some kinds have several variants, which are started in turn. For example, every second client of the kind
+    /// `Reads` makes serializable reads.
     pub(crate) async fn start(&mut self, kind: ClientKind, count: u64) -> StepResult {
         for _ in 0..count {
             let number = *self.started.entry(kind).and_modify(|number| *number += 1).or_default();
@@ -249,7 +256,9 @@ impl ScenarioClients {
         self.caller_at(id, Some(node), address, options).await
     }
 
-    /// Asks each of these nodes for a linearizable and a serializable read of all keys. The checker judges both.
+    /// Checks that each node in `ids` answers a linearizable and a serializable read of all keys.
+    ///
+    /// The results are verified later by the history checker.
     pub(crate) async fn expect_served(&mut self, ids: &[NodeId]) -> StepResult {
         for id in ids {
             let caller = self.caller_of(*id, PATIENT).await?;
@@ -278,8 +287,10 @@ impl ScenarioClients {
         }
     }
 
-    /// Sends linearizable reads to paused nodes, which will handle them first. The reads may fail. If they are
-    /// answered, the checker sees whether they were stale.
+    /// Sends linearizable reads to the paused nodes `ids`, without waiting for the answers.
+    ///
+    /// The nodes handle these reads first when they resume. The reads are allowed to fail, but the history checker
+    /// reports any stale answer.
     pub(crate) async fn send_reads(&mut self, ids: &BTreeSet<NodeId>) -> StepResult {
         for id in ids
             .iter()

@@ -18,8 +18,10 @@ use super::clients::LoadClient;
 /// How long each watch lasts.
 const WATCH_DURATION: Duration = Duration::from_millis(200);
 
-/// A client that opens one short watch after another. Each watch begins at the current revision, at the oldest revision
-/// that is kept, or near the revision at which the last watch ended, which may be in the future.
+/// A test client that opens a series of short watches, and records what they receive.
+///
+/// A watch starts at the current revision, at the oldest uncompacted revision, or near the end of the previous watch.
+/// In the last case, the start revision may not exist yet.
 pub(super) struct RecordedWatches {
     pub(super) nodes: Vec<(NodeId, NodeClient)>,
     pub(super) journal: Arc<Journal>,

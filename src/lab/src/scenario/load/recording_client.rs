@@ -150,8 +150,9 @@ impl RecordingClient {
         Invocation { client: self.id, session: None, op, consistency: check::Consistency::Linearizable }
     }
 
-    /// Records a watch of all changes so far in the queue of a lock. Without this watch, the checker would have to
-    /// search for the calls that have written these keys.
+    /// Adds all past changes to the keys of the lock `name` to the recorded history, in the form of a watch.
+    ///
+    /// This saves the history checker from searching for the calls that wrote these keys.
     pub(crate) async fn record_queue(&self, name: &str) -> Result<(), WatchEnd> {
         let keys = self.journal.keys(&format!("{name}/"));
         let created = self.client.revision().await.map_err(WatchEnd::Refused)?;

@@ -47,8 +47,10 @@ impl Watcher {
         Self { copy, _task: task, _client: client.clone() }
     }
 
-    /// Waits until the watch has reached the revision of `store`, a read of all keys. Then compares the copy with
-    /// `store`.
+    /// Checks that the copy of the store that was built from watch events matches `store`, the result of reading all
+    /// keys.
+    ///
+    /// First waits until the watch has reached the revision of that read.
     pub(crate) async fn compare(&mut self, store: &RangeResponse) -> StepResult {
         let there = |copy: &StoreCopy| copy.error.is_some() || copy.revision >= store.revision;
         // The watch is over if this fails, and the copy says why.
@@ -121,7 +123,10 @@ mod tests {
         Change { is_deletion: false, kv: kv(revision), prev_kv: before.map(kv) }
     }
 
-    /// What is wrong with a watch that returns these changes of a store that contains one key, at revision 3.
+    /// Applies `changes` to an empty copy of the store, as if a watch had delivered them, and returns the error found,
+    /// if any.
+    ///
+    /// The copy is expected to end up with a single key at revision 3.
     fn error(changes: &[Change]) -> Option<String> {
         let mut copy = StoreCopy::new();
         let through = changes.last().map_or(1, Change::revision);

@@ -32,9 +32,12 @@ const IMPOSTOR_OPTIONS: Options = Options {
 };
 
 impl OwnCluster {
-    /// Runs a client that writes a key and equivocates each time: it sends two different requests with the same id, one
-    /// to half of the nodes and the other to the rest. The history shows two calls each time. The call whose value is
-    /// not read back was never executed. Checks that one call of each pair was executed.
+    /// Runs a Byzantine client that writes `key` with pairs of conflicting requests, and checks that exactly one
+    /// request of each pair is executed.
+    ///
+    /// The two requests of a pair have the same id but different values. One goes to half of the nodes, and the other
+    /// to the rest. The history records both as calls, and treats the one whose value is not read back as never
+    /// executed.
     pub(super) async fn write_equivocating(&self, key: &str, clients: &mut ScenarioClients) -> StepResult {
         let failed = |why: String| Failure::new("one of two requests with the same id is answered", why);
         let connector = self.equivocating_connector().map_err(|error| failed(error.to_string()))?;
@@ -60,8 +63,10 @@ impl OwnCluster {
         Ok(connector.with(kind))
     }
 
-    /// Starts two clients: one claims the id of the load's clients but signs with another key, and the other has an id
-    /// that the cluster does not know.
+    /// Starts two clients that attempt forged writes.
+    ///
+    /// One uses the id of the scenario's regular clients, but signs with a wrong key. The other uses an id that the
+    /// cluster does not know.
     pub(super) fn start_impostors(&mut self, clients: &ScenarioClients) -> StepResult {
         let no_ids = || Failure::new("clients have ids", "this protocol's clients do not sign");
         for (id, seed) in [(clients.connector.client().ok_or_else(no_ids)?, 1), (UNKNOWN_CLIENT, 2)] {
@@ -83,7 +88,9 @@ impl OwnCluster {
     }
 }
 
-/// Sends one pair of requests. The history shows it as two clients that each make one call at the same time.
+/// Sends two conflicting writes with the same request id, through an equivocating client.
+///
+/// They are recorded in `journal` as concurrent calls by two separate clients, `first` and `second`.
 async fn write_pair(
     journal: &Journal,
     client: &Client,

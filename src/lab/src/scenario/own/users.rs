@@ -10,8 +10,11 @@ use super::{Failure, OwnCluster, STEP_TIMEOUT, ScenarioClients, StepResult};
 const ATTACKED_SLOTS: u64 = 10;
 
 impl OwnCluster {
-    /// Stops the clients and enables auth. Expects that it stays enabled while an adversary has commands ordered, and
-    /// that no token expires, no alarm is raised, and no history is compacted. Disables auth again.
+    /// Checks that an adversary's commands cannot exercise administrative rights while auth is enabled.
+    ///
+    /// Stops the scenario's clients, enables auth, and waits until the adversary's commands have been applied. Auth
+    /// must then still be enabled, with no token expired, no alarm raised and no history compacted. Finally, disables
+    /// auth again.
     pub(super) async fn expect_root_unchallenged(&mut self, clients: &mut ScenarioClients) -> StepResult {
         let failed = |error: Error| Failure::new("root can use the cluster", error.to_string());
         clients.stop().await;

@@ -26,14 +26,16 @@ use crate::socket::SocketStatistics;
 /// How many bytes may be buffered before they are sent: about two of the largest frames that the HTTP/2 library sends.
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// A connection that coalesces writes in a buffer. A flush yields to other tasks until they stop writing.
+/// A connection wrapper that combines small writes into larger ones.
+///
+/// Before it sends the buffer, a flush yields to other tasks for as long as they keep adding data.
 #[derive(Debug)]
 pub struct CoalescingWriter<S: AsyncWrite + Unpin> {
     stream: BufWriter<S>,
     /// The length of the buffer when a flush last yielded to other tasks. It shows whether they have written more
     /// since.
     before: usize,
-    /// Whether to send what is still in the buffer when the connection is dropped, unless that would take time.
+    /// Whether dropping this writer sends the remaining buffered data, as far as that is possible without waiting.
     flushes_on_drop: bool,
     /// The guard of the connection's [`SocketStatistics`].
     statistics: Option<Arc<OwnedFd>>,
@@ -94,8 +96,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
         Pin::new(&mut self.stream).poll_write(context, buf)
     }
 
-    /// Buffers all of `bufs` in one call. A TLS client that rejects a certificate makes only one last write, and its
-    /// alert is in the last slice.
+    /// Buffers all of `bufs` in one call, not only the first slice.
+    ///
+    /// This is needed because a TLS client that rejects a certificate writes only once more, with its alert in the last
+    /// slice.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

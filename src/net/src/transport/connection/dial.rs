@@ -32,8 +32,9 @@ use crate::transport::handshake::metadata::{is_removal, write_stream_number};
 use crate::transport::handshake::{SharedHandshake, introduce};
 use crate::transport::streams::peer::Peer;
 
-/// The pause before the next attempt to connect. Its limit is short, because a cluster that has just restarted has to
-/// wait for it, and an attempt costs little.
+/// The backoff between attempts to connect to a peer.
+///
+/// The maximum delay is short, because it slows the recovery of a restarted cluster, and because attempts are cheap.
 const BACKOFF: Backoff = Backoff { first: Duration::from_millis(20), limit: Duration::from_millis(250) };
 
 /// How long a connection must last to reset the backoff between attempts to connect.

@@ -66,7 +66,9 @@ impl<'a> Prober<'a> {
         Ok(prober)
     }
 
-    /// Sends heartbeats until the call ends, and returns the reason. The heartbeats stop when the future is dropped.
+    /// Streams `heartbeats` to the peer in one gRPC call.
+    ///
+    /// The future resolves to the status with which that call ends. Dropping the future stops the heartbeats.
     pub(crate) fn beat<S>(&self, heartbeats: S) -> impl Future<Output = Status> + use<S>
     where
         S: Stream<Item = Heartbeat> + Send + 'static,

@@ -26,7 +26,9 @@ use crate::transport::{Direction, is_valid_address};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// The heartbeat interval per member. In a large cluster, the interval is this duration times the number of members.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
-/// The longest time between two heartbeats. It leaves enough heartbeats to recognise a silent peer.
+/// The upper limit for the heartbeat interval, which grows with the number of members.
+///
+/// The limit keeps heartbeats frequent enough to detect a silent peer.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
 /// How many heartbeats an injected delay can hold back.
 const MAX_DELAYED: usize = 128;

@@ -44,10 +44,11 @@ pub struct SharedHandshake {
 }
 
 impl SharedHandshake {
-    /// Wraps a handshake for sharing.
+    /// Wraps `handshake` so that it can be shared.
     ///
-    /// `durable` returns the last durable record of the node's log. `on_outdated` is called when a peer shows that this
-    /// node must restart, with [that peer's id](Handshake::witness).
+    /// `durable` must return the number of the last durable record in this node's log. `on_outdated` is called when a
+    /// peer reveals that this node's data is outdated, so that the node must restart. Its argument is [that peer's
+    /// id](Handshake::witness).
     pub fn new(
         handshake: Handshake,
         durable: impl Fn() -> Lsn + Send + Sync + 'static,

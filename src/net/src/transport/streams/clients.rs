@@ -62,7 +62,9 @@ struct Streams<P: Wire> {
     receivers: BTreeMap<NodeId, Arc<MessageReceiver<P>>>,
     /// How many streams were ever opened.
     opened: u64,
-    /// Open streams by client, lane and number, so that the oldest of each client and lane comes first.
+    /// The open streams, keyed by client id, lane (RPC) and stream number.
+    ///
+    /// For each client and lane, the oldest stream sorts first.
     open: BTreeMap<(NodeId, usize, u64), OpenStream<P::Message>>,
 }
 
@@ -77,8 +79,10 @@ struct OpenStream<M> {
 }
 
 impl<P: Wire> ClientStreams<P> {
-    /// Accepts the `bootstrap` clients. Their messages are checked by `checker` and put into `inbox`. Link faults do
-    /// not apply to clients, only to members.
+    /// Creates an empty set of client streams, which initially accepts the clients in `bootstrap`.
+    ///
+    /// Incoming messages are validated by `checker` and passed to `inbox`. The injected link faults in `context` are
+    /// ignored, because they apply only between members.
     pub(crate) fn new(
         bootstrap: BTreeSet<NodeId>,
         context: &LinkContext,
@@ -146,8 +150,9 @@ impl<P: Wire> ClientStreams<P> {
         }
     }
 
-    /// Accepts a stream, with its number, from a known client. A task reads the incoming messages; the returned stream
-    /// carries the outgoing ones.
+    /// Accepts a new stream from a known client, and returns its outgoing half.
+    ///
+    /// Spawns a task that reads the incoming messages.
     pub(crate) fn accept(
         self: &Arc<Self>,
         ClientProcess { id: client, instance }: ClientProcess,

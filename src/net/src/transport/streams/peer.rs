@@ -100,8 +100,10 @@ impl<P: Wire> Peer<P> {
         self.is_connected() && self.requests.iter().any(|queue| !queue.is_empty())
     }
 
-    /// Opens the outgoing half of a stream, which ends any older stream. The new stream lasts as long as the
-    /// [`StreamGuard`]. `stream` is the stream's number.
+    /// Opens a stream of outgoing messages to this peer on `lane`, and ends the lane's previous stream.
+    ///
+    /// `stream` is the number that identifies the new stream. The stream ends when the returned [`StreamGuard`] is
+    /// dropped.
     pub(crate) fn open(
         &self,
         lane: Lane,

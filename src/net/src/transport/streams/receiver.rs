@@ -45,12 +45,15 @@ const ARRIVING_BYTES: usize = MAX_MESSAGE_BYTES + (16 << 20);
 /// bulk data. Memory stays bounded, because a stream reads one message at a time.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// How long a message waits for its share of [`ARRIVING_BYTES`] before its stream is ended. The memory may be held by a
-/// message on a connection that has broken unnoticed.
+/// How long an incoming message may wait for memory from its sender's budget, [`ARRIVING_BYTES`], before its stream is
+/// closed.
+///
+/// The wait is limited because the memory may be held by another message, on a connection that has broken unnoticed.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of messages after which a stream yields to other tasks, which may have messages of their own. Checking a
-/// message takes about 50 microseconds.
+/// How many incoming messages a stream's task validates before it yields to the runtime.
+///
+/// Validating a message takes about 50 microseconds, so a stream that never yielded would delay other tasks.
 const CHECKS_BEFORE_YIELD: u32 = 16;
 
 impl<P: Wire> MessageReceiver<P> {
@@ -65,8 +68,10 @@ impl<P: Wire> MessageReceiver<P> {
         }
     }
 
-    /// Reads the stream with this number until it ends, and returns the reason. `extensions` are those of the stream's
-    /// request or response. `inspect` sees each message before it is checked.
+    /// Reads and delivers a stream's messages until it ends, and returns the reason why it ended.
+    ///
+    /// `extensions` must come from the HTTP request or response that carries the stream. `inspect` is called with each
+    /// message before it is validated.
     pub(crate) async fn read_stream(
         &self,
         extensions: &Extensions,

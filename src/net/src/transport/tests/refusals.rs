@@ -96,7 +96,9 @@ async fn callers_that_reach_the_wrong_node_are_told_why() {
     assert_eq!(one.received(), None);
 }
 
-/// An impostor's stream would replace the real one. Clients are known by their keys, and members by their certificates.
+/// Checks that a stream opened under someone else's id is refused, because it would replace that party's real stream.
+///
+/// Clients prove their ids with their signing keys, and members with their certificates.
 #[tokio::test]
 async fn no_one_can_connect_under_the_name_of_another() {
     let mut cluster = TestCluster::with_keys(3);

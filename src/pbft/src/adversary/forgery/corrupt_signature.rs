@@ -10,8 +10,10 @@ const ALL: u64 = 1;
 const KIND: u64 = 2;
 const BIT: u64 = 3;
 
-/// Flips one bit of the replica's own signatures: in half of the views on all messages, in the other views on half of
-/// the kinds of messages. Messages that others signed are relayed unchanged.
+/// An attack that invalidates the replica's own signatures by flipping one bit.
+///
+/// In half of the views, it affects all message types. In the other views, it affects only half of the types. Messages
+/// signed by other replicas are relayed unchanged.
 #[derive(Debug)]
 pub(crate) struct CorruptSignature;
 

@@ -63,9 +63,10 @@ fn stale(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     history
 }
 
-/// The [`stale`] history, followed by a forged configuration in which all current members have this replica's key.
+/// Returns the [`stale`] history of configurations, with a forged configuration appended.
 ///
-/// Only this replica signs the forgery, which is a valid proof if it once was the only voter.
+/// The forgery assigns this replica's key to all current members. Only this replica signs it, so it passes verification
+/// if this replica was once the only voter.
 fn forged(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     let Some(current) = me.configurations.as_ref().map(ConfigurationChain::latest) else { return Vec::new() };
     let mut history = stale(me);

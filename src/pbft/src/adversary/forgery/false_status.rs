@@ -2,8 +2,11 @@
 
 use crate::adversary::attack::AttackStrategy;
 
-/// Follows the protocol. The replica's node falsifies the status: see
+/// The attack that reports a false status; see
 /// [`AttackKind::FALSE_STATUS`](consensusctl_core::AttackKind::FALSE_STATUS).
+///
+/// This type leaves the protocol's messages unchanged, because the status is falsified by the node that hosts the
+/// replica.
 #[derive(Debug)]
 pub(crate) struct FalseStatus;
 

@@ -23,7 +23,9 @@ const ENDLESS_PIECES: u32 = 1 << 20;
 const MADE_UP_BYTES: usize = 1024;
 /// The maximum number of pieces that are held back. Further ones are not sent at all.
 const MAX_HELD: usize = 64;
-/// The longest time for which a piece is held back, in request timers: longer than any replica waits for a piece.
+/// The longest time for which this attack delays a snapshot piece, in multiples of the request timeout.
+///
+/// This is longer than any replica waits for a piece.
 const MAX_LATE: u64 = 8;
 
 /// The attack that sabotages state transfers, with one [`TransferFault`] for each checkpoint and receiver. It also

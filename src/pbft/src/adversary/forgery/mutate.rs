@@ -15,9 +15,12 @@ const ONE_IN: u64 = 3;
 const IS_CHANGED: u64 = 1;
 const CHANGE: u64 = 2;
 
-/// Changes one field in a third of the replica's messages, and signs them again. The view or the sequence number is one
-/// higher or lower, the digest is that of its previous vote, or the message names the next replica, which makes the
-/// signature invalid. The changes differ between receivers. Fuzzers of such protocols have found most bugs this way.
+/// An attack that changes one field in a third of the replica's messages, and signs them again.
+///
+/// It moves the view or the sequence number by one, substitutes the digest of the previous vote, or names another
+/// replica as the signer. The last of these makes the signature invalid. Different receivers get different changes.
+///
+/// Fuzzers of BFT protocols have found most bugs with such small changes.
 #[derive(Debug, Default)]
 pub(crate) struct Mutate {
     /// The digest of the previous proposal or vote.
@@ -118,7 +121,8 @@ impl Mutation {
         Message::PrePrepare { pre_prepare, batch: if fits { batch } else { Batch::default() } }
     }
 
-    /// Applies the change to the index of each configuration, so that the same members seem to begin at another slot.
+    /// Applies this mutation to the index of each configuration in `successors`, so that the configuration appears to
+    /// take effect at a different slot.
     fn successors(self, mut successors: Vec<ConfigurationCertificate>) -> Vec<ConfigurationCertificate> {
         for ConfigurationCertificate { configuration, .. } in &mut successors {
             configuration.index = self.sequence(configuration.index.into()).into();

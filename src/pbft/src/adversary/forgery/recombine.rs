@@ -24,12 +24,13 @@ const RECEIVER: u64 = 4;
 const VARIANT: u64 = 5;
 const IS_MIXED: u64 = 6;
 
-/// Sends all honest messages, and uses valid signatures of other replicas for what they did not sign. It changes one
-/// field of their votes, so that a vote seems to be for another view, number, digest or voter. In its own VIEW-CHANGEs,
-/// it moves votes between certificates, and shows certificates as if they were from a later view. It answers some
-/// requests for a piece of a state with a piece of another state.
+/// An attack that reuses other replicas' genuine signatures for statements that they never signed.
 ///
-/// Each signature is valid by itself, so only replicas that check what exactly was signed notice this attack.
+/// Besides sending all honest messages, the attacker forwards others' votes with a changed view, sequence number,
+/// digest or voter. In its own VIEW-CHANGEs, it moves votes between certificates, and relabels certificates with a
+/// later view. It also answers some requests for a snapshot piece with a piece of a different snapshot.
+///
+/// Because the signatures are genuine, a replica detects the attack only by checking exactly what was signed.
 #[derive(Debug, Default)]
 pub(crate) struct Recombine {
     /// PREPAREs, COMMITs and CHECKPOINTs of other replicas.
@@ -73,7 +74,10 @@ impl AttackStrategy for Recombine {
 }
 
 impl Recombine {
-    /// Replaces a piece with the same piece of another checkpoint's state, if the adversary has sent such a piece.
+    /// Randomly falsifies `state`, a snapshot piece that is about to be sent to `to`.
+    ///
+    /// Half of the time, its data is replaced with that of the same-numbered piece of another checkpoint, if one is
+    /// remembered. The original piece is remembered for later calls.
     fn mixed(&mut self, me: &FaultyReplica, to: NodeId, state: State) -> State {
         let is_other = |other: &&State| other.number == state.number && other.sequence != state.sequence;
         let other: Option<Bytes> = self.pieces.iter().find(is_other).and_then(|other| other.data.clone());
@@ -86,8 +90,9 @@ impl Recombine {
     }
 }
 
-/// Changes the certificates in a VIEW-CHANGE: in the same way for all receivers, and each time that it is sent. The
-/// signature of the whole is valid.
+/// Falsifies the prepared certificates in a VIEW-CHANGE, and gives the resulting message a valid signature.
+///
+/// The falsification is deterministic, so all receivers get the same message, even when it is resent.
 fn recombined(me: &FaultyReplica, mut body: ViewChange) -> Signed<ViewChange> {
     match me.choose(3, &[VARIANT, body.view.0]) {
         0 => swap_votes(&mut body.prepared),

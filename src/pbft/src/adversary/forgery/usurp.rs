@@ -6,8 +6,9 @@ use consensusctl_core::{Time, WallTime};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Request};
 
-/// The incarnation in which the adversary signs requests. It differs from the incarnations of the replica's own client
-/// and of `flood`.
+/// The client incarnation number in the requests that this attack sends.
+///
+/// It keeps these requests apart from those of the replica's genuine client and of the `flood` attack.
 const INCARNATION: u64 = (1 << 40) + 1;
 
 /// The key-value commands that the adversary submits. They are given as raw bytes, because this crate does not know the

@@ -10,10 +10,13 @@ use crate::message::{Message, ReadReport, Reply, Sequence, Signed};
 const VARIANT: u64 = 1;
 const BIT: u64 = 2;
 
-/// Changes the results in the replica's REPLYs, with valid signatures: it flips a bit, claims that a result was
-/// forgotten or that the client's incarnation has ended, swaps two results, or leaves out all but the first. Clients
-/// that wait for f + 1 equal replies never accept a changed result. The adversary also tells replicas that serve reads
-/// that nothing has prepared.
+/// An attack that sends correctly signed REPLYs with false results.
+///
+/// The replica flips a bit, swaps two results, or omits all results but the first. It may also claim that a result was
+/// forgotten, or that the client's incarnation has ended. Clients never accept these results, because they wait for f +
+/// 1 equal replies.
+///
+/// The replica also lies to peers that serve reads, by reporting that no slot has prepared.
 #[derive(Debug)]
 pub(crate) struct WrongReply;
 

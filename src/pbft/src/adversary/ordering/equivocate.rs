@@ -7,7 +7,9 @@ use consensusctl_core::{Digest, NodeId, Outgoing};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, SlotId, VoteFields, immediate};
 use crate::message::{Batch, Message, PrePrepare, Signed};
 
-/// The number of slots for which the adversary remembers its two conflicting proposals. This exceeds the widest window.
+/// The maximum number of slots for which the adversary remembers its two conflicting proposals.
+///
+/// This exceeds the largest possible distance between the low and high water marks.
 const MAX_SLOTS: usize = 2048;
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -15,16 +17,20 @@ const ORDER: u64 = 1;
 const CUT: u64 = 2;
 const KIND: u64 = 3;
 
-/// As primary, the replica proposes two batches for one sequence number, each to some of the backups, and immediately
-/// sends each side a matching COMMIT, so that a side with enough PREPAREs commits. As backup, it votes for the proposed
-/// batch to some replicas, and for another digest to the others.
+/// An attack in which the replica sends conflicting proposals or votes to different replicas.
+///
+/// As primary, it splits the backups into two groups, and proposes a different batch to each for the same sequence
+/// number. It also sends each group a matching COMMIT at once, so that a group with enough PREPAREs commits.
+///
+/// As backup, it sends some replicas a vote for the proposed batch, and the others a vote for a different digest.
 #[derive(Debug, Default)]
 pub(crate) struct Equivocate {
     equivocations: BTreeMap<SlotId, Equivocation>,
     /// The last batch that was proposed, and its slot.
     last: Option<(SlotId, Batch)>,
-    /// The batch that was proposed before the last batch. It is sometimes proposed again, because honest replicas must
-    /// not execute it twice.
+    /// The second most recently proposed batch.
+    ///
+    /// The attack sometimes proposes it again, to test that honest replicas do not execute its requests twice.
     earlier: Option<Batch>,
 }
 
@@ -104,8 +110,9 @@ impl Equivocate {
         }
     }
 
-    /// The vote for `to`, if it differs from the true vote. For a slot that this replica proposed, the vote matches the
-    /// PRE-PREPARE that `to` received.
+    /// Returns a false vote to send to `to` in place of `message`, or `None` if `message` is to be sent unchanged.
+    ///
+    /// If this replica has sent `to` a conflicting PRE-PREPARE for the slot, the false vote matches that PRE-PREPARE.
     fn vote(&self, me: &FaultyReplica, to: NodeId, message: &Message) -> Option<Message> {
         let vote = VoteFields::of(message)?;
         let slot = (vote.view.unwrap_or_default(), vote.sequence);

@@ -13,8 +13,10 @@ const DISTANCE: u64 = 2;
 /// window.
 const SKIPS: [u64; 6] = [1, 4, 12, 40, 1000, 1 << 40];
 
-/// As primary, the replica gives a third of its batches a number that is too high, the same for all backups. Nothing
-/// can be executed until the gap is filled, and the numbers of the window are used up (TOCS §4.4).
+/// The attack in which the primary skips sequence numbers (TOCS §4.4).
+///
+/// A third of its batches get a number that is too high, and all backups are sent the same number. The resulting gap
+/// blocks execution, and uses up the numbers between the water marks.
 #[derive(Debug)]
 pub(crate) struct SkipAhead;
 

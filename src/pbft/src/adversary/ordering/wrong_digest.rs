@@ -5,9 +5,11 @@ use consensusctl_core::Outgoing;
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields};
 use crate::message::{Batch, Message};
 
-/// Replaces the digest in the replica's PREPAREs, COMMITs, CHECKPOINTs and PRE-PREPAREs, with valid signatures. Half of
-/// the PRE-PREPAREs contain the batch, which does not match the digest. The others do not, so that the backups look for
-/// a batch that does not exist.
+/// An attack that puts wrong digests into the replica's PRE-PREPAREs, PREPAREs, COMMITs and CHECKPOINTs, and signs them
+/// correctly.
+///
+/// Half of the PRE-PREPAREs include the original batch, which no longer matches the digest. The others omit the batch,
+/// so that the backups try to fetch a batch that does not exist.
 #[derive(Debug)]
 pub(crate) struct WrongDigest;
 

@@ -7,15 +7,17 @@ use consensusctl_core::{Outgoing, Time};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields};
 use crate::message::Message;
 
-/// How long the adversary holds messages back, in tenths of the request timer. The rest is the time that a busy machine
-/// needs to reach agreement.
+/// How long the adversary delays messages, in tenths of the request timeout.
+///
+/// The remaining tenths let a busy machine reach agreement before the request times out.
 const DELAY_TENTHS: u32 = 8;
 
 /// The maximum number of messages that are held back. Above that, the oldest one is sent early.
 const MAX_HELD: usize = 4096;
 
-/// As primary, the replica proposes each batch just before the backups' timers expire; as backup, it votes equally
-/// late. The order of the messages stays the same.
+/// The attack that delays messages until just before the backups' timers would expire.
+///
+/// A primary delays its proposals, and a backup delays its votes by the same time. Messages are not reordered.
 #[derive(Debug, Default)]
 pub(crate) struct Delay {
     held: VecDeque<(Time, Outgoing<Message>)>,

@@ -8,12 +8,16 @@ use crate::message::{Commit, FetchBatch, FetchState, Message, Prepare, Request, 
 
 /// The number of bursts in a status interval.
 const BURSTS_PER_INTERVAL: u32 = 10;
-/// The number of messages in a burst, to all peers together. By default, this makes 4,800 messages per second: many
-/// times what a cluster needs, but few enough for a machine with two cores that runs all replicas.
+/// The number of messages in one burst of the flood attack, divided among all peers.
+///
+/// With default settings, the attacker sends 4,800 messages per second. That is many times the normal traffic, but a
+/// machine with two cores can still run the whole cluster.
 const FLOOD_MESSAGES: usize = 48;
 /// Domain separators for [`FaultyReplica::choose`].
 const SEQUENCE: u64 = 1;
-/// The incarnation in which the adversary signs requests, different from that of its replica's own client.
+/// The client incarnation number in the requests that this attack sends.
+///
+/// It keeps these requests apart from those of the replica's genuine client.
 const INCARNATION: u64 = 1 << 40;
 /// The highest sequence number that the adversary votes for.
 const MAX_SEQUENCE: u64 = 4096;

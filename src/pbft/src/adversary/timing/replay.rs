@@ -10,8 +10,9 @@ const MAX_REMEMBERED: usize = 512;
 /// The size of the largest message that the adversary remembers. Together with [`MAX_REMEMBERED`], this limits its
 /// memory.
 const MAX_BYTES: usize = 128 << 10;
-/// On average, the adversary resends one old message for this many incoming messages. Resending is rare enough that two
-/// such replicas cannot keep each other going.
+/// The adversary replays one old message for every this many messages that it receives, on average.
+///
+/// The rate is low so that two such adversaries cannot trigger each other's replays forever.
 const ONE_IN: u64 = 4;
 
 /// Domain separators for [`FaultyReplica::choose`].

@@ -20,8 +20,10 @@ use crate::message::{
 use crate::options::Options;
 use crate::proof::{ConfigurationChain, Signer, VerifiedConfiguration, digest_of};
 
-/// The interval at which a request is sent to all replicas, so that the backups see how long the primary takes to order
-/// it (see `observers::pace`). This is often enough to judge the primary within seconds, and cheap under load.
+/// How often the client sends a request to all replicas instead of only to the primary.
+///
+/// Such requests let the backups measure how long the primary takes to order them (see `observers::pace`). The interval
+/// is short enough to detect a slow primary within seconds, yet adds little load.
 const BROADCAST_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The minimum time between two reports to the cluster that a given replica has sent a wrong reply.
@@ -84,8 +86,10 @@ struct SentRequest {
     /// The size of all commands in the request, in bytes.
     bytes: usize,
     sent_at: Time,
-    /// The view in which the request was sent, if its latency is to be measured. Only requests that first went to all
-    /// replicas are measured, because a faulty primary could delay the others unnoticed.
+    /// The view in which the request was sent, or `None` if its latency is not measured.
+    ///
+    /// Latency is measured only if the first attempt went to all replicas, because a faulty primary could otherwise
+    /// delay the request without the backups noticing.
     timed_in: Option<View>,
     /// Whether only the primary has got the request.
     is_private: bool,
@@ -103,7 +107,9 @@ impl Client {
         Self::within(setup, options, configurations)
     }
 
-    /// A client that learns about the members from `configurations`. A replica uses this for its own callers.
+    /// Creates a client that takes the cluster's members from an existing chain of `configurations`.
+    ///
+    /// A replica uses such a client to submit the commands of its own callers.
     pub(crate) fn within(setup: ClientSetup, options: &Options, configurations: ConfigurationChain) -> Self {
         let ClientSetup { id, incarnation, cluster_id, contacts, keys, retry, request_timeout, .. } = setup;
         let signer = Signer::new(id, cluster_id, &keys);
@@ -276,8 +282,10 @@ impl Client {
         }
     }
 
-    /// Packs the queued commands into as few requests as possible and sends them. Stops when the congestion window is
-    /// full, or when the outstanding counters would exceed [`REQUEST_SPAN`].
+    /// Sends the queued commands, packed into as few requests as possible.
+    ///
+    /// Commands stay queued while the congestion window is full. A command also stays queued if its counter is
+    /// [`REQUEST_SPAN`] or more above that of the oldest unanswered command.
     fn send_queued(&mut self, now: Time, out: &mut ClientOut) {
         if self.asked_members.is_none() && self.queue.has_any() {
             self.ask_for_members(now, out);
@@ -299,8 +307,11 @@ impl Client {
         }
     }
 
-    /// Sends a request to the primary. Sends it to all replicas if the view is unknown, because the first primary may
-    /// have been replaced long ago, and once per [`BROADCAST_INTERVAL`]. Returns whether only the primary gets it.
+    /// Sends a request, and returns `true` if it went only to the primary.
+    ///
+    /// The request goes to all replicas instead if the client does not know the current view, and hence the primary.
+    /// One request per [`BROADCAST_INTERVAL`] also goes to all replicas, so that the backups can measure the primary's
+    /// speed.
     fn send(&mut self, now: Time, request: &Signed<Request>, out: &mut ClientOut) -> bool {
         let recently = self.last_broadcast.is_some_and(|last| now.since(last) < BROADCAST_INTERVAL);
         let Some(view) = self.confirmed_view().filter(|_| recently) else {
@@ -385,8 +396,9 @@ impl Client {
         self.send_queued(now, out);
     }
 
-    /// Reports the replicas that contradict the accepted result, and sends their replies to the others, at most once
-    /// per [`DISPUTE_INTERVAL`].
+    /// Adds the replicas whose replies contradict the `accepted` result to `out.dissenters`.
+    ///
+    /// Also forwards each dissenter's reply to the other replicas, at most once per dissenter and [`DISPUTE_INTERVAL`].
     fn dispute(&mut self, now: Time, votes: &Votes, accepted: &Outcome, out: &mut ClientOut) {
         for (dissenter, reply) in votes.dissenters(accepted) {
             out.dissenters.insert(dissenter);
@@ -427,8 +439,9 @@ impl Client {
         self.send_queued(now, out);
     }
 
-    /// Sends a request to all replicas. The primary may have changed, or may be faulty, and then the backups must know
-    /// that the request is waiting.
+    /// Resends the request with this `number` to all replicas, and restarts its timer with backoff.
+    ///
+    /// Sending to the primary alone would not be enough, because it may have been replaced or be faulty.
     fn send_again(&mut self, now: Time, number: u64, out: &mut ClientOut) {
         let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
         sent.doublings = sent.doublings.saturating_add(1);

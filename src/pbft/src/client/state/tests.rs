@@ -211,8 +211,10 @@ fn results_are_compared_command_by_command_however_they_are_grouped() {
     assert_eq!(harness.answers.len(), 3);
 }
 
-/// A large answer is not kept. If the client asks again while the answer is on its way, the client first learns that
-/// the answer is forgotten.
+/// Checks that the client keeps waiting for a result after replicas report that they have forgotten it.
+///
+/// Replicas do not store large results, so a retry can be answered with "forgotten" while the original reply is still
+/// on its way.
 #[test]
 fn replicas_that_have_forgotten_a_result_do_not_end_the_wait_for_it() {
     let mut harness = Harness::new(4);

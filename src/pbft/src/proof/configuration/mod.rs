@@ -126,7 +126,9 @@ pub(crate) struct ConfigurationChain {
     keys: Keys,
     /// The known configurations, in order; never empty. Locked only to look up or add a configuration.
     known: Arc<RwLock<Vec<Arc<VerifiedConfiguration>>>>,
-    /// The trust anchor: identifies a configuration that the operator vouches for. Newer configurations may be known.
+    /// Identifies the membership configuration that the operator vouches for, which serves as the trust anchor.
+    ///
+    /// The chain may also contain newer configurations.
     trusted: Arc<RwLock<TrustedCheckpoint>>,
 }
 
@@ -139,11 +141,13 @@ impl ConfigurationChain {
         Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![bootstrap])), trusted }
     }
 
-    /// Builds and verifies a chain from a cluster's bootstrap members and the encoded `later` configurations.
+    /// Builds a verified chain from the bootstrap members in `trusted` and the encoded configurations in `later`.
     ///
-    /// Each configuration must be certified by its predecessor. The predecessor must tolerate at least `min_faults`
-    /// faults, unless the chain goes on to reach the trusted checkpoint. The chain may end before that checkpoint, as
-    /// it does in an old backup.
+    /// Each configuration must be certified by its predecessor, which must tolerate at least the `min_faults` of the
+    /// trusted checkpoint. If the chain contains the configuration named by that checkpoint, earlier configurations are
+    /// exempt from `min_faults`.
+    ///
+    /// The chain need not reach the trusted checkpoint, because it may come from an old backup.
     pub(crate) fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
         let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
         let configurations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
@@ -242,7 +246,11 @@ impl ConfigurationChain {
         Ok(new)
     }
 
-    /// Adds the next configuration if the newest one proves it. After an error, this chain must not be used.
+    /// Verifies the certificate `next` against the chain's latest configuration, and appends the configuration that it
+    /// certifies.
+    ///
+    /// Also fails if the extended chain contradicts the trusted checkpoint. The chain must not be used after an error,
+    /// because `next` may already have been appended.
     fn check_and_add(&self, next: ConfigurationCertificate) -> Validated<Arc<VerifiedConfiguration>> {
         let before = self.latest();
         let trusted = self.trusted();
@@ -322,8 +330,10 @@ pub(crate) fn encode_chain(chain: &[ConfigurationCertificate]) -> Bytes {
     buf.freeze()
 }
 
-/// Extends the digest of a chain, `earlier`, by the next configuration. The digest leaves out the signatures, because
-/// each replica may hold the signatures of another quorum.
+/// Returns the digest of a chain of configurations after appending `configuration`. `earlier` is the chain's digest so
+/// far.
+///
+/// Signatures are not hashed, because replicas may hold signatures from different quorums for the same configuration.
 pub(crate) fn extend_history(earlier: Digest, configuration: &Configuration, start: &Stable) -> Digest {
     start.digest().map_or(earlier, |state| {
         Digest(

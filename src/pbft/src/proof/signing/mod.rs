@@ -45,11 +45,15 @@ statements! {
     Status = 9 by replica,
 }
 
-/// The size in bytes above which a statement is hashed before it is signed. Ed25519 hashes what it signs as well, but
-/// does so twice, with a function that takes several times as long.
+/// The size in bytes above which a statement's hash is signed instead of the statement itself.
+///
+/// This is faster for long statements, because Ed25519 hashes its input twice, and with a function that is several
+/// times slower.
 const LONG_CONTENT_BYTES: usize = 1024;
 
-/// The flag that is set in the kind of a long statement, to show that only the statement's hash follows.
+/// A flag in the kind byte of signed data, which marks that the statement's hash follows instead of its content.
+///
+/// It is set for long statements, which are hashed before they are signed.
 const HASHED_FLAG: u8 = 0x80;
 
 /// The bytes that a signature of `body` covers.

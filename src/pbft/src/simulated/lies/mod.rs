@@ -111,7 +111,9 @@ impl Forger<'_> {
         lies
     }
 
-    /// Returns invalid variants of a signed message, with the defects that are possible in any message from a voter.
+    /// Returns invalid variants of a signed message: some name a signer that is not a voter, and the others have wrong
+    /// signatures.
+    ///
     /// `replica` selects the field that names the signer.
     fn statement<T: Statement + Clone>(
         &self,

@@ -12,8 +12,10 @@ use sha2::{Digest as _, Sha256};
 
 use crate::message::Reply;
 
-/// The maximum number of results that clients have reported as wrong and that still await comparison with the store.
-/// The store answers within a step or two.
+/// The maximum number of disputed results that may wait to be checked.
+///
+/// A result is disputed if a client has reported it as wrong. It waits only briefly, until this replica's store
+/// provides its own result for comparison.
 const MAX_CLAIMS: usize = 1024;
 
 /// The results of other replicas that clients have reported as wrong, until they are compared with this replica's
@@ -43,8 +45,10 @@ impl Disputes {
         self.0[before..].iter().map(|claim| claim.id).collect()
     }
 
-    /// Returns the replicas whose results differ from the store's answer. If the store does not remember the command,
-    /// there are none.
+    /// Resolves the disputes about the result of command `id`, and returns the replicas that reported a wrong result.
+    ///
+    /// `executed` is the correct result according to the local store. If it is `None` because the store does not
+    /// remember the command, no replica is blamed.
     pub(crate) fn settle(&mut self, id: RequestId, executed: Option<&Bytes>) -> Vec<NodeId> {
         if self.0.is_empty() {
             return Vec::new();

@@ -47,8 +47,10 @@ use consensusctl_core::Time;
 use crate::message::Sequence;
 use crate::state::context::{Position, ReplicaContext};
 
-/// The number of recent slots over which the primary's speed is measured. With one request at a time and waits just
-/// below the request timer, this takes about four seconds.
+/// The number of recent slots over which the primary's speed is measured.
+///
+/// If requests arrive one at a time, and the primary delays each almost until it times out, these slots take about four
+/// seconds.
 const WINDOW_SLOTS: usize = 8;
 /// How long the primary may take to propose a request, as a multiple of the median time from PRE-PREPARE to decision.
 ///
@@ -78,14 +80,17 @@ pub(crate) struct Pace {
     room: Option<Time>,
     /// When this replica became able to judge the primary, which requires that it hears a quorum and is not far behind.
     judges_since: Option<Time>,
-    /// The pause in which this replica catches up instead of blaming the primary: the slot to reach, and the deadline.
-    /// See [`Pace::catch_up_first`].
+    /// The grace period in which this replica catches up before it blames the primary for a delay.
+    ///
+    /// The period ends when the given slot is executed or the given time is reached. See [`Pace::catch_up_first`].
     catches_up: Option<(Sequence, Time)>,
 }
 
 impl Pace {
-    /// Starts or stops holding the primary responsible for delays, according to `can`. Does not start during a pause
-    /// from [`Pace::catch_up_first`].
+    /// Enables or disables the monitoring of the primary's speed.
+    ///
+    /// `can` is whether this replica is currently able to attribute delays to the primary. Even then, monitoring stays
+    /// disabled while the replica is catching up after [`Pace::catch_up_first`].
     pub(crate) fn judge(&mut self, can: bool, executed: Sequence, now: Time) {
         if !can {
             self.catches_up = None;
@@ -152,8 +157,10 @@ impl Pace {
         judges && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
     }
 
-    /// Discards the measurements of earlier primaries if the current primary is fast, so that their slowness no longer
-    /// raises the allowed delay.
+    /// Forgets how slow the replaced primaries were, once the current primary has proved to be fast.
+    ///
+    /// The delay that a primary is allowed depends on its predecessors' delays, so their old measurements would keep
+    /// that limit too high.
     pub(crate) fn forget_replaced(&mut self, ctx: &ReplicaContext) {
         if !self.replaced.is_empty()
             && self.measured().is_some_and(|measured| measured <= ctx.options.slow_primary())

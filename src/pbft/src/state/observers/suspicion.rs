@@ -52,7 +52,7 @@ pub(crate) enum Symptom {
     Censors,
     /// As primary, the peer was reachable, but ordered nothing until a request's timer expired.
     LeavesOut,
-    /// As primary, the peer was not reachable when a request's timer expired, or it did not start its view.
+    /// The peer failed to act as primary: it was unreachable when a request timed out, or it never started its view.
     Stalls,
     /// The peer's votes arrive long after the decision.
     LateVotes,
@@ -174,8 +174,13 @@ impl Suspicions {
         observation.times = observation.times.saturating_add(times);
     }
 
-    /// Ends a status interval, and suspects each peer that sent far more than the others, unless it is in `excused`.
-    /// Retransmissions are expected while this replica `is_behind`, and shortly afterwards.
+    /// Compares the peers' traffic at the end of a status interval, and resets the counts.
+    ///
+    /// A peer is suspected of flooding if it sent far more messages than any other peer, and of replaying if it sent
+    /// far more messages that had no effect. Peers in `excused` are skipped.
+    ///
+    /// No peer is suspected of replaying while this replica `is_behind` or shortly afterwards, because retransmissions
+    /// are normal then.
     pub(crate) fn judge_traffic(&mut self, now: Time, excused: &BTreeSet<NodeId>, is_behind: bool) {
         let traffic = std::mem::take(&mut self.traffic);
         if is_behind {

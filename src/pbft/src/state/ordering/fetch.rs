@@ -43,7 +43,9 @@ impl Fetches {
         }
     }
 
-    /// Requests overdue batches again, from other replicas, and forgets those that are no longer lacking.
+    /// Repeats each overdue request for a batch, asking the next peer.
+    ///
+    /// Stops fetching the batches for which `lacks` returns `false`.
     pub(super) fn repeat(
         &mut self,
         lacks: impl Fn(Sequence, &Digest) -> bool,

@@ -12,8 +12,9 @@ use crate::state::context::{Out, OwnVote, Position, ReplicaContext};
 /// The state of the three-phase agreement for each sequence number (slot), and the progress of execution.
 #[derive(Debug)]
 pub(crate) struct Ordering {
-    /// What is known about the slots above `executed` or above the second-to-last stable checkpoint, whichever is
-    /// lower, up to the high water mark.
+    /// The state of each slot in memory, up to the high water mark.
+    ///
+    /// A slot is kept until it is both executed and covered by the second-to-last stable checkpoint.
     pub(super) slots: BTreeMap<Sequence, Slot>,
     /// The last slot that this replica proposed, as the primary of the view.
     pub(super) proposed: Sequence,
@@ -21,7 +22,9 @@ pub(crate) struct Ordering {
     pub(super) executed: Sequence,
     /// The last slot that the store has executed.
     applied: Sequence,
-    /// Whether execution has paused, to take a checkpoint or after a restart, so that more decided slots may be ready.
+    /// Whether there may be decided slots that are ready but have not been executed yet.
+    ///
+    /// Set after a restart, and when execution pauses to take a checkpoint.
     pub(super) more: bool,
     pub(super) fetches: Fetches,
 }
@@ -42,7 +45,9 @@ impl Ordering {
         self.proposed
     }
 
-    /// Whether execution has paused, to take a checkpoint or after a restart, so that more decided slots may be ready.
+    /// Whether more decided slots may be ready to execute.
+    ///
+    /// This is the case after a restart, and when execution has stopped early to take a checkpoint.
     pub(crate) fn has_more(&self) -> bool {
         self.more
     }
@@ -135,10 +140,10 @@ impl Ordering {
         self.executed < sequence && sequence.0 <= self.executed.0 + at.window()
     }
 
-    /// Drops the slots up to `floor` from memory.
+    /// Drops the slots up to and including `floor` from memory.
     ///
-    /// Also drops unexecuted slots that are at least two windows below the low water mark, unless they are among the
-    /// next to execute. A replica that is so far behind has to catch up by other means anyway.
+    /// Also drops unexecuted slots that are at least two windows below the low water mark, because a replica that lags
+    /// so far has to catch up by other means. The slots that are next to be executed are exempt from this.
     pub(crate) fn forget(&mut self, floor: Sequence, at: &Position) {
         self.slots = self.slots.split_off(&floor.next());
         let lost = at.lost();
@@ -175,8 +180,10 @@ impl Ordering {
         self.fetches = fetches;
     }
 
-    /// Whether a slot needs this batch and does not have it. A decided slot needs only the decided batch, so that a
-    /// Byzantine replica's proposal cannot take its place. Batches of later views are not needed yet.
+    /// Whether slot `sequence` needs the batch with this `digest`, and does not have it yet.
+    ///
+    /// An undecided slot needs the batch of its pending PRE-PREPARE for `view`. A decided slot needs only the decided
+    /// batch, so that a Byzantine replica cannot displace that batch with another proposal.
     pub(super) fn lacks(&self, sequence: Sequence, digest: &Digest, view: View) -> bool {
         self.slots.get(&sequence).is_some_and(|slot| {
             let early = slot.early.filter(|early| early.body.view == view);
@@ -215,8 +222,9 @@ impl Ordering {
         ordering
     }
 
-    /// Counts this replica's own votes again after a restart. A replica that is its own quorum needs no other votes to
-    /// go on.
+    /// Counts this replica's own votes again after a restart.
+    ///
+    /// This lets a sole voter, whose own vote is a quorum, finish the slots that were in progress.
     fn recount_own_votes(&mut self, view: View, ctx: &mut ReplicaContext) {
         for (sequence, slot) in &mut self.slots {
             if let Some(Accepted { pre_prepare, .. }) = slot.accepted_in(view) {
@@ -235,8 +243,10 @@ impl Ordering {
         }
     }
 
-    /// Restores the PRE-PREPAREs from the NEW-VIEW of this view that have no record of their own: the crash came first,
-    /// or their batch was missing.
+    /// Restores the PRE-PREPAREs in the current view's NEW-VIEW that the replica had not accepted before it restarted.
+    ///
+    /// They have no log records of their own, because their batches were missing or the replica crashed before logging
+    /// them.
     fn resume_new_view(&mut self, new_view: Option<&NewView>, at: &Position) {
         let Some(new_view) = new_view.filter(|_| at.active) else { return };
         for &pre_prepare in &new_view.pre_prepares {

@@ -122,8 +122,10 @@ impl Ordering {
         Ok(None)
     }
 
-    /// Accepts one of the PRE-PREPAREs in a NEW-VIEW, or first fetches its batch if that is missing. At least one
-    /// honest replica has the batch, because it prepared in an earlier view.
+    /// Accepts a PRE-PREPARE that is part of a NEW-VIEW. Returns its sequence number if it was accepted.
+    ///
+    /// If this replica lacks the batch, it keeps the PRE-PREPARE for later and fetches the batch. At least one honest
+    /// replica can supply the batch, because the batch was prepared in an earlier view.
     pub(crate) fn accept_again(
         &mut self,
         pre_prepare: Signed<PrePrepare>,
@@ -145,7 +147,11 @@ impl Ordering {
         None
     }
 
-    /// Accepts the PRE-PREPARE of a slot that arrived before its view was installed, or while the disk was behind.
+    /// Accepts the postponed PRE-PREPARE for slot `sequence`, if there is one for the current view. If its batch is
+    /// missing, requests the batch instead.
+    ///
+    /// A PRE-PREPARE is postponed if it arrives before this replica has entered its view, or while the disk has a
+    /// backlog.
     pub(crate) fn accept_early(
         &mut self,
         sequence: Sequence,
@@ -313,9 +319,10 @@ impl Ordering {
         slot.map(|slot| slot.keep_commit(commit)).is_some()
     }
 
-    /// Keeps a COMMIT from another replica. COMMITs count in any view: Q of them decide a slot, whatever view this
-    /// replica is in. So a replica that left its view on its own, or that missed the latest view, still executes what
-    /// the others do.
+    /// Records a COMMIT from another replica.
+    ///
+    /// A quorum of matching COMMITs decides a slot even if they are not from this replica's current view. This lets a
+    /// replica keep executing slots after it has missed a view change, or has started one alone.
     pub(crate) fn on_commit(
         &mut self,
         from: NodeId,

@@ -7,13 +7,17 @@ use super::slot::Slot;
 use crate::message::{Batch, FetchBatch, Message, Status};
 use crate::state::context::{Handled, Out, Position, ReplicaContext};
 
-/// The size in bytes up to which a batch is sent again unasked, which saves a round trip. A replica fetches a larger
-/// batch if necessary. Usually the replica has the batch, and only waits for slow disks or links.
+/// The maximum size of a batch that is included when its PRE-PREPARE is resent, in bytes.
+///
+/// Including a batch can save a round trip. Larger batches are left out because the receiver usually has them already,
+/// and can fetch them otherwise.
 const SMALL_BATCH_BYTES: usize = 16 << 10;
 
 impl Ordering {
-    /// Sends this replica's votes about the slots that the sender of `status` has not committed, and the COMMITs that
-    /// decided them.
+    /// Resends the messages that the lagging sender of `status` needs to commit its next slots, for at most `slots`
+    /// slots.
+    ///
+    /// For each slot, these are this replica's own votes and, if the slot is decided, the COMMITs that decided it.
     pub(crate) fn help(
         &self,
         status: &Status,

@@ -8,10 +8,11 @@ use consensusctl_core::{Digest, Index, InspectedSlot, Lsn, NodeId, Time};
 use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Sequence, Signed, View};
 use crate::proof::Quorum;
 
-/// The maximum number of batches from earlier views that a slot keeps, in addition to the batch that prepared here.
+/// The maximum number of batches from earlier views that a slot keeps, besides the batch that this replica has
+/// prepared.
 ///
-/// Such a batch may be needed again: a Byzantine replica could present its only prepared certificate in a later view,
-/// and withhold the batch itself.
+/// Old batches are kept because a later view may select one of them. A Byzantine replica could present the only
+/// prepared certificate for a batch during a view change, and then withhold the batch itself.
 const MAX_ACCEPTED_BEFORE: usize = 4;
 
 /// The state of the agreement on one sequence number. It keeps one PREPARE and one COMMIT per replica, from the latest
@@ -35,7 +36,9 @@ pub(crate) struct Slot {
     pub(super) decided_at: Option<Time>,
     /// Whether there is a record of the decision.
     pub(crate) decision_logged: bool,
-    /// The batches that this replica accepted here in earlier views, the latest last, at most [`MAX_ACCEPTED_BEFORE`].
+    /// The digests of the batches that this replica accepted for this slot in earlier views, oldest first.
+    ///
+    /// Only the last [`MAX_ACCEPTED_BEFORE`] are kept.
     accepted_before: Vec<Digest>,
     /// Batches by digest. Only the batches that the slot's other fields name are kept.
     batches: BTreeMap<Digest, Stored>,
@@ -56,21 +59,24 @@ struct Stored {
 }
 
 impl Slot {
-    /// Whether a vote that arrives now would be the replica's first for this slot, and more than `patience` late.
+    /// Whether `replica` has still not voted on this slot, although the slot was decided more than `patience` ago.
     pub(crate) fn is_late(&self, replica: NodeId, now: Time, patience: Duration) -> bool {
         let voted = self.prepares.contains_key(&replica) || self.commits.contains_key(&replica);
         !voted && self.decided_at.is_some_and(|decided| now.since(decided) > patience)
     }
 
-    /// Whether a COMMIT contradicts the decision: it is from the view in which the decided batch prepared here, but for
-    /// another digest.
+    /// Whether `commit` contradicts the batch that was decided for this slot.
+    ///
+    /// It does if it names a different digest, but the same view as this replica's prepared certificate for that batch.
     pub(crate) fn is_contradicted_by(&self, commit: &Commit) -> bool {
         let decided = self.decided.is_some_and(|decided| decided != commit.digest);
         let prepared = self.prepared.as_ref().filter(|prepared| Some(prepared.digest()) == self.decided);
         decided && prepared.is_some_and(|prepared| prepared.view() == commit.view)
     }
 
-    /// Keeps a PREPARE, unless there is one of the same or a later view from the same replica: the first one counts.
+    /// Stores a PREPARE as its sender's vote for this slot.
+    ///
+    /// Does nothing if a PREPARE from that sender is already stored for the same or a later view.
     pub(crate) fn keep_prepare(&mut self, prepare: &Signed<Prepare>) {
         let kept = self.prepares.get(&prepare.body.replica);
         if kept.is_none_or(|kept| kept.body.view < prepare.body.view) {
@@ -78,9 +84,10 @@ impl Slot {
         }
     }
 
-    /// Keeps a COMMIT, unless there is one of a later view from the same replica. Within a view the last COMMIT counts.
-    /// If a Byzantine replica sent this replica a different COMMIT from the one it sent the others, the others can then
-    /// still pass on the COMMIT that they got.
+    /// Stores a COMMIT in place of its signer's previous one, unless the previous one is from a later view.
+    ///
+    /// A COMMIT of the same view is replaced because a Byzantine signer may have sent different COMMITs to this replica
+    /// and to its peers. The COMMIT that the peers received must still count when they forward it.
     pub(crate) fn keep_commit(&mut self, commit: &Signed<Commit>) {
         let kept = self.commits.get(&commit.body.replica);
         if kept.is_none_or(|kept| kept.body.view <= commit.body.view) {
@@ -125,8 +132,9 @@ impl Slot {
         self.prepared.as_ref().is_some_and(|prepared| prepared.view() == view)
     }
 
-    /// The certificate that the PRE-PREPARE and the votes form, if there are matching PREPAREs from Q - 1 different
-    /// backups (TOCS §4.3).
+    /// Builds a prepared certificate from `pre_prepare` and the PREPAREs collected in this slot (TOCS §4.3).
+    ///
+    /// Returns `None` unless Q - 1 different backups have sent matching PREPAREs, where Q is the quorum size.
     pub(crate) fn certificate(&self, quorum: &Quorum, pre_prepare: &Signed<PrePrepare>) -> Option<Prepared> {
         let body = &pre_prepare.body;
         let matching = self.prepares.values().filter(|prepare| {
@@ -137,8 +145,10 @@ impl Slot {
         Prepared::of(quorum, *pre_prepare, matching)
     }
 
-    /// The view and the digest for which Q replicas sent COMMITs in one view, if there is one. At least f + 1 honest replicas among
-    /// them hold a certificate, so nothing else can ever be decided, whatever view this replica is in.
+    /// Returns the view and digest for which a quorum has sent matching COMMITs, if any.
+    ///
+    /// This decision is final, whatever view this replica is in, because at least f + 1 of the senders are honest and
+    /// hold a prepared certificate for it.
     pub(crate) fn decision(&self, quorum: &Quorum) -> Option<(View, Digest)> {
         let mut votes: BTreeMap<(View, Digest), usize> = BTreeMap::new();
         for commit in self.commits.values() {

@@ -6,8 +6,9 @@ use consensusctl_core::{NodeId, RequestId};
 
 use crate::message::{REQUEST_SPAN, Request};
 
-/// For how many incarnations of each client the last executed command is remembered. The store keeps the answers of as
-/// many incarnations.
+/// The maximum number of incarnations (runs) of one client whose last executed command is remembered.
+///
+/// This equals the number of incarnations for which the store keeps replies.
 const MAX_INCARNATIONS: usize = 32;
 
 /// The executed commands that this replica has seen since it started, or since it installed a state.
@@ -34,12 +35,13 @@ impl ExecutedCommands {
         self.has_gap
     }
 
-    /// Whether `request` is known to be new: all its counters are above those executed for this incarnation of the
-    /// client.
+    /// Whether `request` is certain not to have been executed.
     ///
-    /// An installed snapshot may contain commands that this replica never saw. Their counters are less than
-    /// [`REQUEST_SPAN`] above the first counter seen afterwards, so the result is `false` until execution has passed
-    /// that range.
+    /// This requires its counters to be above all counters that this replica has executed for the same incarnation of
+    /// the client.
+    ///
+    /// After a snapshot was installed, the executed counters must also span at least [`REQUEST_SPAN`]. Until they do,
+    /// the snapshot may contain a command with a higher counter, which this replica never saw.
     pub(super) fn is_before(&self, request: &Request) -> bool {
         let seen =
             self.seen.get(&request.client).and_then(|incarnations| incarnations.get(&request.incarnation));
@@ -49,8 +51,11 @@ impl ExecutedCommands {
         })
     }
 
-    /// Records that the store contains commands that this replica never saw executed, for example from a snapshot.
-    /// Otherwise a late duplicate would look like a new request that the primary ignores.
+    /// Records that the store has executed commands that are not tracked here, for example because a snapshot was
+    /// installed.
+    ///
+    /// Without this note, a late duplicate of such a command would be mistaken for a new request that the primary is
+    /// ignoring.
     pub(super) fn note_gap(&mut self) {
         self.seen.clear();
         self.has_gap = true;

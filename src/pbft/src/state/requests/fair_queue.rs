@@ -22,8 +22,9 @@ pub(super) struct StartTag {
 pub(super) struct FairQueue {
     /// The queue's virtual time, in bytes, which advances as requests are ordered.
     served: u64,
-    /// The virtual finish time of each client's last request, in bytes. Only clients with keys have an entry, so there
-    /// are few.
+    /// The virtual finish time of each client's last request, for fair queuing. Virtual time is measured in bytes.
+    ///
+    /// The map stays small, because only clients with a known signing key get an entry.
     ends: BTreeMap<NodeId, u64>,
     numbers: u64,
 }

@@ -18,17 +18,24 @@ pub(crate) struct Views {
     view: View,
     /// Whether the view is installed. If not, the replica has left the previous one and waits for the NEW-VIEW.
     active: bool,
-    /// The first view of this configuration, which needs no NEW-VIEW, and the record of its certificate.
+    /// The first view of the current membership configuration, and the log position of the certificate that proves this
+    /// configuration.
+    ///
+    /// This view starts without a NEW-VIEW.
     first: (View, Lsn),
     changes: ViewChanges,
-    /// The NEW-VIEW of the last installed view and its record, for replicas that missed it. `None` in the first view.
+    /// The NEW-VIEW of the last installed view, and the position of its log record; `None` in the first view.
+    ///
+    /// The message is kept so that it can be resent to replicas that missed it.
     new_view: Option<(Signed<NewView>, Lsn)>,
     lone_view_changes: LoneViewChanges,
 }
 
 impl Views {
-    /// Restores the view from its records: the last NEW-VIEW, and this replica's own VIEW-CHANGE if it was waiting for
-    /// another NEW-VIEW.
+    /// Restores the view state from the log after a restart.
+    ///
+    /// `new_view` is the last logged NEW-VIEW. `own` is this replica's VIEW-CHANGE, if the replica stopped in the
+    /// middle of a view change. Each comes with the number of its log record.
     pub(crate) fn recover(
         first: (View, Lsn),
         view: View,
@@ -157,13 +164,17 @@ impl Views {
         self.changes.note_wait(since, ctx.now, &ctx.options);
     }
 
-    /// Notes that the store has executed the slots up to `applied`; `is_idle` if no request waits any more.
+    /// Records that the store has executed all slots up to `applied`.
+    ///
+    /// `is_idle` says that no more requests are waiting to be executed.
     pub(crate) fn on_applied(&mut self, applied: Sequence, is_idle: bool, ctx: &ReplicaContext) {
         self.changes.on_applied(applied, ctx.now, is_idle, &ctx.options);
     }
 
-    /// Whether the view change has taken too long. While the disk is behind, the delay is not the primary's fault, and
-    /// the timer starts again.
+    /// Whether the current view change has timed out.
+    ///
+    /// If this replica's own disk has a backlog, restarts the expired timer and returns `false`, because the new
+    /// primary is not to blame for the delay.
     pub(crate) fn is_overdue(&mut self, ctx: &ReplicaContext) -> bool {
         let due = self.changes.deadline().is_some_and(|deadline| deadline <= ctx.now);
         if due && ctx.disk.is_behind() {
@@ -173,9 +184,10 @@ impl Views {
         due
     }
 
-    /// Starts the timer of the view change when a quorum wants to leave. This includes replicas that want a later view
-    /// (the paper counts only those for the same one). Otherwise, replicas that lost each other's messages could wait
-    /// for different views forever, with no timer running.
+    /// Starts the view-change timer if a quorum has asked for the pending view or a later one.
+    ///
+    /// The PBFT paper counts only requests for the same view. Later views count here because, after message loss,
+    /// replicas could otherwise wait for different views forever with no timer running.
     pub(crate) fn start_timer(&mut self, ctx: &ReplicaContext) {
         let quorum_left = self.changes.wanting(self.view) >= ctx.quorum.quorum();
         if !self.active && quorum_left {
@@ -191,8 +203,9 @@ impl Views {
         self.lone_view_changes.note(status, self.view, ctx.now);
     }
 
-    /// Whether this replica should leave its view because another replica did so on its own, and has waited for long
-    /// enough.
+    /// Whether this replica should join a view change that a peer has started alone.
+    ///
+    /// The peer must have waited long enough, and `may_follow` must return `true` for it.
     pub(crate) fn follows_lone_view_change(
         &mut self,
         ctx: &ReplicaContext,
@@ -242,24 +255,29 @@ impl Views {
         Ok(())
     }
 
-    /// The view to join, if f + 1 others want views above the current one. One of these replicas is honest, so this
-    /// replica need not wait for its own timer. This replica chooses the lowest of their views, because the higher ones
-    /// may come from Byzantine replicas.
+    /// Returns the view to change to, if at least f + 1 other replicas have asked for views above the current one.
+    ///
+    /// At least one of them is honest, so this replica need not wait for its own timer. The result is the lowest of the
+    /// requested views, because the higher ones may come from Byzantine replicas.
     pub(crate) fn view_to_join(&self, ctx: &ReplicaContext) -> Option<View> {
         let others = self.changes.wanted().filter(|(id, _)| *id != ctx.id);
         let above: Vec<View> = others.map(|(_, view)| view).filter(|view| *view > self.view).collect();
         above.iter().copied().min().filter(|_| above.len() >= ctx.quorum.weak())
     }
 
-    /// Whether the primary itself asks for the next view. Its VIEW-CHANGE alone is enough, because it could also end
-    /// its view by doing nothing.
+    /// Returns whether the current primary has sent a VIEW-CHANGE for the next view.
+    ///
+    /// This one message is enough reason to leave the view. That gives the primary no extra power, because it could
+    /// also force a view change by staying silent.
     pub(crate) fn has_primary_resigned(&self, ctx: &ReplicaContext) -> bool {
         let resignation = (ctx.quorum.primary(self.view), self.view.next());
         self.active && self.changes.wanted().any(|wanted| wanted == resignation)
     }
 
-    /// Creates the NEW-VIEW, if this replica is the primary of the view that it waits for and has VIEW-CHANGEs from a
-    /// quorum. Returns the NEW-VIEW with its record.
+    /// Creates, logs and broadcasts the NEW-VIEW for the pending view. Returns it with the number of its log record.
+    ///
+    /// Returns `None` unless this replica is the primary of that view, has VIEW-CHANGEs from a quorum, and its disk is
+    /// keeping up.
     pub(crate) fn try_new_view(
         &self,
         ctx: &mut ReplicaContext,

@@ -19,7 +19,7 @@ use crate::options::Options;
 /// How long the others initially wait before they join a view change that only one replica asked for, in request
 /// timeouts. By default, this is ten seconds.
 const FIRST_WAIT: u32 = 20;
-/// The longest time that the others wait before they join a view change that only one replica asked for.
+/// The maximum time that a replica waits before it joins a view change that only one peer has requested.
 const LONGEST_WAIT: Duration = Duration::from_hours(1);
 
 /// How long replicas have been waiting for a view that the others have not joined.
@@ -34,7 +34,9 @@ struct LoneViewChange {
     since: Option<Time>,
     /// The view that the replica waits for.
     wanted: Option<View>,
-    /// How often this replica has changed views just to join this peer. Each time doubles the peer's next wait.
+    /// How many times this replica has changed views only to join this peer, which was waiting alone for a later view.
+    ///
+    /// The delay before the replica does so again doubles each time.
     followed: u32,
 }
 
@@ -60,8 +62,10 @@ impl LoneViewChanges {
         self.of.values_mut().filter(|lone| lone.wanted <= Some(view)).for_each(|lone| lone.since = None);
     }
 
-    /// Whether some peer has waited alone for a view change so long that this replica should join it. If so, that
-    /// peer's next wait doubles.
+    /// Decides whether this replica should join a view change that only a single peer has requested.
+    ///
+    /// Returns `true` if a peer accepted by `may_follow` has waited long enough. That peer must then wait twice as long
+    /// the next time.
     pub(super) fn follow(
         &mut self,
         now: Time,

@@ -8,11 +8,15 @@ use consensusctl_core::{Backoff, Lsn, NodeId, Time};
 use crate::message::{Sequence, Signed, View, ViewChange};
 use crate::options::Options;
 
-/// How many VIEW-CHANGEs are kept per replica: those for its latest views, and the one that is needed next.
+/// The maximum number of VIEW-CHANGEs that are stored for each sender.
+///
+/// The sender's first VIEW-CHANGE at or above the current view is always kept. The remaining places go to its highest
+/// views.
 const KEPT_PER_REPLICA: usize = 3;
 
-/// How long a measured request latency keeps the timeouts from shrinking, in request timeouts. Under load, a view must
-/// also last this long before the timeouts shrink.
+/// How long a slow request keeps the view change timeouts from shrinking, in multiples of the request timeout.
+///
+/// While requests are waiting, a new view must also have lasted this long before the timeouts shrink.
 const WAIT_MEMORY_TIMERS: u32 = 4;
 
 /// The safety margin when the request timeout shrinks: it stays above this multiple of the recent request latencies.
@@ -28,15 +32,20 @@ pub(super) struct ViewChanges {
     own: Option<(Signed<ViewChange>, Lsn)>,
     /// When to move on to the next view if there is no NEW-VIEW by then.
     deadline: Option<Time>,
-    /// The backoff of the timers, which grows by one with each view change. Each step after the first doubles the
-    /// timers.
+    /// The level of exponential backoff for the request and view change timeouts.
+    ///
+    /// Each view change adds one. Levels 0 and 1 use the configured timeouts, and each further level doubles them.
     backoff: u32,
-    /// For each backoff level, when a request in this view last waited long enough to need that level's timeout.
+    /// Maps each value of `backoff` to the last time that a request in this view was slow enough to need it.
+    ///
+    /// The timeouts do not shrink below the highest value that was needed recently.
     needed: BTreeMap<u32, Time>,
     /// When this view was installed; `None` for the view in which this replica started.
     installed: Option<Time>,
-    /// A slot of the current view that the store is executing. Its completion shows that the view works, so the
-    /// timeouts may shrink.
+    /// A slot of the current view that was passed to the state machine and has not been applied yet.
+    ///
+    /// Once it is applied, the view is known to make progress, so the timeouts that view changes have lengthened may
+    /// shrink again.
     progress: Option<Sequence>,
 }
 
@@ -85,8 +94,11 @@ impl ViewChanges {
         self.progress.get_or_insert(sequence);
     }
 
-    /// Records the lowest backoff level whose timeout is long enough for the oldest request, which arrived at `since`.
-    /// Only the time in the installed view counts.
+    /// Records the lowest backoff level at which the request timeout would be long enough for the oldest waiting
+    /// request.
+    ///
+    /// `since` is when that request arrived. Time that it spent waiting before the current view was installed does not
+    /// count.
     pub(super) fn note_wait(&mut self, since: Time, now: Time, options: &Options) {
         let waited = now.since(since.max(self.installed.unwrap_or(since)));
         let suffices = |backoff: &u32| {
@@ -96,13 +108,15 @@ impl ViewChanges {
         self.needed.insert((0..self.backoff).find(suffices).unwrap_or(self.backoff), now);
     }
 
-    /// Notes that the store has executed the slots up to `applied`. If a slot of the installed view was among them, the
-    /// timers shrink to what requests have needed lately. That is known once no request waits any more (`is_idle`), or
-    /// the view has lasted for a while.
+    /// Reduces the timeouts, which grow with each view change, once the current view makes progress.
     ///
-    /// The paper resets the timers. With disks or links that are too slow for the initial timers, the view changes
-    /// would then never end, with a little progress in each view. Long waits alone never make the timers grow: a
-    /// Byzantine primary could stretch them step by step.
+    /// `applied` is the last slot that the store has executed. If a slot of the current view has been executed, the
+    /// timeouts shrink to what recent requests have needed. They do so only if no request is waiting (`is_idle`) or the
+    /// view has lasted for a while, because only then is that need known.
+    ///
+    /// The PBFT paper resets the timeouts instead. That would cause endless view changes if disks or links are too slow
+    /// for the initial timeouts. Slow requests alone never increase the timeouts, because a Byzantine primary could
+    /// then stretch them step by step.
     pub(super) fn on_applied(&mut self, applied: Sequence, now: Time, is_idle: bool, options: &Options) {
         if self.progress.take_if(|sequence| *sequence <= applied).is_none() {
             return;
@@ -123,11 +137,11 @@ impl ViewChanges {
         with_backoff(options.request_timer(), self.backoff, options)
     }
 
-    /// Keeps a VIEW-CHANGE, unless the replica has already sent one for the same view. `current` is this replica's
-    /// view.
+    /// Stores a VIEW-CHANGE, unless one from the same sender for the same view is already stored.
     ///
-    /// Later VIEW-CHANGEs never displace the VIEW-CHANGE that is needed next. Otherwise, a replica that once asked for
-    /// views far ahead could never take part in a view change again, even after it was repaired.
+    /// If the sender then has too many, the one for the lowest view is evicted. The sender's first VIEW-CHANGE at or
+    /// above `current`, this replica's view, is exempt because it is needed next. Otherwise, a sender that once asked
+    /// for views far ahead could never take part in a view change again.
     pub(super) fn keep(&mut self, view_change: Signed<ViewChange>, current: View) {
         let of = self.of.entry(view_change.body.replica).or_default();
         of.entry(view_change.body.view).or_insert(view_change);

@@ -15,8 +15,9 @@ pub struct Checker {
     max_proposals: usize,
 }
 
-/// The exclusive upper bound for terms and for the indices of snapshots. Counting on from a smaller number cannot
-/// overflow.
+/// The exclusive upper bound for the terms and snapshot indices in received messages.
+///
+/// It leaves enough headroom that incrementing these numbers never overflows.
 const NUMBERS_END: u64 = 1 << 63;
 
 impl Checker {

@@ -30,8 +30,9 @@ use crate::options::Options;
 pub(crate) struct Log {
     base_index: Index,
     base_term: Term,
-    /// The number of the on-disk record that says where this log starts; zero if the start follows from the snapshot
-    /// alone.
+    /// The number of the on-disk record that determines the log's base, the position just before its first entry.
+    ///
+    /// Zero if the base is known only from the snapshot.
     base_lsn: Lsn,
     /// The running total of entry bytes just before the first entry, counted since this log was created.
     base_end: u64,
@@ -42,8 +43,9 @@ pub(crate) struct Log {
     durable: Index,
 }
 
-/// A summary of consecutive entries of one term that were evicted from memory. A run holds at most as many entries as
-/// fit into one message.
+/// A summary of a run of consecutive log entries that were evicted from memory and are now only on disk.
+///
+/// The entries of a run have the same term, and together fit into one message.
 #[derive(Debug)]
 struct StoredEntries {
     last: Index,
@@ -155,7 +157,10 @@ impl Log {
         }
     }
 
-    /// A record that must be durable for all entries up to `index` to be durable; zero if there is none.
+    /// Returns the record number up to which the write-ahead log must be durable for all entries up to `index` to be
+    /// durable.
+    ///
+    /// Returns zero if there is no record to wait for.
     pub(crate) fn lsn_at(&self, index: Index) -> Lsn {
         let evicted = || self.run(index).map_or(self.base_lsn, |run| *run.records.end());
         self.slot(index).map_or_else(evicted, |slot| slot.lsn)
@@ -202,8 +207,10 @@ impl Log {
         (last_term, last_index) >= (self.last_term(), self.last_index())
     }
 
-    /// The last position at or before `index` whose term is not above `term`, with its term: the last position where
-    /// two logs can match. Never below the base.
+    /// Returns the index and term of the last entry whose index is at most `index` and whose term is at most `term`.
+    ///
+    /// This is the last entry that can match another log which has `term` at `index`. The result is never below the
+    /// base, the position at which this log begins.
     pub(crate) fn last_not_above(&self, index: Index, term: Term) -> (Index, Term) {
         // The terms are sorted because of invariant 2.
         let found = self.last_where(index, |index| self.term_at(index) <= Some(term));
@@ -225,8 +232,10 @@ impl Log {
         self.durable = self.durable.min(self.last_index());
     }
 
-    /// Evicts the oldest entries from memory, but leaves `keep` bytes of evictable entries. An entry is evictable if it
-    /// is durable, and is `committed` and so cannot be replaced.
+    /// Drops the oldest entries from memory. They remain on disk.
+    ///
+    /// Only durable entries up to the index `committed` are eligible, because later entries may still be replaced. The
+    /// newest `keep` bytes of the eligible entries stay in memory.
     pub(crate) fn evict(&mut self, committed: Index, keep: usize, options: &Options) {
         let last = committed.min(self.durable);
         let end = self.end_at(last);

@@ -29,8 +29,10 @@ pub(crate) enum Payload {
     Noop,
     /// A client's command.
     Command(Proposal),
-    /// The configuration that applies from here on (§6), and the operator's request, if the configuration is the first
-    /// step of a change.
+    /// A cluster configuration, which applies from this entry on (§6).
+    ///
+    /// If the entry is the first step of a membership change, the second field holds the operator's request for that
+    /// change.
     Configuration(Arc<Configuration>, Option<Proposal>),
 }
 

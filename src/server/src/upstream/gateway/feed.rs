@@ -83,10 +83,11 @@ impl Feed {
         }
     }
 
-    /// Watches the cluster and publishes its changes, each time after checking whether permissions have changed. One
-    /// check covers all changes that have arrived since the last check.
+    /// Watches all keys of the cluster, and publishes the changes to the gateway's own watch streams.
     ///
-    /// The gateway watches with its own user's rights, so it must notice by itself when a caller loses a permission.
+    /// The cluster checks only the rights of the gateway's user, so the gateway itself must notice when a caller loses
+    /// a permission. It therefore reads the cluster's auth status before publishing each group of changes.
+    /// `permissions` holds the last seen version of that status.
     async fn publish(&self, permissions: &mut u64) -> Result<(), WatchEnd> {
         let revision = self.client.revision().await.map_err(WatchEnd::Refused)?;
         let mut watch = self.client.watch(&KeyRange::ALL, revision + 1);

@@ -24,12 +24,15 @@ use crate::upstream::read_points::{READ_POINT_INTERVAL, ReadPoint, ReadPointSour
 /// replaced between two refreshes.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a gateway waits before it asks for the members again after a refusal. Each refusal counts as a failed call
-/// in the metrics of a node.
+/// How long a gateway waits before it retries a refused request for the member list.
+///
+/// The pause is long because each refusal appears as a failed call in a node's metrics.
 const PAUSE_IF_REFUSED: Duration = Duration::from_secs(10);
 
-/// The [`READ_POINT_INTERVAL`] at a PBFT gateway while auth is enabled. Callers without a login must not keep the
-/// cluster busy.
+/// The minimum time between two shared linearizable reads at a PBFT gateway while auth is enabled.
+///
+/// It replaces the shorter [`READ_POINT_INTERVAL`], so that unauthenticated callers cannot keep the cluster busy with
+/// such reads.
 const GUARDED_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The settings of a gateway.
@@ -50,8 +53,9 @@ pub struct GatewayConfig {
     pub settings: ApiSettings,
 }
 
-/// Keeps the gateway's list of nodes up to date with the cluster's membership changes. A gateway that was given only
-/// some of the cluster's addresses keeps to those addresses.
+/// Periodically fetches the cluster's members, and adds them to the nodes that the gateway uses.
+///
+/// Does nothing if `cluster_id` is 0 (unknown). The gateway then uses only the addresses that it was given.
 pub(crate) async fn follow_members(watcher: Client, cluster_id: u64) -> Infallible {
     loop {
         if cluster_id != 0
@@ -113,7 +117,9 @@ impl Forwarder {
         Ok((reply.map_err(store_error)?, self.base_header()))
     }
 
-    /// Reads a range; `None` if the read needs [`execute`](Self::execute), because the result may be large.
+    /// Reads a range of keys if the result is small.
+    ///
+    /// Returns `None` if the result may be large. The caller must then use [`execute`](Self::execute) instead.
     pub(super) async fn read_if_small(
         &self,
         identity: &UserIdentity,

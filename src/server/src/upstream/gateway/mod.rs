@@ -59,8 +59,10 @@ use crate::observe::sampler::{Sample, Sampler};
 /// worth it, because under BFT the check itself takes space in the log.
 const LARGE_WRITE_BYTES: usize = 4 << 10;
 
-/// How long a gateway waits for the cluster, and again for the store's sizes. Both waits together are shorter than
-/// etcd's tools wait for a status.
+/// The timeout for each of the two steps in which a gateway answers a status request: querying the cluster, and
+/// fetching the store's size and quota.
+///
+/// Twice this value is still less than the timeout of etcd's tools.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The [`Upstream`] of a gateway, which reaches the store as a client of the cluster.
@@ -90,10 +92,10 @@ impl GatewayUpstream {
         may_be_large.then_some(max_bytes.min(MAX_RESULT_BYTES))
     }
 
-    /// Reads a range whose result may take up to `result_bytes`, and reserves that much memory for it. A read whose
-    /// result turns out to be small does not wait for the reservation.
+    /// Reads a range, after reserving `result_bytes` of memory for the result.
     ///
-    /// Without reservations, many concurrent large results would exhaust the gateway's memory, and all time out.
+    /// If that much memory is not available, first tries the read with a small size limit, so that small results need
+    /// not wait. Reservations keep many concurrent large reads from exhausting the gateway's memory and all timing out.
     async fn read_with_reservation(
         &self,
         caller: &dyn CallerAccess,

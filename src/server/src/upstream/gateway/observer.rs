@@ -18,8 +18,9 @@ const FEED_RETRY_TIME: Duration = Duration::from_mins(1);
 /// What a gateway remembers between two observations of its availability.
 pub(super) struct GatewayObserver {
     judge: AvailabilityJudge,
-    /// A subscriber that keeps a stalled [`Feed`] retrying after all client watches have ended, and the time at which
-    /// to drop that subscriber.
+    /// A placeholder subscription to a stalled [`Feed`], and the time at which to drop it.
+    ///
+    /// The subscription makes the feed keep retrying even after all client watches have ended.
     stalled_feed: Option<(Subscriber, Instant)>,
     started: Instant,
 }

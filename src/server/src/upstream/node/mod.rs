@@ -56,8 +56,9 @@ pub(crate) struct NodeUpstream {
 }
 
 impl NodeUpstream {
-    /// Creates the upstream of a node, and starts the task behind its [`ReadPoints`]. Must be called within a tokio
-    /// runtime.
+    /// Creates an upstream that serves requests from the local `node`.
+    ///
+    /// Must be called within a tokio runtime, because it spawns a background task for [`ReadPoints`].
     pub(crate) fn start(node: Handle, queues: Arc<Queues>) -> Self {
         let read_points = ReadPoints::start(Arc::new(node.clone()));
         Self { node, queues, read_points, space_alarm: SpaceAlarm::default() }
@@ -358,8 +359,10 @@ impl ReadPointSource for Handle {
     }
 }
 
-/// Whether a read is likely to succeed. A read that waits for replicas which are still starting would make a PBFT
-/// replica suspect its primary.
+/// Whether enough of the cluster is up that a read is likely to succeed.
+///
+/// Reading earlier is harmful under PBFT: the read would wait for replicas that are still starting, and this replica
+/// would blame the delay on the primary.
 fn can_read(replica: &consensus::Status) -> bool {
     let reporting = replica.peers.iter().filter(|peer| peer.matched > 0).count();
     replica.leader.is_some() && replica.applied > 0 && 2 * reporting >= replica.peers.len()

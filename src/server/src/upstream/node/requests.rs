@@ -48,8 +48,10 @@ fn is_overloaded(answer: &NodeAnswer) -> bool {
     )
 }
 
-/// Proposes a command until there is room for it, but no longer than a request may take. The command keeps its permit
-/// in the meantime, so later calls wait in the fair queue.
+/// Retries a command that the node has refused because it is overloaded.
+///
+/// Returns the first other answer, or the last refusal once the request timeout has passed. The command keeps its
+/// admission permit in the meantime, so later calls wait in the server's fair queue.
 async fn execute_later(node: &Handle<Store>, payload: &Payload) -> NodeAnswer {
     let deadline = Instant::now() + node.request_timeout();
     loop {

@@ -29,8 +29,9 @@ const FIRST_ATTEMPT: (u64, u64) = (150_000, 1_500_000);
 /// The minimum and the maximum time that a client waits for a whole call, in microseconds.
 const CALL_TIMEOUT_US: (u64, u64) = (500_000, 4_000_000);
 
-/// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds.
-/// The cluster is slow, too, but still serves everyone who waits.
+/// The maximum timeout of a client's attempt when disks remain slow after fault injection has ended, in microseconds.
+///
+/// It is longer than usual because such a cluster still answers every request, only slowly.
 const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
 
 /// A client session: its id, and the sequence numbers of its commands.
@@ -124,7 +125,9 @@ impl KvClient {
         }
     }
 
-    /// What the client asks for next. If its session is not among those that are `open`, it opens one first.
+    /// Generates the client's next request.
+    ///
+    /// If the client uses a session that is not in `open`, the request opens a session.
     pub(super) fn next_request(&mut self, open: &BTreeMap<usize, KnownSession>) -> (Op, Consistency) {
         if self.session.is_some_and(|session| !open.contains_key(&session)) {
             return (Op::OpenSession, Consistency::Linearizable);

@@ -27,7 +27,8 @@ pub(super) struct Eavesdropper {
     generator: Generator,
     /// The index that was committed when the eavesdropper's node started.
     started: Index,
-    /// The index at which the eavesdropper's first linearizable read since the node's start was served.
+    /// The log index at which the eavesdropper's first linearizable read was served. Reset to `None` when its node
+    /// restarts.
     first: Option<Index>,
     attempt: Option<WatchAttempt>,
     pub(super) sights: Vec<Sight>,
@@ -45,8 +46,9 @@ struct WatchAttempt {
 
 #[derive(Debug)]
 enum AttemptStage {
-    /// The eavesdropper waits for a linearizable read, which tells how far the node must catch up before it checks
-    /// permissions.
+    /// The client waits for a linearizable read to finish.
+    ///
+    /// The read determines the state that the node must reach before it checks whether the client may watch the keys.
     Reading,
     CatchingUp(Index),
     /// The permission check has passed. The watch is created the next time that the stream is served.
@@ -62,8 +64,10 @@ pub(super) struct Sight {
     question: Read,
     /// The revision of the last change that was sent.
     revision: i64,
-    /// The first index at which the permission counts. The eavesdropper must have had the permission at some index from
-    /// `since` to `until`, and not before `revision`.
+    /// The start of the range of log indices, ending at `until`, in which the eavesdropper's permission is checked.
+    ///
+    /// The eavesdropper must have been allowed to watch the keys at some index in this range at which the store had
+    /// reached `revision`.
     since: Index,
     until: Index,
 }
@@ -117,8 +121,10 @@ impl Eavesdropper {
         read_point.is_none()
     }
 
-    /// Handles the reply to the linearizable read that precedes the permission check. Abandons the attempt if the read
-    /// failed.
+    /// Handles the reply to the linearizable read that is made before this client's permissions are checked.
+    ///
+    /// On success, the current attempt waits for the node to apply the log up to the index in the reply. Otherwise, the
+    /// attempt is abandoned.
     pub(super) fn on_read_point(&mut self, reply: Option<&Reply>) {
         let Some(Ok(Response::Auth(AuthResponse { result: AuthResult::Status(status), .. }))) = reply else {
             self.attempt = None;
@@ -128,8 +134,10 @@ impl Eavesdropper {
         self.attempt.iter_mut().for_each(|attempt| attempt.stage = AttemptStage::CatchingUp(status.applied));
     }
 
-    /// Checks that, if the eavesdropper has lost a permission, its watch stream is due to be authorized again. `events`
-    /// must be as new as the store.
+    /// Checks that the eavesdropper's watch stream cannot advance without a new authorization once its user has lost
+    /// permission to watch.
+    ///
+    /// `events` must be up to date with `store`.
     pub(super) fn check_access(&self, store: &Store, events: &EventBuffer) -> CheckResult {
         let Some(WatchAttempt { credential, stage: AttemptStage::Watching(watches, access), .. }) =
             &self.attempt
@@ -233,8 +241,11 @@ impl<'a> OpenSights<'a> {
         Self(sights)
     }
 
-    /// Removes the deliveries that `model`, the state after slot `index`, permits. Fails if a delivery is still not
-    /// permitted at the last index that could justify it.
+    /// Checks that eavesdroppers had permission to read the data that they were sent. `model` is the state after slot
+    /// `index`.
+    ///
+    /// Each delivery must be permitted at some index within its own range of slots. Deliveries that `model` permits are
+    /// removed from this list. Fails if a delivery reaches the end of its range without being permitted.
     pub(super) fn judge(&mut self, model: &mut Model, index: Index) -> CheckResult {
         for sight in self.0.split_off(self.0.partition_point(|sight| sight.revision > model.revision())) {
             if index >= sight.since && model.read(&sight.question, &Err(KvError::Malformed)).is_ok() {

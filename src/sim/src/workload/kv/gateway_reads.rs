@@ -16,8 +16,9 @@ use crate::world::voting_clients::ProcessKind;
 #[derive(Debug)]
 pub(super) struct GatewayRead {
     range: RangeRequest,
-    /// The fallback if the voters' answers disagree: the encoded command that sends the read through consensus, the
-    /// node at which the call starts, and the deadline.
+    /// What is needed to retry the read through consensus if the voters' answers disagree.
+    ///
+    /// The fields are the encoded command, the node at which the call starts, and the call's deadline.
     fallback: (Bytes, usize, u64),
     /// The comparison of the voters' answers, and the ids of these voters; `None` until the gateway has learned the
     /// revision to read at.

@@ -12,8 +12,9 @@ use crate::world::World;
 /// The maximum size of a replica's report of changes, in bytes.
 const REPORT_BYTES: usize = 1 << 20;
 
-/// How many reports a node sends at a time: enough to keep up with the clients, even if the store reads only a few
-/// changes for each report.
+/// The maximum number of watch reports that a node sends to the gateway in one step.
+///
+/// This is enough to keep up with the clients' writes, even if each report holds only a few changes.
 const MOST_REPORTS: usize = 20;
 
 /// The BFT gateway's watch of all keys: its watches at the individual members, and the changes that it has accepted
@@ -122,8 +123,10 @@ impl<P: Simulated> World<P, Kv> {
         Some(has_more)
     }
 
-    /// Returns a violation if the gateway's watch lacks changes although `nodes` includes all but at most f of its
-    /// replicas.
+    /// Returns a violation if the gateway's watch has not caught up with the store, or still waits for a proof of the
+    /// membership.
+    ///
+    /// `nodes` are the available nodes. The watch may lag if more than f members are missing from them.
     pub(super) fn uninformed_gateway(&self, nodes: &[usize]) -> Option<Violation> {
         if self.clients.gateway_lacks_proof() {
             return Some(Violation::new(

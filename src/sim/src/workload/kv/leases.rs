@@ -23,7 +23,7 @@ const FIRST_HOLDER_CLIENT: u64 = 1000;
 /// After how long a vote to expire a lease must be repeated.
 const REVOTE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The keys that the programs attach to their leases. No other client writes keys that sort so early.
+/// The keys that simulated lease holders attach to their leases. They sort before all keys that other clients write.
 const KEYS: [&str; 3] = ["#0", "#1", "#2"];
 
 /// A program at a node that keeps a lease alive for a while, then lets it expire, and begins again. In the meantime, it
@@ -120,8 +120,9 @@ pub(crate) struct LeaseTimes {
     since: Time,
     /// The number of the last renewal that has been noted.
     noted: u64,
-    /// When the node first executed each renewal, by its own clock. When its state is repaired, the node executes the
-    /// latest renewals again.
+    /// When the node first executed each lease renewal, by its own clock.
+    ///
+    /// A renewal can be executed more than once, because a repair of the node's state repeats the latest renewals.
     executed: BTreeMap<ExpiryVote, Time>,
     /// For each lease renewal that the [`LeaseKeeper`] has seen, the time by which the node must vote to expire the
     /// lease.

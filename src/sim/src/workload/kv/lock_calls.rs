@@ -130,7 +130,9 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// Handles the outcome of a request that was made for a program that competes for the lock. There may be no reply.
+    /// Handles the outcome of a request by `program`, a simulated client that competes for a lock.
+    ///
+    /// `reply` is `None` if the request was not answered.
     pub(super) fn on_lock_reply(
         &mut self,
         program: usize,

@@ -263,7 +263,9 @@ impl<P: Simulated> World<P, Kv> {
         self.advance_lock_call(running)
     }
 
-    /// A program gives up its call. In most cases, it repeats the call at the next honest node that is running.
+    /// Makes the simulated client `program` abandon its pending lock call.
+    ///
+    /// In most cases, the client then repeats the call at the next honest node that is running.
     pub(super) fn retry_lock_call(&mut self, program: usize) -> CheckResult {
         let locker = &mut self.workload.programs[program].locker;
         let Some(AwaitedCall { method, node, .. }) = locker.stop_waiting() else { return Ok(()) };

@@ -10,13 +10,14 @@ use consensusctl_kv::{
     Store, Token, Validity,
 };
 
-/// A user, the number of a password, the cluster's epoch and clock, the hour of the login, and the origin.
+/// The cache key of a login: `(user, password number, cluster epoch, cluster clock, hour of login, node)`.
 type Login = (&'static str, u8, u64, u64, u64, NodeId);
 
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    /// A cache of the signed login proofs ([`Delegation`]s), because signing is slow. Each is stored with the public
-    /// key of the password that made it.
+    /// The signed login proofs ([`Delegation`]s) created so far, cached because signing is slow.
+    ///
+    /// Each proof is paired with the public key derived from the password that was used to log in.
     made: BTreeMap<Login, (Arc<Delegation>, [u8; 32])>,
 }
 

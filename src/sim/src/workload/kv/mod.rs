@@ -140,7 +140,9 @@ impl<P: Simulated> World<P, Kv> {
         self.credential_for(self.nodes[n].id, n, user, abuse)
     }
 
-    /// The credential of a user at node `n`, for the commands of `origin`. With `abuse`, it may be stolen or forged.
+    /// Logs `user` in at node `n`, and returns a credential for commands that `origin` proposes.
+    ///
+    /// If `abuse` is `Some`, returns a random credential instead, which may be stolen or forged.
     fn credential_for(
         &mut self,
         origin: NodeId,
@@ -159,8 +161,10 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// The request for a command: a read with `consistency` if the command need not be ordered, and otherwise the
-    /// encoded command.
+    /// Converts `command` to a client request.
+    ///
+    /// A read-only command becomes a read if `consistency` is given. Any other command is encoded to go through
+    /// consensus.
     fn request_for(
         credential: Credential,
         command: Command,
@@ -293,7 +297,10 @@ impl Workload for Kv {
         self.clients[client].served
     }
 
-    /// Judges the run's answers and history. The order that the nodes agreed on only guides the checker's search.
+    /// Checks the watches, the locks and the linearizability of a finished run.
+    ///
+    /// The linearizability checker gets the order in which the nodes committed the commands as a hint, but does not
+    /// trust it.
     fn judge<P: Simulated>(world: &World<P, Self>, report: &mut RunReport) -> CheckResult {
         let (witness, expected) = world.replay()?;
         for (node, programs) in world.nodes.iter().zip(&world.workload.programs) {

@@ -32,8 +32,10 @@ use crate::world::{CLUSTER_ID, World};
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     commands: BTreeMap<RequestId, (Bytes, Option<AttemptResult<Reply>>)>,
-    /// The unanswered reads, by node position and read id. The index is the lowest at which the read may be served;
-    /// once it has been served, it is the actual index.
+    /// The unanswered reads, keyed by node position and read id.
+    ///
+    /// Each read is paired with the lowest log index at which it may be served. When the read is served, that index is
+    /// replaced by the actual one.
     waiting: BTreeMap<(usize, ReadId), (Read, Index)>,
     reads: BTreeMap<Index, Vec<(Read, Reply)>>,
 }
@@ -112,7 +114,10 @@ impl Answers {
     }
 }
 
-/// Compares an answer with the model's answer. A missing or a wrong denial is reported as a violation of its own kind.
+/// Checks that the reply `found` equals the model's reply, `expected`.
+///
+/// If only one of them denies access, the violated invariant is `permissions-hold`. Any other difference violates
+/// `answers-are-right`.
 fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expected: &Reply) -> CheckResult {
     if found == expected {
         return Ok(());

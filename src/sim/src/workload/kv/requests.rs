@@ -136,7 +136,10 @@ impl Requests {
         Op::Txn(TxnRequest { success: vec![TxnOp::Put(put), TxnOp::Range(list)], ..TxnRequest::default() })
     }
 
-    /// Draws an operation on a lease. No id is granted twice, because a history does not show when a lease ends.
+    /// Generates a random lease operation.
+    ///
+    /// Each grant uses a new lease id. Reusing an id would be ambiguous, because the recorded history does not show
+    /// when a lease ends.
     fn lease_op(&mut self, rng: &mut Rng) -> LeaseOp {
         let op = self.generator.lease_op(rng);
         if let LeaseOp::Grant { id, .. } = op {
@@ -188,7 +191,9 @@ impl Requests {
     }
 }
 
-/// The operations that create the users, give each a role with some of the keys, and enable auth, in reverse order.
+/// Returns the operations that set up auth, with the first to execute at the end of the list.
+///
+/// They enable auth, create the users, and grant each user a role with access to a random key range.
 fn enable_auth(rng: &mut Rng) -> Vec<Op> {
     let add =
         |name: &str| AuthOp::AddUser { name: name.to_owned(), password: Some(Generator::password(1).0) };

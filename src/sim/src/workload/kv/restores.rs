@@ -19,8 +19,10 @@ use super::Kv;
 use super::leases::expiry_vote;
 use crate::world::{CLUSTER_ID, World};
 
-/// The incarnation number of the nodes of the [`FormerCluster`]. Incarnations normally follow the wall clock, and no
-/// simulated clock reaches this value.
+/// The incarnation number in the request ids of the [`FormerCluster`].
+///
+/// It is higher than that of any simulated node, because nodes derive their incarnation numbers from the wall clock,
+/// which never reaches this value.
 const FORMER_INCARNATION: u64 = 1 << 60;
 
 /// The history of the cluster from whose backup the run starts. Its nodes had the same ids as the run's initial

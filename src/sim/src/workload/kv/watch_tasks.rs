@@ -127,8 +127,9 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// Returns the first of `nodes` whose watching client has no confirmation yet that it has seen the latest revision.
-    /// Also triggers a progress notification for every such client.
+    /// Returns the first of `nodes` whose watch client has not yet been told of the node's latest revision.
+    ///
+    /// As a side effect, triggers a progress notification for all such clients.
     pub(crate) fn uninformed(&mut self, nodes: &[usize]) -> Option<usize> {
         let mut first = None;
         for n in nodes.iter().copied() {

@@ -161,7 +161,9 @@ impl Watcher {
         self.rng.chance(50)
     }
 
-    /// Sometimes cancels a watch and creates it again: returns the request, whose id is also that of the old watch.
+    /// Occasionally restarts a random watch from a random revision.
+    ///
+    /// Returns the request that recreates the watch under its old id, or `None` if no watch was restarted.
     pub(crate) fn begin_again(&mut self) -> Option<WatchRequest> {
         let position = self.rng.below(self.watches.len() as u64) as usize;
         let watch = &mut self.watches[position];

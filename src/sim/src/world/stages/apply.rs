@@ -15,8 +15,10 @@ use crate::world::{ReplyOf, Workload, World};
 /// The interval, in slots, at which digests are compared.
 const DIGEST_EVERY: u64 = 64;
 
-/// How much later than necessary the apply thread may begin to execute a slot, in microseconds. This allows for the
-/// hand-over and for reads of single keys.
+/// How long the apply thread may delay a slot that is ready to execute before the simulator reports a violation, in
+/// microseconds.
+///
+/// The limit leaves time to pass the slot between threads, and to serve reads of single keys.
 const MAX_DELAY: u64 = 100_000;
 
 /// How long one step of the executor's incremental work takes, in microseconds. This is long enough that later slots
@@ -88,8 +90,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The next piece of work, and since when it has been waiting. Slots are executed only up to the next slot at which
-    /// digests are compared.
+    /// Dequeues the next work item for the state machine of node `n`. Returns it with the time at which it was queued.
+    ///
+    /// A batch of committed slots is split at each multiple of `DIGEST_EVERY`, so that the nodes' state digests can be
+    /// compared at those indices.
     fn next_work(&mut self, n: usize) -> Option<(u64, ExecutorWork<W::Machine>)> {
         let replica = self.replica(n);
         let (since, mut work) = replica.apply.work.pop_front()?;
@@ -190,7 +194,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The digest that is reported to the core: a wrong one, once, if the node's state was damaged in memory.
+    /// Returns the state digest that node `n` reports to its protocol for `index`.
+    ///
+    /// This is normally `digest` itself. If a simulated memory error is pending for the node, the digest is corrupted,
+    /// which happens once per error.
     fn damaged(&mut self, n: usize, index: Index, mut digest: Digest) -> Digest {
         if self.nodes[n].wrong_state == WrongState::Due {
             self.nodes[n].wrong_state = WrongState::Reported;
@@ -200,8 +207,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         digest
     }
 
-    /// Sends a report to the core, immediately or after a moment. Reports arrive in the order in which they were sent,
-    /// as through a channel.
+    /// Delivers `event` to the protocol core of node `n`, either immediately or after a short random delay.
+    ///
+    /// Events arrive in the order in which they were sent, as they would through a channel.
     pub(super) fn report(&mut self, n: usize, event: impl Into<Event<P::Message>>) {
         let delay = if self.handover.chance(700) { 0 } else { self.handover.between(1, 300) };
         let now = self.now;

@@ -204,8 +204,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The timer that was set for `at` expires. An outdated timer is ignored: if it set a new timer, the timers would
-    /// multiply.
+    /// Handles the expiry of the timer that node `n` set for the time `at`.
+    ///
+    /// A timer that has since been replaced is ignored. Handling it would schedule another timer, so pending timers
+    /// would accumulate.
     pub(super) fn on_timer(&mut self, n: usize, at: u64) -> CheckResult {
         let clock = self.nodes[n].clock;
         let now = self.now;
@@ -280,7 +282,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Checks that record numbers are never reused. The protocol's own invariants also see every record.
+    /// Checks the log records that node `n` writes in `effects`.
+    ///
+    /// Record numbers must be consecutive, and the number of a durable record must never be reused. The records are
+    /// also passed to the protocol's own invariant checker.
     pub(super) fn check_records(&mut self, n: usize, effects: &Effects<P, W::Machine>) -> CheckResult {
         if effects.log.is_empty() {
             return Ok(());
@@ -486,7 +491,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// How long a message proves that a leader can reach its sender: twice the longest election timeout.
+/// How long a peer counts as reachable after the leader has received a message from it.
+///
+/// This is twice the longest election timeout.
 const REACHABILITY_WINDOW: Duration = Duration::from_millis(1200);
 
 /// How many times in a row a leader's timer may expire without contact to a quorum before the leader must have

@@ -25,7 +25,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Adds a trace line for a node that has started, with its first role. The protocol reports only later changes.
+    /// Records the start of node `n` in the trace.
+    ///
+    /// The event includes the node's initial role, because the protocol itself reports only changes of role.
     pub(crate) fn trace_start(&mut self, n: usize, found: FoundOnDisk) {
         if self.trace.is_on() {
             let role = self.nodes[n].replica.as_ref().map(|replica| replica.sequencer.status().role);
@@ -173,8 +175,10 @@ fn install_fact(progress: &InstallProgress) -> SnapshotFact {
     }
 }
 
-/// Whether events of this kind are traced. An interactive run does without the most frequent details, and its workload
-/// reports the user's requests itself.
+/// Whether events of this `kind` are added to the trace.
+///
+/// Only interactive runs leave events out. They omit timer and disk events, which are very frequent, and request
+/// events, which their workload reports itself.
 pub(super) fn is_traced<W: Workload>(kind: EventKind) -> bool {
     !W::IS_INTERACTIVE || !matches!(kind, EventKind::Timer | EventKind::Disk | EventKind::Request)
 }

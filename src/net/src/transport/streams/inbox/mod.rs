@@ -13,8 +13,9 @@ use tokio::sync::Notify;
 
 use crate::transport::endpoint::MAX_MESSAGE_BYTES;
 
-/// How many bytes one sender may have waiting, unless a single message is larger. Equals the limit of the sender's
-/// queue at the other end.
+/// The maximum number of bytes that may wait in the inbox from one sender. A single message may exceed this limit.
+///
+/// The sender's outgoing queue has the same limit.
 const SENDER_BYTES: usize = MAX_MESSAGE_BYTES;
 
 /// How many messages are taken from one sender before it is the next sender's turn.
@@ -23,8 +24,9 @@ const SENDER_BYTES: usize = MAX_MESSAGE_BYTES;
 /// long.
 const MESSAGES_PER_TURN: usize = 16;
 
-/// How many messages of one sender a single call of [`Inbox::recv_many`] takes. Messages that arrive in the meantime
-/// have to wait until the taken messages are handled.
+/// The maximum number of messages that one call of [`Inbox::recv_many`] takes from each sender.
+///
+/// The number is limited because newly arriving messages must wait until the whole batch has been handled.
 const MAX_PER_SENDER: usize = 128;
 
 /// A checked message and its sender.

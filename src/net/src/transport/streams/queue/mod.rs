@@ -20,7 +20,9 @@ pub(crate) struct QueueLimits {
     pub(crate) bytes: usize,
 }
 
-/// The queue limits for a peer. A protocol keeps less in flight, so only a peer that stops reading reaches the limits.
+/// The limits of a queue of messages to a peer.
+///
+/// They are higher than what a protocol keeps in flight, so the queue fills up only if the peer stops reading.
 pub(crate) const PEER_QUEUE: QueueLimits = QueueLimits { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
 
 /// How many messages each outgoing queue keeps for a disconnected peer: enough for the vote requests of a cluster that

@@ -10,8 +10,11 @@ use crate::message::{Batch, Checkpoint, PrePrepare, Prepare, Prepared, Sequence,
 const SIGNATURE: u64 = 11;
 const DUPLICATE: u64 = 12;
 
-/// Replaces all certificates with well-formed ones for the null request in the previous view, or adds one for the first
-/// slot if there are none. Their signatures are invalid. A replica that does not check them loses committed batches.
+/// Replaces the prepared certificates in a VIEW-CHANGE with forged ones, which claim that the null request prepared in
+/// the previous view.
+///
+/// If there are no certificates, one is forged for the first slot after the stable checkpoint. The forgeries are
+/// well-formed but have invalid signatures. A replica that failed to verify them would lose committed batches.
 pub(super) fn make_up(me: &FaultyReplica, body: &mut ViewChange) {
     let view = View(body.view.0.saturating_sub(1));
     let mut slots: Vec<Sequence> = body.prepared.iter().map(Prepared::sequence).collect();

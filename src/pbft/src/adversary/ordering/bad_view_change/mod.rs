@@ -47,8 +47,10 @@ impl AttackStrategy for BadViewChange {
     }
 }
 
-/// A replica that starts its views with invalid NEW-VIEWs. The replica is otherwise honest, so that it gets to lead a
-/// view: honest replicas do not enter the views of a convicted primary.
+/// An attack in which the replica sends an invalid NEW-VIEW whenever it becomes the primary.
+///
+/// The replica behaves honestly otherwise. If it were proven Byzantine earlier, the honest replicas would skip its
+/// views, and it could not carry out the attack.
 #[derive(Debug)]
 pub(crate) struct BadNewView;
 

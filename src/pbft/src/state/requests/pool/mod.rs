@@ -49,13 +49,19 @@ pub(crate) struct Pool {
     /// A clock that runs only while this replica sees that the primary is free to propose another batch. It measures
     /// the delays for which the primary is to blame: see `observers::pace`.
     room: Duration,
-    /// The value of `room` when the primary last proposed a full batch. Waiting before that point was due to load, and
-    /// is not blamed on the primary.
+    /// The reading of the `room` clock when the primary last proposed a full batch.
+    ///
+    /// That clock measures the time in which the primary is free to propose. A full batch shows that earlier delays
+    /// were caused by load, so they are not blamed on the primary.
     room_at_full_slot: Duration,
-    /// Requests in slots of this view that have not been handed to the store yet. Bounded by the window.
+    /// The requests that have been assigned a sequence number in this view, but have not been passed to the store yet.
+    ///
+    /// The map is bounded by the window of sequence numbers.
     ordered: BTreeMap<Signature, Sequence>,
-    /// Requests that the store has been handed but has not reported as executed. The primary is not responsible for
-    /// this time. Bounded by the window.
+    /// The requests that the store is still executing, each with its sequence number.
+    ///
+    /// The time that a request spends here is not blamed on the primary. The map is bounded by the window of sequence
+    /// numbers.
     executing: BTreeMap<Signature, Sequence>,
     executed: ExecutedCommands,
 }
@@ -65,7 +71,9 @@ struct Waiting {
     request: Signed<Request>,
     /// The commands that have not been executed, as far as known.
     open: BTreeSet<u64>,
-    /// The counters of the commands for which the store has yet to report whether they were already executed.
+    /// The commands of this request, identified by their counters, that are still being looked up in the store.
+    ///
+    /// The lookup tells whether a command was already executed.
     asked: BTreeSet<u64>,
     /// The store's answers for the commands that it had already executed.
     results: Results,
@@ -86,10 +94,14 @@ struct Waiting {
 /// How a replica knows that a timed request has not been executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Certainty {
-    /// The store says that the request has not been executed, or this replica has seen everything that was executed.
+    /// The request has definitely not been executed.
+    ///
+    /// Either the store has confirmed this, or the replica's own record of executed commands has no gaps.
     Certain,
-    /// The request's counters are above all that this replica saw executed. So it is new, unless a faulty client uses
-    /// its counters out of order.
+    /// The request has probably not been executed, because its counters are higher than any that this replica has seen
+    /// executed.
+    ///
+    /// This conclusion is wrong only if a faulty client uses its counters out of order.
     Likely,
     /// The request has timed out, and the store is being asked whether it was already executed. `ticket` preserves its
     /// place as the oldest request, so that younger requests do not time out first.
@@ -128,8 +140,10 @@ fn footprint(request: &Signed<Request>) -> usize {
 }
 
 impl Pool {
-    /// The store has executed commands that this replica did not see: the replica was restarted, or has installed a
-    /// state.
+    /// Records that the store contains commands whose execution the pool has not seen.
+    ///
+    /// This happens after a restart, and after a snapshot is installed. Without this call, a late duplicate of such a
+    /// command would look like a new request that the primary ignores.
     pub(crate) fn note_gap(&mut self) {
         self.executed.note_gap();
     }
@@ -207,8 +221,10 @@ impl Pool {
         }
     }
 
-    /// The store reports whether it has executed a command, and with which outcome. Returns the requests about which
-    /// the store has now answered everything.
+    /// Handles the store's answer to whether the command `id` was already executed. If it was, `executed` is its
+    /// outcome.
+    ///
+    /// A request can contain several commands. Returns the requests for which no more such answers are outstanding.
     pub(crate) fn on_request_status(
         &mut self,
         id: RequestId,
@@ -254,7 +270,9 @@ impl Pool {
         Some(Settled { name, client, incarnation, results, waits })
     }
 
-    /// A command was executed, as part of any request. Removes the requests that were waiting only for that command.
+    /// Records that the command `id` has been executed.
+    ///
+    /// Several waiting requests may contain the command. Those that have no other command left to wait for are removed.
     pub(crate) fn on_executed(&mut self, id: RequestId) {
         self.executed.note(id);
         for name in self.by_id.get(&id).cloned().unwrap_or_default() {

@@ -14,9 +14,10 @@ fn fits(commands: usize, bytes: usize, options: &Options) -> bool {
 }
 
 impl Pool {
-    /// Returns the next waiting requests as a batch, or the null request if there are none (TOCS §5.1.4). The queue is
-    /// fair by bytes, so that a client with a thousand requests does not keep the others waiting for all of them. The
-    /// limits apply unless a single request exceeds them.
+    /// Returns the next batch of waiting requests to propose, or the null request if none are waiting (TOCS §5.1.4).
+    ///
+    /// Each client gets a fair share by bytes, so that a client with many requests cannot hold up the others. The batch
+    /// stays within the size limits in `options`, unless its first request alone exceeds them.
     pub(crate) fn next_batch(&self, options: &Options) -> Batch {
         let mut batch = Batch::default();
         let mut commands = 0;
@@ -34,10 +35,11 @@ impl Pool {
         batch
     }
 
-    /// Marks the requests in `batch` as proposed at `sequence`. Returns the longest time that the primary kept one of
-    /// them waiting, or `None` if none was waiting here.
+    /// Marks the requests in `batch` as proposed at `sequence`.
     ///
-    /// Only time in which the primary was free to propose counts, and only since its last full batch.
+    /// Returns the longest time for which the primary delayed one of the requests, or `None` if none was waiting in
+    /// this pool. A delay includes only the time since the primary's last full batch, and only while the primary was
+    /// free to propose.
     pub(crate) fn note_ordered(
         &mut self,
         batch: &Batch,
@@ -91,7 +93,9 @@ impl Pool {
         self.executing.retain(|_, at| *at > applied);
     }
 
-    /// Takes back requests whose slot was decided to hold another batch: they still have to be ordered.
+    /// Marks the requests of `batch` as unordered again, so that they can be proposed in another slot.
+    ///
+    /// Called when a different batch was decided in the slot for which `batch` had been proposed.
     pub(crate) fn take_back(&mut self, batch: &Batch) {
         for request in &batch.0 {
             self.ordered.remove(&request.signature);
@@ -103,7 +107,9 @@ impl Pool {
         }
     }
 
-    /// Starts a new view (TOCS §4.5): its slots hold nothing yet, and the timers of all waiting requests start again.
+    /// Resets the pool for a new view (TOCS §4.5).
+    ///
+    /// No request counts as assigned to a slot any more, and the timers of all waiting requests restart at `now`.
     pub(crate) fn restart(&mut self, now: Time) {
         self.ordered.clear();
         self.unordered.clear();
@@ -117,9 +123,10 @@ impl Pool {
         }
     }
 
-    /// Notes that a fetched state covers the slots up to `sequence`. The later slots are handed to the store again. The
-    /// state may include the execution of any waiting request, so the store must be asked about the returned commands,
-    /// and no request is timed until the store has answered.
+    /// Updates the pool after a state transfer has installed the state at slot `sequence`.
+    ///
+    /// Any waiting request may already have been executed in that state. So this returns the ids of the waiting
+    /// commands, which the caller must look up in the store. No request can time out until the store has answered.
     pub(crate) fn on_installed(&mut self, sequence: Sequence) -> Vec<RequestId> {
         self.executing.clear();
         self.ordered.retain(|_, at| *at > sequence);

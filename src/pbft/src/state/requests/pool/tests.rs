@@ -193,8 +193,11 @@ fn requests_handed_to_the_store_are_no_longer_timed() {
     assert!(pool.is_empty() && pool.executing.is_empty());
 }
 
-/// The store may be busy for a while. If the requests were timed in the meantime, an honest primary would be blamed for
-/// requests that it ordered long ago.
+/// Checks that, after a snapshot is installed, a waiting request cannot time out until the store has reported whether
+/// the snapshot includes it.
+///
+/// A busy store may take long to report. A timeout during that wait could blame an honest primary for a request that it
+/// ordered long ago.
 #[test]
 fn requests_are_not_timed_before_it_is_known_whether_a_fetched_state_includes_them() {
     let (mut pool, signers) = pool();
@@ -210,7 +213,11 @@ fn requests_are_not_timed_before_it_is_known_whether_a_fetched_state_includes_th
     assert!(pool.oldest().is_some() && pool.len() == 1);
 }
 
-/// A lying client does not count upwards: it sends a request again that was executed before this replica restarted.
+/// Checks that a replica asks its store whether a request was already executed before it blames the primary for
+/// ignoring it.
+///
+/// A Byzantine client can resend a request that was executed before the replica restarted, and such a request may look
+/// new.
 #[test]
 fn the_store_is_asked_before_a_primary_is_blamed_for_a_request_that_only_looks_new() {
     let (mut pool, signers) = pool();

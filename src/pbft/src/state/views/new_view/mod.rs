@@ -47,7 +47,9 @@ impl Plan {
     }
 }
 
-/// All slots above `min`, up to the last one that prepared, each with what prepared there or the null request.
+/// Lists the digests that a new view proposes for the sequence numbers above `min`, up to the highest in `chosen`.
+///
+/// `chosen` holds the digests that prepared in earlier views. Gaps are filled with the digest of the null request.
 fn fill(min: Sequence, chosen: &BTreeMap<Sequence, (View, Digest)>) -> Vec<(Sequence, Digest)> {
     let max = chosen.keys().next_back().map_or(min, |last| *last);
     let null = Batch::default().digest();
