@@ -25,7 +25,7 @@ const RECLAIM_ON_FREE: c_int = 35;
 unsafe extern "C" {
     /// Returns memory to the system that has been free for [`PURGE_DELAY`]; with `force`, all that is free.
     safe fn mi_collect(force: bool);
-    /// Sets an option, unless the environment does.
+    /// Sets the default value of a mimalloc option. An environment variable for the option takes precedence.
     safe fn mi_option_set_default(option: c_int, value: c_long);
     #[cfg(test)]
     safe fn mi_option_get(option: c_int) -> c_long;

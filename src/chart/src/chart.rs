@@ -23,7 +23,7 @@ const MIN_BAR_HEIGHT: f64 = 2.0;
 /// A marked moment or period on the horizontal axis of a chart.
 #[derive(Clone, Copy, Debug)]
 pub struct Annotation<'a> {
-    /// The moment, or the start of the period.
+    /// The value on the horizontal axis at which the annotation begins.
     pub from: f64,
     /// The end of the period; `None` for a moment.
     pub until: Option<f64>,

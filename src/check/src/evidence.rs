@@ -147,7 +147,7 @@ fn txn_wrote(reply: &TxnResponse) -> bool {
 pub(crate) struct Observation {
     pub(crate) kv: KeyValue,
     pub(crate) at: i64,
-    /// Whether the reply shows the value.
+    /// Whether the observed reply includes the key's value.
     pub(crate) value: bool,
 }
 
@@ -159,7 +159,9 @@ pub(crate) struct Observations {
 }
 
 impl Observations {
-    /// What `response` to `op` shows. `wrote` tells whether `op` created the reply's revision.
+    /// Extracts what the `response` to `op` reveals about the state of keys.
+    ///
+    /// `wrote` is whether `op` itself created the revision in the response.
     pub(crate) fn of(op: &Op, response: &Response, wrote: bool) -> Self {
         let mut observations = Self::default();
         let revision = response.revision();

@@ -49,7 +49,7 @@ pub enum Rule {
     OneWritePerRevision,
     /// A revision was seen that no operation can have created.
     UnexplainedRevision,
-    /// A reply differs from what the store should have returned at that revision.
+    /// A reply differs from what a correct store would have returned.
     WrongReply,
     /// A command of a session was executed twice.
     ExactlyOnce,
@@ -69,7 +69,7 @@ pub enum Rule {
     WatchResumable,
     /// A watch missed a deletion at the revision of a compaction.
     WatchCompactedDeletion,
-    /// A progress notification overtook events that it covers.
+    /// A watch was sent a progress notification for a revision before it had been sent all events up to that revision.
     WatchBookmarkable,
     /// A watch was sent a progress notification below its start revision.
     WatchProgressBeforeStart,
@@ -152,7 +152,7 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// How an explanation refers to an operation.
+/// Returns the label for `operation` in the explanation of a violation, such as `line 12` or `the end of lease 7`.
 pub(crate) fn name(operation: &Operation) -> String {
     match &operation.op {
         Op::Lease(LeaseOp::Revoke(lease)) => format!("the end of lease {lease}"),

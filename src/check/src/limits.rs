@@ -5,7 +5,7 @@
 pub struct Limits<'a> {
     /// The maximum number of steps of a search: revisions replayed and choices reverted. A step takes some microseconds.
     pub steps: u64,
-    /// Returns whether time is up. Called now and then.
+    /// A callback that returns `true` once the checker's time limit has passed. The checker polls it periodically.
     pub expired: &'a dyn Fn() -> bool,
 }
 

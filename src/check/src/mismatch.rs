@@ -20,7 +20,8 @@ pub(crate) enum Mismatch {
         index: usize,
         /// The model's reply.
         expected: Reply,
-        /// The keys that may differ, as the model has them before the operation.
+        /// The keys that may have caused the mismatch, each paired with its state in the model store before the
+        /// operation.
         keys: Vec<(Bytes, Option<KeyValue>)>,
     },
     /// No remaining operation can have created this revision.
@@ -28,7 +29,9 @@ pub(crate) enum Mismatch {
     /// The operation with this index returned an error that the model gives at no revision between its call and its
     /// return.
     Error(usize),
-    /// Some watches were sent other events than the model's. `watches` is their number.
+    /// The events that some watches received differ from those of the model store.
+    ///
+    /// `first` is the first difference, and `watches` is the number of affected watches.
     Watch { first: Difference, watches: usize },
 }
 
@@ -49,7 +52,7 @@ pub(crate) fn concerned(op: &Op, expected: &Reply, actual: &Response, model: &St
     Some(keys)
 }
 
-/// A key whose state in the reply differs from the model's, or that is missing from the reply.
+/// Finds a key that the read response `actual` wrongly omits, or shows in a different state than `model` has.
 fn differing(
     request: &RangeRequest,
     expected: &Reply,
@@ -161,7 +164,8 @@ fn claimed(run: &ClassifiedHistory<'_>, index: usize, key: &Bytes) -> Option<Key
     observations.present.into_iter().map(|seen| seen.kv).find(|kv| kv.key == key)
 }
 
-/// Whether the reply shows a key with a later revision than its own.
+/// Whether operation `index` is a read that returned a key whose `mod_revision` is greater than the revision of the
+/// reply.
 fn shows_the_future(run: &ClassifiedHistory<'_>, index: usize) -> bool {
     match run.operation(index).response() {
         Some(Response::Range(reply)) => reply.kvs.iter().any(|kv| kv.mod_revision > reply.revision),
@@ -169,7 +173,7 @@ fn shows_the_future(run: &ClassifiedHistory<'_>, index: usize) -> bool {
     }
 }
 
-/// The last known deletion of a key before the operation.
+/// Returns the index of the last operation before operation `index` that may have deleted `key`, if one is known.
 fn remover(run: &ClassifiedHistory<'_>, key: &Bytes, index: usize) -> Option<usize> {
     let before = run.ops[index].place.revision()?;
     let mut earlier =
@@ -231,7 +235,8 @@ fn unexplained(run: &ClassifiedHistory<'_>, knowledge: &Knowledge, gap: i64) -> 
     Explanation::new(rule, story, &involved)
 }
 
-/// Explains a revision about which nothing is known except that there are later ones.
+/// Builds the explanation for a violation in which no operation can have created revision `gap`, although later
+/// revisions were seen.
 fn unseen(run: &ClassifiedHistory<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
     let before = run.writers.range(..gap).next_back().map(|(_, &writer)| run.operation(writer));
     let after = run.writers.range(gap..).next().map(|(_, &writer)| run.operation(writer));

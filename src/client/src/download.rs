@@ -29,7 +29,7 @@ const MIN_RATE: u32 = 16 << 10;
 #[derive(Debug)]
 pub struct Sources {
     first: Option<Download>,
-    /// The remaining replicas that may have the state, and the state's digest.
+    /// The replicas that have not been tried yet, and the digest that the downloaded snapshot must have.
     others: Option<(VecDeque<Endpoint>, Digest)>,
 }
 
@@ -39,19 +39,21 @@ impl Sources {
         Self { first: Some(download), others: None }
     }
 
-    /// The sources under BFT: the replicas, and the digest on which enough of them agree.
+    /// Creates the sources for downloading a snapshot from a BFT cluster. The `endpoints` are tried in random order.
+    ///
+    /// `digest` is the state digest on which enough replicas have agreed.
     pub(crate) fn agreed(mut endpoints: Vec<Endpoint>, digest: Digest) -> Self {
         // Otherwise, a slow first replica would hold up every download.
         endpoints.shuffle(&mut rand::rng());
         Self { first: None, others: Some((endpoints.into(), digest)) }
     }
 
-    /// The digest on which f + 1 replicas agree; `None` unless under BFT.
+    /// Returns the snapshot digest on which f + 1 replicas agree, or `None` if the cluster does not run a BFT protocol.
     pub fn agreed_digest(&self) -> Option<Digest> {
         self.others.as_ref().map(|(_, digest)| *digest)
     }
 
-    /// Begins a download from the next node; `None` if there is no other.
+    /// Starts downloading the snapshot from the next node. Returns `None` once all nodes have been tried.
     pub async fn next(&mut self) -> Option<Result<Download, Error>> {
         if let Some(first) = self.first.take() {
             return Some(Ok(first));
@@ -76,9 +78,9 @@ impl Sources {
 #[derive(Debug)]
 pub struct Download {
     responses: Streaming<SnapshotResponse>,
-    /// The digest that the state must have; `None` unless under BFT.
+    /// The digest that the downloaded snapshot's state must have. Set only under BFT.
     pub expected: Option<Digest>,
-    /// How long the next bytes may take.
+    /// How long to wait for more data before the download counts as stalled.
     time_left: Duration,
 }
 

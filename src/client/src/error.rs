@@ -7,7 +7,7 @@ use consensusctl_kv::KvError;
 
 use crate::proto::{Reason, etcd_texts};
 
-/// The endpoint in errors that arise in this process.
+/// The placeholder for the `endpoint` of an error that the client raised itself, rather than received from a node.
 pub(crate) const THIS_CLIENT: &str = "this client";
 
 /// Why a call failed. The variant tells whether the request was refused, may have been executed, or reached no node.

@@ -57,7 +57,7 @@ impl Login {
         *self.lock() = proofs;
     }
 
-    /// Uses a token that a real etcd server has issued for future calls.
+    /// Authenticates future calls with `token`, a bearer token issued by a real etcd server.
     pub(crate) fn set_foreign(&self, token: &str) {
         *self.lock() = token.parse().map_or(LoginProofs::None, LoginProofs::Bearer);
     }

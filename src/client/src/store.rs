@@ -45,7 +45,7 @@ struct Relogin {
     _task: JoinSet<()>,
 }
 
-/// The two kinds of clients.
+/// A client's implementation, which trusts either a single node or a quorum of replicas.
 #[derive(Debug)]
 enum ClientKind {
     /// Trusts whichever node answers.

@@ -26,11 +26,12 @@ use super::proto::pb::session::{
 use super::proto::{Execution, Reason, session_of, set_leader, set_outcome, set_reason};
 use super::*;
 
-/// How a node handles the next put. When the script is over, it answers.
+/// A scripted reaction of a mock node to one put. Once its script is used up, the node answers normally.
 enum ScriptedReply {
     Fail(Status),
     Hang,
-    /// The results of a batch. Without this step, the node does not know batches.
+    /// The results with which the test node answers a batch call. If this is not the next scripted reply, the node
+    /// refuses batch calls as unsupported.
     Batch(Vec<BatchResult>),
 }
 
@@ -40,7 +41,7 @@ struct TestNode {
     id: u64,
     leader: u64,
     script: Arc<Mutex<VecDeque<ScriptedReply>>>,
-    /// The session tags of the puts.
+    /// The session tag of each put that this node has received, in order; `None` for a put without a session.
     received: Arc<Mutex<Vec<Option<SessionTag>>>>,
     opened_sessions: Arc<Mutex<u64>>,
 }
@@ -419,7 +420,8 @@ async fn the_error_for_an_invalid_address_shows_the_format() {
     assert!(ControlClient::new("nowhere", None).is_err());
 }
 
-/// A node has every change up to the revision that equals its id, and never gets another.
+/// A stub watch service that answers every request with a progress notification. The reported revision always equals
+/// the node's id.
 #[tonic::async_trait]
 impl pb::watch_server::Watch for TestNode {
     type WatchStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;

@@ -80,10 +80,10 @@ pub enum WatchEnd {
     /// Changes that the watch has not returned yet were compacted.
     #[error(transparent)]
     Compacted(#[from] Compacted),
-    /// A revision has too many changes.
+    /// The changes of a single revision exceed the size limit, `MAX_REVISION_BYTES`.
     #[error("revision {revision} has more than {} MiB of changes: continue after it", MAX_REVISION_BYTES >> 20)]
     TooLarge {
-        /// The revision that was not returned.
+        /// The revision whose changes were too large for the watch to return.
         revision: i64,
     },
     /// The cluster refuses to serve the watch.

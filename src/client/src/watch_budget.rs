@@ -36,7 +36,7 @@ impl WatchBudget {
         (0..replicas).map(|replica| Self { peaks: peaks.clone(), replica, votes }).collect()
     }
 
-    /// The budget of a node that is trusted, and so never waits.
+    /// Creates the memory budget for a watch that trusts a single node. Such a budget never makes the watch wait.
     pub(crate) fn trusted() -> Self {
         Self::for_each(1, 1).remove(0)
     }
@@ -50,7 +50,10 @@ impl WatchBudget {
         peaks.into_iter().nth_back(self.votes - 1).unwrap_or(0)
     }
 
-    /// Waits until the watch may buffer `bytes` bytes of this replica's changes.
+    /// Waits until a BFT watch may buffer `bytes` bytes of changes from one replica.
+    ///
+    /// Enough replicas must have needed a similar amount, so that a Byzantine replica cannot make the buffer grow on
+    /// its own.
     pub(crate) async fn wait_for(&self, bytes: usize) {
         self.peaks.send_if_modified(|peaks| {
             let before = peaks[self.replica];

@@ -27,7 +27,7 @@ use crate::{DiskFault, Error, ErrorKind, LinkFault, Result};
 /// The part of a node's configuration that is specific to the node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NodeStart {
-    /// The id of a member in the configuration.
+    /// The id of the node to start, which must be a member in the cluster's configuration.
     pub id: NodeId,
     /// The directory with the node's log and snapshots.
     pub data_dir: PathBuf,
@@ -46,15 +46,15 @@ pub struct NodeStart {
     pub laboratory: bool,
     /// The peers from which the node is cut off.
     pub blocked: BTreeSet<NodeId>,
-    /// The faults of all links, not only of this node's.
+    /// The injected link faults of the whole cluster, including those between other nodes.
     pub links: Vec<LinkFault>,
-    /// The fault of the node's disk.
+    /// The injected disk fault with which the node starts.
     pub disk: DiskFault,
     /// The file with the node's certificate.
     pub certificate: PathBuf,
     /// The file with the node's private key, if the protocol signs.
     pub key_file: Option<PathBuf>,
-    /// The node's attack. Ignored outside laboratory mode.
+    /// The Byzantine attack that the node runs, if any. Ignored unless `laboratory` is set.
     pub malicious: Option<Attack>,
 }
 
@@ -180,7 +180,7 @@ pub struct NodeServer {
     server: JoinHandle<std::result::Result<(), String>>,
     shutdown: oneshot::Sender<()>,
     source: watch::Sender<CredentialSource>,
-    /// How to start the node again.
+    /// The protocol and the configuration with which the node was started, kept for restarting it.
     started: Box<(&'static Entry, ServerConfig)>,
 }
 

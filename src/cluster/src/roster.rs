@@ -42,7 +42,7 @@ impl From<&ClusterConfig> for Roster {
 }
 
 impl Roster {
-    /// Nodes without a supervisor, by id and address.
+    /// Creates the roster of a cluster that has no supervisor, from the id and address of each member.
     pub(crate) fn unsupervised(
         name: String,
         protocol: String,

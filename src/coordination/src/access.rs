@@ -36,14 +36,15 @@ impl Freshness {
 /// before it is sent any later event.
 #[derive(Debug)]
 pub struct WatchAccess {
-    /// The number of changes to permissions that had arrived when all watches were last checked.
+    /// The count of permission changes as of the last access check of all watches. The watches are checked again when
+    /// the count changes.
     checked: u64,
 }
 
 /// A permission check for the client of a watch stream, which the node runs against its own store.
 #[derive(Clone, Debug)]
 pub struct WatchCheck {
-    /// What the client must be allowed.
+    /// The action for which the watching client needs permission.
     pub action: Action,
     /// The number of changes to permissions that had arrived before the check began.
     permissions: u64,
@@ -76,7 +77,7 @@ impl WatchAccess {
         Some(WatchCheck { action: Action::Watch(watches.keys().cloned().collect()), permissions })
     }
 
-    /// Notes that the check from `before_advancing` has passed.
+    /// Records that the watches passed `check`, the permission check that `before_advancing` returned.
     pub fn on_checked(&mut self, check: &WatchCheck) {
         self.checked = check.permissions;
     }

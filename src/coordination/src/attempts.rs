@@ -75,11 +75,11 @@ impl AttemptFailure {
 /// What follows a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterFailure {
-    /// Another attempt, at this time and at the [next endpoint](next_endpoint).
+    /// Retry the call at the given time, using the [next endpoint](next_endpoint).
     Again(Time),
     /// The call ends, and has had no effect.
     Refused,
-    /// The call ends, but may have been executed, or may be later.
+    /// Give up with an unknown outcome: the call may have been executed, or may still be executed later.
     Unknown,
 }
 
@@ -88,7 +88,7 @@ pub enum AfterFailure {
 pub struct Attempts {
     retry: Retry,
     deadline: Time,
-    /// How long the next attempt may take, if another attempt can follow.
+    /// The timeout for the call's next attempt. It applies only if the call can be retried.
     timeout: Duration,
     failed: usize,
     maybe_executed: bool,

@@ -41,7 +41,7 @@ pub struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    /// The keeper of a node that has just started: all leases have their full time.
+    /// Creates the lease keeper for a node that has just started. Every lease begins with its full TTL.
     pub fn new(fault_model: FaultModel, expiry: Expiry) -> Self {
         Self { fault_model, expiry, leaderless: Duration::ZERO, is_proposing: false }
     }
@@ -84,7 +84,10 @@ impl LeaseKeeper {
     }
 }
 
-/// Votes on compactions, the quota, disk space and the time, and drives compactions to their end.
+/// Decides which maintenance commands a node proposes.
+///
+/// The commands cast the node's votes on compaction, the storage quota, disk space and the current time, or continue a
+/// compaction in progress.
 #[derive(Clone, Debug)]
 pub struct Maintainer {
     fault_model: FaultModel,
@@ -94,17 +97,20 @@ pub struct Maintainer {
 }
 
 impl Maintainer {
-    /// The maintainer of a member that votes according to `voter`.
+    /// Creates a `Maintainer` that gets the commands to propose from `voter`.
     pub fn new(fault_model: FaultModel, voter: MaintenanceVoter) -> Self {
         Self { fault_model, voter, continues: false, is_proposing: false }
     }
 
-    /// See [`MaintenanceVoter::on_disk_space`].
+    /// Records a measurement of this member's disk space, or `None` if measuring failed. See
+    /// [`MaintenanceVoter::on_disk_space`].
     pub fn on_disk_space(&mut self, space: Option<DiskSpace>) {
         self.voter.on_disk_space(space);
     }
 
-    /// What to propose now, if anything.
+    /// Returns the maintenance command that this node should propose now.
+    ///
+    /// Returns `None` if none is due, or if the previous proposal is still pending.
     pub fn check(
         &mut self,
         store: &Store,

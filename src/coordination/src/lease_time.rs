@@ -18,7 +18,8 @@ pub struct LeaseTimePoll {
 }
 
 impl LeaseTimePoll {
-    /// A poll without answers, in a cluster with these members and this leader.
+    /// Starts a poll of the nodes for a lease's remaining time. Only the leader's answer counts under crash faults, and
+    /// the voters' answers under BFT.
     pub fn new(fault_model: FaultModel, members: &Configuration, leader: Option<NodeId>) -> Self {
         let deciders: Vec<NodeId> = match fault_model {
             FaultModel::Crash => leader.into_iter().collect(),
@@ -27,12 +28,12 @@ impl LeaseTimePoll {
         Self { max_liars: fault_model.max_byzantine(deciders.len()), deciders, answers: Vec::new() }
     }
 
-    /// The nodes to ask, once each.
+    /// Returns the nodes that vote on the lease's expiry. Ask each of them once for the lease's remaining time.
     pub fn deciders(&self) -> &[NodeId] {
         &self.deciders
     }
 
-    /// Counts the time that one of the deciding nodes has measured.
+    /// Records one node's report of how much time the lease has left.
     pub fn on_answer(&mut self, remaining: Duration) {
         self.answers.push(remaining);
         self.answers.sort_unstable();

@@ -27,7 +27,9 @@ impl SequenceNumbers {
         window / 2
     }
 
-    /// The next `count` numbers; `None` while the oldest number in use is too far behind them.
+    /// Reserves the next `count` sequence numbers.
+    ///
+    /// Returns `None` if they would be too far ahead of the oldest number that is still in use.
     pub fn allocate(&mut self, count: u64) -> Option<Range<u64>> {
         let next = self.last + 1..self.last + 1 + count;
         let oldest = self.in_use.first().copied().unwrap_or(next.start);

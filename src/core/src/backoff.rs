@@ -5,7 +5,7 @@ use std::time::Duration;
 /// A delay that doubles with each failure, up to a limit. The caller counts the failures.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
-    /// The delay before the first doubling.
+    /// The initial delay.
     pub first: Duration,
     /// The longest delay.
     pub limit: Duration,

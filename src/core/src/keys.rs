@@ -236,7 +236,7 @@ pub type KeyChanges = BTreeMap<NodeId, Option<PublicKey>>;
 pub struct KeyUses {
     /// Signatures made.
     pub signatures: u64,
-    /// Signatures checked, without those remembered from an earlier check.
+    /// The number of signatures verified, excluding cache hits.
     pub verifications: u64,
 }
 
@@ -294,7 +294,7 @@ impl Keys {
         self.0.checkpoint
     }
 
-    /// The owner's secret key.
+    /// Returns the secret signing key, or `None` if this key set has only public keys.
     pub fn secret(&self) -> Option<&SecretKey> {
         self.0.secret.as_ref()
     }
@@ -369,7 +369,9 @@ mod tests {
         }
     }
 
-    /// A replica signs a statement again after an upgrade, and must get the same bytes.
+    /// The project's Ed25519 keys and signatures must match those of `ed25519_dalek`.
+    ///
+    /// This matters because a replica that signs a statement again after an upgrade must produce the same bytes.
     #[test]
     fn both_libraries_make_the_same_keys_and_signatures() {
         use ed25519_dalek::Signer as _;

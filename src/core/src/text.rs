@@ -57,7 +57,7 @@ pub fn escape_hidden(text: &str, keep: fn(char) -> bool, escape: fn(char) -> Str
     Cow::Owned(text.chars().map(|c| if must_escape(c) { escape(c) } else { c.to_string() }).collect())
 }
 
-/// Escapes line breaks and other control characters in a text from elsewhere.
+/// Escapes line breaks and other control characters, so that `text` prints as a single line.
 pub fn one_line(text: &str) -> String {
     let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
     text.chars().map(escape).collect()
@@ -65,7 +65,7 @@ pub fn one_line(text: &str) -> String {
 
 /// The beginning of a text that a peer may have chosen, as [one line](one_line) of bounded length.
 pub fn excerpt(text: &(impl ToString + ?Sized)) -> String {
-    /// Enough for one sentence.
+    /// The maximum length of an excerpt in characters, which is enough for one sentence.
     const MAX_CHARS: usize = 160;
     let beginning: String = text.to_string().chars().take(MAX_CHARS).collect();
     one_line(&beginning)

@@ -16,7 +16,7 @@ macro_rules! counter {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The counter's start.
+            /// The initial value, 0.
             pub const ZERO: Self = Self(0);
 
             /// The next value.
@@ -107,7 +107,7 @@ impl FromStr for NodeId {
 }
 
 impl DataId {
-    /// The directory of a bootstrap member.
+    /// The data directory id of the members that a cluster is created with.
     pub const BOOTSTRAP: Self = Self::ZERO;
 
     /// The highest incarnation number for which [`above`](Self::above) is guaranteed not to overflow.
@@ -165,7 +165,7 @@ impl Time {
         Self(since_origin)
     }
 
-    /// The duration since the origin.
+    /// Returns this time as the duration since the clock's starting point.
     pub const fn since_origin(self) -> Duration {
         self.0
     }

@@ -85,7 +85,8 @@ fn decode(input: DeriveInput) -> syn::Result<TokenStream> {
     Ok(implement(input, &quote!(::consensusctl_core::Decode), &method))
 }
 
-/// Implements a trait, provided that all type parameters implement it.
+/// Generates an `impl` of `trait_path` for the type `input`, with `method` as its body. Each type parameter gets the
+/// same trait as a bound.
 fn implement(mut input: DeriveInput, trait_path: &TokenStream, method: &TokenStream) -> TokenStream {
     for parameter in input.generics.type_params_mut() {
         parameter.bounds.push(parse_quote!(#trait_path));

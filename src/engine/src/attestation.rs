@@ -5,21 +5,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode, NodeId, PublicKey, Signature};
 
-/// The domain separator for signatures of states.
+/// The domain separator for signatures over a backup's state digest.
 const DOMAIN: &[u8] = b"consensusctl backup 1";
 
 /// The signatures with which replicas vouch for the state in a backup. If f + 1 members signed, at least one of them is
 /// honest, so the state is authentic, no matter who has stored the backup since.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Attestation {
-    /// Proves who the members were, like [`Proofs::members`](consensusctl_core::Proofs::members).
+    /// An encoded proof of the cluster's membership at the time of the backup, like
+    /// [`Proofs::members`](consensusctl_core::Proofs::members).
     pub members: Bytes,
-    /// The signatures of the [statement](Self::statement), unchecked.
+    /// Each signing replica's signature of the [statement](Self::statement) about the backup's state. The signatures
+    /// may be invalid.
     pub signatures: BTreeMap<NodeId, Signature>,
 }
 
 impl Attestation {
-    /// What a replica signs about the state with this digest.
+    /// Returns the bytes that a replica signs to attest that its cluster had a state with the digest `state`.
     pub fn statement(cluster_id: u64, state: &Digest) -> Vec<u8> {
         [DOMAIN, &cluster_id.to_le_bytes(), &state.0].concat()
     }

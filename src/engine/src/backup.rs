@@ -109,7 +109,7 @@ impl From<RestoreError> for BackupError {
     }
 }
 
-/// The parts of a backup of this state, in order, without the checksum at the end.
+/// Encodes `snapshot` as the chunks of a backup file, in order. The checksum that ends the file is not included.
 pub fn backup_parts<'a>(
     origin: &BackupOrigin,
     snapshot: &'a dyn Snapshot,

@@ -12,7 +12,7 @@ use consensusctl_core::{
 /// The result of applying a committed request, which may be a duplicate of an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyResult<R> {
-    /// The request was applied now.
+    /// The request was not a duplicate, and has just been applied.
     Now {
         /// What the state machine returned.
         reply: R,

@@ -54,7 +54,7 @@ pub struct Executed<M: StateMachine> {
     pub unanswered: Vec<Ticket>,
     /// The index executed so far, if anything was executed.
     pub applied: Option<Index>,
-    /// The outcome of each proposal, in order, under BFT.
+    /// The id and outcome of each executed proposal, in order. Only filled in for BFT protocols.
     pub outcomes: Vec<(RequestId, Outcome)>,
     /// The status of the requests that were looked up, if any.
     pub request_statuses: Vec<(RequestId, RequestStatus)>,
@@ -65,13 +65,13 @@ pub struct Executed<M: StateMachine> {
     pub checkpointed: Option<(Index, Digest)>,
     /// Work for the snapshot store: states to keep or to discard.
     pub snapshot_store: Vec<SnapshotWork>,
-    /// A received snapshot that was handled. The state is now at its index or beyond.
+    /// The snapshot from a peer that was just processed, if any. The state is now at or beyond the snapshot's index.
     pub installed: Option<Installed>,
     /// Whether the caller must queue an [`ExecutorWork::Continue`]. At most one is queued at a time.
     pub unfinished: bool,
 }
 
-/// A read and its own copy of the state, so that the executor can continue in the meantime.
+/// A read request together with a copy of the state machine to run it on, so that the read does not block the executor.
 #[derive(Debug)]
 pub struct Query<M: StateMachine> {
     /// The id under which the caller waits for the reply.

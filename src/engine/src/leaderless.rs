@@ -13,7 +13,7 @@ const FREEZE_THRESHOLD: Duration = Duration::from_millis(500);
 pub(crate) struct Leaderless {
     pub(crate) total: Duration,
     leader: Option<NodeId>,
-    /// The moment up to which the time without a leader has been counted.
+    /// When `total`, the accumulated time without a leader, was last brought up to date.
     settled: Time,
     me: NodeId,
 }
@@ -35,7 +35,9 @@ impl Leaderless {
         }
     }
 
-    /// Notes which leader the replica has after an input, which may be a message from `sender`.
+    /// Updates the total time spent without a leader, after the replica has handled an input.
+    ///
+    /// `leader` is the leader that the replica now knows. `sender` is the input's sender, if the input was a message.
     pub(crate) fn observe(&mut self, now: Time, leader: Option<NodeId>, sender: Option<NodeId>) {
         if std::mem::replace(&mut self.leader, leader) != leader || leader.is_none() {
             self.total += now.since(self.settled);

@@ -145,7 +145,7 @@ impl Logger {
         self.wal.reader().clone()
     }
 
-    /// What the log has done since it was opened.
+    /// Returns statistics on the write-ahead log's activity since it was opened.
     pub fn counters(&self) -> LogCounters {
         self.wal.counters()
     }

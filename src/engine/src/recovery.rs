@@ -121,7 +121,8 @@ pub enum OpenError {
     /// A record passes its checksum but is not a record of this protocol.
     #[error("record {lsn} in {}: {source}; see `consensusctl wal inspect {}`", path.display(), shell_path(path))]
     Record { lsn: Lsn, path: PathBuf, source: DecodeError },
-    /// The log has a committed command of another version of the state machine.
+    /// A committed command in the log cannot be decoded, because it was written by a different version of the state
+    /// machine.
     #[error(transparent)]
     Undecodable(#[from] UndecodableSlot),
     /// The protocol does not support this attack.

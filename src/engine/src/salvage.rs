@@ -39,7 +39,7 @@ pub struct Salvage<M> {
     pub id: NodeId,
     /// The cluster to which the node belonged.
     pub origin: BackupOrigin,
-    /// The state after the last slot.
+    /// The recovered state: the node's snapshot with all recoverable later log slots applied.
     pub state: State<M>,
     /// The digest of the salvaged state.
     pub digest: Digest,
@@ -49,11 +49,11 @@ pub struct Salvage<M> {
     pub committed: Index,
     /// Why the state may lack an acknowledged write; `None` if the state has all acknowledged writes.
     pub incomplete: Option<Incomplete>,
-    /// The members as of the last slot.
+    /// The cluster's membership as of the last salvaged log slot.
     pub configuration: Arc<Configuration>,
     /// The number of nodes from whose data this same state was recovered, including this node.
     pub agree: usize,
-    /// What is wrong with the node's log. The records after the damage are missing.
+    /// The damage found in the node's log, if any. Records after the damaged place were not salvaged.
     pub damage: Option<WalError>,
 }
 

@@ -142,7 +142,9 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         self.pressure
     }
 
-    /// Starts or ends an attack with the next event. If the protocol refuses, nothing changes.
+    /// Sets the attack that this replica performs from the next event on, or makes it honest if `attack` is `None`.
+    ///
+    /// Returns an error and changes nothing if the protocol rejects the attack.
     pub fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
         self.protocol.set_attack(attack)
     }
@@ -197,7 +199,10 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         Input::Read(ids)
     }
 
-    /// Releases only the messages that waited for records up to `lsn` (invariant 1).
+    /// Records that the log is durable up to `lsn`, and sends only the messages that were waiting for those records
+    /// (invariant 1).
+    ///
+    /// Returns the input that informs the protocol.
     fn on_durable(&mut self, lsn: Lsn, effects: &mut Effects<P, M>) -> Input<P::Message> {
         assert!(
             self.durable <= lsn && lsn <= self.last_lsn,

@@ -41,7 +41,8 @@ pub enum SnapshotWork {
     Compare(Arc<dyn Snapshot>),
     /// Discard the pieces of the snapshot that is being received.
     Abandon,
-    /// The state at this index has lost half of its size.
+    /// Reports that the state machine has shrunk to less than half of its peak size. The fields are its applied index
+    /// and its new size.
     Shrunk(Index, SnapshotSize),
 }
 
@@ -96,16 +97,18 @@ pub enum SnapshotResult<M> {
 #[derive(Debug)]
 pub struct SnapshotStore<M: StateMachine> {
     snapshots: Snapshots,
-    /// The state machine before its first command, from which received states take their settings.
+    /// An empty state machine, which is cloned as the starting point for restoring a received snapshot.
     empty: M,
     fault_model: FaultModel,
     waiting: VecDeque<SnapshotWork>,
-    /// The states in memory. The protocol limits their number.
+    /// The copies of the state machine's state that are kept in memory, by log index. The protocol limits their number.
     kept: BTreeMap<Index, KeptState>,
     /// The state to save once the current snapshot is written. A newer state replaces a waiting state.
     to_save: Option<KeptState>,
     saving: Option<Saving>,
-    /// Whether a piece was read for a peer since the last piece was saved.
+    /// Whether a snapshot piece has been read for a peer since a piece was last written to disk.
+    ///
+    /// This makes reads and writes take turns while a snapshot is being saved.
     has_read: bool,
     /// A state that could not be saved because the disk was full.
     given_up: Option<KeptState>,
@@ -117,7 +120,7 @@ pub struct SnapshotStore<M: StateMachine> {
     compared: Option<(Index, Arc<dyn Snapshot>)>,
     /// The index and the size of the state when it was last reported to have shrunk.
     shrunk: Option<(Index, SnapshotSize)>,
-    /// Whether the last step has failed because the disk was full.
+    /// Whether the snapshot store's last operation failed because the disk was full.
     lacks_room: bool,
     /// The snapshot on disk that each peer is reading. Such a snapshot stays readable after a newer snapshot has
     /// replaced it.
@@ -185,7 +188,8 @@ impl<M: StateMachine> SnapshotStore<M> {
         self.snapshots.newest()
     }
 
-    /// The size of the newest durable snapshot, or that of a later state which is much smaller.
+    /// Returns the size of the newest durable snapshot. If the state has since shrunk considerably, returns that
+    /// smaller size.
     pub fn size(&self) -> SnapshotSize {
         let is_later = |index| self.newest().is_some_and(|newest| newest.index < index);
         let shrunk = self.shrunk.filter(|(index, _)| is_later(*index));
@@ -218,7 +222,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         self.saving.as_ref().map_or(0, |saving| saving.writer.bytes())
     }
 
-    /// The number of states of this replica that are kept in memory.
+    /// Returns the number of this replica's snapshots that are held in memory.
     pub fn kept(&self) -> usize {
         self.kept.len()
     }
@@ -424,7 +428,9 @@ impl<M: StateMachine> SnapshotStore<M> {
         Ok(())
     }
 
-    /// Stores the piece if it is the next one, and reports which piece is needed next.
+    /// Stores piece `number` of the snapshot being received. A piece that is out of order is ignored.
+    ///
+    /// Reports which piece is needed next, or finishes the snapshot after the last piece.
     fn store_piece(&mut self, number: u32, data: &Bytes) -> Result<Option<SnapshotResult<M>>, WalError> {
         let Some(mut receiving) = self.receiving.take() else { return Ok(None) };
         let index = receiving.meta.index;
@@ -484,7 +490,7 @@ fn invalid<M>(index: Index, from: NodeId, error: &RestoreError) -> SnapshotResul
     SnapshotResult::Progress(InstallProgress::Failed { index, why: format!("{error} (sent by node {from})") })
 }
 
-/// Describes a snapshot that does not exist.
+/// Returns placeholder metadata with zero pieces, which stands for a snapshot at `index` that does not exist.
 fn missing(index: Index) -> SnapshotMeta {
     SnapshotMeta {
         index,

@@ -21,7 +21,7 @@ pub struct StoreConfig {
     /// How many members must have reported that a lease has expired before the lease ends. This is one more than the
     /// number of Byzantine replicas tolerated, so that at least one honest clock agrees.
     pub expiry_votes: usize,
-    /// Whether replicas are trusted to vouch for a request's principal.
+    /// Whether the store believes a replica's claim about which user sent a request.
     pub trusts_nodes: bool,
     /// How many sessions are kept. Beyond this limit, the user with the most sessions loses the least recently used
     /// session.
@@ -89,7 +89,7 @@ impl StoreConfig {
 }
 
 impl Default for StoreConfig {
-    /// The config of a single store.
+    /// Returns the configuration for the store of a single-node cluster.
     fn default() -> Self {
         Self {
             members: Arc::new([NodeId(1)]),

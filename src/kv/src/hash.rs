@@ -13,45 +13,45 @@ pub(crate) const EMPTY: Digest = Digest([0; 32]);
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(crate) enum Domain {
-    /// A key: the start of its chain of versions.
+    /// The tag for hashing a key's name. This hash starts the hash chain of the key's versions.
     Key = 1,
-    /// A version, chained to the ones before it.
+    /// The tag for hashing one version of a key together with the digest of its earlier versions.
     Version,
-    /// The histories of a bucket.
+    /// The hash domain for the version histories of the keys in one bucket of the store's Merkle tree.
     Bucket,
-    /// The buckets of a group.
+    /// The hash of an inner node of the store's Merkle tree, which covers a group of buckets.
     Group,
     /// All groups of buckets: the root of the Merkle tree.
     Root,
-    /// One session.
+    /// The tag for hashing one client session.
     Session,
-    /// The sessions of a section.
+    /// The hash of one section (subset) of the client sessions.
     SessionSection,
-    /// All sections of sessions.
+    /// The hash of all client sessions, which combines the `SessionSection` hashes.
     Sessions,
-    /// The whole state.
+    /// The hash of the store's entire state.
     State = 10,
-    /// All sections of requests.
+    /// The tag for the combined hash of all snapshot sections that record executed requests.
     RequestSections = 13,
-    /// The leases of a section.
+    /// The tag for hashing the leases in one section of a snapshot.
     LeaseSection = 16,
-    /// All sections of leases.
+    /// The hash over all leases, which combines the sections of the lease table.
     Leases,
     /// The keys and values at a revision, in the order of keys.
     KeyValues,
-    /// All alarms.
+    /// The tag for hashing the store's alarms.
     Alarms,
     /// Users, roles and permissions.
     Auth,
-    /// The votes of the members, and the validity of tokens.
+    /// The hash domain for the members' maintenance votes, token validity, the quota and the store's settings.
     Votes = 22,
-    /// The next epoch of tokens.
+    /// The hash that derives the next epoch number of auth tokens from the current one.
     TokenEpoch,
-    /// A delegation, with the key of its user.
+    /// The hash of a `Delegation` and its user's key, under which a successful verification is cached.
     Delegation,
-    /// The owner of a session.
+    /// The hash domain for the owner of a client session.
     Owner,
-    /// The id of a store's first session.
+    /// The hash from which a store derives the id of its first client session.
     FirstSession,
 }
 

@@ -84,7 +84,7 @@ impl StateMachine for Store {
         !self.is_settled()
     }
 
-    /// Continues large deletions.
+    /// Performs one step of the cleanup that large deletions have deferred.
     fn do_background_work(&mut self) {
         self.mvcc.settle(self.config.background_step);
     }

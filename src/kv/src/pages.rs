@@ -26,7 +26,7 @@ const RESIZE_FACTOR: usize = 8;
 #[derive(Clone, Debug)]
 pub struct Pages {
     whole: RangeRequest,
-    /// The next page, without filters and sorting. `None` after the last.
+    /// The request for the next page, without filters or sorting; `None` once the last page has arrived.
     next: Option<RangeRequest>,
     /// How many more keys to read. Starts at one above the request's limit, to find out whether the limit cuts off any
     /// keys.
@@ -40,7 +40,7 @@ pub struct Pages {
 }
 
 impl Pages {
-    /// Begins to answer a request.
+    /// Prepares to execute the range request `whole` as a series of smaller reads (pages).
     pub fn new(whole: RangeRequest) -> Self {
         let next = RangeRequest {
             key: whole.key.clone(),
@@ -116,12 +116,14 @@ impl Pages {
         self.scanned
     }
 
-    /// The size of the keys that have arrived and were not taken, in bytes.
+    /// The size in bytes of the key-value pairs that have been received but not yet removed with `take`.
     pub fn bytes(&self) -> usize {
         self.response.kvs.iter().map(KeyValue::bytes).sum()
     }
 
-    /// Takes the next keys of the result, if it is [in order](Self::is_in_order).
+    /// Removes and returns the key-value pairs received so far, up to the request's limit.
+    ///
+    /// Returns nothing unless the pages arrive [in the requested order](Self::is_in_order).
     pub fn take(&mut self) -> Vec<KeyValue> {
         let count =
             if self.is_in_order() { self.response.kvs.len().min(self.limit() - self.taken) } else { 0 };

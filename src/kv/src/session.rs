@@ -47,7 +47,7 @@ pub(crate) struct Sessions {
     /// The number of uses of any session, used as a clock to find the least recently used one.
     pub(crate) uses: u64,
     table: OrdMap<u64, Session>,
-    /// The sessions of each owner that has any, by their last use, oldest first.
+    /// The session ids of each owner, keyed by time of last use. Owners without sessions have no entry.
     by_use: OrdMap<Owner, OrdMap<u64, u64>>,
 }
 
@@ -60,7 +60,7 @@ struct Session {
     digest: Option<Digest>,
 }
 
-/// What to do with a command of a session.
+/// Whether a command in a client session is new and must be executed, or is a duplicate.
 pub(crate) enum Admission {
     /// Execute the command, then call [`Sessions::executed`].
     Execute,
@@ -195,7 +195,7 @@ impl Sessions {
         Ok((SessionSection(sessions), hasher.finish()))
     }
 
-    /// Adds a section whose digest was verified.
+    /// Restores the sessions in one section of a snapshot. The caller must have verified the section's digest.
     pub(crate) fn restore_section(&mut self, section: SessionSection) {
         for (id, session) in section.0 {
             self.by_use.entry(session.owner).or_default().insert(session.last_use, id);

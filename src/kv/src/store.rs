@@ -115,12 +115,12 @@ impl Store {
         self.auth.status(self.applied)
     }
 
-    /// The latest votes of a member.
+    /// Returns the latest maintenance votes that `member` has cast, or the default if it has cast none.
     pub fn vote_of(&self, member: NodeId) -> Vote {
         self.votes.0.get(&member).copied().unwrap_or_default()
     }
 
-    /// Whether this member's requests for maintenance count.
+    /// Whether `member` is in the store's list of cluster members. Only their maintenance requests take effect.
     pub fn has_member(&self, member: NodeId) -> bool {
         self.config.members.contains(&member)
     }
@@ -348,7 +348,7 @@ impl Store {
         self.execute_unordered(op)
     }
 
-    /// Answers an operation that does not write from the current state.
+    /// Authorizes a read-only operation and executes it on the current state.
     pub(crate) fn read(&self, Read { credential, op }: &Read) -> Reply {
         self.authenticate_and_authorize(credential, None, op)?;
         match op {
@@ -572,7 +572,7 @@ pub(crate) struct StateSummary {
 }
 
 impl StateSummary {
-    /// Computes the digest of the whole state, given the digest of the tree.
+    /// Computes the digest of the store's whole state. `tree` is the root digest of the Merkle tree of its keys.
     pub(crate) fn digest(&self, tree: &Digest) -> Digest {
         let alarms = self.alarms.0.iter().fold(Hasher::new(Domain::Alarms), |hasher, alarm| {
             hasher.u64(alarm.kind as u64).u64(alarm.member.0)

@@ -25,7 +25,7 @@ pub(crate) const OPTIONS: Options =
 pub struct BenchTarget {
     /// The running nodes, as `host:port`.
     pub endpoints: Vec<String>,
-    /// How the library's clients connect.
+    /// The connection settings for benchmark callers that use this project's client library.
     pub connector: Connector,
     /// The nodes' processes on this machine, as far as they are known.
     pub processes: BTreeSet<u32>,
@@ -36,7 +36,7 @@ pub struct BenchTarget {
 pub enum Caller {
     /// A connection to the etcd API of one node.
     Node(NodeClient),
-    /// A client of the library, which works as the protocol requires.
+    /// A `Client` from the client library, which contacts the nodes in the way that the cluster's protocol requires.
     Library(Client),
 }
 
@@ -127,12 +127,12 @@ pub(crate) async fn put_batch(client: &Client, load: &Load, number: u64, value: 
     Ok(())
 }
 
-/// A watch of keys of the load.
+/// A watch on keys that the benchmark writes.
 #[derive(Debug)]
 pub(crate) enum BenchWatch {
     /// A watch at one node.
     Node(Box<NodeWatch>),
-    /// A watch through a client of the library.
+    /// A watch that was opened through this project's own client library.
     Library(Watch),
 }
 

@@ -10,10 +10,11 @@ use crate::caller::names;
 use crate::measure::LoadState;
 use crate::{Caller, Meter};
 
-/// How often progress is checked.
+/// The polling interval while the growth benchmark waits for a new snapshot or for a number of calls to begin.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The history is compacted once its size is that of the store divided by this number.
+/// Sets how often the growth benchmark compacts: whenever old versions amount to `1 / HISTORY_FRACTION` of the store's
+/// size.
 const HISTORY_FRACTION: u64 = 16;
 
 /// The shortest time between two compactions.
@@ -22,14 +23,14 @@ const COMPACTION_PAUSE: Duration = Duration::from_secs(1);
 /// An upper bound on what a node with a small store writes between two snapshots, in bytes.
 const SMALL_CYCLE_BYTES: u64 = 32 << 20;
 
-/// The number of keys that an earlier, smaller load has written.
+/// Counts how many of the benchmark's first `keys` keys already exist in the store.
 pub(crate) async fn existing_keys(caller: &Caller, keys: u64) -> Result<u64, Error> {
     let KeyRange { key, range_end } = names(0..keys);
     let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
     Ok(caller.range(count, Consistency::Linearizable).await?.count as u64)
 }
 
-/// Compacts the history again and again.
+/// Periodically compacts the store's history up to its current revision. Never returns.
 pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
     loop {
         tokio::join!(sleep(COMPACTION_PAUSE), calls(shared, shared.load.keys.div_ceil(HISTORY_FRACTION)));

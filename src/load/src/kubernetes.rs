@@ -23,10 +23,10 @@ const OBJECT_KINDS: u64 = 20;
 /// The number of objects in a page, as `kubectl` asks for.
 const PAGE_OBJECTS: i64 = 500;
 
-/// The pause between two lists.
+/// The pause between two list requests (range reads) in the Kubernetes load.
 const LIST_PAUSE: Duration = Duration::from_millis(250);
 
-/// The time between two compactions, unless the measurement is too short for it.
+/// The maximum time between compactions in the Kubernetes benchmark. Short benchmarks compact more often.
 const COMPACTION_INTERVAL: Duration = Duration::from_mins(3);
 
 /// The step between the key numbers of consecutive updates, modulo the number of keys.
@@ -35,7 +35,7 @@ const COMPACTION_INTERVAL: Duration = Duration::from_mins(3);
 /// Kubernetes objects.
 const KEY_STRIDE: u128 = 2_147_483_647;
 
-/// The last revision of each object that the callers have seen, like the API server's cache.
+/// The last seen revision of each simulated Kubernetes object, like the cache of Kubernetes's API server.
 #[derive(Debug, Default)]
 pub(crate) struct Objects(Vec<AtomicI64>);
 
@@ -66,14 +66,15 @@ impl Objects {
     }
 }
 
-/// The keys of one kind of object. Successive values of `number` select the kinds in turn.
+/// Returns the range of key numbers that belong to one kind of Kubernetes object. `number` selects the kind, modulo the
+/// number of kinds.
 pub(crate) fn kind(number: u64, load: &Load) -> Range<u64> {
     let kinds = OBJECT_KINDS.min(load.keys);
     let start = |kind| load.keys * kind / kinds;
     start(number % kinds)..start(number % kinds + 1)
 }
 
-/// Lists one kind after the other.
+/// Lists the Kubernetes objects of each kind in turn, forever, and records the latency of each listing.
 pub(crate) async fn keep_listing(caller: &Caller, shared: &LoadState) {
     for number in 0.. {
         let started = Instant::now();

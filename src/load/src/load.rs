@@ -20,7 +20,7 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 /// The minimum size of values in a load with watches, in bytes. Each value must hold the time at which it was sent.
 pub const MIN_WATCHED_BYTES: usize = 8;
 
-/// What the callers do.
+/// The kind of requests that a benchmark's clients send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Operation {
@@ -54,7 +54,7 @@ impl Operation {
         }
     }
 
-    /// Whether all keys are written first.
+    /// Whether this workload needs all of its keys to be written before the benchmark starts.
     pub(crate) fn fills(self) -> bool {
         !matches!(self, Self::Put | Self::Txn)
     }
@@ -70,10 +70,10 @@ pub enum Api {
     Client,
 }
 
-/// What the callers do, and how many there are.
+/// The parameters of a benchmark load, such as its operation, its number of concurrent callers and its duration.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Load {
-    /// What the callers do.
+    /// The kind of request that the benchmark's clients send.
     pub operation: Operation,
     /// How the callers connect.
     pub api: Api,

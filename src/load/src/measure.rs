@@ -46,7 +46,7 @@ pub(crate) struct LoadState {
     /// The latencies and errors of all callers. The recorder is shared, because a histogram for each of thousands of
     /// callers would take a gigabyte.
     tally: Mutex<LatencyRecorder>,
-    /// The changes that have arrived at watches.
+    /// Records how long each write takes to reach a watcher.
     arrivals: Mutex<LatencyRecorder>,
     lists: Mutex<LatencyRecorder>,
     objects: Objects,
@@ -68,7 +68,10 @@ impl LoadState {
         }
     }
 
-    /// A value to write now. It begins with the current time if it is watched or recorded.
+    /// Generates the value for a benchmark write.
+    ///
+    /// If the benchmark has watchers or is being recorded, the value starts with the time elapsed since the benchmark
+    /// began.
     fn value(&self) -> Bytes {
         let mut value = BytesMut::with_capacity(self.load.value_size);
         if self.load.watchers > 0 {
@@ -95,7 +98,7 @@ impl LoadState {
         }
     }
 
-    /// Makes the call with this number. Calls use the load's keys in turn.
+    /// Sends the benchmark's request number `number`. Successive numbers cycle through the benchmark's keys.
     async fn call(&self, caller: &Caller, number: u64) -> Result<(), Error> {
         let load = &self.load;
         let value = self.value();
@@ -139,7 +142,8 @@ impl LoadState {
         }
     }
 
-    /// Records a list if the measurement window is open.
+    /// Records the latency or the error of a call that listed keys. Latencies outside the measurement window are
+    /// ignored.
     pub(crate) fn record_list(&self, took: Duration, answer: Result<(), Error>) {
         match answer {
             Ok(()) if self.counting.load(Relaxed) => lock(&self.lists).record_latency(took),
@@ -286,7 +290,7 @@ fn lock(tally: &Mutex<LatencyRecorder>) -> MutexGuard<'_, LatencyRecorder> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Starts the load's watches, lists and compactions. They end when the result is dropped.
+/// Spawns the benchmark's background tasks, which watch, list and compact keys. Dropping the returned set stops them.
 async fn start_background(callers: &[Caller], shared: &Arc<LoadState>) -> Result<JoinSet<()>, Error> {
     let mut background = JoinSet::new();
     let load = &shared.load;
@@ -315,7 +319,7 @@ async fn start_background(callers: &[Caller], shared: &Arc<LoadState>) -> Result
     Ok(background)
 }
 
-/// Records changes until the watch ends, which counts as an error.
+/// Records the arrival of each change that `watcher` receives. If the watch fails, counts the error and returns.
 async fn keep_watching(mut watcher: BenchWatch, shared: Arc<LoadState>) {
     loop {
         match watcher.next().await {
@@ -338,7 +342,7 @@ async fn unless<T>(interrupted: &mut watch::Receiver<bool>, work: impl Future<Ou
     }
 }
 
-/// When a caller makes its calls if the load has a rate.
+/// The timing of one caller's requests in a fixed-rate benchmark.
 struct Schedule {
     next: Instant,
     interval: Duration,

@@ -24,7 +24,7 @@ pub(crate) struct Meter {
 /// resets them.
 pub(crate) type Reading = BTreeMap<String, (u64, Totals)>;
 
-/// What one command cost all nodes together.
+/// The average cost of one command in messages, signatures and disk writes, summed over all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Costs {
     /// Messages sent between nodes, and to clients that use the same links.
@@ -46,7 +46,7 @@ pub struct Costs {
 pub struct Footprint {
     /// Bytes written to disk for each byte that is put, as the operating system counts them.
     pub disk: f64,
-    /// Resident memory for each stored byte, once all keys were written.
+    /// The bytes of resident memory per stored byte, measured after the benchmark has written all keys.
     pub memory_filled: f64,
     /// The bytes of resident memory per stored byte at the end of the measurement.
     ///
@@ -61,7 +61,7 @@ impl Meter {
         Ok(Self { nodes: addresses.iter().map(client).collect::<Result<_, Error>>()? })
     }
 
-    /// The index of the first node's snapshot, if it reports one.
+    /// Asks the first of the measured nodes for the log index of its snapshot. Returns `None` if the request fails.
     pub(crate) async fn snapshot(&self) -> Option<u64> {
         Some(self.nodes.first()?.status(true).await.ok()?.replica.snapshot)
     }
@@ -80,7 +80,8 @@ impl Meter {
     }
 }
 
-/// How many clock ticks Linux reports per second, whatever its own clock does.
+/// The number of ticks per second in the CPU times that Linux reports. It does not depend on the kernel's timer
+/// frequency.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The combined resource usage of a set of processes.
@@ -89,7 +90,7 @@ pub(crate) struct Usage {
     pub(crate) processor: Duration,
     /// Bytes written to disk, if the system counts them.
     pub(crate) written: Option<u64>,
-    /// Bytes of memory.
+    /// The processes' total resident memory, in bytes.
     pub(crate) resident: u64,
 }
 

@@ -22,13 +22,15 @@ use crate::{Caller, Load, Operation};
 pub const MAX_HISTORY_BYTES: usize = 512 << 20;
 /// The memory that a recorded call takes besides its values, in bytes.
 const CALL_BYTES: usize = 768;
-/// How long the watch of the prefix may take to catch up after the load.
+/// How long to wait, after a recorded load has ended, for the watch on its keys to receive the remaining changes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often the key that marks the end is written while the watch catches up.
+/// The interval between writes of an end-marker key after a recorded load has finished.
+///
+/// The writes continue until the watch on the load's keys has caught up.
 const END_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The history of a load.
+/// The calls and replies that were recorded during a benchmark.
 #[derive(Debug)]
 pub struct RecordedLoad {
     /// All calls, including those before the measurement window.
@@ -39,7 +41,7 @@ pub struct RecordedLoad {
 
 pub(crate) struct Recording {
     pub(crate) prefix: String,
-    /// Ends the load.
+    /// Set to `true` to stop the benchmark whose calls are being recorded.
     pub(crate) stop: watch::Sender<bool>,
     begun: Instant,
     max_calls: usize,
@@ -110,7 +112,9 @@ impl Recording {
         Some((client, calls.recorder.invoke(self.now(), call)))
     }
 
-    /// Ends the recording. `revisions` are the revisions that changed keys under the prefix.
+    /// Ends the recording and returns the history of calls.
+    ///
+    /// `revisions` are the store revisions that changed keys under the recording's key prefix.
     pub(crate) fn finish(&self, revisions: &BTreeSet<i64>) -> RecordedLoad {
         let Calls { recorder, count, .. } = std::mem::take(&mut *self.calls());
         let header = Header { about: format!("the keys under {}", self.prefix), ..Header::default() };

@@ -20,7 +20,7 @@ impl SystemCalls {
         Self::start(&[std::process::id()].into()).await?.finish().await.map(drop)
     }
 
-    /// Returns once the calls of these processes are being counted.
+    /// Starts counting the system calls of `processes` with `perf`, and waits until counting has begun.
     pub(crate) async fn start(processes: &BTreeSet<u32>) -> io::Result<Self> {
         let processes = processes.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
         // `perf` counts for as long as a command runs. `cat` shows when it has started, and ends with its input.
@@ -37,7 +37,7 @@ impl SystemCalls {
         Ok(Self(perf))
     }
 
-    /// The number of calls since the start.
+    /// Stops counting, and returns the number of system calls that `perf` has counted.
     pub(crate) async fn finish(self) -> io::Result<u64> {
         count_in(&String::from_utf8_lossy(&self.0.wait_with_output().await?.stderr))
     }

@@ -23,7 +23,7 @@ const PREFIX_BYTES: usize = 5;
 #[derive(Debug)]
 pub struct MessageReader {
     body: Body,
-    /// The rest of the latest frame.
+    /// The bytes of the most recently received body frame that have not been consumed yet.
     unread: Bytes,
 }
 

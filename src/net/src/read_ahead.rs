@@ -21,10 +21,10 @@ use tonic::body::Body;
 /// The size of the chunks in which unread data is buffered, in bytes.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// How many bytes are read ahead before the reader gets another turn.
+/// The maximum number of bytes to buffer from an HTTP body before yielding to the task that reads it.
 const TURN_BYTES: usize = 1 << 20;
 
-/// What a body yields.
+/// The result of polling an HTTP body: a frame, an error, or `None` at the end of the body.
 type NextFrame = Option<Result<Frame<Bytes>, Status>>;
 
 /// Wraps `body` so that its data is moved to a buffer, the *backlog*, while the reader is busy. Returns the new body,
@@ -93,7 +93,7 @@ struct SharedStream {
     backlog: VecDeque<Vec<u8>>,
     backlog_bytes: usize,
     resize: Box<dyn FnMut(usize) -> bool + Send>,
-    /// Wakes the reader, if it waits for a frame.
+    /// The waker of the task that is waiting for the stream's next frame, if any.
     reader: Option<Waker>,
     /// Wakes the [`ReadAhead`], once that has been polled.
     read_ahead: Option<Waker>,

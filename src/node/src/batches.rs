@@ -28,7 +28,7 @@ pub(crate) struct Batcher<R: Receiver> {
     waiting: UnboundedSender<R::Item>,
 }
 
-/// Where batches go.
+/// The destination to which a `Batcher` delivers the items that it has collected.
 pub(crate) trait Receiver: Clone + Send + 'static {
     type Item: Send;
 

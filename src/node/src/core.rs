@@ -71,7 +71,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) work: Work<M>,
     pub(crate) applied: QuietProgress,
     pub(crate) links: Links<P>,
-    /// The members to which there are links.
+    /// The membership configuration for which this node's peer links were last updated.
     pub(crate) configuration: Arc<Configuration>,
     pub(crate) removals: Removals,
     pub(crate) commits: SharedCommits,
@@ -79,7 +79,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     /// before a restart. The cluster has probably lost that write.
     pub(crate) lost: Option<Index>,
     pub(crate) quarantine: Arc<Quarantine>,
-    /// Ends the node, with the failure that is sent.
+    /// The channel on which the core reports a failure that stops the node.
     pub(crate) failed: watch::Sender<Option<NodeFailure>>,
     pub(crate) clock: Clock,
     pub(crate) gate: Gate,
@@ -103,7 +103,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
 struct InputBatch<P: Protocol, M: StateMachine> {
     reports: Vec<Event<P::Message>>,
     messages: Vec<Received<P::Message>>,
-    /// How many messages of each sender were refused in the meantime.
+    /// The number of messages that were refused from each sender since the previous batch.
     refused: Vec<(NodeId, u64)>,
     requests: Vec<CoreRequest<M>>,
 }
@@ -458,7 +458,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         replies
     }
 
-    /// Takes the reply channel of a command that is committed at `index`, except under BFT.
+    /// Marks command `id` as committed at `index`, and removes and returns its caller's reply channel.
+    ///
+    /// Returns `None` if no caller is waiting. Under BFT, leaves the channel in place and also returns `None`.
     fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Responder<M::Reply>)> {
         let ticket = Ticket::Command(id);
         let reply = self.waiting.get(&ticket)?;
@@ -521,7 +523,7 @@ async fn wait_for_input<P: Protocol, M: StateMachine>(
     true
 }
 
-/// Adds everything else that has arrived.
+/// Moves pending reports, messages and requests from `inputs` into `batch`, up to the batch limit, without waiting.
 fn take_arrived<P: Protocol, M: StateMachine>(inputs: &mut Inputs<P, M>, batch: &mut InputBatch<P, M>) {
     let room = MAX_BATCH - batch.reports.len();
     batch.reports.extend(std::iter::from_fn(|| inputs.reports.try_recv().ok()).take(room));
@@ -537,5 +539,5 @@ fn take_arrived<P: Protocol, M: StateMachine>(inputs: &mut Inputs<P, M>, batch: 
     }
 }
 
-/// A thread that receives effects has ended.
+/// The error returned when the core task cannot pass work to a worker thread, because the thread has exited.
 struct Disconnected;

@@ -64,7 +64,7 @@ struct SharedNode<M: StateMachine> {
     next_read: AtomicU64,
 }
 
-/// What the handle needs of a running node, besides its settings.
+/// The channels, shared state and protocol properties of a running node, from which its `Handle` is built.
 #[derive(Debug)]
 pub(crate) struct Parts<M: StateMachine> {
     pub(crate) protocol: &'static str,
@@ -146,7 +146,9 @@ impl<M: StateMachine> Handle<M> {
         self.shared.config.request_timeout
     }
 
-    /// Whether nodes may make membership changes themselves.
+    /// Whether nodes may change the cluster's membership on their own authority.
+    ///
+    /// This is true only for crash-fault protocols that support reconfiguration.
     pub fn reconfigurable(&self) -> bool {
         self.shared.parts.reconfigurable
     }
@@ -286,7 +288,7 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.requests.send(request).map_err(|_| NodeError::Stopped)
     }
 
-    /// Sends a request to the core, and waits for its reply.
+    /// Sends a request to the node's core task, which runs the consensus protocol, and waits for the reply.
     async fn ask<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> CoreRequest<M>,

@@ -24,7 +24,7 @@ pub(crate) enum ClientCall<M: StateMachine> {
     Read(ReadId, M::Query, Responder<M::Reply>),
 }
 
-/// Requests from the handle to the core.
+/// A request from a node's `Handle` to its core, the task that runs the consensus protocol.
 #[derive(Debug)]
 pub(crate) enum CoreRequest<M: StateMachine> {
     Calls(Vec<ClientCall<M>>),
@@ -36,7 +36,7 @@ pub(crate) enum CoreRequest<M: StateMachine> {
     /// since the Unix epoch.
     Inspect(u64, oneshot::Sender<NodeInspection>),
     Evidence(oneshot::Sender<Proofs>),
-    /// The alarm for lost writes is committed.
+    /// Tells the core that the alarm about lost writes has been committed, so that it stops reporting the loss.
     LossReported,
     /// Asks the node to retain as little log as possible, because disk space is tight.
     ShortenLog,
@@ -63,7 +63,7 @@ impl QuietProgress {
         self.0.store(index.0, Ordering::Release);
     }
 
-    /// The applied index, if it was set since the last call.
+    /// Returns the latest applied log index, or `None` if the apply thread has not reported one since the last call.
     pub(crate) fn take(&self) -> Option<Index> {
         Some(Index(self.0.swap(0, Ordering::Acquire))).filter(|index| *index > Index::ZERO)
     }
@@ -74,7 +74,7 @@ impl QuietProgress {
 pub(crate) enum ToLog {
     Work(LogWork),
     Prepared(Prepared),
-    /// Try again: a full disk may have space now.
+    /// Tells the log thread to try writing again after the disk was full, because space may have been freed.
     Retry,
     /// Ends the log thread.
     Stop,
@@ -114,9 +114,9 @@ pub(crate) enum ToApply<M: StateMachine> {
     Reads(Vec<(ExecutorWork<M>, Responder<M::Reply>)>),
     /// Asks for the digest of the state, and its index.
     Digest(oneshot::Sender<(Index, Digest)>),
-    /// Looks at the state.
+    /// Runs a read-only callback on the replicated state, on the apply thread.
     Inspect(StateReader<M>),
-    /// Looks at a clone of the state, on the query thread.
+    /// Runs the given reader on a clone of the state, on the query thread.
     Scan(StateReader<M>),
     /// Ends the apply thread.
     Stop,

@@ -107,7 +107,7 @@ impl<R> Responder<R> {
         let _ = self.channel.send(answer);
     }
 
-    /// Sends the result of `work`, which is not started if the caller has given up.
+    /// Calls `work` and sends its result as the reply. Does nothing if the requester has stopped waiting.
     pub(crate) fn send_with(self, work: impl FnOnce() -> NodeReply<R>) {
         if !self.is_abandoned() {
             self.send(Ok(work()));

@@ -62,7 +62,7 @@ pub enum StartError {
 #[derive(Debug)]
 pub struct Node<M: StateMachine> {
     handle: Handle<M>,
-    /// The task that serves the port, if the node does that itself.
+    /// The task that accepts connections from peers. Empty unless `listen` was called.
     listener: JoinSet<()>,
     routes: tonic::service::Routes,
     acceptor: Acceptor,
@@ -419,7 +419,7 @@ fn open<P: Wire, M: StateMachine>(
     Ok(opened)
 }
 
-/// The event recorder, which keeps nothing unless it is enabled.
+/// Creates a node's event recorder. The recorder discards all events unless `config.record_events` is set.
 fn recorder<P: Wire, M: StateMachine>(config: &NodeConfig, clock: &Clock) -> Recorder {
     let terms = Terms {
         epoch: P::VOCABULARY.epoch,

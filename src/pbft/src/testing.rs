@@ -14,7 +14,7 @@ use crate::state::views::Plan;
 
 /// The cluster that the test keys sign for.
 pub(crate) const CLUSTER: u64 = 7;
-/// The only client with a key.
+/// The id of the only client that has a signing key in tests.
 pub(crate) const CLIENT: u64 = 1001;
 
 /// The keys of n replicas and a client, with a scheme that is cheap to compute.
@@ -42,13 +42,13 @@ impl Signers {
         Verifier::new(CLUSTER, Keys::public_only(self.public.clone()))
     }
 
-    /// The bootstrap members.
+    /// Creates a configuration chain that contains only the test cluster's initial configuration.
     pub(crate) fn configurations(&self) -> ConfigurationChain {
         let bootstrap = Configuration::without_addresses(self.quorum.members().iter().copied());
         ConfigurationChain::new(CLUSTER, bootstrap, Keys::public_only(self.public.clone()))
     }
 
-    /// A request from the client with these counters.
+    /// Creates a request signed by the test client, with one command for each of `counters`.
     pub(crate) fn request(&self, counters: impl IntoIterator<Item = u64>) -> Signed<Request> {
         let commands = counters.into_iter().map(|counter| (counter, Bytes::from_static(b"put"))).collect();
         let body = Request { client: NodeId(CLIENT), incarnation: 1, time: WallTime(1), commands };

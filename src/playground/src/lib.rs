@@ -43,7 +43,8 @@ const TRACING: Tracing = Tracing::Last(20_000);
 /// A function that opens a session of one particular protocol from the session's URL.
 type Opener = fn(&str) -> Result<Box<dyn AnySession>, Invalid>;
 
-/// The protocols. The first one is the default.
+/// Returns the protocols that the playground offers, each with a function that opens a session. The first is the
+/// default.
 fn protocols() -> [(ProtocolInfo, Opener); 2] {
     fn of<P: Simulated>() -> (ProtocolInfo, Opener) {
         (ProtocolInfo::of::<P>(), |link| Ok(Box::new(Session::<P>::open(Link::parse::<P>(link)?, TRACING)?)))
@@ -99,7 +100,8 @@ struct Frame {
     /// equivalent line of a shell script.
     actions: Vec<(u64, String)>,
     failure: Option<Failure>,
-    /// After `act`, the commands that have the same effect on a real cluster.
+    /// The `consensusctl` command lines that would repeat on a real cluster what the user has just done in the
+    /// playground.
     commands: Vec<String>,
 }
 

@@ -23,7 +23,7 @@ pub static RAFT: Entry = Entry::of::<Raft>().with_nodes(5).with_port(5001);
 /// PBFT: with ports from 6001, and a quorum client.
 pub static PBFT: Entry = Entry::of::<Pbft>().with_port(6001).with_voting_client::<pbft::Client>();
 
-/// Both protocols with their simulators, as the command line takes them. Raft is the default.
+/// The built-in protocols, Raft and PBFT, each paired with its simulator. Raft is the command line's default.
 pub static BUILT_IN: [(&Entry, Option<Simulator>); 2] =
     [(&RAFT, Some(Simulator::of::<Raft>())), (&PBFT, Some(Simulator::of::<Pbft>()))];
 

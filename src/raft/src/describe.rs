@@ -109,7 +109,7 @@ pub(crate) fn record(record: &Record) -> String {
     }
 }
 
-/// Describes a record, showing its command instead of the request's id.
+/// Describes a log record in one line, using `command` to format the client command in it, if any.
 pub(crate) fn stored(record: &Record, command: fn(&Bytes) -> String) -> String {
     let Record::Entry(Entry { index, term, payload }) = record else { return self::record(record) };
     let content = match payload {

@@ -31,7 +31,7 @@ pub struct Scenario {
     pub cluster: ClusterSpec,
     /// The clients that run from the start.
     pub workload: Workload,
-    /// What must hold, apart from the steps.
+    /// The conditions that a run must meet in addition to passing each step.
     pub expect: Expectations,
     /// A saved run, which the simulator repeats instead of following the steps.
     pub replay: Option<ReplaySection>,
@@ -130,7 +130,7 @@ pub enum ClientKind {
     Reads,
     /// Increments of a counter, and rows of a ledger.
     Transactions,
-    /// Watches.
+    /// Clients that watch keys for changes.
     Watches,
     /// Leases that are kept alive for a while, and then expire.
     Leases,
@@ -229,7 +229,7 @@ pub struct ReplaySection {
     pub schedule: Vec<ReplayedFault>,
 }
 
-/// One of the simulator's faults.
+/// A fault that the simulator injects when it replays a run from a scenario file.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplayedFault {

@@ -87,7 +87,7 @@ impl Invalid {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    /// Adds the line of a file, counted from 1.
+    /// Turns this error into a `Mistake` at the given line of a file. Lines are counted from 1.
     pub const fn at(self, line: usize) -> Mistake {
         Mistake { line, why: self }
     }
@@ -118,9 +118,9 @@ pub fn line_at(text: &str, offset: usize) -> usize {
 /// An expectation that the cluster did not meet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Failure {
-    /// What was expected, as a statement.
+    /// The unmet expectation, worded so that it can follow "expected that".
     pub expected: String,
-    /// What was found instead.
+    /// A description of what the scenario observed instead of the `expected` result.
     pub found: String,
     /// The step during which the failure happened, with its line.
     pub step: Option<String>,

@@ -21,7 +21,7 @@ pub(crate) struct RandomArgs {
     pub(crate) every: Duration,
 }
 
-/// A way in which the step `random` causes a fault with the commands of a scenario.
+/// A kind of fault that the scenario step `random` can inject.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RandomFault {
     Kill,
@@ -34,7 +34,7 @@ pub(crate) enum RandomFault {
     Disk,
 }
 
-/// The faults that the step `random` can cause, each with the way to cause it.
+/// The faults that a scenario's `random` step can inject, each paired with its name.
 const SUPPORTED: [(FaultName, RandomFault); 8] = [
     (FaultName::Kind(FaultKind::Kill), RandomFault::Kill),
     (FaultName::Kind(FaultKind::Blackout), RandomFault::KillAll),

@@ -13,7 +13,8 @@ use crate::faults::list;
 use crate::random::RandomArgs;
 use crate::{ClientKind, Engine, Fault, Invalid, Mistake, Process, Result, STEP_TIMEOUT, Target, View};
 
-/// The longest time that a file can name. A history has to fit into memory.
+/// The longest duration allowed in a scenario file. It is limited because the history of all client calls must fit into
+/// memory.
 const MAX_TIME: Duration = Duration::from_hours(24);
 /// The most rounds of one `repeat`.
 const MAX_ROUNDS: u64 = 10_000;
@@ -37,7 +38,9 @@ pub(crate) struct ScriptStep {
 }
 
 impl ScriptStep {
-    /// Splits a script that begins in line `first`, and checks that each loop has its `end`.
+    /// Parses a script into steps, one per line, and checks that each loop has a matching `end`.
+    ///
+    /// `first` is the line number of the script's first line.
     pub(crate) fn parse_all(script: &str, first: usize) -> Result<Vec<Self>, Mistake> {
         let mut steps = Vec::new();
         let mut loops = Vec::new();
@@ -102,7 +105,7 @@ impl From<Invalid> for Unclear {
     }
 }
 
-/// The steps that have options.
+/// The scenario steps that are parsed like command lines, with arguments and options.
 #[derive(Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
 enum StepCommand {
@@ -146,7 +149,7 @@ enum ClusterCommand {
 pub(crate) struct StepContext<'a> {
     pub(crate) view: &'a View,
     pub(crate) engine: &'a Engine,
-    /// The node that `leader` stood for the last time.
+    /// The node to which the target `leader` last resolved in the scenario's script.
     pub(crate) last_leader: &'a mut Option<NodeId>,
 }
 
@@ -169,7 +172,7 @@ impl Engine {
 }
 
 impl StepContext<'_> {
-    /// The meaning of a step whose variables have been replaced.
+    /// Parses the text of a scenario step into an instruction. Variables in `text` must already have been substituted.
     pub(crate) fn evaluate(&mut self, text: &str) -> Result<Instruction, Unclear> {
         let words: Vec<&str> = text.split_whitespace().collect();
         let act = |action| Instruction::Do(vec![action]);
@@ -406,16 +409,16 @@ pub(crate) enum WaitCondition {
     ///
     /// The fields are the total number of acquisitions when the wait began, and the number to wait for.
     Locks(u64, u64),
-    /// A node leads that is not in the list.
+    /// The cluster has a leader, and it is none of the listed nodes.
     Leader(Vec<NodeId>),
     /// The cluster has a leader, and a reference node against which the progress of the other nodes is measured.
     Reference,
     Candidate,
     Agreement,
     Healthy,
-    /// The leader's log no longer reaches back to this index.
+    /// Wait until the leader has a snapshot and its log no longer contains this index.
     Snapshot(u64),
-    /// These nodes have applied this index.
+    /// Holds once all the listed nodes have applied the log up to the given index.
     CaughtUp(Vec<NodeId>, u64),
     Failed(Vec<NodeId>),
     Convicted(Vec<NodeId>),
@@ -450,7 +453,7 @@ impl WaitCondition {
         }
     }
 
-    /// Describes what `view` shows instead of the condition.
+    /// Describes the cluster's actual state in `view`, to explain why this condition is not met.
     pub(crate) fn found(&self, view: &View) -> String {
         let state = match (self, view.leader) {
             (Self::Writes(before, _), _) => format!("there were {}", view.writes.count - before),

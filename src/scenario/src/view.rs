@@ -22,7 +22,7 @@ pub struct View {
     pub convicted: BTreeSet<NodeId>,
     /// The acknowledged writes.
     pub writes: Writes,
-    /// How often clients have taken the lock.
+    /// How many times the scenario's clients have acquired the distributed lock that they compete for.
     pub locks: u64,
 }
 

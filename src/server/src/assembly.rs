@@ -153,7 +153,7 @@ pub async fn serve_gateway(
     serve_ports(server, ports, Box::pin(shutdown), grace).await
 }
 
-/// Adds services with etcd's limit for requests, and with gzip for clients that use it.
+/// Adds gRPC services to `$routes`. Each service supports gzip and limits request messages to `$max_bytes`.
 macro_rules! with_services {
     ($routes:expr, $max_bytes:expr, $($server:ident($service:expr)),+ $(,)?) => {
         $routes$(.add_service(

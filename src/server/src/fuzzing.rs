@@ -18,7 +18,9 @@ pub fn json_paths() -> impl Iterator<Item = &'static str> {
     METHODS.iter().map(|(path, _)| *path)
 }
 
-/// Translates the body of a call to protobuf, and back to JSON. `None` if the body is refused.
+/// Converts the JSON request `body` for the API method at `path` to protobuf and back, for fuzzing.
+///
+/// Returns `None` if the path is unknown or the body is invalid.
 pub fn translate_json(path: &str, body: &[u8]) -> Option<Vec<u8>> {
     let (_, method) = METHODS.iter().find(|(known, _)| *known == path)?;
     let messages = split(from_json(method, body).ok()?).map(|message| to_json(method.input(), message));

@@ -166,7 +166,7 @@ impl Entry {
         }
     }
 
-    /// The attack with this name, or the default without a name.
+    /// Looks up one of the protocol's attacks by name. If `name` is `None`, returns the default attack.
     pub fn attack_kind(&self, name: Option<&str>) -> Option<&'static AttackKind> {
         self.attacks.iter().find(|attack_kind| name.is_none_or(|name| attack_kind.name == name))
     }

@@ -56,7 +56,7 @@ fn words(reported: &TraceEvent) -> [&str; 2] {
     }
 }
 
-/// The kind of input that the protocol handled.
+/// Returns a short label for the kind of `event`, such as `timeout` or the name of a message type.
 pub(crate) fn cause(event: &Event<impl Message>) -> &'static str {
     let Event::Input(input) = event else { return "installed" };
     match input {

@@ -88,7 +88,8 @@ impl Default for RunOptions {
 }
 
 impl RunOptions {
-    /// The scenario whose steps the run follows.
+    /// Returns the scenario that the run follows; `None` if there is none, or if an explicit fault schedule overrides
+    /// it.
     pub(crate) fn script(&self) -> Option<&Scenario> {
         self.scenario.as_deref().filter(|_| self.schedule.is_none())
     }
@@ -115,7 +116,8 @@ impl RunOptions {
         Self { seed: report.seed, variant: report.variant, ..self.clone() }
     }
 
-    /// A copy of the options, with the participants named instead of determined by the seed.
+    /// Returns a copy of these options that takes the cluster size and the Byzantine nodes from `participants` instead
+    /// of deriving them from the seed.
     #[must_use]
     pub(crate) fn with(&self, participants: &Participants) -> Self {
         let malicious = participants.is_bft.then(|| participants.malicious.clone());
@@ -169,7 +171,7 @@ fn or_none(values: impl Iterator<Item = String>) -> Vec<String> {
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct RunReport {
-    /// The value of [`RunOptions::seed`].
+    /// The run's random seed, copied from [`RunOptions::seed`].
     pub seed: u64,
     /// The value of [`RunOptions::variant`].
     pub variant: u64,
@@ -189,7 +191,7 @@ pub struct RunReport {
     pub(crate) planned: Vec<Injection>,
     /// The situations that the run reached, if requested.
     pub coverage: Coverage,
-    /// The requested part of the trace.
+    /// The events that were traced during the run, as selected by `RunOptions::tracing`.
     pub trace: Vec<Event>,
     /// The last change of each node's role before `trace` begins.
     pub earlier_roles: Vec<Event>,
@@ -238,7 +240,7 @@ pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> RunReport 
     report(world, planned, ended)
 }
 
-/// Judges a run that has ended. `planned` is the schedule with which it began.
+/// Builds the report of a finished simulation. `planned` is the fault schedule with which the simulation began.
 pub(crate) fn report<P: Simulated, W: Workload>(
     mut world: World<P, W>,
     mut planned: Vec<Injection>,
@@ -282,7 +284,7 @@ pub(crate) fn report<P: Simulated, W: Workload>(
 }
 
 thread_local! {
-    /// The message and the place of a panic that is caught here.
+    /// The message and source location of the last panic that the simulator caught on this thread.
     static CAUGHT: RefCell<Option<String>> = const { RefCell::new(None) };
     static CATCHING: RefCell<bool> = const { RefCell::new(false) };
 }

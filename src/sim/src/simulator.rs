@@ -48,7 +48,7 @@ impl Simulator {
         }
     }
 
-    /// The simulator of `P` with another state machine.
+    /// Creates a simulator that runs protocol `P` with the state machine `M` instead of the key-value store.
     pub const fn with_machine<P: Simulated, M: SimulatedMachine>() -> Self {
         Self {
             run: run::<P, Simple<M>>,
@@ -60,12 +60,13 @@ impl Simulator {
         }
     }
 
-    /// The options that run a scenario: its `[replay]` if it has one, or else its steps.
+    /// Builds the options for simulating `scenario`, from its `[replay]` section if it has one, and otherwise from its
+    /// steps.
     pub fn options_for(self, scenario: &Scenario) -> Result<RunOptions, Mistake> {
         (self.options_for)(scenario, &self.probes())
     }
 
-    /// The options that replay a [`Link`].
+    /// Parses `link` as a [`Link`] to an interactive simulation, and returns the options that replay that simulation.
     pub fn options_for_link(self, link: &str) -> Result<RunOptions, Invalid> {
         Ok(RunOptions { link: Some(Arc::new((self.parse_link)(link)?)), ..RunOptions::default() })
     }

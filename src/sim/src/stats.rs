@@ -59,7 +59,7 @@ pub struct Stats {
     pub digests_compared: u64,
     /// Changes that were sent to watches.
     pub changes_watched: u64,
-    /// Locks that programs acquired.
+    /// The number of times that a simulated client acquired a lock.
     pub locks_taken: u64,
     /// Injected faults, by name.
     pub injected: BTreeMap<&'static str, u64>,

@@ -235,7 +235,8 @@ fn the_end_of_a_trace_comes_with_the_roles_before_it() {
     );
 }
 
-/// A run that continues differently from some moment on is the same until then.
+/// A simulation that is forked at some time has the same trace as the original before that time, and a different trace
+/// after it.
 #[test]
 fn a_fork_changes_only_what_comes_after_it() {
     let at = 3_000_000;
@@ -250,7 +251,7 @@ fn a_fork_changes_only_what_comes_after_it() {
     assert!(fork == traced(Some((at, 1))) && fork.1 != traced(Some((at, 2))).1);
 }
 
-/// A counter, with one of the mistakes that the author of a state machine can make.
+/// A counter state machine for testing the simulator. `MISTAKE` selects which deliberate bug it has, if any.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 struct Counter(u64);
 
@@ -308,7 +309,8 @@ fn another_state_machine_runs_on_both_protocols_and_its_mistakes_are_found() {
     }
 }
 
-/// The failure of a scenario with these steps on three nodes of Raft.
+/// Simulates a scenario with these `steps` on a three-node Raft cluster. Returns the failure message, or `None` if the
+/// scenario passes.
 fn failure_of(steps: &str, seed: u64) -> Option<String> {
     let scenario = Scenario::parse("test", &format!("steps = \"\"\"\n{steps}\n\"\"\"")).unwrap();
     let simulator = Simulator::of::<Raft>();

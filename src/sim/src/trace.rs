@@ -25,7 +25,8 @@ pub(crate) struct Trace {
     lines: VecDeque<Event>,
     /// Each node's latest role change among the trace lines that were dropped.
     earlier_roles: BTreeMap<Place, Event>,
-    /// The message that a node handles right now.
+    /// The sender and id of the message that a node is handling, so that the trace can name it as the cause of the
+    /// node's decisions.
     pub(crate) cause: Option<DecisionCause>,
 }
 
@@ -49,12 +50,14 @@ impl Trace {
         self.lines.push_back(line);
     }
 
-    /// The lines at the end of the trace whose time is `now`, newest first.
+    /// Returns the most recent trace events that have the timestamp `now`, newest first.
     pub(crate) fn at(&self, now: u64) -> impl Iterator<Item = &Event> {
         self.lines.iter().rev().take_while(move |line| line.at_us == now)
     }
 
-    /// Takes the lines, preceded by the roles that the nodes have at the first line.
+    /// Removes and returns all trace events.
+    ///
+    /// The result starts with extra events that state each node's role at the start of the trace.
     pub(crate) fn take_with_roles(&mut self) -> Vec<Event> {
         let begin = self.lines.front().map_or(0, |line| line.at_us);
         std::mem::take(&mut self.earlier_roles)

@@ -20,12 +20,12 @@ const MAX_UNPAIRED: usize = 16_384;
 pub struct Clocks {
     /// When messages were sent, by sender, receiver and id.
     sent: BTreeMap<MessageKey, u64>,
-    /// When messages arrived whose sender has not reported them yet, by sender, receiver and id.
+    /// The arrival time of each message whose send event has not been seen yet.
     arrived: BTreeMap<MessageKey, u64>,
     /// For each sender and receiver, the shortest time that a message took by their clocks. Negative if the receiver's
     /// clock is behind.
     fastest: BTreeMap<(Place, Place), i64>,
-    /// What to add to the times of each place, in microseconds.
+    /// The clock correction to add to the timestamps of each node or client, in microseconds.
     offsets: BTreeMap<Place, i64>,
 }
 
@@ -124,7 +124,8 @@ mod tests {
     use crate::event::Fact;
     use crate::event::tests::{N1, N2, N3, message};
 
-    /// A message with the times at which the two clocks show its sending and arrival.
+    /// Creates the send and receive events of one message. `sent` is by the sender's clock, and `arrived` by the
+    /// receiver's.
     fn pair(from: Place, to: Place, id: u64, sent: u64, arrived: u64) -> [Event; 2] {
         [
             Event::new(sent, from, Fact::Send(message("", to, id))),

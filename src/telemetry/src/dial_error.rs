@@ -17,12 +17,12 @@ pub enum DialError {
     Tls(TlsProblem),
     /// This node refuses the peer, for example because the peer speaks another wire version.
     PeerRejected {
-        /// This node's explanation, for people.
+        /// A human-readable explanation of why this node rejected the peer.
         reason: String,
     },
     /// The peer refuses this node, for example because the peer belongs to another cluster.
     RejectedByPeer {
-        /// The peer's explanation, for people.
+        /// A human-readable explanation of why the peer rejected this node.
         reason: String,
     },
     /// The peer cannot be reached, or the connection has ended.

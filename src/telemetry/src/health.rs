@@ -54,7 +54,7 @@ pub struct Latency {
 }
 
 impl Latency {
-    /// How many samples it takes to call something slow.
+    /// The minimum number of samples needed before a latency can be judged as slow.
     pub const SAMPLES: usize = 5;
 
     /// The lowest and the median of `samples`; `None` if there are no samples.
@@ -77,7 +77,7 @@ impl std::fmt::Display for Latency {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinkReport {
-    /// The sender of the heartbeats.
+    /// The peer at the other end of the link.
     pub peer: NodeId,
     /// The time since the peer's last heartbeat, or since the peer became known.
     pub silent_ms: u64,
@@ -148,7 +148,7 @@ pub struct DiskReport {
 pub struct StorageFault {
     /// What is wrong with the file. The kind decides the remedy.
     pub kind: StorageFaultKind,
-    /// The path on the node's host.
+    /// The path of the faulty file on the node's host.
     pub file: String,
     /// What was observed, for people.
     pub what: String,
@@ -176,7 +176,7 @@ impl std::fmt::Display for StorageFault {
     }
 }
 
-/// Something that a node finds wrong.
+/// A health problem that a node has detected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// What the problem is about. A node has at most one problem of each kind.
@@ -185,7 +185,7 @@ pub struct Problem {
     pub text: String,
 }
 
-/// The kinds of problems. Numbers are the ids of peers.
+/// A kind of health problem that a node can report. A variant's `NodeId` is the peer that the problem concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "`NodeStatus::problems` has the condition and the text of each")]
 pub enum ProblemKind {

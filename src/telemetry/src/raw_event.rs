@@ -11,7 +11,7 @@ use super::event::{
     RequestName, StoreFact, TracedMessage,
 };
 
-/// Something that happened at a node, as it is recorded: mostly numbers.
+/// An event at a node, in the compact form in which it is recorded before being formatted for display.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum RawEvent {
@@ -31,9 +31,9 @@ pub enum RawEvent {
     Read(ReadId, OperationSummary),
     /// A sync has made the log durable up to the record `up_to`.
     Durable { up_to: Lsn, took: Duration },
-    /// Slots are decided.
+    /// The log slots from `first` to `last` were committed.
     Committed { first: Index, last: Index },
-    /// The slot of a command of this node's clients is known.
+    /// The command `id`, which a client submitted through this node, was assigned the log position `index`.
     Ordered { id: RequestId, index: Index },
     /// The state machine has executed everything up to this slot.
     Executed(Index),
@@ -46,7 +46,7 @@ pub enum RawEvent {
     Noted(Box<Fact>),
 }
 
-/// A message, as it is recorded.
+/// The description of a sent or received message in a raw trace event.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageRecord {
     /// The node or client at the other end.
@@ -75,9 +75,9 @@ pub struct Terms {
     pub index: &'static str,
     /// How the protocol writes an epoch.
     pub show_epoch: fn(u64) -> String,
-    /// How the protocol describes its decisions.
+    /// A function that formats a protocol's `TraceEvent` as text.
     pub describe: fn(&TraceEvent) -> String,
-    /// How the state machine describes a command.
+    /// A function that summarizes an encoded state machine command for the event trace.
     pub describe_command: fn(Bytes) -> Option<OperationSummary>,
 }
 
@@ -150,7 +150,7 @@ impl Terms {
         TracedMessage::new(record.kind, Some(record.id), Place::of(record.peer), &record.outline, summary)
     }
 
-    /// The details of a message, which follow its name.
+    /// Formats the text that follows a message's name in a trace, such as its epoch and the log slots that it concerns.
     fn details(&self, outline: &Outline) -> String {
         let Terms { epoch, index, show_epoch, .. } = *self;
         let mut text =

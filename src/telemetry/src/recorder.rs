@@ -41,7 +41,8 @@ type TimedEvent = (u64, RawEvent);
 /// The events that were moved out of the ring buffer, and are kept so that other readers can also fetch them.
 #[derive(Default)]
 struct Drained {
-    /// The events with their numbers. Replaced events leave a gap.
+    /// The recorded events, each with its sequence number. The numbers skip events that were overwritten before anyone
+    /// read them.
     events: VecDeque<(u64, TimedEvent)>,
     /// The number of the next event.
     next: u64,

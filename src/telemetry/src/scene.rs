@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::status::{Standing, Totals};
 
-/// What the page needs to know about a protocol.
+/// The description of a protocol that the web UI needs to draw its clusters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ProtocolInfo {
     /// The protocol's name, as in [`Protocol::NAME`](consensusctl_core::Protocol::NAME).
@@ -37,7 +37,8 @@ impl ProtocolInfo {
         Self::new(P::NAME, P::VOCABULARY, P::CHOOSES_SUCCESSOR, P::Message::KINDS, P::ATTACKS)
     }
 
-    /// Describes a protocol that is known only at run time.
+    /// Creates a protocol's description from individual values, for callers that do not know the protocol's type at
+    /// compile time.
     pub fn new(
         name: &'static str,
         words: Vocabulary,
@@ -105,13 +106,13 @@ pub struct SceneNode {
     pub disk: Option<String>,
     /// What the node says about itself, if it answers.
     pub status: Option<Status>,
-    /// The node's epoch, as its protocol writes it.
+    /// The node's epoch (Raft term or PBFT view), formatted for display.
     pub epoch: Option<String>,
     /// The end of the node's log, if it answers.
     pub log: Option<LogView>,
     /// The revision of the node's store.
     pub revision: Option<i64>,
-    /// Further rows for the node's details, such as its address: names and values.
+    /// Extra name-value pairs, such as the address, that the web UI lists in the node's details.
     pub facts: Vec<(&'static str, String)>,
 }
 
@@ -135,7 +136,7 @@ pub struct LogView {
 pub struct SlotView {
     /// The slot's position in the log.
     pub index: u64,
-    /// The slot's epoch, as the protocol writes it.
+    /// The slot's epoch (Raft term or PBFT view), formatted for display.
     pub epoch: Option<String>,
     /// The slot's first command, or a label such as `no-op` if the slot has no command.
     #[serde(flatten)]
@@ -151,7 +152,9 @@ pub struct SlotView {
 }
 
 impl LogView {
-    /// Describes an inspection. The functions are those of the protocol and of the state machine.
+    /// Formats an inspection of a replica's log for display.
+    ///
+    /// `show_epoch` formats the protocol's epochs, and `describe_command` summarizes the state machine's commands.
     pub fn new(
         inspection: Inspection,
         show_epoch: fn(u64) -> String,
@@ -204,7 +207,7 @@ pub struct Sample {
 pub struct NodeInspection {
     /// The end of the node's log.
     pub log: LogView,
-    /// The samples that were asked for, oldest first.
+    /// Samples of the node's counters taken after the time given in the request, oldest first.
     pub samples: Vec<Sample>,
 }
 
@@ -215,11 +218,11 @@ pub struct Charge {
     pub accused: NodeId,
     /// What the accused node signed, such as `two PREPAREs for view 0, sequence 7`.
     pub charge: String,
-    /// The epoch that the charge is about, if any.
+    /// The epoch in which the replica misbehaved, if the evidence concerns a particular epoch.
     pub epoch: Option<u64>,
-    /// The index that the charge is about, if any.
+    /// The log index at which the accused replica misbehaved, if the evidence names one.
     pub index: Option<u64>,
-    /// The nodes that hold this piece.
+    /// The nodes that hold this evidence.
     pub held_by: Vec<NodeId>,
     /// The messages that contradict each other: the kind and the fields of each message.
     pub messages: Vec<(&'static str, Vec<ChargeField>)>,
@@ -230,7 +233,7 @@ pub struct Charge {
 pub struct ChargeField {
     /// The field's label, such as `view`.
     pub name: &'static str,
-    /// What the field means when messages are compared.
+    /// The part that this field plays when the signed messages in a piece of evidence are compared.
     pub role: FieldRole,
     /// The field's value as text.
     pub value: String,
@@ -315,7 +318,8 @@ impl KeyVersion {
     /// How many bytes of a key or a value are shown.
     const SHOWN_BYTES: usize = 200;
 
-    /// Describes a version. Lease 0 is none.
+    /// Formats one version of a key for display, truncating a long key or value. A `lease` of 0 means that the key has
+    /// no lease.
     pub fn new(key: &[u8], value: &[u8], (revision, version): (i64, i64), lease: i64) -> Self {
         let text = |bytes: &[u8]| match bytes.get(..Self::SHOWN_BYTES).filter(|part| part.len() < bytes.len())
         {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use consensusctl_core::{DecodeError, Index, Lsn};
 
-/// How a file is damaged. The text refers to the file as "it".
+/// The way in which a file in a data directory is damaged. The `Display` messages refer to the file as "it".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each variant describes the variant and its fields")]
 pub enum Defect {

@@ -17,7 +17,7 @@ pub struct Identity {
     /// The cluster's id, which is the same for all members of a cluster. Shown in hexadecimal.
     #[serde(serialize_with = "as_hexadecimal")]
     pub cluster_id: u64,
-    /// The owner's id within the cluster.
+    /// The id of the node that the stored data belongs to.
     #[serde(serialize_with = "node_as_number")]
     pub node: NodeId,
     /// The protocol's name: [`consensusctl_core::Protocol::NAME`], at most 32 bytes.

@@ -17,11 +17,12 @@ use crate::evidence::{Footprint, Observation, Observations};
 /// A gap is a revision whose writing operation is not known.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyProof {
-    /// The key, as the reply shows it.
+    /// The state of the key according to the reply of the operation `witness`.
     pub(crate) observation: Observation,
-    /// The index of the operation whose reply shows the key.
+    /// The index of the operation in whose reply this state of the key was observed.
     pub(crate) witness: usize,
-    /// Whether the revision only created the key, and a later one wrote the state that is shown.
+    /// Whether this proof is about the revision that created the key, rather than the later revision that wrote the
+    /// observed value.
     pub(crate) creation: bool,
 }
 
@@ -153,13 +154,14 @@ impl Knowledge {
         }
     }
 
-    /// The revision up to which the state of `key` is certain while `revision` is being replayed.
+    /// Returns the highest revision up to which the state of `key` is confirmed by replies from before `revision`.
+    /// Returns 1 if there are no such replies.
     pub(crate) fn certain_until(&self, key: &[u8], revision: i64) -> i64 {
         let until = self.certain.get(key).and_then(|revisions| revisions.range(..revision).next_back());
         until.map_or(1, |(_, at)| *at)
     }
 
-    /// Whether a reply proves that `revision` did not write `key`.
+    /// Whether some reply in the history proves that `key` was not written at `revision`.
     fn is_unchanged(&self, key: &[u8], revision: i64) -> bool {
         let last = self.unchanged.get(key).and_then(|revisions| revisions.range(..revision).next_back());
         last.is_some_and(|(_, until)| revision <= *until)

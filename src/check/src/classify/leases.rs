@@ -104,7 +104,7 @@ impl LeaseEnds {
         self.operations = self.leases.iter().filter(|(_, lease)| !lease.keys.is_empty()).map(end).collect();
     }
 
-    /// A new store that has all leases of the history.
+    /// Creates a store in which every lease that occurs in the checked history is already granted.
     pub(crate) fn store(&self) -> Store {
         let mut store = Store::new();
         self.leases.keys().for_each(|lease| grant(&mut store, *lease));
@@ -117,7 +117,7 @@ impl LeaseEnds {
         self.leases.get(lease).is_none_or(|lease| lease.last < revision)
     }
 
-    /// The keys that an operation of the history concerns.
+    /// Returns the keys that `op` may read or write. For a lease revocation, these are the keys attached to the lease.
     pub(crate) fn footprint(&self, op: &Op) -> Footprint {
         let Op::Lease(LeaseOp::Revoke(lease)) = op else { return Footprint::of(op) };
         let keys = self.leases.get(lease).into_iter().flat_map(|lease| &lease.keys);

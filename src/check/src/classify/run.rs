@@ -36,7 +36,7 @@ impl Placement {
     }
 }
 
-/// An operation with its place in the order.
+/// An operation of a recorded history, with its placement in the store's order of revisions.
 #[derive(Debug)]
 pub(crate) struct PlacedOp<'a> {
     pub(crate) operation: &'a Operation,
@@ -50,7 +50,7 @@ pub(crate) struct PlacedOp<'a> {
 /// A history in which each operation is annotated with its [`Placement`] in the order of revisions.
 #[derive(Debug)]
 pub(crate) struct ClassifiedHistory<'a> {
-    /// All operations, in the order of their calls, and the ends of leases.
+    /// All operations, sorted by invocation time. This includes synthetic operations that represent the end of a lease.
     pub(crate) ops: Vec<PlacedOp<'a>>,
     pub(crate) ends: &'a LeaseEnds,
     /// Maps each revision to the index of the operation that created it, where the replies reveal that operation.
@@ -75,7 +75,7 @@ impl<'a> ClassifiedHistory<'a> {
         self.ops[index].operation
     }
 
-    /// The indices of all operations with this place.
+    /// Returns the indices of the operations that were classified as `place`.
     pub(crate) fn at(&self, place: Placement) -> impl Iterator<Item = usize> {
         self.ops.iter().enumerate().filter(move |(_, op)| op.place == place).map(|(index, _)| index)
     }

@@ -41,7 +41,8 @@ struct HeaderLine {
     about: String,
 }
 
-/// Any line after the first: an operation, a watch, or a fact (`at` and `fact`).
+/// A line of a history file, other than the header. It holds an operation, a watch, or a timestamped note (`at` and
+/// `fact`).
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
@@ -211,7 +212,8 @@ pub(super) fn invalid(line: usize, why: impl Into<String>) -> FormatError {
     FormatError::Invalid { line, column: 1, why: why.into() }
 }
 
-/// Refuses operations that no recorder writes.
+/// Checks that an operation read from a history file is well-formed. For example, it must not complete before it was
+/// invoked.
 fn validate(operation: &Operation) -> Result<(), FormatError> {
     let fail = |why: &str| Err(invalid(operation.line, why));
     if operation.completed.is_some_and(|completed| completed < operation.invoked) {

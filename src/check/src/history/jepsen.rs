@@ -29,7 +29,7 @@ const MAX_EVENT_BYTES: usize = 64 << 10;
 /// values are compared and dropped recursively.
 const MAX_COLLECTIONS: usize = 1024;
 
-/// The key of the register, unless the operations name their registers.
+/// The key used for operations in a Jepsen history that do not name a register.
 const REGISTER: &str = "register";
 
 /// The types of events, as a log has them.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The record of a test from the clients' point of view: every request, its outcome and its timing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// Describes the run.
+    /// Metadata about the run in which this history was recorded.
     pub header: Header,
     /// All operations, in the order in which they were recorded.
     pub operations: Vec<Operation>,
@@ -31,7 +31,7 @@ pub struct Header {
     pub source: String,
     /// When the run began, as text; empty if there was no wall clock.
     pub started: String,
-    /// What the history shows.
+    /// A free-text description of what this history demonstrates.
     pub about: String,
 }
 
@@ -107,7 +107,7 @@ pub struct WatchRecord {
     /// The watch's line in the history file.
     #[serde(skip)]
     pub line: usize,
-    /// The node that served the watch. Only shown to people.
+    /// The node that served the watch, if known. It is used only for display, not for checking.
     #[serde(default)]
     pub node: Option<NodeId>,
     /// The watch's keys and options.

@@ -19,7 +19,7 @@ enum RevisionUse {
     Through,
     /// The revision is an inclusive lower bound, such as the start of a watch.
     From,
-    /// The revision is compared for equality, so it must not be rounded to a neighbouring change.
+    /// The revision is compared for equality, so renumbering must not round it to a nearby revision.
     Exactly,
 }
 

@@ -38,7 +38,9 @@ impl LatestCall {
         *own = (*own).max(index);
     }
 
-    /// An operation that comes earlier in the order but was called only after `index` had returned.
+    /// Checks whether placing operation `index` next in the execution order would violate real-time order.
+    ///
+    /// If so, returns an already placed operation that was invoked only after operation `index` had returned.
     pub(crate) fn contradicts(&self, run: &ClassifiedHistory<'_>, index: usize) -> Option<usize> {
         let op = &run.ops[index];
         let overall = self.overall.filter(|&other| run.ops[other].invoked > op.completed);
@@ -103,7 +105,7 @@ fn too_many(run: &ClassifiedHistory<'_>, index: usize, revision: i64, writes: us
     Explanation::new(Rule::UnexplainedRevision, story, &[operation])
 }
 
-/// Goes through the revisions once and compares them with call and return times.
+/// Checks that ordering the operations by revision is consistent with their call and return times.
 fn order_in_time(run: &ClassifiedHistory<'_>) -> Result<(), Verdict> {
     let mut all = LatestCall::default();
     let mut writes = LatestCall::default();

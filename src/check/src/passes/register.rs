@@ -229,7 +229,7 @@ fn search(
 
 /// The maximum memory for the states that the search remembers for one key, in bytes.
 const MAX_SEEN_BYTES: usize = 1 << 30;
-/// The approximate memory that a state needs besides its bitmap, in bytes.
+/// The approximate memory in bytes that each visited search state takes, excluding its bitmap of operations.
 const BYTES_PER_STATE: usize = 200;
 
 /// Compresses a bitmap.

@@ -22,9 +22,9 @@ use crate::history::{History, Notification, Operation, WatchRecord};
 pub(crate) struct Watches<'a> {
     /// The watches that are still compared with the model, by their position in the history.
     compared: BTreeMap<usize, Watched<'a>>,
-    /// By revision: a compaction that was executed, or may have been.
+    /// The compaction operations that were or may have been executed, keyed by their target revision.
     compactions: BTreeMap<i64, &'a Operation>,
-    /// The first violation of each rule.
+    /// The violations of watch guarantees found so far. Only the first is kept for each rule.
     pub(crate) findings: Vec<Explanation>,
 }
 
@@ -87,12 +87,12 @@ impl<'a> Watches<'a> {
         watches
     }
 
-    /// Whether no watch is left to compare.
+    /// Returns whether there are no watches whose events still need to be checked.
     pub(crate) fn is_empty(&self) -> bool {
         self.compared.is_empty()
     }
 
-    /// Keeps a violation if it is the first of its rule.
+    /// Records a violation, unless a violation of the same rule has already been recorded.
     pub(crate) fn note(&mut self, explanation: Explanation) {
         if self.findings.iter().all(|known| known.rule != explanation.rule) {
             self.findings.push(explanation);
@@ -324,7 +324,9 @@ pub(crate) fn describe_watch(record: &WatchRecord) -> String {
     format!("watch {} from {from}{node}", keys(&request.keys.key, &request.keys.range_end))
 }
 
-/// Explains how a watch broke a rule. `writer` created the revision that the story is about.
+/// Builds the explanation for a watch that violated `rule`.
+///
+/// `story` describes the violation. `writer` is the operation that made the affected change, if known.
 fn explain(record: &WatchRecord, rule: Rule, story: &str, writer: Option<&Operation>) -> Explanation {
     let line = record.line;
     let watch = format!("line {line}: {}", describe_watch(record));

@@ -9,7 +9,7 @@ use crate::{Fact, History};
 
 /// The height of a plot, in pixels.
 const HEIGHT: f64 = 170.0;
-/// The share of its interval that a bar covers.
+/// The width of a bar in a chart, as a fraction of the time interval that it represents.
 const BAR_SHARE: f64 = 0.84;
 /// The maximum number of intervals in a chart, each a few pixels wide.
 const MAX_INTERVALS: u64 = 160;
@@ -26,10 +26,10 @@ struct Interval {
     ended: [u64; 3],
 }
 
-/// What the charts of latency and throughput share.
+/// The data from which a report's latency and throughput charts are drawn.
 struct Charts<'a> {
     intervals: Vec<Interval>,
-    /// The length of an interval.
+    /// The length of the time intervals into which the charts group operations.
     step: u64,
     facts: &'a [&'a Fact],
     clock: Clock,

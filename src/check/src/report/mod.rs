@@ -30,7 +30,7 @@ pub struct Page<'a> {
     pub history: &'a History,
     /// The checker's verdict on the history.
     pub verdict: &'a Verdict,
-    /// The further findings of [`check_all`](crate::check_all).
+    /// The violations that [`check_all`](crate::check_all) found in addition to the one in its verdict.
     pub further: &'a [Explanation],
     /// A sentence about a failed expectation of the test, if any. The report is then headed "failed", unless the
     /// verdict is a violation, which takes precedence.
@@ -162,7 +162,7 @@ impl Kind {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Clock {
     Microseconds,
-    /// Jepsen's logs have no times, so their line numbers are used instead.
+    /// Line numbers serve as timestamps. Used for histories from Jepsen logs that contain no times.
     Lines,
 }
 
@@ -179,7 +179,7 @@ impl Clock {
         }
     }
 
-    /// Formats a round length of time.
+    /// Formats a duration with a suitable unit: µs, ms or s, or lines if the clock counts lines.
     fn span(self, time: u64) -> String {
         match (self, time) {
             (_, 0) => "0".to_owned(),

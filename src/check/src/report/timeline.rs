@@ -27,7 +27,7 @@ const MIN_EVENT_GAP: f64 = 16.0;
 const CHARACTER_WIDTH: f64 = 7.3;
 /// The longest line of a label, in characters.
 const MAX_LABEL: usize = 32;
-/// The maximum number of operations that are shown for context.
+/// The maximum number of related operations that a timeline shows as context for a violation.
 const MAX_CONTEXT: usize = 5;
 
 pub(super) fn draw(out: &mut String, history: &History, finding: &Explanation, clock: Clock) {
@@ -203,7 +203,8 @@ fn layout(operations: &[&Operation]) -> (Vec<(f64, f64)>, f64) {
     (bars, x)
 }
 
-/// The request and its outcome, in brief. Keys lose their prefixes.
+/// Returns short labels for an operation's request and its outcome. Keys are shortened to their last `/`-separated
+/// segment.
 fn labels(operation: &Operation) -> [String; 2] {
     let text = |bytes: &[u8]| show(bytes).replace("\\\"", "'").replace('"', "");
     let key =

@@ -37,7 +37,7 @@ use crate::{Limits, Summary};
 /// A gap (a revision without a known writer) that is filled with a candidate operation.
 struct Choice {
     gap: i64,
-    /// The model store just before the revision that this choice fills, for backtracking.
+    /// The state of the model store before the search made this choice. It is restored when the search backtracks.
     before: Store,
     candidates: Vec<usize>,
     /// The index of the next candidate to try.
@@ -92,13 +92,15 @@ struct Search<'a, 'w> {
     /// For each error reply in `windows`, the revision at which the model has reproduced the error, or `None` if it has
     /// not done so yet.
     explained: Vec<Option<i64>>,
-    /// The failure at the highest revision so far.
+    /// The highest revision at which a replay has failed so far, and the reason for that failure.
     deepest: Option<(i64, Mismatch)>,
     steps: u64,
     backtracks: u64,
 }
 
-/// Returns the verdict on the operations. Violations by watches become findings of `watches`.
+/// Searches for an order of the operations in `run` that explains their replies, and returns the verdict.
+///
+/// Violations that are caused only by watch events are added to `watches.findings` instead.
 pub(crate) fn judge(
     run: &ClassifiedHistory<'_>,
     watches: &mut Watches<'_>,
@@ -455,7 +457,7 @@ impl Search<'_, '_> {
         Some(self.blame(keys.as_deref(), gap, gap - 1))
     }
 
-    /// Finds a key for which the model contradicts what a reply proves about the revision `gap`.
+    /// Finds a key whose state in `model` contradicts what recorded replies show was written at the revision `gap`.
     fn wrong_by_proof(&self, gap: i64, model: &Store) -> Option<&Bytes> {
         let wrong = self.knowledge.proofs.get(&gap)?.iter().find(|proof| {
             let shown = &proof.observation.kv;

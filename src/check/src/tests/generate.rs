@@ -45,7 +45,8 @@ impl Default for Plan {
     }
 }
 
-/// A history, and whether the bug made it invalid, so that no correct store can have produced it.
+/// A generated test history. `invalid` is set if an injected bug has made it a history that no correct store could
+/// produce.
 pub(super) struct Generated {
     pub(super) history: History,
     pub(super) invalid: bool,
@@ -61,11 +62,12 @@ struct World {
     store: Store,
     /// Earlier states of the store, each with the time at which it was replaced.
     past: Vec<(u64, Store)>,
-    /// When operations take effect, ordered by time and number.
+    /// The numbers of the operations that have not taken effect yet. The key is the time at which an operation will
+    /// take effect, followed by its number.
     pending: BTreeMap<(u64, usize), usize>,
     operations: Vec<Operation>,
     free_at: BTreeSet<(u64, u64)>,
-    /// Whether the bug is still to come.
+    /// Whether the bug planted in the simulated store has yet to be triggered.
     armed: bool,
     invalid: bool,
     witness: Witness,
@@ -79,7 +81,7 @@ pub(super) fn generate(plan: &Plan) -> Generated {
     run(plan, false)
 }
 
-/// Runs a plan on a store in which other clients write other keys.
+/// Generates a test history from `plan`, on a store that is shared with unrelated clients who write different keys.
 pub(super) fn generate_shared(plan: &Plan) -> Generated {
     run(plan, true)
 }
@@ -144,7 +146,7 @@ impl World {
         self.begin_lease();
     }
 
-    /// Records that the store has changed since the state `before`.
+    /// Records the store's changes since the state `before`, and keeps `before` as a past state that ended at `now`.
     fn replaced(&mut self, now: u64, before: Store) {
         let changes = self.store.changes(&KeyRange::ALL, before.revision() + 1, usize::MAX).unwrap();
         self.changes.extend(changes.changes);
@@ -227,7 +229,9 @@ impl World {
         (op, consistency)
     }
 
-    /// A put on the condition that the key is in its current state, or in an earlier one.
+    /// Wraps `put` in a compare-and-swap on the key's modification revision.
+    ///
+    /// The expected revision is sometimes taken from an earlier state of the store, so that the comparison can fail.
     fn swap(&mut self, put: PutRequest) -> Op {
         let store = match self.past.last() {
             Some((_, past)) if self.rng.random_range(0..3) == 0 => past,
@@ -275,7 +279,8 @@ impl World {
         }
     }
 
-    /// The broken store's answer, if it is time for its bug.
+    /// Executes `operation` with the bug that the test injects, and returns the outcome. Returns `None` if the bug does
+    /// not trigger for this operation.
     fn with_bug(&mut self, operation: &Operation) -> Option<CallOutcome> {
         let bug = self
             .plan

@@ -47,7 +47,7 @@ fn violations_stay_visible() {
     }
 }
 
-/// Requests that name this revision in every way.
+/// Returns range requests and transactions that use `revision` in each of their revision fields.
 fn requests(revision: i64) -> Vec<Op> {
     let all = RangeRequest { key: "a".into(), range_end: "c".into(), ..RangeRequest::default() };
     let ranges = [

@@ -102,7 +102,8 @@ fn watch(line: usize, start_revision: i64, responses: Vec<Notification>) -> Watc
     WatchRecord { line, request, responses, ..WatchRecord::default() }
 }
 
-/// The rules and lines of all findings, the verdict first.
+/// Checks `history`, and returns the broken rule and the line numbers of each violation. The violation that decides the
+/// verdict comes first.
 fn findings(history: &History) -> Vec<(Rule, Vec<usize>)> {
     let limits = Limits::steps(100_000);
     let (verdict, further) = check_all(history, &limits);

@@ -275,7 +275,7 @@ async fn download(
     Ok(Err(failure))
 }
 
-/// Downloads a state, and checks it.
+/// Downloads a backup into the temporary file `part`, then reads the file back and verifies it.
 async fn fetch(
     mut download: Download,
     attestation: Option<&Attestation>,

@@ -80,7 +80,7 @@ struct Upstream {
     connector: Connector,
     /// The cluster's name, or its addresses.
     cluster: String,
-    /// Keeps other gateways from using the key.
+    /// An exclusive claim on the gateway's signing key, held so that no other gateway uses the same key.
     _claim: Option<KeyClaim>,
 }
 
@@ -109,7 +109,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: GatewayArgs) -> CliR
 }
 
 impl GatewayArgs {
-    /// Chooses the cluster, and the key to use there.
+    /// Determines the cluster that the gateway forwards to, and the client key with which the gateway signs requests.
     async fn upstream(&self, context: &mut CliContext<'_>) -> CliResult<Upstream> {
         // The cluster need not be running yet.
         let dir = match context.selection()? {
@@ -158,7 +158,7 @@ fn tls_source(certificate: &Path, args: &GatewayArgs) -> GatewayTlsSource {
     }
 }
 
-/// Prints the only line on standard output. From then on, clients can connect.
+/// Prints the gateway's address to signal that clients can connect. The gateway prints nothing else to standard output.
 fn announce(context: &mut CliContext<'_>, upstream: &Upstream, listener: &TcpListener) -> CliResult {
     let address = listener.local_addr().map_err(cannot_listen)?.to_string();
     let Upstream { cluster, connector, .. } = upstream;

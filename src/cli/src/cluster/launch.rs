@@ -107,7 +107,7 @@ pub(crate) fn write_temporary(origin: &BackupOrigin, state: State<Store>) -> Cli
     written.map_err(|error| CliError::failed(format!("cannot write a temporary file: {error}")))
 }
 
-/// Writes a state as a backup, for a cluster on other hosts.
+/// Writes `state` to `file` as a backup, from which a cluster on other hosts can be started.
 pub(crate) fn write_new(origin: &BackupOrigin, state: State<Store>, file: NewFile) -> CliResult {
     write_state(origin, state, &file.part)
         .map_err(|error| CliError::cannot("write", file.part.path(), error))?;

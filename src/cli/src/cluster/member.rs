@@ -195,13 +195,15 @@ async fn change(
     list(context, &mut cluster).await
 }
 
-/// The members that a change removes for good.
+/// Describes what is permanently lost for each current member that is not among the `desired` members.
 fn losses(cluster: &Cluster, now: &ConfigurationReport, desired: &DesiredMembers) -> Vec<String> {
     let removed = now.members.iter().filter(|member| !desired.members.contains_key(&member.id));
     removed.map(|member| cluster.describe_removal(member)).collect()
 }
 
-/// Shows what a change is waiting for, and the steps that are complete.
+/// Displays the progress of a membership change.
+///
+/// Prints completed steps and instructions, and shows in the spinner what the change is waiting for.
 fn show(spinner: &ProgressBar, out: &mut Output, progress: ChangeProgress) {
     match progress {
         ChangeProgress::Done(text) | ChangeProgress::Instruction(text) => spinner.suspend(|| out.note(&text)),
@@ -209,7 +211,7 @@ fn show(spinner: &ProgressBar, out: &mut Output, progress: ChangeProgress) {
     }
 }
 
-/// Waits for a change to be completed, until the time is over or the user interrupts it.
+/// Waits for the membership change `changed` to complete. Fails if `timeout` elapses or the user interrupts the wait.
 async fn within(
     timeout: Option<Duration>,
     entry: &Entry,

@@ -113,7 +113,8 @@ fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {
     )
 }
 
-/// Reads the chosen data directories.
+/// Reads the candidate data directories for a cluster recovery, and returns the best state found. Fails if no directory
+/// has usable data.
 fn search(
     context: &mut CliContext<'_>,
     files: &ClusterFiles,
@@ -147,7 +148,9 @@ fn search(
     })
 }
 
-/// The default data directory of the given node, or those of all nodes that have one here.
+/// Finds the default data directories on this host from which the cluster can be recovered, by node id.
+///
+/// If `from` is set, only that node's directory is considered.
 fn candidates(
     context: &mut CliContext<'_>,
     files: &ClusterFiles,

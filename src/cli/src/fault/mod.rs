@@ -61,7 +61,7 @@ fn warn_of_silent(context: &mut CliContext<'_>, cluster: &Cluster) {
     }
 }
 
-/// The chosen cluster and nodes, for a command that needs a supervisor.
+/// Connects to the selected cluster, which must run under a supervisor, and resolves the targets in `args` to node ids.
 async fn processes(
     context: &mut CliContext<'_>,
     args: &TargetArgs,

@@ -156,7 +156,8 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// The options for choosing a cluster that would have no effect, and why.
+    /// Returns the cluster selection flags, such as `--endpoints`, that have no effect on this command, and an
+    /// explanation for the user.
     pub(crate) fn unused_options(&self) -> (&'static [&'static str], &'static str) {
         use cluster::ClusterCommand::{List, New, Up};
         match self {

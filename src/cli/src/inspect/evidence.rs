@@ -99,7 +99,7 @@ struct List<'a> {
     unseen: Vec<UndetectedAdversary<'a>>,
 }
 
-/// A Byzantine replica that no other node has detected: it may not have had an opportunity yet.
+/// A replica that was made Byzantine but that no other node has detected, perhaps because it has not misbehaved yet.
 #[derive(Serialize)]
 struct UndetectedAdversary<'a> {
     id: NodeId,

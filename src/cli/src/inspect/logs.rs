@@ -85,7 +85,9 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: LogsArgs) -> CliResu
     }
 }
 
-/// The logs of a target. Ids also work for a cluster that is down; roles need a running one.
+/// Returns the log files selected by `target`: node ids, roles such as `leader`, `all`, or `supervisor`.
+///
+/// Roles can be resolved only while the cluster is running.
 async fn logs_of(context: &mut CliContext<'_>, target: &str) -> CliResult<Vec<LogFile>> {
     let dir = ClusterFiles::chosen(context)?.dir().cloned().ok_or_else(|| {
         cluster::needs_supervisor().hint(
@@ -124,7 +126,7 @@ async fn logs_of(context: &mut CliContext<'_>, target: &str) -> CliResult<Vec<Lo
     Ok(vec![LogFile::new("supervisor".to_owned(), dir.supervisor_log())])
 }
 
-/// The log in a file, which must exist.
+/// Creates a reader for the log file at `path`, labelled with the file stem of `name`. Fails if `path` is not a file.
 pub(super) fn of_file(name: &Path, path: &Path) -> CliResult<LogFile> {
     if !path.is_file() {
         return Err(CliError::usage(format!("{} is not a file", path.display()))

@@ -170,7 +170,8 @@ async fn record(context: &mut CliContext<'_>, args: RecordArgs) -> CliResult {
     write(context, &args.file, format, &caption, &events, kinds)
 }
 
-/// Fails before the recording, and not after it, if the file cannot be written.
+/// Checks that `file` can be written, so that the error appears before a trace is recorded. Creates the file if it is
+/// missing.
 fn check_writable(file: &Path) -> CliResult {
     if files::is_standard(file) {
         return Ok(());

@@ -77,7 +77,8 @@ async fn choose(context: &mut CliContext<'_>) -> CliResult<Cluster> {
     context.cluster().await
 }
 
-/// Serves the web UI, for supervisors.
+/// Starts the web UI for the cluster in `dir` on `port`. The future is boxed so that a supervisor can take this
+/// function as a callback.
 pub(crate) fn serve_page(
     dir: ClusterDir,
     port: u16,

@@ -14,7 +14,9 @@ use crate::shell::password::log_in_as;
 use crate::shell::select::Selection;
 use crate::{CliContext, CliError, CliResult};
 
-/// How long to wait for nodes to name their protocol. Only a note to the user depends on it.
+/// The timeout for the ping that asks a node which protocol it runs.
+///
+/// The answer only decides whether the user is warned about trusting a single node of a BFT cluster.
 const PROTOCOL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Printed when a BFT cluster is used without a key.
@@ -117,7 +119,9 @@ pub(crate) fn with_key(config: &ClusterConfig, file: &Path, access: Access) -> C
     }
 }
 
-/// A connector for the first client whose private key file the configuration names.
+/// Creates a connector that signs as the first client that has a `key_file` in `config`.
+///
+/// No key is needed if the protocol does not sign requests.
 fn with_named_key(config: &ClusterConfig, access: Access) -> CliResult<Connector> {
     if !config.entry().signs {
         // The key file is never read.

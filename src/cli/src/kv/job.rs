@@ -69,11 +69,11 @@ impl Drop for Guard {
 
 /// A running program. Dropping it kills its process group.
 pub(super) struct Job {
-    /// The program, which leads the group.
+    /// The id of the job's process group, which is also the process id of the spawned program.
     group: Pid,
     /// How the program has ended, once it has.
     exit: Option<Exit>,
-    /// Whether the whole group is known to have ended.
+    /// Whether all processes in the job's process group are known to have exited.
     is_gone: bool,
     /// Whether the program is stopped until it gets the terminal.
     needs_terminal: bool,
@@ -91,7 +91,7 @@ enum Interrupter {
 }
 
 impl Job {
-    /// Starts a program, with more environment variables.
+    /// Spawns a child process, adding the given variables to the environment that it inherits.
     #[expect(
         unsafe_code,
         reason = "only the child itself can tell the guard about its group before the program runs"

@@ -143,7 +143,7 @@ async fn deleted(client: &Client, held: &HeldLock) {
     }
 }
 
-/// Revokes the lease, which releases the lock, and returns the exit code.
+/// Releases the lock by revoking `lease`. If `exit` is nonzero, returns an error with that exit code.
 async fn release(client: &Client, lease: i64, exit: Exit) -> Result<(), KvFailure> {
     client.lease(LeaseOp::Revoke(lease)).await?;
     if exit.code() == 0 { Ok(()) } else { Err(CliError::new(exit, "").into()) }

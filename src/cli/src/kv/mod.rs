@@ -45,7 +45,7 @@ use crate::{CliError, CliResult, Output};
 /// This is enough for the largest request, even if every byte is escaped.
 const MAX_INPUT: u64 = 10 << 20;
 
-/// Printed for an answer from a single node, under BFT.
+/// The warning printed for a serializable read on a BFT cluster, because such a read trusts a single replica.
 const SERIALIZABLE_READ_NOTE: &str =
     "note: a serializable read trusts a single replica, whose answer may be stale or false";
 

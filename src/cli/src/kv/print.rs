@@ -42,7 +42,7 @@ pub(super) fn one(out: &mut Output, kv: &KeyValue, revision: i64) -> CliResult {
 pub(super) struct Listing<'a> {
     out: &'a mut Output,
     keys_only: bool,
-    /// Whether the JSON document has a key already.
+    /// Whether at least one key has been printed as JSON, so that the next key needs a comma before it.
     has_keys: bool,
     /// Whether the range has keys after the latest page.
     more: bool,

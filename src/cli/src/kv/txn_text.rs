@@ -8,7 +8,7 @@ use consensusctl_kv::{
 use super::span::span;
 use crate::{CliError, CliResult};
 
-/// The format, as described by `--help`.
+/// The `--help` text that describes the syntax of a transaction for `kv txn`.
 pub(super) const HELP: &str = "\
 A transaction has up to three sections. If all comparisons hold, `then` runs; otherwise `else` does.
 
@@ -30,7 +30,7 @@ Example:
 
 The output is the name of the section that ran, then the result of each of its operations.";
 
-/// A section of the text.
+/// A section of a transaction in text form: its comparisons, or one of its two branches.
 #[derive(Clone, Copy)]
 enum TxnSection {
     Compare,

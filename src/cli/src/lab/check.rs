@@ -48,7 +48,7 @@ struct VerdictRow<'a> {
     facts: usize,
     summary: Option<&'a Summary>,
     explanation: Option<&'a Explanation>,
-    /// One example for each other rule that watches break.
+    /// Violations by watches in addition to the one in `explanation`, with one example per broken rule.
     further: &'a [Explanation],
     reason: Option<&'a str>,
 }

@@ -16,7 +16,7 @@ pub(crate) fn cluster() -> ArgValueCompleter {
     })
 }
 
-/// Completes the targets and the attack of a command that injects faults.
+/// Adds shell completion to `arg` if it names the target nodes or the attack of a fault-injection command.
 pub(crate) fn of_faults(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "targets" | "nodes" => arg.add(target()),
@@ -47,7 +47,9 @@ pub(crate) fn attack_kind() -> ArgValueCompleter {
     })
 }
 
-/// The state directory from the environment; a shell does not pass on other options.
+/// Returns the state directory to use for shell completion.
+///
+/// It is taken from the environment, because the shell does not pass the other command-line options to a completer.
 fn state() -> Option<StateDir> {
     StateDir::new(std::env::var_os("CONSENSUSCTL_STATE_DIR").map(Into::into)).ok()
 }

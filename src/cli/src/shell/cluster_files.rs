@@ -24,7 +24,7 @@ impl ClusterFiles {
     /// Files that no supervisor is known to manage, such as directories that the user has named.
     pub(crate) const UNMANAGED: Self = Self { dir: None };
 
-    /// The files of the chosen cluster.
+    /// Locates the files of the cluster that the user has selected for this command.
     pub(crate) fn chosen(context: &mut CliContext<'_>) -> CliResult<Self> {
         Ok(Self { dir: context.local_dir()? })
     }
@@ -96,7 +96,7 @@ impl ClusterFiles {
         }
     }
 
-    /// How to bring back a node whose log cannot be repaired.
+    /// Returns instructions for restarting node `id` without its data, for when its log cannot be repaired.
     pub(crate) fn how_to_start_empty(&self, context: &mut CliContext<'_>, id: NodeId) -> CliResult<String> {
         if let Some(dir) = &self.dir {
             return Ok(format!("start it empty: {}", dir.command("member recover").arg(id)));

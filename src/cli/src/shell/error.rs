@@ -40,12 +40,12 @@ impl CliError {
         Self::new(Exit::Usage, message)
     }
 
-    /// It is unknown whether the command took effect.
+    /// Creates the error for a command that may or may not have taken effect.
     pub(crate) fn unknown(message: impl Into<String>) -> Self {
         Self::new(Exit::Unknown, message)
     }
 
-    /// The cluster cannot be reached.
+    /// Creates the error for a cluster that cannot be reached.
     pub(crate) fn unreachable(message: impl Into<String>) -> Self {
         Self::new(Exit::Unreachable, message)
     }

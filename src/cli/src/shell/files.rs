@@ -22,7 +22,9 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Creates or replaces a file. Call [`Output::yield_to`] before any result is printed.
+/// Creates or truncates an output file. The path `-` means standard output.
+///
+/// Call [`Output::yield_to`] before printing any result, so that results do not mix with the file's contents.
 pub(crate) fn create(path: &Path) -> io::Result<File> {
     if is_standard(path) {
         io::stdout().as_fd().try_clone_to_owned().map(File::from)

@@ -23,7 +23,8 @@ pub(crate) fn check(filter: Option<&str>) -> CliResult {
     filter.map_or(Ok(()), |filter| parse(filter).map(drop))
 }
 
-/// Libraries that log bytes and frames.
+/// The network libraries whose logging is limited to `info` unless the log filter names them, because they log
+/// individual bytes and frames.
 const LIBRARIES: [&str; 6] = ["h2", "hyper", "hyper_util", "tower", "tonic", "axum"];
 
 /// Extends a global `debug` or `trace` filter so that the HTTP libraries log only at `info`. Libraries that the filter
@@ -69,7 +70,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Replaces the filter of the configuration.
+    /// Sets the log filter to `default`, unless a filter from the command line or `RUST_LOG` overrides it.
     pub(crate) fn set_filter(&self, default: &str) -> CliResult {
         self.filter.reload(filter(self.flag.as_deref(), default)?).map_err(cannot_start)
     }

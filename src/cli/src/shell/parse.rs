@@ -28,7 +28,8 @@ pub(crate) fn member(text: &str) -> Result<NodeId, String> {
     id.ok_or_else(|| format!("a node's id is a number from 1 to {}", NodeId::FIRST_CLIENT.prev()))
 }
 
-/// Parses JSON. Only for what this program passes to itself.
+/// Parses a command-line argument as JSON. Used only for internal arguments that `consensusctl` passes to its own
+/// subprocesses.
 pub(crate) fn json<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| error.to_string())
 }

@@ -76,7 +76,8 @@ fn at_most_one(choices: [Option<Selection>; 3], names: [&str; 3]) -> CliResult<O
 }
 
 impl SelectArgs {
-    /// The cluster that the options choose, or else the environment.
+    /// Returns the cluster selected by command-line options, falling back to environment variables. Returns `None` if
+    /// neither selects a cluster.
     fn given(&self) -> CliResult<Option<Selection>> {
         let local = |name| Selection::Local(Some(name));
         let endpoints = (!self.endpoints.is_empty()).then(|| Selection::Endpoints(self.endpoints.clone()));
@@ -93,7 +94,9 @@ impl SelectArgs {
         at_most_one(variables, ["CONSENSUSCTL_CLUSTER", "CONSENSUSCTL_CONFIG", "CONSENSUSCTL_ENDPOINTS"])
     }
 
-    /// Fails if any of `options` was given, because the option would have no effect.
+    /// Returns a usage error if the user passed any of the command-line flags named in `options`.
+    ///
+    /// The error says that the flag has no effect, and gives `why` as the reason.
     pub(crate) fn refuse(&self, options: &[&str], why: &str) -> CliResult {
         let given = [
             ("--cluster", self.cluster.is_some()),
@@ -113,7 +116,7 @@ impl SelectArgs {
         self.cluster.clone().or_else(|| variable("CLUSTER").filter(|_| self.config.is_none()))
     }
 
-    /// The configuration of a node that runs in this process.
+    /// Returns the path of the configuration file for a node that runs in this process.
     pub(crate) fn node_file(&self) -> PathBuf {
         self.config.clone().unwrap_or_else(|| variable("CONFIG").as_deref().unwrap_or(DEFAULT_FILE).into())
     }
@@ -127,7 +130,7 @@ impl SelectArgs {
         }
     }
 
-    /// How to connect to nodes whose configuration is not known.
+    /// Builds connection settings from the TLS files that the user has given, for use without a cluster configuration.
     pub(crate) fn access(&self) -> CliResult<Access> {
         let [ca, own] = self.tls_files();
         Ok(Access::with_files(ca.as_deref(), own.as_deref())?)
@@ -157,7 +160,7 @@ impl SelectArgs {
         }
     }
 
-    /// The command-line arguments for `option` with `value`, and for the TLS options.
+    /// Returns the pair of `option` and `value`, followed by `--cacert` and `--cert` if the user gave them.
     fn options(&self, option: &'static str, value: String) -> Vec<CommandOption> {
         let tls = ["--cacert", "--cert"].into_iter().zip([self.cacert.as_ref(), self.cert.as_ref()]);
         let tls = tls.filter_map(|(name, file)| Some((name, file?.display().to_string())));

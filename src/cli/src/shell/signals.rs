@@ -64,7 +64,7 @@ pub(crate) struct Interrupt {
 }
 
 impl Interrupt {
-    /// Starts listening.
+    /// Starts listening for an interrupt signal, such as Ctrl-C, in a background task.
     pub(crate) fn listen() -> CliResult<Self> {
         let interrupted = interrupted()?;
         let (interrupt, received) = watch::channel(false);

@@ -50,7 +50,8 @@ pub(crate) struct AnyNode {
     /// Whether writes belong to a session. False if the options disable sessions, or if the server has no sessions,
     /// like etcd.
     uses_sessions: AtomicBool,
-    /// The highest revision that this client has seen. Shared with the clients of other users.
+    /// The highest revision that this client has seen. It is shared with the copies of this client that act for other
+    /// users.
     seen: SeenRevision,
     /// The size limit for the answer to a read, in bytes.
     max_read_bytes: usize,

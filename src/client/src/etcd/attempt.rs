@@ -232,7 +232,9 @@ impl FailedAttempts {
         }
     }
 
-    /// The error of a call that has had no effect.
+    /// Returns the error for a call whose attempts all failed without effect.
+    ///
+    /// This is a node's refusal if there was one, and `Error::Unreachable` otherwise.
     fn into_refusal(self) -> Error {
         if let Some(refusal) = self.refused {
             return refusal;

@@ -45,7 +45,7 @@ pub(crate) struct Endpoint {
 /// A gRPC channel that adds the cluster's id and the user's token, where known, to the metadata of every call.
 pub(crate) type Connection = InterceptedService<Channel, CallMetadata>;
 
-/// The metadata of all calls.
+/// The gRPC metadata that a client attaches to every call to a node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CallMetadata {
     cluster: Option<MetadataValue<Ascii>>,
@@ -129,12 +129,12 @@ impl Endpoint {
         Error::Refused { reason: reason_of(status), message: text_of(status), endpoint: self.name.clone() }
     }
 
-    /// The connection, for a generated client.
+    /// Returns a connection to this endpoint for use with a generated gRPC client.
     pub(crate) fn connection(&self) -> Connection {
         self.connection_as(&self.metadata.login)
     }
 
-    /// The connection, for a generated client that makes its calls with `login`.
+    /// Returns this endpoint's gRPC channel, wrapped so that every call carries the credentials of `login`.
     pub(crate) fn connection_as(&self, login: &Login) -> Connection {
         let metadata = CallMetadata { login: login.clone(), ..self.metadata.clone() };
         InterceptedService::new(self.channel.clone(), metadata)

@@ -43,7 +43,7 @@ const MAX_REVOCATION_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub struct Maintenance {
     pub(crate) nodes: AnyNode,
-    /// How many nodes must agree.
+    /// The number of nodes that must give the same answer before the client accepts it.
     pub(crate) votes: usize,
     pub(crate) is_bft: bool,
 }

@@ -148,7 +148,7 @@ pub struct NodeWatch {
 }
 
 impl NodeWatch {
-    /// Asks for a progress notification, unless the last request is still waiting.
+    /// Asks the node for a watch progress notification. Does nothing if an earlier request is still waiting to be sent.
     pub fn request_progress(&self) {
         let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
         let _ = self.requests.try_send(pb::WatchRequest { request_union: Some(request) });

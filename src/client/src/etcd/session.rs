@@ -21,7 +21,7 @@ pub(crate) struct ClientSession {
 #[derive(Debug)]
 struct Allocator {
     numbers: Mutex<SequenceNumbers>,
-    /// Held by the caller who gets the next numbers.
+    /// Makes concurrent callers take turns at allocating the session's sequence numbers.
     queue: tokio::sync::Mutex<()>,
     released: Notify,
 }

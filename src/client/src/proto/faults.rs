@@ -10,7 +10,7 @@ use super::pb::control as pb;
 use super::pb::control::link_fault::Effect as Wire;
 use super::pb::control::set_disk_fault_request::Fault;
 
-/// The rule for a link fault, which applies to outgoing messages.
+/// Converts a link fault from its protobuf form into a rule for outgoing messages.
 impl TryFrom<pb::LinkFault> for Rule {
     type Error = String;
 

@@ -31,7 +31,7 @@ pub(crate) fn set_session(metadata: &mut MetadataMap, tag: SessionTag) {
     metadata.insert(SESSION, ascii(&format!("{}-{}", tag.session, tag.sequence)));
 }
 
-/// The largest result that a read asks for. Nodes refuse a larger one.
+/// A size limit that a client sets on the result of a read. The node refuses the read if the result is larger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResultLimit {
     /// The result must fit into one reply of the store. The node must not assemble a larger result from pages, because
@@ -51,7 +51,8 @@ impl ResultLimit {
     }
 }
 
-/// The session and number of a write, if it has them.
+/// Parses a write's session id and sequence number from its gRPC metadata. Returns `Ok(None)` if the metadata names no
+/// session.
 pub fn session_of(metadata: &MetadataMap) -> Result<Option<SessionTag>, Malformed> {
     let Some(value) = metadata.get(SESSION) else { return Ok(None) };
     let tag = value.to_str().ok().and_then(parse_tag).ok_or(Malformed::Session)?;
@@ -81,7 +82,7 @@ fn parse_number(text: &str) -> Option<u64> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
-/// Adds to an error whether the command may have been executed.
+/// Records in the metadata of the gRPC error `status` whether the failed command may have been executed.
 pub fn set_outcome(status: &mut Status, outcome: Execution) {
     status.metadata_mut().insert(OUTCOME, MetadataValue::from_static(outcome.text()));
 }

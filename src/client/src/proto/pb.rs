@@ -30,12 +30,12 @@ pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
-/// `ControlService`.
+/// The generated types of `ControlService`, consensusctl's own gRPC service.
 pub mod control {
     tonic::include_proto!("consensusctl.control.v1");
 }
 
-/// `SessionService`.
+/// The generated protobuf and gRPC code for `SessionService`.
 pub mod session {
     tonic::include_proto!("consensusctl.session.v1");
 }

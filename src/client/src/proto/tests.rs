@@ -209,7 +209,7 @@ fn unsupported_requests_are_refused() {
     assert_eq!(Compare::try_from(compare), Err(Malformed::Compare), "a version compared with a revision");
 }
 
-/// Some libraries omit default values.
+/// A missing comparison value must be treated as zero, because some client libraries omit default values.
 #[test]
 fn a_comparison_without_a_value_compares_with_zero() {
     let compare = Compare::try_from(pb::Compare { target: 1, ..Default::default() }).unwrap();

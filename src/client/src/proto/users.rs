@@ -34,12 +34,12 @@ const MAX_TOKEN_BYTES: usize = 1024;
 pub enum Bearer {
     /// A token, which lets the server act for the user.
     Token(Token),
-    /// A proof that lets the server read for the user; see [`Token::read_only_at`].
+    /// A credential that lets the server read, but not write, on the user's behalf. See [`Token::read_only_at`].
     ReadOnly(Delegation),
 }
 
 impl Bearer {
-    /// The text that clients see.
+    /// Encodes this credential as the token string that clients send: URL-safe Base64 without padding.
     pub fn to_text(&self) -> String {
         URL_SAFE_NO_PAD.encode(match self {
             Self::Token(token) => token.to_bytes(),

@@ -26,7 +26,7 @@ pub(super) struct MemberEndpoints {
     pub(super) cluster_id: u64,
     /// The keys of the bootstrap members.
     keys: Keys,
-    /// The addresses with which the client has started.
+    /// The members' addresses from the client's initial configuration.
     listed: BTreeMap<NodeId, String>,
     now: watch::Sender<Arc<MemberSet>>,
 }
@@ -67,7 +67,7 @@ impl MemberSet {
 }
 
 impl MemberEndpoints {
-    /// Starts with the replicas that `config` lists.
+    /// Creates the initial set of endpoints from the replicas listed in `config`.
     pub(super) fn new(config: &QuorumConfig, options: Options) -> Result<Self, Error> {
         let any_node = Arc::new(AnyNode::of_replicas(&config.members, options.clone())?);
         let (now, _) = watch::channel(MemberSet::new(any_node, Vec::new(), config.votes, Ok(None)));

@@ -9,7 +9,9 @@ use consensusctl_core::{
     VotingClient,
 };
 
-/// The text in a command that [`EquivocatingClient`] sends unchanged to one half of the replicas.
+/// The marker text that [`EquivocatingClient`] looks for in commands.
+///
+/// Half of the replicas receive the marker unchanged. The other half receive `VARIANT_B` in its place.
 pub const VARIANT_A: &str = "variant-a";
 /// The text that an equivocating client substitutes for `VARIANT_A` in the commands that it sends to half of the
 /// replicas.

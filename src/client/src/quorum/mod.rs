@@ -169,7 +169,8 @@ impl QuorumClient {
         Self::start(config, options, calls, links, replies)
     }
 
-    /// Starts the driver of a client of `replicas`, whose messages arrive through `replies`.
+    /// Creates a client, and spawns the background task that sends its calls to `replicas` and reads their messages
+    /// from `replies`.
     fn start<P: Protocol>(
         config: &QuorumConfig,
         options: Options,

@@ -7,7 +7,7 @@ use consensusctl_kv::{
 
 /// A response type that can be extracted from the store's general [`Response`].
 pub(crate) trait FromResponse: Sized {
-    /// The answer, if the store's response is of this kind.
+    /// Extracts `Self` from `response`. Returns `None` if the response is of another kind.
     fn of(response: Response) -> Option<Self>;
 }
 

@@ -16,11 +16,12 @@ use super::driver::Replicas;
 
 /// How many replicas must give the same answer.
 pub(super) const VOTES: usize = 2;
-/// Scripted answers from this number on stand for bytes that are not a valid reply.
+/// The lowest scripted answer that produces bytes that are not a valid reply. The range of such answers ends before
+/// `STORE_ERROR`.
 pub(super) const GARBLED: u64 = 1_000;
-/// Scripted answers from this number on stand for an error of the store.
+/// The lowest number that, used as a scripted replica's answer, produces the error `KvError::KeyNotFound`.
 pub(super) const STORE_ERROR: u64 = 2_000;
-/// Scripted answers from this number on stand for a response to another kind of request.
+/// The lowest number that, as a scripted test answer, stands for a response of the wrong type for its request.
 pub(super) const MISMATCHED: u64 = 3_000;
 /// An answer with this number reports that the replicas have dropped the client's incarnation.
 pub(super) const INCARNATION_ENDED: u64 = 4_000;

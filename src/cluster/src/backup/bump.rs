@@ -10,7 +10,8 @@
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-/// The beginning of 2025, in milliseconds since 1970.
+/// The origin of the time from which a restored cluster's first revision is derived: the start of 2025, in Unix
+/// milliseconds.
 const EPOCH_MS: u64 = 1_735_689_600_000;
 
 const DAY_MS: u64 = 86_400_000;
@@ -26,7 +27,8 @@ const REVISIONS_PER_MS: u64 = 100;
 /// documentation suggests this value.
 const FALLBACK_BUMP: i64 = 1_000_000_000;
 
-/// The largest revision bump. Readers of JSON round larger numbers.
+/// The maximum amount by which a restore may raise the store's revision. It is limited because JSON parsers round very
+/// large numbers.
 const MAX_BUMP: i64 = 1 << 52;
 
 /// At which revision a restored cluster begins.
@@ -45,7 +47,10 @@ impl RevisionBump {
     /// No bump: keeps the backup's revision and history. For data that has lost nothing.
     pub const NONE: Self = Self { bump_revision: Some(0), mark_compacted: None };
 
-    /// The first revision of a cluster that was created at this time, from a backup at `revision`.
+    /// Returns the revision at which a cluster starts when it is restored from a backup taken at `revision`.
+    ///
+    /// Unless an explicit increment is set, the result is derived from the cluster's creation time `created_ms` where
+    /// possible.
     pub(crate) fn revision(self, revision: i64, created_ms: Option<u64>) -> i64 {
         let ticks = created_ms.unwrap_or(0).saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS);
         let by_time = i64::try_from(ticks).ok().filter(|ticks| (revision + 1..MAX_BUMP).contains(ticks));
@@ -68,7 +73,8 @@ impl RevisionBump {
         self.bump_revision.is_none() && created_ms.is_none_or(|time| now_ms.saturating_sub(time) >= DAY_MS)
     }
 
-    /// What the operator must know, if clients may not notice the restore.
+    /// Returns a warning for the operator if, with these options, clients may not notice that the cluster was restored
+    /// from a backup.
     pub fn warning(self) -> Option<&'static str> {
         (self.bump_revision == Some(0) || !self.marks_compacted()).then_some(
             "watches and caches will not notice that changes were undone: restart all clients of the old cluster",

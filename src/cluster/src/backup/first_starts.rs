@@ -38,7 +38,7 @@ struct FirstStart {
     restore: Option<Revisions>,
 }
 
-/// The revisions before and after a restore.
+/// The revision at which a backup was `saved`, and the `first` revision of the store restored from it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Revisions {
     pub(super) saved: i64,
@@ -80,7 +80,9 @@ impl FirstStarts {
         Self { folders: places.map(|place| place.join(RECORDS_FOLDER)).collect() }
     }
 
-    /// Refuses to give a member the empty data of a new cluster if it has had data before.
+    /// Checks that `node` may start with empty data as a member of a new cluster.
+    ///
+    /// Fails if the node has had data in this cluster before, because it would forget what it promised its peers.
     pub fn check_creation(&self, config: &ClusterConfig, node: NodeId) -> Result<()> {
         let new = FirstStart::new(config, node, None);
         self.refuse(
@@ -90,7 +92,7 @@ impl FirstStarts {
         )
     }
 
-    /// Refuses a restore that would repeat the revisions of an earlier one.
+    /// Checks that restoring a backup on `node` would not reuse the revision numbers of an earlier restore.
     pub(super) fn check_restore(
         &self,
         config: &ClusterConfig,
@@ -117,7 +119,7 @@ impl FirstStarts {
         )
     }
 
-    /// Records that a member has the data of a new, empty cluster.
+    /// Records that `node` was initialized as a member of a new, empty cluster, rather than from a backup.
     pub fn record_creation(&self, config: &ClusterConfig, node: NodeId) {
         self.write(&FirstStart::new(config, node, None));
     }

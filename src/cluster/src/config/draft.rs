@@ -16,7 +16,7 @@ pub struct Draft {
     file: PathBuf,
     /// The configuration, with a newly generated id if the file has none.
     config: ClusterConfig,
-    /// The id's position in the file.
+    /// The byte range of `cluster_id` in the configuration file; `None` if the file has none.
     id: Option<Range<usize>>,
 }
 

@@ -10,7 +10,7 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, value};
 use super::keys::key_owner;
 use super::{ClusterConfig, ConfigError, Draft, MemberConfig};
 
-/// The id of a member or client, and the string values in its section.
+/// A member's or client's section of the configuration file: its id, and the name and value of each string setting.
 type Section = (NodeId, Vec<(&'static str, Option<String>)>);
 
 impl ClusterConfig {

@@ -58,7 +58,8 @@ pub(super) fn not_valid(text: &str, error: &toml::de::Error) -> ParseError {
     ParseError { at: error.span(), message, hint: None }
 }
 
-/// The value on the line of this position, if the position is within the value.
+/// Returns the value of the `key = value` line that contains byte offset `at`. Returns `None` unless `at` lies after
+/// the `=`.
 fn value_at(text: &str, at: usize) -> Option<&str> {
     let start = text.get(..at)?.rfind('\n').map_or(0, |end| end + 1);
     let line = text[start..].lines().next()?;
@@ -66,7 +67,8 @@ fn value_at(text: &str, at: usize) -> Option<&str> {
     (at > start + key.len()).then(|| value.split('#').next().unwrap_or(value).trim())
 }
 
-/// How to correct the quotes of a value.
+/// Suggests a correction for a TOML value that has missing or superfluous quotes, or a misspelled boolean such as
+/// `yes`.
 fn misquoted(value: &str) -> Option<String> {
     let is_valid = |value: &str| format!("x = {value}").parse::<toml::Table>().is_ok();
     if let Some(inner) = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {

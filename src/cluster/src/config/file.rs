@@ -45,7 +45,7 @@ const NUMERIC_SETTINGS: [&str; 11] = [
     "slow_request_ms",
 ];
 
-/// The settings outside the protocols' sections.
+/// The contents of a cluster's configuration file, excluding the protocol-specific sections.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ConfigFile {
@@ -111,7 +111,8 @@ struct FileMember {
 }
 
 impl ClusterConfig {
-    /// The lines that limit the store and its history.
+    /// Formats the store's quota and history limits as lines of the configuration file. Limits that are not set are
+    /// omitted.
     pub fn store_settings(&self) -> String {
         let limits = [
             ("quota_bytes", self.quota_bytes),
@@ -372,7 +373,7 @@ fn members(file: &ConfigFile, entry: &Entry, keys: &mut KeyReader) -> Result<Vec
     listed(&file.member, keys)
 }
 
-/// The members in a list of sections.
+/// Validates the member sections of a configuration file, and converts them to `MemberConfig`s.
 fn listed(sections: &[FileMember], keys: &mut KeyReader) -> Result<Vec<MemberConfig>, ParseError> {
     let mut ids = BTreeSet::new();
     let mut addresses = BTreeSet::new();

@@ -18,7 +18,7 @@ pub(crate) const MAKE_KEYS: &str = "generate keys with: consensusctl keys genera
 /// The name that replaces the operator's id in files and on the command line.
 const OPERATOR_NAME: &str = "operator";
 
-/// A client in the file.
+/// A client's entry in the cluster's configuration file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FileClient {
@@ -143,7 +143,7 @@ pub(super) fn check_members(entry: &Entry, members: &[MemberConfig]) -> Result<(
     }
 }
 
-/// The lines that describe a key in the section of its owner.
+/// Formats the `public_key` and `key_file` settings as TOML lines, omitting those that are `None`.
 pub(super) fn lines(public_key: Option<&PublicKey>, key_file: Option<&Path>) -> String {
     let mut text = String::new();
     // Writing to a string cannot fail.
@@ -191,7 +191,7 @@ impl ClusterConfig {
         members.chain(self.other_keys()).collect()
     }
 
-    /// The keys that the cluster started with. All later keys are proved from these keys.
+    /// Returns the public keys that the cluster was created with. They are the root of trust for all later keys.
     pub fn bootstrap_keys(&self) -> BTreeMap<NodeId, PublicKey> {
         let bootstrap_members =
             if self.bootstrap_members.is_empty() { &self.members } else { &self.bootstrap_members };

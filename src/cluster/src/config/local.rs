@@ -53,7 +53,7 @@ impl Endpoints {
         }
     }
 
-    /// The keys in a member's section, with their values.
+    /// Returns the fields as key-value pairs for the member's section of the configuration file.
     pub(super) fn settings(self) -> [(&'static str, Option<String>); 5] {
         [
             ("name", self.name),

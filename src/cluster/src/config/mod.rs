@@ -70,7 +70,7 @@ pub struct MemberConfig {
     pub id: NodeId,
     /// Where others reach the member, as `host:port`.
     pub address: String,
-    /// The member's name and further addresses.
+    /// The member's optional name, and its optional addresses for listening, for clients and for metrics.
     pub endpoints: Endpoints,
     /// The key that verifies the member's signatures, if the protocol signs.
     pub public_key: Option<PublicKey>,
@@ -245,13 +245,15 @@ impl ClusterConfig {
         Self { quota_bytes: Some(quota), history, ..config }
     }
 
-    /// The limits of the store of a node in this process.
+    /// Returns the store's limits: the configured quota and history retention, and the memory available to this
+    /// process.
     pub(crate) fn store_limits(&self) -> StoreLimits {
         let memory = usable_memory().unwrap_or(StoreLimits::default().memory);
         StoreLimits { quota: self.quota_bytes, memory, history: self.history }
     }
 
-    /// The protocol's options, with room for the largest request of the API.
+    /// Returns the protocol's options, with `max_request_bytes` raised if necessary to fit the largest command that the
+    /// API accepts.
     pub(crate) fn protocol_options(&self) -> toml::Table {
         let mut options = self.options.clone();
         if let Some(toml::Value::Integer(bytes)) = options.get_mut("max_request_bytes") {

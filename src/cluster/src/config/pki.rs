@@ -11,7 +11,10 @@ use zeroize::Zeroizing;
 use super::key_file::read_private;
 use crate::{Error, Result};
 
-/// The issuers, subjects and files of each role. Paths may contain `{id}`.
+/// The `[pki]` section of the configuration: the certificate issuers, subjects and files for members, operators and
+/// clients.
+///
+/// Paths may contain the placeholder `{id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pki {
@@ -65,7 +68,8 @@ struct Server {
 }
 
 impl Pki {
-    /// Checks the rules of the section that parsing cannot enforce, for a cluster with these members.
+    /// Validates the subject names and revoked serial numbers in the `[pki]` section. Each member in `ids` must have a
+    /// subject.
     pub(super) fn check(&self, mut ids: impl Iterator<Item = NodeId>) -> std::result::Result<(), String> {
         let Members { subject, subjects, .. } = &self.members;
         let clients = self
@@ -205,7 +209,8 @@ fn read_crl(path: &Path) -> Result<CrlFile> {
     Ok(CrlFile { path: path.to_owned(), contents })
 }
 
-/// Reads a PEM file without secrets.
+/// Reads a PEM file that holds public data, such as a certificate. Fails if the file is unreadable or not in PEM
+/// format.
 pub fn read_public(path: &Path) -> Result<String> {
     match std::fs::read_to_string(path) {
         Ok(text) if text.contains("-----END") => Ok(text),

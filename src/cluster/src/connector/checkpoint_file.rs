@@ -32,7 +32,7 @@ struct SavedCheckpoint {
     cluster_id: u64,
     index: u64,
     digest: String,
-    /// The index of the operator's checkpoint from which the saved checkpoint follows.
+    /// The index of the trusted checkpoint in the configuration file from which this saved checkpoint was derived.
     given: u64,
 }
 
@@ -43,7 +43,8 @@ impl CheckpointFiles {
         Self { cluster_id: config.cluster_id, given: config.trusted(), own, config: None }
     }
 
-    /// The later one of the operator's checkpoint and the client's own.
+    /// Returns the newer of two trusted checkpoints: the one in the configuration, and the one that the client has
+    /// saved.
     pub(crate) fn newest(&self) -> TrustedCheckpoint {
         self.saved().map_or(self.given, |(saved, given)| self.given.or_saved(saved, given))
     }

@@ -30,9 +30,9 @@ pub struct Connector {
     cluster_id: Option<u64>,
     /// Under BFT: how to create a quorum client.
     quorum: Option<(Connect, QuorumConfig)>,
-    /// Under BFT: what is needed to verify signatures.
+    /// The protocol's registry entry, and the trusted cluster information for verifying signatures. Set only under BFT.
     pub(crate) trusted: Option<(&'static Entry, TrustedCluster)>,
-    /// Under BFT: where the client's trusted checkpoint is.
+    /// The files that hold the client's trusted checkpoint. Only used with BFT protocols.
     checkpoints: Option<CheckpointFiles>,
     /// The cluster's directory, if it runs on this machine.
     local: Option<ClusterDir>,
@@ -102,7 +102,7 @@ impl Connector {
         self
     }
 
-    /// Connects with other certificates.
+    /// Replaces the TLS settings that this connector uses with `access`.
     #[must_use]
     pub fn with_access(self, access: Access) -> Self {
         Self { access, ..self }
@@ -114,7 +114,7 @@ impl Connector {
         Self { user, ..self }
     }
 
-    /// Uses another kind of client. Has no effect unless the protocol uses a quorum client.
+    /// Sets the function that creates quorum clients. Has no effect if the protocol does not use a quorum client.
     #[must_use]
     pub fn with(mut self, kind: Connect) -> Self {
         if let Some((connect, _)) = &mut self.quorum {
@@ -189,7 +189,7 @@ impl Connector {
     }
 }
 
-/// The retry interval in the protocol's section, or else the default.
+/// Returns the client retry interval from the protocol options in `config`, or the default if none is set.
 fn retry_of(config: &ClusterConfig) -> Duration {
     let ms = config.options.get(RETRY_OPTION).and_then(toml::Value::as_integer);
     ms.and_then(|ms| u64::try_from(ms).ok()).map_or(DEFAULT_RETRY_INTERVAL, Duration::from_millis)

@@ -49,13 +49,15 @@ impl EtcdFlags {
         }
     }
 
-    /// The absolute path in a flag that `https` URLs need.
+    /// Returns the absolute path given with the TLS flag `name`. Fails if the flag is missing, because `https` URLs
+    /// require it.
     fn file(&self, name: &str) -> Result<String> {
         let path = self.path(name)?.ok_or_else(|| Error::usage(format!("these https URLs need --{name}")))?;
         Ok(path.to_string_lossy().into_owned())
     }
 
-    /// Adds the revocation list in a flag to the section of a role, if the flag is given.
+    /// Sets `crl` in the TOML table `role` to the revocation list file that the etcd flag `flag` names. Leaves the
+    /// table unchanged if the flag is not set.
     fn with_crl(&self, mut role: Table, flag: &str) -> Result<Table> {
         if !self.text(flag).is_empty() {
             role.insert("crl".to_owned(), self.file(flag)?.into());
@@ -107,7 +109,8 @@ impl EtcdFlags {
         Ok(toml! { pki = pki })
     }
 
-    /// Writes the directory `keys`, and checks all certificates of the node.
+    /// Writes the CA, node and operator certificates to the `keys` directory in `dir`, and checks all of the node's
+    /// certificates.
     pub(super) fn issue_certificates(
         &mut self,
         config: &ClusterConfig,

@@ -159,7 +159,8 @@ impl EtcdFlags {
         self.value::<String>(name)?.as_deref().map(absolute).transpose()
     }
 
-    /// Sets the members and the id of the cluster. Returns the id of this member.
+    /// Fills in the members and the cluster id of `config` from `--initial-cluster` and related flags. Returns the id
+    /// of the member named by `--name`.
     fn found(&self, config: &mut ClusterConfig) -> Result<NodeId> {
         let own = self.text("name");
         let invalid = |why: &str| self.invalid("initial-cluster", why);
@@ -218,7 +219,8 @@ impl EtcdFlags {
         }
     }
 
-    /// The id of a new data directory.
+    /// Chooses the id for this member's new data directory, depending on whether `--initial-cluster-state` is `new` or
+    /// `existing`.
     fn data_id(&self, config: &ClusterConfig) -> Result<DataId> {
         let invalid = |why| Err(self.invalid("initial-cluster-state", why));
         match self.text("initial-cluster-state") {

@@ -52,7 +52,7 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("help", "false", "Print this help"),
 ];
 
-/// Flags that mean nothing here, with and without a value. `*` stands for any ending.
+/// The etcd flags with a value that are accepted but ignored, separated by spaces. A trailing `*` matches any suffix.
 const IGNORED_FLAGS: &str = "auth-token backend-* bcrypt-cost bootstrap-defrag-threshold-megabytes cipher-suites \
     compact-hash-check-time compaction-* corrupt-check-time cors discovery-* distributed-tracing-* \
     downgrade-check-time enable-v2v3 feature-gates grpc-keepalive-* log-output log-outputs log-package-levels \
@@ -106,7 +106,7 @@ fn default_of(name: &str) -> Option<&'static str> {
     all.find(|(names, ..)| lists(names, name)).map(|(_, default, _)| *default)
 }
 
-/// The flags that were given, without any prefix `experimental-`.
+/// The parsed etcd command-line flags. Flag names are stored without the prefix `experimental-`.
 #[derive(Debug, Default)]
 pub struct EtcdFlags {
     values: BTreeMap<String, String>,
@@ -168,7 +168,7 @@ impl EtcdFlags {
         Ok(())
     }
 
-    /// A line for each flag that takes effect.
+    /// Returns the help text, with one line for each supported etcd flag.
     pub fn help() -> String {
         HONOURED_FLAGS.iter().fold(String::new(), |mut text, (name, default, help)| {
             let default = if ["", "false"].contains(default) {

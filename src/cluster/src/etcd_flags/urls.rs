@@ -45,7 +45,7 @@ impl Urls {
         self.addresses.is_empty()
     }
 
-    /// The first address, in a form to which one can connect.
+    /// Returns the first address, with a wildcard host replaced by `localhost` so that clients can connect to it.
     pub(super) fn reachable(&self) -> String {
         let address = self.addresses.first().map_or("", String::as_str);
         let host = host_of(address);

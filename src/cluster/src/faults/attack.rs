@@ -44,7 +44,7 @@ fn known(entry: &Entry) -> String {
     format!("attacks of {}:{}", entry.name, entry.attacks.iter().map(line).collect::<String>())
 }
 
-/// The error for a protocol that tolerates only crashes.
+/// Returns the error for an attempt to make nodes Byzantine in a protocol that tolerates only crashes.
 pub(crate) fn only_crashes(entry: &Entry) -> Error {
     let error = format!("{} tolerates crashes only: its nodes cannot be made to lie", entry.name);
     match byzantine_protocols().as_slice() {

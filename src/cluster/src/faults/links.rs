@@ -42,7 +42,7 @@ fn of_effect(effect: Effect) -> LinkEffect {
     }
 }
 
-/// The fault that a rule of node `id` stands for.
+/// Converts a fault injection rule of node `id` into a `LinkFault`. A rule that names no peer applies to all `members`.
 pub(crate) fn of_rule(id: NodeId, rule: Rule, members: &BTreeSet<NodeId>) -> LinkFault {
     let to = rule.peer.map_or_else(|| members.clone(), |peer| [peer].into());
     LinkFault {
@@ -53,7 +53,7 @@ pub(crate) fn of_rule(id: NodeId, rule: Rule, members: &BTreeSet<NodeId>) -> Lin
     }
 }
 
-/// Checks that the links and types of messages exist.
+/// Checks that `fault` names only nodes in `members`, and only message types of the protocol `entry`.
 pub(crate) fn check(fault: &LinkFault, entry: &Entry, members: &BTreeSet<NodeId>) -> Result<()> {
     let known: Vec<&str> = entry.message_kinds.iter().map(|kind| kind.name).collect();
     Ok(fault.check(entry.name, &known, members)?)

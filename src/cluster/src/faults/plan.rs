@@ -18,7 +18,7 @@ pub(crate) struct FaultPlanner<'a> {
     pub(crate) entry: &'a Entry,
     /// The cluster's id, from which attacks get their default seeds.
     pub(crate) cluster_id: u64,
-    /// The form of the link faults in the cluster's roster.
+    /// How the cluster lists its current link faults: as the user injected them, or as the nodes report them.
     pub(crate) link_form: LinkForm,
 }
 
@@ -36,7 +36,7 @@ pub(crate) enum LinkForm {
 /// The effect of one fault on a cluster.
 #[derive(Debug)]
 pub(crate) struct FaultPlan {
-    /// The cluster's nodes, with all faults that they have afterwards.
+    /// The cluster's nodes and their injected faults, as they will be once this plan is applied.
     pub(crate) roster: Roster,
     /// The nodes that must be sent their faults.
     pub(crate) recipients: Recipients,

@@ -8,7 +8,7 @@ use consensusctl_core::{CommandOption, SuggestedCommand};
 use crate::{ClusterDir, StateDir};
 
 impl StateDir {
-    /// A command of this program for the clusters in this state directory.
+    /// Builds a command line to suggest to the user, which runs `subcommand` with this state directory.
     pub fn command(&self, subcommand: &str) -> SuggestedCommand {
         SuggestedCommand::new(subcommand).inherit(self.option())
     }

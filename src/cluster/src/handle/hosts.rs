@@ -25,7 +25,9 @@ pub fn host_folder(config: &Path, id: impl std::fmt::Display) -> PathBuf {
     config.with_file_name("hosts").join(format!("node-{id}"))
 }
 
-/// Creates the folders for the hosts of all members. `file` is the configuration file.
+/// Creates a folder for each member, with symbolic links to the files that the member's host needs.
+///
+/// `file` is the path of the cluster's configuration file.
 pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
     for member in &config.members {
         let folder = host_folder(file, member.id);

@@ -67,7 +67,8 @@ impl Cluster {
         Self::unsupervised(config.into(), access, Some(file.to_owned()))
     }
 
-    /// Names the command-line options that have selected a cluster without a supervisor.
+    /// Records the command-line options with which the user selected this cluster. Has no effect if the cluster has a
+    /// supervisor.
     #[must_use]
     pub fn selected_by(mut self, options: Vec<CommandOption>) -> Self {
         if let Unsupervised(cluster) = &mut self.0 {
@@ -76,7 +77,7 @@ impl Cluster {
         self
     }
 
-    /// The command-line options that select the cluster, whatever the environment says.
+    /// Returns command-line options that select this cluster regardless of environment variables.
     pub fn options(&self) -> Vec<CommandOption> {
         match &self.0 {
             Supervised(cluster) => {
@@ -87,7 +88,7 @@ impl Cluster {
         }
     }
 
-    /// A command of this program for this cluster.
+    /// Builds a command line to suggest to the user: `subcommand` with the options that select this cluster.
     pub fn command(&self, subcommand: &str) -> SuggestedCommand {
         match &self.0 {
             Supervised(cluster) => cluster.dir().command(subcommand),
@@ -213,7 +214,8 @@ impl Cluster {
         }
     }
 
-    /// The [roster](Self::roster) as of now.
+    /// Returns the cluster's list of nodes like [`roster`](Self::roster), but first refreshes it from the nodes if the
+    /// cluster has no supervisor.
     pub async fn current_roster(&mut self) -> Result<Roster> {
         if let Unsupervised(cluster) = &mut self.0 {
             cluster.reach().await?;
@@ -428,7 +430,7 @@ impl SupervisedCluster {
 
 /// The outcome of an attempt to restart a node.
 pub(crate) enum Restart {
-    /// The node runs again.
+    /// The node was restarted.
     Done,
     /// Nothing was changed, because only the operator can restart the node, on the node's host.
     LeftToOperator,

@@ -5,7 +5,7 @@
 pub enum ChangeProgress {
     /// A step is complete.
     Done(String),
-    /// What the change is waiting for now.
+    /// The change to the cluster is waiting for a condition, which the string describes.
     Waits(String),
     /// What the operator has to do on another host.
     Instruction(String),

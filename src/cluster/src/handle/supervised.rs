@@ -176,7 +176,7 @@ impl SupervisedCluster {
         self.inject(Fault::Partition(partition)).await
     }
 
-    /// Replaces the disk fault of nodes.
+    /// Injects `fault` into the disks of the nodes `ids`, replacing any previous disk fault.
     pub async fn disk(&self, ids: BTreeSet<NodeId>, fault: DiskFault) -> Result<Info> {
         self.inject(Fault::Disk { ids, fault }).await
     }

@@ -47,7 +47,8 @@ pub(super) struct UnsupervisedCluster {
     /// The former members that did not answer last time.
     gone: BTreeSet<NodeId>,
     partition: Partition,
-    /// The faults of the nodes in laboratory mode that answered last time.
+    /// The injected faults that each node reported when it was last queried. Includes only nodes that answered and run
+    /// in laboratory mode.
     faults: BTreeMap<NodeId, NodeFaults>,
     silent: BTreeSet<NodeId>,
 }
@@ -192,7 +193,7 @@ impl UnsupervisedCluster {
         });
     }
 
-    /// A warning if the file disagrees with the members.
+    /// Returns a warning if the members in the configuration file differ from the cluster's actual members.
     fn outdated_file(&mut self) -> Option<String> {
         let file = self.file.as_ref().filter(|_| !self.differences().is_empty())?;
         // Another command may have updated it.

@@ -20,7 +20,9 @@ pub(crate) struct CatchUpEstimator {
 }
 
 impl CatchUpEstimator {
-    /// The lag of a node, and the time remaining at its rate so far.
+    /// Describes how far `node` is behind and how long it will take to catch up at its rate so far.
+    ///
+    /// Returns `None` if the node is not known to be behind.
     pub(crate) fn of(&mut self, node: &ObservedNode) -> Option<String> {
         let behind = node.behind.filter(|behind| *behind > 0)?;
         Some(self.describe(node.id, behind, node.replica()?.receiving, Instant::now()))

@@ -91,7 +91,7 @@ impl PendingChange {
         config.with_extension("change")
     }
 
-    /// Records that a command begins a membership change from `now` to `desired`.
+    /// Saves a pending membership change to a file. `now` is the current membership, and `desired` is the target.
     pub fn begin(
         config: &Path,
         edit: &MemberEdit,

@@ -37,7 +37,7 @@ impl Cluster {
         self.issue_key(id).await
     }
 
-    /// Gives a client or the operator a new key, and returns its file.
+    /// Replaces the signing key of a client or of the operator. Returns the path of the new key file.
     pub async fn replace_key(&mut self, id: NodeId) -> Result<PathBuf> {
         let (config, _) = self.signing_config()?;
         if !has_key(&config, id) {
@@ -47,7 +47,7 @@ impl Cluster {
         self.issue_key(id).await
     }
 
-    /// Issues a new key to a member, a client or the operator, and returns its file.
+    /// Issues a new signing key to a member, a client or the operator. Returns the path of the key file.
     pub(crate) async fn issue_key(&mut self, id: NodeId) -> Result<PathBuf> {
         let (mut config, dir) = self.signing_config()?;
         let file = keys::file_of(&config, &dir, id);
@@ -95,7 +95,7 @@ fn has_key(config: &ClusterConfig, id: NodeId) -> bool {
     id == NodeId::OPERATOR || config.clients.iter().any(|client| client.id == id)
 }
 
-/// Lists the clients, for a hint.
+/// Returns an error hint that lists the ids of the clients in `config`.
 fn clients(config: &ClusterConfig) -> String {
     format!("the clients are {}", joined(config.clients.iter().map(|client| client.id)))
 }

@@ -31,7 +31,7 @@ use crate::{Cluster, ClusterStatus, Condition, Error, ObservedNode, Result};
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to try to begin a change.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// The progress polling interval.
+/// How often the cluster is polled for the progress of a membership change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Cluster {
@@ -125,7 +125,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks the leader for a change. New nodes of this machine have got their addresses by now.
+    /// Sends a membership change to the leader. Addresses that are missing from `change` are filled in from the
+    /// cluster's list of nodes.
     async fn request(
         &mut self,
         mut change: MembershipRequest,
@@ -228,7 +229,7 @@ impl Cluster {
     }
 }
 
-/// What a change is waiting for.
+/// Describes what a membership change is waiting for, such as a leader or a node that is catching up.
 fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUpEstimator) -> String {
     let is_fetching = |node: &ObservedNode| node.replica().is_some_and(|replica| replica.receiving.is_some());
     let waits = status.nodes.iter().filter(|node| {

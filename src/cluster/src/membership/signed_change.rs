@@ -148,7 +148,8 @@ impl Cluster {
         client.get(any_key, Consistency::Linearizable).await.ok()
     }
 
-    /// Signs a change, has the cluster execute it, and waits until there is a later configuration.
+    /// Signs a membership change with the operator's key, submits it, and waits until the cluster proves a newer
+    /// configuration.
     async fn order(&mut self, change: MembershipChange) -> Result<()> {
         let config = self.config()?.0;
         let secret = self.operator()?.1;

@@ -34,7 +34,7 @@ struct EventSource {
     /// Whether the node has events from before the collector was created.
     has_older: bool,
     state: NodeState,
-    /// The time of the node's last sample that was returned.
+    /// The timestamp of the newest counter sample already collected from the node, in microseconds.
     sampled_us: u64,
 }
 
@@ -44,9 +44,9 @@ struct EventSource {
 /// most messages still have both their send and their receive event.
 #[derive(Clone, Copy, Debug)]
 pub struct EventLimits {
-    /// The limit for the first request, which also covers earlier events.
+    /// The maximum number of events in the first fetch from a node, which includes events from before collection began.
     pub first: u32,
-    /// The limit for each later request.
+    /// The maximum number of events to fetch from a node in each request after the first.
     pub later: u32,
 }
 

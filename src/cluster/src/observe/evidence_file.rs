@@ -23,11 +23,12 @@ pub const MAX_EVIDENCE_BYTES: u64 = 128 << 20;
 /// Verified proof that a replica is Byzantine, in the form of messages that it signed.
 #[derive(Clone, Debug)]
 pub struct VerifiedEvidence {
-    /// The signed bytes.
+    /// The encoded proof, which consists of messages that the accused replica signed.
     pub piece: Bytes,
-    /// Proves who the later members are; see [`Proofs`](consensusctl_core::Proofs).
+    /// The encoded proof of the cluster's membership changes since bootstrap; see
+    /// [`Proofs`](consensusctl_core::Proofs).
     pub members: Bytes,
-    /// What the signed bytes prove.
+    /// What the evidence proves: which member misbehaved, and how.
     pub judgement: Judgement,
 }
 
@@ -70,7 +71,7 @@ impl VerifiedEvidence {
         Ok(Self { piece, members, judgement })
     }
 
-    /// Parses and verifies a file.
+    /// Parses the contents of an evidence file, and verifies the evidence against the cluster that `config` describes.
     pub fn read(config: &ClusterConfig, text: &[u8]) -> Result<Self, String> {
         let header: EvidenceHeader =
             serde_json::from_slice(text).map_err(|error| format!("it is not an evidence file: {error}"))?;
@@ -116,13 +117,13 @@ impl VerifiedEvidence {
         text
     }
 
-    /// The id of this piece: the first digits of its hash.
+    /// Returns a short id for this evidence: the first 12 hexadecimal digits of its SHA-256 hash.
     pub fn id(&self) -> String {
         hex::encode(&Sha256::digest(&self.piece)[..6])
     }
 }
 
-/// The part of a configuration that a verifier trusts.
+/// Extracts from `config` what is needed to verify evidence: the cluster id, the initial members and their public keys.
 pub(crate) fn trusted_cluster(config: &ClusterConfig) -> TrustedCluster {
     let keys = config.bootstrap_keys();
     TrustedCluster {

@@ -10,7 +10,7 @@ use crate::config::ClusterConfig;
 use crate::observe::evidence_file::trusted_cluster;
 use crate::{Access, ClusterStatus, ObservedNode};
 
-/// How long a node may take to send its proofs.
+/// The timeout for fetching the proofs of the cluster's membership from a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The current members of the cluster in `config`, or why they are not known.

@@ -14,7 +14,7 @@ use crate::{Error, Result};
 /// How to connect to a cluster's nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// The TLS settings for the store; `None` without TLS.
+    /// The TLS settings for calls to the key-value API; `None` to connect without TLS.
     pub store: Option<ClientTls>,
     /// The TLS settings for status, evidence and faults. These calls need the operator's certificate.
     pub control: Option<ClientTls>,
@@ -91,16 +91,17 @@ impl Access {
 /// Where the certificates of a client are.
 #[derive(Clone, Debug)]
 enum ClientSource {
-    /// A file from the cluster's CA, which contains the CA's certificate.
+    /// The path of a credentials file that the cluster's own CA issued. The file includes the CA's certificate.
     Issued(PathBuf),
     /// The CA's certificate, and perhaps the client's certificate and private key.
     Separate { ca: PathBuf, own: Option<(PathBuf, PathBuf)> },
 }
 
-/// Where a client finds revocations, apart from those in the files of its certificates.
+/// Where a client looks for certificate revocations, in addition to its own certificate files.
 enum RevocationSource {
     None,
-    /// The certificate of the cluster's own CA, which need not be on this host.
+    /// Revocations are read from the certificate file of the cluster's own CA. A missing or unreadable file counts as
+    /// empty.
     CaFile(PathBuf),
     Pki(Box<Pki>),
 }
@@ -116,7 +117,8 @@ impl ClientSource {
         Self::Separate { ca: ca.to_owned(), own: own.map(|(cert, key)| (cert.to_owned(), key.to_owned())) }
     }
 
-    /// Reads the files now, and again while the client runs.
+    /// Loads a client's TLS settings from this source. The returned settings reload the source's files while they are
+    /// in use.
     fn open(self, revocations: RevocationSource) -> Result<ClientTls> {
         let tls = ClientTls::of(self.read(&revocations)?).map_err(|error| self.unusable(&error))?;
         Ok(tls.following(move || self.read(&revocations).map_err(|error| error.message)))

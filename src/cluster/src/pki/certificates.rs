@@ -53,7 +53,8 @@ const CERTIFY_COMMAND: &str = "consensusctl keys certify";
 /// The host names and the validity period of certificates that are about to be issued.
 #[derive(Clone, Debug, Default)]
 pub struct CertificateTerms {
-    /// Further names and addresses under which clients reach the owner.
+    /// Extra DNS names and IP addresses to include in a certificate, so that clients can use them to reach the
+    /// certificate's holder.
     pub hosts: Vec<String>,
     /// Whether a node keeps the names and addresses of its last certificate.
     pub keeps_hosts: bool,
@@ -62,7 +63,9 @@ pub struct CertificateTerms {
 }
 
 impl CertificateTerms {
-    /// The terms of the nodes' last certificates.
+    /// Returns terms for reissuing the nodes' certificates with the same host names.
+    ///
+    /// The validity is the longest time that any node's current certificate in `dir` has left.
     pub fn unchanged(config: &ClusterConfig, dir: &Path) -> Self {
         let last = config.members.iter().filter_map(|member| issued(&certificate_file(dir, member.id)));
         Self {
@@ -307,7 +310,10 @@ pub struct CredentialSource {
 }
 
 impl CredentialSource {
-    /// The files in the configuration's `[pki]`, or else `issued`, a file from the cluster's own CA.
+    /// Selects where node `id` loads its TLS credentials from.
+    ///
+    /// If `config` has a `[pki]` section, the files named there are used. Otherwise the node uses `issued`, a file from
+    /// the cluster's own CA.
     pub fn new(config: &ClusterConfig, id: NodeId, issued: &Path) -> Self {
         let file = config.pki.as_ref().map_or_else(|| issued.to_owned(), |pki| pki.member_certificate(id));
         Self { id, file, pki: config.pki.clone() }
@@ -340,7 +346,7 @@ impl CredentialSource {
     }
 }
 
-/// What the certificate in a file says, if it can be read.
+/// Reads the details of the certificate in `file`. Returns `None` if the file cannot be read or parsed.
 pub(crate) fn issued(file: &Path) -> Option<Issued> {
     Issued::read(&read_private(file).ok()?)
 }

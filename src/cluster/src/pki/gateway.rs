@@ -28,7 +28,7 @@ use crate::{Access, Result};
 pub struct GatewayTlsSource {
     /// The certificate that callers see.
     pub certificate: PathBuf,
-    /// The private key, which may be in the same file.
+    /// The file with the gateway's private TLS key. It may be the same file as `certificate`.
     pub key: PathBuf,
     /// The CA from which callers need a certificate, if they need one.
     pub client_ca: Option<PathBuf>,
@@ -47,14 +47,14 @@ struct TlsFileContents {
 pub struct GatewayTls {
     pub(crate) port: ServerTls,
     source: GatewayTlsSource,
-    /// The last files that could be used.
+    /// The contents of the TLS files when they were last loaded successfully.
     files: TlsFileContents,
     /// The revocations that the nodes have reported; `None` until the nodes have answered.
     revocations: Option<Revocations>,
 }
 
 impl GatewayTlsSource {
-    /// Reads and checks the files.
+    /// Reads and validates the gateway's TLS certificates and private key.
     pub fn load(self) -> Result<GatewayTls> {
         let files = self.read()?;
         let port = ServerTls::new(&files.own, self.policy(&files, None))

@@ -24,7 +24,7 @@ use crate::config::key_file::read_private;
 use crate::config::{ClusterConfig, MemberConfig};
 use crate::{Access, ClusterDir, Result};
 
-/// How often a supervisor checks whether certificates are due.
+/// How often a supervisor checks whether any certificates are due for renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a node may take to store a certificate.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -166,7 +166,9 @@ impl Boot {
     }
 }
 
-/// Cleans up after a killed predecessor, decides what to run, and makes sure that it can run.
+/// Prepares a supervisor's start by determining and checking the cluster's configuration.
+///
+/// First kills any processes that an earlier supervisor left behind.
 async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) -> Result<SupervisorSetup> {
     let dir = &boot.dir;
     let reaped = reap(dir).await?;

@@ -37,11 +37,11 @@ use crate::{
     Phase, ProcessId, Result, StatusCollector, node_config,
 };
 
-/// What a supervisor runs, and how.
+/// The settings with which a supervisor starts a cluster's nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct SupervisorSetup {
     config: ClusterConfig,
-    /// The adversaries when the cluster comes up.
+    /// The nodes that are Byzantine when the cluster starts, and their attacks.
     adversaries: Adversaries,
     dir: ClusterDir,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
@@ -239,7 +239,8 @@ impl Supervisor {
         }
     }
 
-    /// The log file of a node. Tasks share the supervisor's.
+    /// Returns the path of the log file of node `id`. Nodes that run inside the supervisor's process use the
+    /// supervisor's log.
     fn log_of(&self, id: NodeId) -> PathBuf {
         let dir = &self.setup.dir;
         if self.setup.in_process { dir.supervisor_log() } else { dir.node_log(id) }
@@ -394,13 +395,13 @@ impl Supervisor {
     }
 }
 
-/// Why a former member does not run.
+/// Returns a message that says that node `id` was removed from the cluster, and how to delete its data.
 fn removed(dir: &ClusterDir, id: NodeId) -> String {
     format!("removed from the cluster; delete its data with: {}", dir.command("member remove").arg(id))
 }
 
 impl NodeSlot {
-    /// The state and pid of the node, as seen from outside.
+    /// Returns the state to report for the node, and its process id if it has a process.
     fn appearance(&self) -> (NodeState, Option<u32>) {
         let Some(member) = &self.member else {
             // A node that was never started has no reason to be down, but has not failed either.

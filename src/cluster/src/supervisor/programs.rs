@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_core::NodeId;
 
-/// The programs of a cluster's nodes. They differ only during an upgrade.
+/// The path of the binary that each node of a cluster runs. The paths differ only during an upgrade.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
     /// The program for nodes that were not upgraded, and for new nodes.
@@ -14,12 +14,12 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// All nodes run this program.
+    /// Creates a table in which every node runs the executable `usual`.
     pub(crate) fn new(usual: PathBuf) -> Self {
         Self { usual, upgraded: BTreeMap::new() }
     }
 
-    /// The program of a node.
+    /// Returns the path of the executable that node `id` runs.
     pub(crate) fn of(&self, id: NodeId) -> &Path {
         self.upgraded.get(&id).unwrap_or(&self.usual)
     }

@@ -77,7 +77,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// The word that tables show.
+    /// Returns the lowercase name of the phase, such as `running`, for display in tables.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Starting => "starting",

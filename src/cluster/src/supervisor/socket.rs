@@ -17,7 +17,8 @@ use super::rpc::{RPC_VERSION, VersionedRequest};
 use crate::os::files::remove_if_there;
 use crate::{ClusterDir, Error, Reply, Request, Result, Supervisor};
 
-/// The longest request. Even a partition of the largest cluster is much shorter.
+/// The maximum size in bytes of a request to the supervisor. Even a request to partition the largest cluster is far
+/// smaller.
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 
 /// How long to wait after a failure to accept a client.

@@ -42,7 +42,8 @@ impl Supervisor {
         self.await_leader(&ids, SERVE_TIMEOUT).await
     }
 
-    /// Whether the cluster may start with this number of running nodes; see the [module](self).
+    /// Whether `running` nodes are enough to start the cluster. A new cluster needs all of its nodes, and an existing
+    /// one needs a quorum. See the [module](self) documentation.
     fn suffices(&self, running: usize) -> bool {
         let all = self.ids().len() as u64;
         let is_new = !self.setup.dir.served().exists();

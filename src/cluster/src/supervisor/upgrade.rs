@@ -13,7 +13,7 @@ use tokio::process::Command;
 use super::operations::Progress;
 use crate::{ClusterStatus, Error, Result, Supervisor};
 
-/// How long a program may take to print its version.
+/// How long to wait during an upgrade for a consensusctl binary to print its version.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Supervisor {

@@ -81,7 +81,7 @@ pub enum CallKind {
     Maintenance,
     /// Checks a password.
     Login,
-    /// Manages users.
+    /// A call that manages users.
     Auth,
     /// Reads or writes the store, and ends within the request timeout.
     Store,
@@ -98,7 +98,7 @@ impl CallKind {
     }
 }
 
-/// What a call needs, and what its caller demands.
+/// The properties of a client's call that determine whether a server is available for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallNeeds {
     /// The kind of the call's method.
@@ -128,7 +128,7 @@ impl Obstacle {
         matches!(self, Self::FullDisk | Self::StalledDisk | Self::NoLeader)
     }
 
-    /// The obstacle that follows from a node's problem, if any.
+    /// Returns the reason why a node with `problem` must refuse calls; `None` if it can keep serving them.
     fn of(problem: ProblemKind, status: &NodeStatus, fault_model: FaultModel) -> Option<Self> {
         match problem {
             // A BFT replica replaces a wrong state by itself.
@@ -178,7 +178,7 @@ impl Availability {
         if call.requires_leader { self.affecting(call).next() } else { self.ends(call) }
     }
 
-    /// Why a call that is open must end, if it must.
+    /// Returns the obstacle that forces the server to end a call in progress, or `None` if the call can continue.
     pub fn ends(&self, call: CallNeeds) -> Option<Obstacle> {
         self.affecting(call).find(|obstacle| self.is_lasting || !obstacle.may_be_brief())
     }
@@ -191,7 +191,7 @@ impl Availability {
 /// What a gateway has found out with one read of the cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct GatewayObservation {
-    /// When the gateway asked.
+    /// When the gateway sent the request that produced this observation.
     pub asked: Time,
     /// The store's revision; `None` if the cluster has not answered.
     pub revision: Option<u64>,
@@ -278,7 +278,8 @@ impl Lag {
 /// How far the other voters have executed the log, according to their heartbeats. An index is 0 if too few voters have
 /// reported.
 struct ClusterProgress {
-    /// The highest index that a trustworthy node has reached.
+    /// The highest index known to be executed elsewhere: the one that f + 1 voters report under BFT, or that the leader
+    /// reports under crash faults.
     certain: u64,
     /// The highest index that a quorum has reached.
     of_quorum: u64,

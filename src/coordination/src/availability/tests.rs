@@ -10,7 +10,8 @@ fn at(seconds: u64) -> Time {
     Time::from_origin(Duration::from_secs(seconds))
 }
 
-/// The status of node 1 of four, given what each node has executed.
+/// Builds the status of node 1 in a four-node cluster. `own` is its applied index, and `peers` are those of nodes 2
+/// to 4.
 fn status(own: u64, peers: [u64; 3]) -> NodeStatus {
     let members = Configuration::without_addresses((1..=4).map(NodeId));
     let mut status = NodeStatus { id: NodeId(1), configuration: (&members).into(), ..NodeStatus::default() };
@@ -20,7 +21,8 @@ fn status(own: u64, peers: [u64; 3]) -> NodeStatus {
     status
 }
 
-/// The seconds of a minute in which the node does not keep up.
+/// Judges a node's availability once a second for a minute, and returns the seconds at which it does not keep up with
+/// the cluster.
 fn seconds_behind(status_at: impl Fn(u64) -> NodeStatus) -> Vec<u64> {
     let mut judge = AvailabilityJudge::default();
     let is_behind =

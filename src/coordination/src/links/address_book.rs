@@ -28,7 +28,8 @@ impl AddressBook {
         &self.peers
     }
 
-    /// Calls the members of this configuration from now on, and no others.
+    /// Replaces the peers that this node connects to with the members of `configuration`. If it has no members, the
+    /// address hints are used instead.
     pub fn follow(&mut self, configuration: &Configuration) {
         let members = configuration.members().map(|(id, member)| (id, member.address.clone()));
         let members = if configuration.is_empty() { self.hints.clone() } else { members.collect() };
@@ -45,7 +46,7 @@ impl AddressBook {
         self.peers.remove(&id);
     }
 
-    /// Never calls these former members again.
+    /// Permanently removes the former members `removed` from the peers that this node connects to.
     pub fn cut_off(&mut self, removed: &BTreeSet<NodeId>) {
         self.peers.retain(|id, _| !removed.contains(id));
         self.removed.extend(removed);

@@ -59,7 +59,7 @@ pub struct Greeting {
     /// The last durable position that the receiver has reported to the sender. The receiver uses it to detect that its
     /// own data was rolled back.
     pub remembered: Option<SignedMarker>,
-    /// Whether the sender got `remembered` during the last few seconds.
+    /// Whether the sender learned the log position in the field `remembered` within the last few seconds.
     pub is_recent: bool,
     /// The sender's address: see [`HandshakeSetup::address`].
     pub address: String,
@@ -79,7 +79,8 @@ pub struct HandshakeSetup {
     pub cluster_id: u64,
     /// The node's private key, if the protocol signs.
     pub key: Option<SecretKey>,
-    /// Whether the node knows that it has forgotten what it signed with its private key.
+    /// Whether this node must no longer use its signing key, because it has lost the record of some messages that it
+    /// signed.
     pub key_is_spent: bool,
     /// The node's incarnation number, and what it found in its data directory at startup.
     pub run: IncarnationStart,
@@ -87,7 +88,7 @@ pub struct HandshakeSetup {
     pub first_state: Option<String>,
     /// A random number that distinguishes this process from all others that run, or ran, as the same node.
     pub instance: u64,
-    /// The pid, for messages.
+    /// The id of this node's OS process, which peers use to name the process in diagnostics.
     pub process_id: u32,
     /// The address that the node advertises, as `host:port`.
     pub address: String,
@@ -97,7 +98,8 @@ pub struct HandshakeSetup {
     /// peers if the node bootstraps automatically whenever its directory is empty. It is empty if an operator decides
     /// when to bootstrap.
     pub witnesses: BTreeSet<NodeId>,
-    /// See [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
+    /// The protocol options that must be equal on all nodes. See
+    /// [`OptionRules::shared_options`](consensusctl_core::OptionRules::shared_options).
     pub shared_options: BTreeMap<String, u64>,
 }
 
@@ -107,7 +109,7 @@ pub struct Handshake {
     pub(super) setup: HandshakeSetup,
     durable: Lsn,
     markers: PeerMarkers,
-    /// The process that sent the last handshake of each peer.
+    /// For each peer, the process from which its most recent handshake came.
     processes: BTreeMap<NodeId, PeerProcess>,
     witness: Option<NodeId>,
     /// The peers in [`HandshakeSetup::witnesses`] that have not yet reported what they remember about this node.
@@ -131,7 +133,8 @@ struct PeerProcess {
 /// Why a handshake has not opened a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandshakeError {
-    /// A new cluster is still forming. Waiting is no fault, and ends by itself.
+    /// The cluster is new, and not all of its members have contacted each other yet. This is normal, and needs no
+    /// intervention.
     Waiting,
     /// This node refuses the link. The text explains the refusal to an operator.
     Refused(String),
@@ -229,7 +232,7 @@ impl Handshake {
         }
     }
 
-    /// Verifies the message of a peer that calls from `host`, and returns the answer.
+    /// Verifies the greeting that `peer` has sent from `host`, and returns this node's greeting in reply.
     pub fn answer(
         &mut self,
         peer: NodeId,
@@ -316,7 +319,8 @@ impl Handshake {
         Ok(())
     }
 
-    /// Compares this node's data with what a peer remembers.
+    /// Checks whether this node's data directory is outdated, by comparing it with the log position that `peer`
+    /// remembers for this node.
     fn verify_own_data(&mut self, peer: NodeId, message: &Greeting) -> Result<(), String> {
         let HandshakeSetup { key, run, .. } = &self.setup;
         let is_credible = |SignedMarker { marker, signature }: &SignedMarker| {

@@ -46,7 +46,7 @@ pub struct Commits {
 }
 
 impl Commits {
-    /// Notes that the node `me`, in its current incarnation, hands these slots to its state machine.
+    /// Records the commit progress of node `me` when it passes the committed `slots` to its state machine.
     pub fn on_commit<P: DisasterRecovery>(
         &mut self,
         (me, incarnation): (NodeId, u64),

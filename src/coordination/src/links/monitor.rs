@@ -38,7 +38,7 @@ pub struct Heartbeat {
     /// The `sent` time of the last heartbeat in the opposite direction, plus the time since that heartbeat arrived. The
     /// receiver subtracts this value from its clock to get the round-trip time.
     pub echo: Option<Time>,
-    /// How many TCP segments the sender has sent on the connection, if its system says so.
+    /// The number of TCP segments that the sender has sent on the connection, if its operating system reports it.
     pub segments: u64,
     /// How many of the sender's TCP segments were lost.
     pub lost_segments: u64,
@@ -58,12 +58,12 @@ impl ReceivedHeartbeat {
     }
 }
 
-/// The recent heartbeats of one peer. The monitor's clock begins when the peer becomes known.
+/// Tracks the recent heartbeats of one peer. Times are measured from the moment at which the peer became known.
 #[derive(Debug, Default)]
 pub struct LinkMonitor {
     samples: VecDeque<ReceivedHeartbeat>,
     heard: Time,
-    /// When heartbeats began to arrive again.
+    /// The time at which the peer's heartbeats last resumed after a gap.
     returned: Time,
     /// The latest sample of the total `(packets, bytes)` received from the peer.
     ///

@@ -17,7 +17,8 @@ use consensusctl_core::{Configuration, FaultModel, NodeId, Time, probe};
 /// time to answer the operator and to transfer leadership.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The removals that a node has noticed.
+/// Tracks the removal of members, to decide when a node disconnects from a former member, and when it exits because it
+/// was removed itself.
 #[derive(Debug)]
 pub struct Removals {
     me: NodeId,

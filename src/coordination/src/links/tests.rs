@@ -46,7 +46,7 @@ fn greet(node: &mut Handshake, witness: &mut Handshake, now: Time) -> Result<(),
     })
 }
 
-/// A peer that has seen incarnation 20 of the node.
+/// Creates a peer that has completed a handshake with the node under test, whose incarnation number was then 20.
 fn witness(key: Option<u8>, now: Time) -> Handshake {
     let mut witness = run(None, DataId::BOOTSTRAP, (0, 0), 10);
     greet(&mut run(key, DataId::BOOTSTRAP, (10, 40), 20), &mut witness, now).unwrap();

@@ -45,7 +45,7 @@ pub struct QueueCall {
     /// The creation revision of the caller's key, once it is known. It distinguishes the key from earlier and later
     /// keys of the same name.
     create_revision: Option<i64>,
-    /// The revision at which this call itself created the key.
+    /// The revision at which this call created its key in the wait queue; `None` if it has not created the key.
     created_here: Option<i64>,
 }
 
@@ -58,11 +58,13 @@ enum Goal {
 
 #[derive(Clone, Debug)]
 enum QueueStage {
-    /// Reads the key.
+    /// The call is reading the caller's own key in the lock or election queue.
     Looking,
-    /// Creates the key, unless another call has done so in the meantime.
+    /// The call is creating its key in the queue for the lock or election, unless another call with the same lease has
+    /// created it first.
     Creating,
-    /// Claims, replaces or deletes the key, which was last written at this revision.
+    /// The call is claiming, replacing or deleting the caller's key in the wait queue. The key was last written at
+    /// `mod_revision`.
     Writing {
         mod_revision: i64,
     },
@@ -71,7 +73,7 @@ enum QueueStage {
     Sleeping(WaitQueue, Wakeup),
     /// All older keys are gone. Reads whether the caller's key is still there.
     Confirming,
-    /// The key was not deleted, because another call has written it in the meantime.
+    /// This call did not delete its key from the wait queue, because another call wrote the key in the meantime.
     Overtaken,
     Done(QueueReply),
 }
@@ -104,11 +106,11 @@ pub enum QueueStep {
 pub struct QueueReply {
     /// Whether the call has reached its goal. Otherwise, the caller's key is gone.
     pub succeeded: bool,
-    /// The store's revision at which the call succeeded, or found the key gone.
+    /// The store's revision when the lock or election call succeeded, or when it found that the caller's key was gone.
     pub revision: i64,
     /// The caller's key.
     pub key: Bytes,
-    /// The revision that created the key; 0 if the call has never seen the key.
+    /// The revision that created the caller's key in the wait queue, or 0 if the call never saw that key.
     pub create_revision: i64,
 }
 
@@ -131,7 +133,9 @@ impl QueueCall {
         Self::new(key, Some(create_revision), Goal::Delete)
     }
 
-    /// `Unlock`: deletes the key that exists now, but no later key of the same name.
+    /// Creates an `Unlock` call, which deletes the lock's `key`.
+    ///
+    /// If the key is deleted and created again in the meantime, the call leaves the new key alone.
     pub fn unlock(key: Bytes) -> Self {
         Self::new(key, None, Goal::Delete)
     }

@@ -21,7 +21,7 @@ enum Method {
     Unlock,
 }
 
-/// What an abandoned call may still do.
+/// A transaction that may still be executed although the client has abandoned its call.
 #[derive(Clone, Debug)]
 enum Leftover {
     Entering(Box<QueueCall>, TxnRequest),
@@ -38,7 +38,8 @@ struct World {
     /// The creation revision in the last reply that granted the lock.
     granted: i64,
     holds_lock: bool,
-    /// The value that the client's key must have, unless the outcome of a call is unknown.
+    /// The expected value of the client's election key; `None` if it is not known, as after a call with an unknown
+    /// outcome.
     value: Option<Bytes>,
     story: Vec<String>,
 }
@@ -164,7 +165,8 @@ impl World {
         assert!(has_value, "the leader's value has changed: {:#?}", self.story);
     }
 
-    /// Checks every continuation, and calls `at_end` when one has ended.
+    /// Recursively checks every sequence of events that is possible from this state, and calls `at_end` with each final
+    /// state.
     fn explore(&self, at_end: &mut dyn FnMut(&Self)) {
         self.check();
         if self.calls_left == 0 && self.current.is_none() && self.leftovers.is_empty() {

@@ -24,7 +24,7 @@ impl WaitQueue {
         Self(KeyRange { key, range_end })
     }
 
-    /// The keys of all callers.
+    /// Returns the key range that contains the keys of all clients in this lock or election queue.
     pub fn keys(&self) -> &KeyRange {
         &self.0
     }
@@ -34,7 +34,7 @@ impl WaitQueue {
         [&self.0.key[..], lease_name(lease).as_bytes()].concat().into()
     }
 
-    /// Reads the oldest key.
+    /// Returns a request that reads the oldest key in the queue.
     pub fn first(&self) -> RangeRequest {
         self.by_age(SortOrder::Ascend)
     }
@@ -66,7 +66,7 @@ impl WaitQueue {
     }
 }
 
-/// A wait that ends when any key in a range may have been written.
+/// Detects when any key in a range may have been written, so that a waiting call can be woken.
 #[derive(Clone, Debug)]
 pub struct Wakeup {
     keys: KeyRange,
@@ -86,7 +86,9 @@ impl Wakeup {
         &self.keys
     }
 
-    /// Whether the wait is over. Must be called at first, and whenever there are new changes.
+    /// Whether the waiter should wake up, because a key that it waits on has changed or it may have missed changes.
+    ///
+    /// Must be called when the wait begins, and whenever `events` has new changes.
     pub fn is_due(&mut self, events: &EventBuffer) -> bool {
         // The store goes back if its state was found to be wrong.
         let has_gone_back = std::mem::replace(&mut self.through, events.through()) > events.through();

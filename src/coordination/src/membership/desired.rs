@@ -22,7 +22,7 @@ pub struct DesiredMembers {
     ///
     /// The address is `None` if it stays the same.
     pub members: BTreeMap<NodeId, (Option<String>, bool)>,
-    /// The nodes that an interrupted command has removed, but whose files are still there.
+    /// Former members whose files still exist, because the command that removed them was interrupted.
     pub removed: BTreeSet<NodeId>,
 }
 
@@ -70,7 +70,7 @@ impl DesiredMembers {
         removed.ok_or_else(|| InvalidEdit::IsNoMember(id, self.members.keys().copied().collect()))
     }
 
-    /// Adds voters, or removes those with the highest ids, until there are `nodes`.
+    /// Sets the number of voters to `nodes`, by adding voters or removing those with the highest ids.
     pub fn scale(&mut self, nodes: usize, now: &ConfigurationReport) -> Result<(), InvalidEdit> {
         while self.voters().len() < nodes {
             self.add(None, None, true, now)?;
@@ -88,7 +88,7 @@ impl DesiredMembers {
         self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
     }
 
-    /// The id of a former member that would be reused, if there is one.
+    /// Returns the id of a desired member that `now` lists as removed from the cluster, if there is one.
     pub fn reused_id(&self, now: &ConfigurationReport) -> Option<NodeId> {
         self.members.keys().copied().find(|id| now.removed.contains(id))
     }
@@ -99,7 +99,7 @@ impl DesiredMembers {
         now.members.iter().any(moves)
     }
 
-    /// The request that leads from the members `now` to the desired ones.
+    /// Builds the request that changes the current membership, `now`, into this desired membership.
     pub fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MembershipRequest {
         let before = Self::from(now).members;
         let differs = |(id, desired): &(&NodeId, &(Option<String>, bool))| before.get(id) != Some(desired);

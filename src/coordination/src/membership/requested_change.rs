@@ -5,7 +5,7 @@ use consensusctl_telemetry::ConfigurationReport;
 
 use super::desired::DesiredMembers;
 
-/// What the operator's command does next.
+/// The next action for an operator command that is carrying out a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestStep {
     /// Send this request to the leader.
@@ -25,7 +25,7 @@ pub enum RequestStep {
 pub struct RequestedChange {
     desired: DesiredMembers,
     if_index: Option<Index>,
-    /// The index of a configuration that shows that the change has begun; `None` until then.
+    /// The index of the configuration in which this membership change was seen to have begun; `None` until then.
     begun: Option<u64>,
 }
 
@@ -37,7 +37,8 @@ impl RequestedChange {
         Self { desired, if_index, begun: None }
     }
 
-    /// Notes the leader's answer that the change begins with this configuration.
+    /// Records that the leader has started this membership change. `configuration` is the one that the leader returned
+    /// in its answer.
     pub fn on_begun(&mut self, configuration: &ConfigurationReport) {
         self.begun = Some(configuration.index);
     }

@@ -41,7 +41,7 @@ pub type ListedNodes = BTreeMap<NodeId, (String, Option<PublicKey>)>;
 /// What a node says about itself. The node may be Byzantine.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeClaim {
-    /// The last configuration that the node has executed.
+    /// The log index of the newest membership configuration that the node claims to have applied.
     pub configuration: Index,
     /// The log index of the membership configuration that the node uses to verify proofs.
     ///
@@ -71,7 +71,7 @@ pub fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) ->
 pub struct MemberSearch {
     trusted: TrustedCheckpoint,
     claims: BTreeMap<NodeId, NodeClaim>,
-    /// The newest configuration that an honest node claims.
+    /// The highest configuration index that enough nodes claim to have reached for at least one of them to be honest.
     vouched: Option<Index>,
     newest: Option<ProvenMembers>,
     refusal: Option<String>,
@@ -96,7 +96,7 @@ impl MemberSearch {
         Self { trusted, claims, vouched, newest, refusal: None }
     }
 
-    /// The nodes to ask for proofs.
+    /// Returns the nodes that report a membership change since bootstrap, and can therefore be asked for proof of it.
     pub fn provers(&self) -> Vec<NodeId> {
         self.claims.iter().filter(|(_, claim)| claim.configuration > Index::ZERO).map(|(id, _)| *id).collect()
     }
@@ -110,7 +110,10 @@ impl MemberSearch {
         newest.is_some_and(|newest| Some(newest.index) >= self.vouched && self.has_quorum(newest))
     }
 
-    /// Adds what a node's answer [proves](consensusctl_core::ByzantineFaults::proven_members).
+    /// Handles the result of [verifying](consensusctl_core::ByzantineFaults::proven_members) one node's proof of the
+    /// membership.
+    ///
+    /// Keeps the newest membership that is consistent with the trusted checkpoint.
     pub fn on_proof(&mut self, proof: Result<ProvenMembers, String>) {
         let admit = |proven: ProvenMembers| match self.trusted.admits(&proven.checkpoint) {
             Ok(()) => Ok(proven),
@@ -134,7 +137,10 @@ impl MemberSearch {
         voters(members).filter(is_there).count() >= BFT.quorum(voters(members).count())
     }
 
-    /// The current members. The error has the reason why a proof was refused, if one was.
+    /// Ends the search, and returns the newest proven membership.
+    ///
+    /// Fails if no membership was proven, or if the newest lacks a quorum. If a proof was rejected during the search,
+    /// the error holds the reason.
     pub fn finish(mut self) -> Result<CurrentMembers, Option<String>> {
         let newest = self.newest.take().filter(|newest| self.has_quorum(&newest.configuration));
         let ProvenMembers { configuration, checkpoint } = newest.ok_or(self.refusal)?;
@@ -149,7 +155,7 @@ fn voters(members: &Configuration) -> impl Iterator<Item = NodeId> {
 /// What a membership change needs next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeStep {
-    /// Sign a change to these members. Members with `true` vote.
+    /// Sign a membership change that results in this set of members. Each id maps to whether that member votes.
     Take(BTreeMap<NodeId, bool>),
     /// Wait until these members have caught up.
     CatchUp(BTreeSet<NodeId>),
@@ -168,7 +174,7 @@ pub struct CurrentMembers {
     /// The configuration that lists the current members.
     pub configuration: Configuration,
     checkpoint: TrustedCheckpoint,
-    /// The checkpoint in the configuration file.
+    /// The trusted checkpoint from the cluster's configuration file, against which the members were verified.
     trusted: TrustedCheckpoint,
     claims: BTreeMap<NodeId, NodeClaim>,
 }
@@ -328,7 +334,9 @@ mod tests {
         DesiredMembers { members, ..DesiredMembers::default() }
     }
 
-    /// These members since slot 7, of which those that are `up` have caught up.
+    /// Creates a test membership that took effect at index 7.
+    ///
+    /// `roles` says whether each member votes. The nodes in `up` report that they have caught up.
     fn members(roles: BTreeMap<NodeId, bool>, up: &[u64]) -> CurrentMembers {
         let specs = roles.into_iter().map(|(id, votes)| (id, MemberSpec::new(String::new(), votes)));
         let change = MembershipChange::new(Index::ZERO, specs.collect());

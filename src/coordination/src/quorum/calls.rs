@@ -32,9 +32,9 @@ const FORGOTTEN: &str =
 
 const NO_QUORUM: &str = "timed out waiting for a quorum";
 
-/// What a client needs from its process.
+/// Provides a BFT client with the wall-clock time and with new incarnation numbers.
 pub trait ClientHost {
-    /// The wall clock, for people who read the log.
+    /// Returns the current wall-clock time, which is attached to proposals for display only.
     fn wall_time(&self) -> WallTime;
 
     /// Returns a new incarnation number that is greater than `above`: see [`Incarnations`](crate::Incarnations).
@@ -50,7 +50,7 @@ pub enum QuorumError {
     Unreachable(String),
     /// Some replicas are connected, but too few.
     TooFewReplicas(String),
-    /// Too many calls were ahead of this call.
+    /// The call was never sent, because too many earlier calls were still pending.
     TooManyCalls,
     /// The protocol's client did not send the call.
     Rejected(RejectReason, String),
@@ -79,7 +79,8 @@ pub struct QuorumOutput<M> {
     pub messages: Vec<(NodeId, M)>,
     /// The calls that have finished: each call's number, and the encoded reply or the error to return to its caller.
     pub ended: Vec<(u64, Result<Bytes, QuorumError>)>,
-    /// Report these replicas, whose answer has differed from the accepted one for the first time.
+    /// The replicas that have just, for the first time, given an answer that differs from the accepted one. The caller
+    /// should report them.
     pub dissenters: Vec<NodeId>,
 }
 
@@ -188,7 +189,7 @@ impl<P: Protocol> QuorumCalls<P> {
         self.client.checker()
     }
 
-    /// See [`VotingClient::distrust`].
+    /// Returns why the client has stopped accepting answers, if it has. See [`VotingClient::distrust`].
     pub fn distrust(&self) -> Option<Distrust> {
         self.client.distrust()
     }
@@ -261,7 +262,10 @@ impl<P: Protocol> QuorumCalls<P> {
         self.out.dissenters.extend(dissenters.filter(|node| self.dissenters.insert(*node)));
     }
 
-    /// Does everything that is due while `connected` replicas are connected.
+    /// Proposes waiting calls, handles timeouts that are due at `now`, and returns the resulting output.
+    ///
+    /// `connected` is the number of replicas that are currently connected. Calls keep waiting while it is too low for
+    /// an agreed answer.
     pub fn advance(
         &mut self,
         now: Time,
@@ -316,7 +320,9 @@ impl<P: Protocol> QuorumCalls<P> {
         }
     }
 
-    /// Passes on the results of the protocol's client.
+    /// Completes the calls for which the protocol's client has produced an answer or a rejection.
+    ///
+    /// Starts a new incarnation of the client if the replicas have ended the current one.
     fn process_output(&mut self, host: &mut dyn ClientHost) {
         for (id, answer) in std::mem::take(&mut self.from_client.answers) {
             self.current.open = true;

@@ -25,7 +25,7 @@ pub struct Incarnations {
 }
 
 impl Incarnations {
-    /// The numbers of the process with this id.
+    /// Creates a generator of incarnation numbers for the client process with the id `process`.
     pub fn new(process: u32) -> Self {
         Self { process: u64::from(process) & ((1 << PROCESS_BITS) - 1), last: 0 }
     }

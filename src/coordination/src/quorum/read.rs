@@ -26,7 +26,7 @@ const RESULT_DOMAIN: u8 = 253;
 /// A replica's answer to a range read: either the whole result, or its length and digest.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ReadSummary {
-    /// The encoded reply, if it is small.
+    /// The complete encoded result of the read, sent if it fits the size limit.
     Whole(Bytes),
     /// The length of the encoded reply in bytes, and its digest.
     Digest(u64, Digest),
@@ -60,7 +60,7 @@ impl ReadSummary {
     }
 }
 
-/// What the client does next.
+/// The next action of a BFT client that is collecting the replicas' answers to a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadStep {
     /// Request a [`ReadSummary`] from each listed replica, and wait for answers. With an empty list, only wait.
@@ -83,7 +83,10 @@ pub struct ReadAgreement {
     revision: i64,
     votes: usize,
     small: usize,
-    /// The replicas to ask next: for a summary, or once a summary is agreed, for the result.
+    /// The replicas that have not been asked yet in the current phase of the read.
+    ///
+    /// The first phase asks for the result's length and digest. Once enough replicas agree on these, the second phase
+    /// asks for the result itself.
     unasked: VecDeque<usize>,
     /// For each replica that has yet to answer, the size limit that it was given, in bytes.
     asked: BTreeMap<usize, usize>,
@@ -130,7 +133,7 @@ impl ReadAgreement {
         (read, step)
     }
 
-    /// What the replicas must read, linearizably.
+    /// Returns the range request that each replica must execute as a linearizable read.
     pub fn request(&self) -> &RangeRequest {
         &self.request
     }
@@ -201,7 +204,7 @@ impl ReadAgreement {
         }
     }
 
-    /// The replicas whose answers to the finished read were right and in time, the fastest first.
+    /// Returns the replicas that answered correctly and in time, fastest first. Call this after the read has finished.
     pub fn trusted(&self) -> impl Iterator<Item = usize> {
         self.summaries.iter().map(|(replica, _)| *replica)
     }

@@ -12,9 +12,9 @@ use consensusctl_kv::{Change, Changes, KeyValue};
 /// Why a watch has ended: either one replica's watch, or the watch on which the replicas agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportEnd {
-    /// The changes before this revision were compacted.
+    /// The watch ended because the changes before the given revision were compacted.
     Compacted(i64),
-    /// This revision has too many changes.
+    /// The watch ended because the given revision contains too many changes.
     TooLarge(i64),
     /// The watch has ended for a reason other than a compaction or a revision that is too large.
     Refused,
@@ -24,11 +24,11 @@ pub enum ReportEnd {
 /// or end.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WatchProgress {
-    /// The changes that have been accepted.
+    /// The new key changes on which enough replicas now agree, if any.
     pub changes: Option<Changes>,
     /// The replicas whose watches must start again, at the [next revision](WatchAgreement::next_revision).
     pub restart: Vec<usize>,
-    /// Why no more changes can be accepted.
+    /// The reason why the watch has ended; `None` if it continues.
     pub end: Option<ReportEnd>,
 }
 
@@ -39,7 +39,7 @@ pub struct WatchAgreement {
     /// How many replicas must report the same changes.
     votes: usize,
     max_bytes: usize,
-    /// Everything up to this revision has been accepted.
+    /// The revision up to which enough replicas have agreed on all changes.
     accepted: i64,
     replicas: Vec<Reports>,
 }
@@ -47,7 +47,7 @@ pub struct WatchAgreement {
 /// What a replica has reported after the last accepted revision.
 #[derive(Clone, Debug, Default)]
 struct Reports {
-    /// The changes of each revision.
+    /// The key changes that one replica has reported, grouped by revision.
     changes: VecDeque<(i64, Vec<Change>)>,
     bytes: usize,
     /// The replica has reported everything up to this revision.
@@ -110,12 +110,14 @@ impl WatchAgreement {
         self.replicas[replica].end.is_none() && self.replicas[replica].bytes < self.max_bytes
     }
 
-    /// The first revision that has not been accepted.
+    /// Returns the first revision on whose changes the replicas have not agreed yet.
     pub fn next_revision(&self) -> i64 {
         self.accepted + 1
     }
 
-    /// Adds what a replica reports next.
+    /// Handles the next changes from one replica's watch, or the end of that watch.
+    ///
+    /// The result includes the changes on which enough replicas now agree.
     pub fn on_report(&mut self, replica: usize, report: Result<Changes, ReportEnd>) -> WatchProgress {
         match report {
             Ok(changes) => self.replicas[replica].add(changes, self.accepted),
@@ -154,7 +156,8 @@ impl WatchAgreement {
         Some(agreed_revision(too_large, self.votes).map_or(ReportEnd::Refused, ReportEnd::TooLarge))
     }
 
-    /// What has been accepted since the last call, if anything.
+    /// Accepts and returns the next changes on which enough replicas agree; `None` if the agreed revision has not
+    /// advanced.
     fn accept(&mut self) -> Option<Changes> {
         let before = self.accepted;
         let mut accepted = Vec::new();
@@ -245,7 +248,7 @@ mod tests {
         }
     }
 
-    /// Accepts what two of four replicas report after revision 1.
+    /// Creates a `WatchAgreement` that starts at revision 2, and needs matching reports from two of four replicas.
     fn agreement() -> WatchAgreement {
         WatchAgreement::new(4, 2, 2, WatchAgreement::MAX_BYTES)
     }

@@ -99,7 +99,8 @@ impl Attack {
     /// The value of `per_mille` with which the replica attacks on every occasion.
     pub const ALWAYS: u16 = 1000;
 
-    /// Attacks on every occasion, from the first epoch on, without a target.
+    /// Creates an attack of the given kind that has no specific target and is carried out at every opportunity, from
+    /// the first epoch on.
     pub fn new(attack_kind: impl Into<String>, seed: u64) -> Self {
         Self { attack_kind: attack_kind.into(), aim: None, per_mille: Self::ALWAYS, from_epoch: 0, seed }
     }

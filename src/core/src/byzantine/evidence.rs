@@ -35,7 +35,7 @@ pub struct ProvenMembers {
 /// The evidence that a replica holds, in its protocol's encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Proofs {
-    /// The pieces of evidence, by the id of the accused.
+    /// The encoded proofs of misbehavior, ordered by the id of the accused.
     pub pieces: Vec<Bytes>,
     /// The encoded proof of all configurations since the bootstrap, which is needed to verify evidence that was signed
     /// after a membership change. Empty if the members never changed.
@@ -53,7 +53,8 @@ pub struct Judgement {
     pub epoch: Option<u64>,
     /// The index that the charge is about, if any.
     pub index: Option<u64>,
-    /// What the proof assumes in addition to valid signatures.
+    /// An assumption that the proof needs besides valid signatures, such as a limit on Byzantine nodes; `None` if it
+    /// needs none.
     pub provided: Option<&'static str>,
     /// The signed messages.
     pub statements: Vec<Statement>,
@@ -88,7 +89,7 @@ pub enum FieldRole {
     Position,
     /// The digest of the batch or state that the signer vouches for.
     Digest,
-    /// The message's signature. Different signatures are no contradiction.
+    /// The message's signature. Two messages that differ only in this field do not contradict each other.
     Signature,
     /// Any other part of the message.
     Other,

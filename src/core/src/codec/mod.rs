@@ -21,7 +21,8 @@ use crate::text::counted;
 /// overflow the stack.
 const MAX_DEPTH: usize = 128;
 
-/// The largest encoding that is copied out of the scratch buffer, in bytes.
+/// The maximum size of an encoded value that is returned as a copy, so that the encoder's scratch buffer can be reused,
+/// in bytes.
 const MAX_SCRATCH_BYTES: usize = 16 << 10;
 
 /// The least number of items for which the standard library allocates a list.

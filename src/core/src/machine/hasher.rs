@@ -9,15 +9,15 @@ use crate::Digest;
 /// A state machine must not use these numbers for its own tags.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Domain {
-    /// The recently executed request ids of one node.
+    /// The tag for hashing the ids of one node's recently executed requests.
     Requests = 9,
     /// The executed requests of one incarnation (process) of a client.
     Incarnation = 11,
-    /// The executed requests of all processes that share a client key.
+    /// The hash domain for the executed requests of one client, across all processes that share its key.
     Origin = 12,
-    /// Some consecutive numbers of a reply cache, with their replies.
+    /// The hash of one block of a reply cache: the replies to a range of consecutive request numbers.
     ReplyBlock = 14,
-    /// All blocks of a reply cache.
+    /// The hash of a whole reply cache, which covers all of its blocks.
     ReplyCache = 15,
     /// Piece 0 of a simple state machine's snapshot.
     Manifest = 254,
@@ -51,13 +51,13 @@ impl Hasher {
         self
     }
 
-    /// Adds eight bytes.
+    /// Feeds `value` into the hash as eight little-endian bytes.
     #[must_use]
     pub fn u64(self, value: u64) -> Self {
         self.bytes(&value.to_le_bytes())
     }
 
-    /// Adds 32 bytes.
+    /// Feeds the 32 bytes of `digest` into the hash.
     #[must_use]
     pub fn digest(self, digest: &Digest) -> Self {
         self.bytes(&digest.0)

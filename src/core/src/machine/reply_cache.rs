@@ -40,7 +40,7 @@ pub struct ReplyCache {
     hashed: BTreeMap<u64, Digest>,
 }
 
-/// What a reply cache knows about the number of a request.
+/// The result of looking up a request number in a reply cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
     /// The request was not executed.
@@ -49,7 +49,7 @@ pub enum Lookup {
     Reply(Bytes),
     /// The request was executed, but the reply is not kept.
     Lost,
-    /// The request's number is behind the window, so nothing is known about the request.
+    /// The request is too old for the cache to know whether it was executed.
     TooOld,
 }
 

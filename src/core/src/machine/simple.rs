@@ -176,7 +176,9 @@ pub struct SimpleRestore<S> {
     empty: State<S>,
     index: Index,
     digest: Digest,
-    /// The digests of the missing pieces, the next one last; `None` before the manifest.
+    /// The digests of the snapshot pieces that have yet to arrive, in reverse order.
+    ///
+    /// `None` until the manifest, which lists the digests, has arrived.
     missing: Option<Vec<Digest>>,
     content: BytesMut,
 }

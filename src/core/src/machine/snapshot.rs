@@ -105,7 +105,7 @@ pub enum RestoreError {
     /// A piece does not match the digests in the earlier pieces.
     #[error("piece {piece} does not match the manifest and the pieces before it")]
     WrongPiece { piece: u32 },
-    /// The snapshot was already complete.
+    /// A piece arrived after the snapshot was already complete.
     #[error("unexpected piece {piece}: the snapshot is already complete")]
     AlreadyComplete { piece: u32 },
     /// Pieces are missing: at least this number of `parts`.

@@ -42,13 +42,13 @@ pub enum InvalidMembershipRequest {
     /// Two members have the same address.
     #[error("node {0} already has the address {1}")]
     AddressInUse(NodeId, String),
-    /// The configuration has another index than the operator expects.
+    /// The request is based on an outdated membership configuration. Holds the index of the current one.
     #[error("the configuration has changed: its index is {0}")]
     Outdated(Index),
 }
 
 impl MembershipRequest {
-    /// The change that leads from this configuration to the desired one.
+    /// Computes the membership change that applies this request to the current configuration `now`.
     pub fn from(&self, now: &Configuration) -> Result<MembershipChange, InvalidMembershipRequest> {
         if self.if_index.is_some_and(|expected| expected != now.index) {
             return Err(InvalidMembershipRequest::Outdated(now.index));

@@ -86,7 +86,7 @@ pub trait VotingClient: Send + 'static {
     fn deadline(&self) -> Option<Time>;
 }
 
-/// The setup of a client.
+/// The parameters for creating a client that signs its requests and compares the replies of several replicas.
 #[derive(Clone, Debug)]
 pub struct ClientSetup {
     /// The client's id.
@@ -97,9 +97,9 @@ pub struct ClientSetup {
     pub incarnation: u64,
     /// The id of the cluster, which is part of everything that the client signs.
     pub cluster_id: u64,
-    /// The bootstrap configuration. The client follows all later ones by their certificates.
+    /// The cluster's initial configuration. The client learns later configurations by verifying their certificates.
     pub bootstrap: Configuration,
-    /// Where to ask for later members: replicas to which the client has links.
+    /// The replicas that the client has links to, and asks for newer cluster configurations.
     pub contacts: Vec<NodeId>,
     /// The client's secret key, the public keys of the bootstrap members, and its trusted checkpoint.
     pub keys: Keys,
@@ -107,7 +107,9 @@ pub struct ClientSetup {
     pub retry: Duration,
     /// How long to wait before a request is given up.
     pub request_timeout: Duration,
-    /// The largest command that the replicas accept, for a client that does not have their options.
+    /// The maximum size in bytes of a command that the replicas accept.
+    ///
+    /// It is passed separately because a client does not have the replicas' options.
     pub max_command_bytes: usize,
 }
 
@@ -119,7 +121,7 @@ pub type MessageOf<C> = <<C as VotingClient>::Protocol as Protocol>::Message;
 pub struct ClientOutput<M> {
     /// Messages to replicas.
     pub messages: Vec<(NodeId, M)>,
-    /// Proposals with the answer that enough replicas agree on.
+    /// The completed requests. Each entry holds a request's id and the answer on which enough replicas agreed.
     pub answers: Vec<(RequestId, Bytes)>,
     /// Proposals that the client gave up.
     pub rejected: Vec<(RequestId, Rejection)>,

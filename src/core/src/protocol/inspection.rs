@@ -52,6 +52,6 @@ pub struct InspectedTimer {
     pub name: &'static str,
     /// The time until the timer expires.
     pub left: Duration,
-    /// The longest time that the timer is set to.
+    /// The timer's maximum duration, as in "`left` of `of` remaining".
     pub of: Duration,
 }

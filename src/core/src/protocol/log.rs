@@ -105,7 +105,7 @@ pub struct Recovered<'a, R> {
     pub execute: Box<dyn FnMut(Committed) + 'a>,
 }
 
-/// An empty disk.
+/// The default is what a replica recovers from an empty disk: no snapshot and no log records.
 impl<'a, R: 'a> Default for Recovered<'a, R> {
     fn default() -> Self {
         Self {

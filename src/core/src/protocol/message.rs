@@ -57,9 +57,9 @@ pub enum MessagePhase {
     Commit,
     /// Requests of clients, and their answers.
     Client,
-    /// Periodic messages, which are hidden by default.
+    /// Periodic heartbeat messages. They are not displayed by default.
     Heartbeat,
-    /// Snapshots, checkpoints, and everything else.
+    /// Messages about snapshots or checkpoints, and messages that belong to no other phase.
     State,
 }
 
@@ -69,9 +69,9 @@ pub enum MessagePhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Heartbeat {
-    /// The message always belongs to its own phase.
+    /// Messages of this kind are never classified as heartbeats.
     Never,
-    /// The message is a heartbeat if it is about no slots.
+    /// The message counts as a heartbeat if it does not refer to any log slot.
     IfNoSlots,
     /// The message counts as a heartbeat only if it says nothing about new slots.
     ///
@@ -92,13 +92,13 @@ impl MessageKind {
         Self { heartbeat, ..self }
     }
 
-    /// Says that linearizable reads wait for messages of this kind.
+    /// Marks this kind of message as one that linearizable reads wait for.
     #[must_use]
     pub const fn serving_reads(self) -> Self {
         Self { serves_reads: true, ..self }
     }
 
-    /// Sets the name as the paper writes it.
+    /// Sets the title of this message kind, which is its name as spelled in the protocol's paper.
     #[must_use]
     pub const fn titled(self, title: &'static str) -> Self {
         Self { title, ..self }
@@ -115,7 +115,7 @@ pub struct Outline {
     /// A short description of the message, such as `granted`. If [`number`](Self::number) is set, this text is the
     /// number's label.
     pub what: &'static str,
-    /// A number that follows `what`.
+    /// An optional number in the message's description, labelled by the text in `what`.
     pub number: Option<u64>,
     /// The first bytes of the digest that the message is about, in protocols where replicas may contradict themselves.
     pub digest: Option<[u8; 4]>,
@@ -153,23 +153,23 @@ impl Outline {
         }
     }
 
-    /// The outline of an answer that says no, in these words.
+    /// Creates the outline of a response that declines a request. `what` is the text that describes the response.
     pub const fn declining(what: &'static str) -> Self {
         Self { declines: true, ..Self::new(what) }
     }
 
-    /// The outline of a client's message that disputes the reply of `node`, in these words.
+    /// Creates the outline of a message in which a client disputes the reply of `node`. `what` describes the message.
     pub const fn disputing(what: &'static str, node: NodeId) -> Self {
         Self { disputes: true, ..Self::new(what).number(node.0) }
     }
 
-    /// Adds the epoch.
+    /// Sets the epoch (Raft term or PBFT view) that the message belongs to.
     #[must_use]
     pub const fn of(self, epoch: u64) -> Self {
         Self { epoch: Some(epoch), ..self }
     }
 
-    /// Adds the number that follows the words.
+    /// Sets the number that is displayed after the outline's description, `what`.
     #[must_use]
     pub const fn number(self, number: u64) -> Self {
         Self { number: Some(number), ..self }
@@ -181,7 +181,7 @@ impl Outline {
         Self { scope, ..self }
     }
 
-    /// Adds a digest.
+    /// Sets the digest that the message refers to. Only its first four bytes are kept.
     #[must_use]
     pub const fn with(self, digest: &Digest) -> Self {
         let [a, b, c, d, ..] = digest.0;

@@ -113,7 +113,7 @@ pub struct Setup<O> {
     pub keys: Keys,
     /// The bootstrap configuration. Empty on a node that joined later, which learns the members from the others.
     pub configuration: Configuration,
-    /// This replica's data directory.
+    /// The id of this replica's data directory.
     pub data: DataId,
     /// The node's incarnation, which grows with every start of the node.
     pub incarnation: u64,
@@ -176,7 +176,7 @@ pub struct Salvaged {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record {lsn} of the log: {why}")]
 pub struct RecoverError {
-    /// The record that shows the contradiction.
+    /// The number of the log record at which recovery found an inconsistency.
     pub lsn: Lsn,
     /// The contradiction, as a sentence for the operator.
     pub why: String,
@@ -233,7 +233,7 @@ pub enum Input<M> {
     /// Clients of this node have begun these linearizable reads. The protocol answers in [`Output::reads`] with the
     /// index that must be applied before the reads are served.
     Read(Vec<ReadId>),
-    /// The deadline may have passed.
+    /// The protocol should check its timers, because one of them may have expired.
     Timeout,
     /// All records up to this number are on disk. The number may be the same as before, if the input only answers
     /// [`Output::probe`].
@@ -311,7 +311,7 @@ pub struct Output<M, R> {
     pub install: Vec<Install>,
     /// What to do with a partly received snapshot. Applies to the pieces that were stored before this output.
     pub stored: Option<StoredAction>,
-    /// Events for traces: quorums, and rare ones such as role changes and refusals.
+    /// Events to record in the trace, such as a quorum being reached, a role change or a refusal.
     pub trace: Vec<TraceEvent>,
 }
 
@@ -437,7 +437,7 @@ pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 pub struct InvalidOption {
     /// The setting's key in the protocol's section of `cluster.toml`.
     pub name: String,
-    /// What is wrong with the setting, as the rest of a sentence that begins with the name.
+    /// What is wrong with the setting. The error message consists of the setting's name followed by this text.
     pub why: String,
     /// Another setting that this setting conflicts with.
     pub other: Option<&'static str>,
@@ -477,7 +477,8 @@ pub struct RemovedOption {
     /// Accepting them keeps old configuration files valid, since earlier versions wrote the option's default into every
     /// generated file.
     pub harmless_values: &'static [&'static str],
-    /// What an operator who has chosen another value must do.
+    /// The advice shown to an operator whose configuration sets the removed option to a value outside
+    /// `harmless_values`.
     pub remedy: &'static str,
 }
 

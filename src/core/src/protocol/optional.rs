@@ -95,7 +95,7 @@ pub trait Presentation: Protocol {
     /// The protocol's own terms for roles, epochs and indices.
     const VOCABULARY: Vocabulary = Vocabulary::NEUTRAL;
 
-    /// An epoch as the protocol writes it.
+    /// Formats an epoch (a Raft term or a PBFT view) for display.
     fn show_epoch(epoch: u64) -> String {
         epoch.to_string()
     }
@@ -142,7 +142,7 @@ pub trait Reconfiguration: Protocol {
 /// This covers restoring a backup, salvaging data from a cluster that has lost its quorum, and detecting lost writes.
 /// The default methods salvage no log and detect no loss.
 pub trait DisasterRecovery: Protocol {
-    /// The epoch of the state with which a new cluster starts, if it does not start empty.
+    /// The epoch assigned to the initial state of a new cluster that starts from existing data.
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
 
     /// The initial log records of a member, in a new cluster whose members all start from this snapshot.

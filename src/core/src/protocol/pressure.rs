@@ -13,7 +13,7 @@ pub enum Pressure {
 }
 
 impl Pressure {
-    /// Whether no new segment can be created for now.
+    /// Whether the write-ahead log currently cannot create a new segment file.
     pub const fn is_full(self) -> bool {
         matches!(self, Self::Full(_))
     }

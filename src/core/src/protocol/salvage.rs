@@ -22,9 +22,9 @@ pub struct Remains<R> {
 /// Why salvaged data may lack an acknowledged write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Incomplete {
-    /// The intact directories are not a quorum, so the others may have gone on without them.
+    /// Fewer than a quorum of nodes have intact data directories, so the other nodes may have committed further writes.
     NoQuorum(Tally),
-    /// There is proof that the cluster got beyond this slot, but what follows it is missing.
+    /// The salvaged data ends at this index, although there is proof that the cluster progressed further.
     After(Index),
     /// The cluster's latest members are unknown, so it is impossible to tell which nodes form a quorum.
     ///

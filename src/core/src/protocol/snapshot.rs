@@ -7,9 +7,10 @@ use crate::{Configuration, Decode, Digest, Encode, Epoch, Index, NodeId};
 /// Selects the checkpoint states that can be dropped from memory: all states below an index, with some exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Release {
-    /// The first index whose state stays.
+    /// The index below which checkpoint states can be dropped from memory, unless they are listed in `except`.
     pub below: Index,
-    /// The earlier states that stay, because peers are fetching them.
+    /// The indices of checkpoint states that are kept despite being lower than `below`, because peers are fetching
+    /// them.
     pub except: Vec<Index>,
 }
 
@@ -19,7 +20,7 @@ impl Release {
         Self { below, except: Vec::new() }
     }
 
-    /// Whether the state at this index stays.
+    /// Whether the checkpoint state at `index` is kept rather than released.
     pub fn keeps(&self, index: Index) -> bool {
         index >= self.below || self.except.contains(&index)
     }
@@ -50,7 +51,7 @@ pub struct PieceRequest {
     pub index: Index,
     /// The number of the piece. Piece 0 is the manifest.
     pub number: u32,
-    /// The parts that the peer has already; empty for none.
+    /// Identifies the parts of the snapshot that the peer already has; empty if it has none.
     pub shared: Bytes,
 }
 

@@ -64,7 +64,7 @@ pub struct Status {
     pub lost: Option<LostCommit>,
 }
 
-/// Slots that were committed, and that the leader lacks.
+/// A replica's report that the current leader is missing log slots that were already committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostCommit {
     /// The last lost slot that this replica knows of.
@@ -80,9 +80,9 @@ pub struct LostCommit {
 pub struct Receiving {
     /// The snapshot's index.
     pub index: u64,
-    /// The size of the pieces so far, in bytes.
+    /// The number of bytes of the snapshot received so far.
     pub bytes: u64,
-    /// The number of pieces so far.
+    /// The number of snapshot pieces received so far.
     pub pieces: u32,
     /// The number of all pieces.
     pub total: u32,
@@ -95,7 +95,7 @@ pub struct Conviction {
     pub id: NodeId,
     /// The number of pieces of evidence kept against the replica.
     pub pieces: u64,
-    /// What the newest piece proves, such as `two PREPAREs for view 0, sequence 7`.
+    /// A description of the newest evidence against the replica, such as `two PREPAREs for view 0, sequence 7`.
     pub newest: String,
 }
 
@@ -190,7 +190,7 @@ pub enum TraceEvent {
 pub struct QuorumReached {
     /// The phase of the messages that were counted.
     pub phase: MessagePhase,
-    /// What was counted, in the plural, such as `votes`.
+    /// A plural noun for the messages that formed the quorum, such as `votes`, for display.
     pub votes: &'static str,
     /// The voters whose votes were counted, in ascending order.
     pub voters: Vec<NodeId>,

@@ -44,7 +44,7 @@ impl Fingerprint {
         self.0 = z ^ (z >> 31);
     }
 
-    /// Adds bytes.
+    /// Mixes the length and the contents of `bytes` into the fingerprint.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.mix(bytes.len() as u64);
         for chunk in bytes.chunks(8) {

@@ -12,9 +12,9 @@ use crate::{Keys, NodeId, Protocol};
 pub struct Lie<M> {
     /// What is wrong with the message.
     pub flaw: &'static str,
-    /// The member or client from whose link the checker gets the message.
+    /// The member or client that is presented to the checker as the message's sender.
     pub from: NodeId,
-    /// The message.
+    /// The deliberately invalid message.
     pub message: M,
 }
 
@@ -26,7 +26,7 @@ pub struct LieSetup<'a, P: Protocol> {
     pub cluster_id: u64,
     /// The secret keys of everybody: members, former members, nodes that are not members yet, clients and the operator.
     pub keys: &'a BTreeMap<NodeId, Keys>,
-    /// The receiver's settings.
+    /// The protocol settings of the replica that receives the invalid message.
     pub options: &'a P::Options,
     /// The receiver's checker.
     pub checker: &'a P::Checker,

@@ -15,7 +15,7 @@ use std::cell::{Cell, RefCell};
 pub struct Probe {
     /// The crate that contains the probe, spelt as in Rust paths.
     pub owner: &'static str,
-    /// What has happened when the probe is reached.
+    /// A description of the situation in which the code reaches this probe.
     pub name: &'static str,
     /// What the simulator does with the probe.
     pub kind: ProbeKind,

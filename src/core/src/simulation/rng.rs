@@ -9,7 +9,8 @@ use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 pub struct Rng(ChaCha8Rng);
 
 impl Rng {
-    /// Stream number `stream` of a seed.
+    /// Creates a deterministic random number generator. For the same `seed`, each `stream` gives an independent
+    /// sequence.
     pub fn new(seed: u64, stream: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(stream);

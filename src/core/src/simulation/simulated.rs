@@ -130,7 +130,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         None
     }
 
-    /// The maximum number of commands from a node's own clients that wait there to be ordered.
+    /// Returns how many commands from its own clients a node may hold while they wait to be ordered. The default,
+    /// `None`, sets no limit.
     fn most_pending(_options: &Self::Options) -> Option<usize> {
         None
     }
@@ -212,7 +213,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
     /// attack.
     const ACCOMPLICE: Option<&'static str> = None;
 
-    /// A client with a key of its own, for replicas with these settings.
+    /// Creates a client that signs its own requests and compares the replicas' replies. Returns `None` if the protocol
+    /// has no such client.
     fn voting_client(
         _setup: ClientSetup,
         _options: &Self::Options,
@@ -220,12 +222,14 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         None
     }
 
-    /// How long a faulty node can keep all others waiting if it is the next leader, in microseconds.
+    /// Returns the longest time for which a faulty incoming leader can stall a view change, in microseconds.
     fn longest_view_change(_options: &Self::Options) -> u64 {
         0
     }
 
-    /// The client who has signed a message, if it is a request. Nodes act as clients, too.
+    /// Returns the id of the client that signed a request, or `None` if the message is not a request.
+    ///
+    /// The id may be a node's, because nodes also act as clients.
     fn client_of(_message: &Self::Message) -> Option<NodeId> {
         None
     }
@@ -258,10 +262,10 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// and `replica` is the state that it has recovered.
     fn replaced(&mut self, _node: NodeId, _data: DataId, _replica: &P, _snapshot: Option<&SnapshotMeta>) {}
 
-    /// In its next step, the node is asked to hand over its leadership.
+    /// Called just before the step in which a node is asked to transfer its leadership.
     fn dismissed(&mut self, _node: NodeId) {}
 
-    /// A snapshot of the node's own state, or a received one, is durable.
+    /// Called when a snapshot has become durable on a node, whether the node took the snapshot itself or received it.
     fn snapshot(&mut self, _node: NodeId, _meta: &SnapshotMeta) {}
 
     /// A message leaves the node.
@@ -273,12 +277,12 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// Byzantine.
     fn arrived(&mut self, _node: NodeId, _from: NodeId, _message: &P::Message) {}
 
-    /// The node hands a slot to its state machine.
+    /// Called when a node passes a committed slot to its state machine.
     fn committed(&mut self, _node: NodeId, _slot: &Committed) -> CheckResult {
         Ok(())
     }
 
-    /// Clients of the node propose these commands.
+    /// Called when clients submit proposals to a node.
     fn proposed(&mut self, _node: NodeId, _proposals: &[Proposal]) {}
 
     /// A client of the node begins a linearizable read.
@@ -294,7 +298,7 @@ pub trait InvariantChecker<P: Protocol>: Send {
         Ok(())
     }
 
-    /// The node was honest so far, and is an adversary from now on.
+    /// Called when a previously honest node becomes Byzantine.
     fn corrupted(&mut self, _node: NodeId) {}
 
     /// Tells the checker that faults may last indefinitely in this simulation, so it must not limit the work that they

@@ -27,7 +27,7 @@ pub fn encoding_digest<T: Encode + Decode>(samples: &[T]) -> String {
     hex::encode(&all.finalize()[..8])
 }
 
-/// The members of a cluster that has none.
+/// Returns a shared configuration that has no members.
 fn no_members() -> &'static Arc<Configuration> {
     static NOBODY: LazyLock<Arc<Configuration>> = LazyLock::new(Arc::default);
     &NOBODY
@@ -40,11 +40,11 @@ pub struct Toy;
 /// The messages between replicas of the toy protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ToyMessage {
-    /// A request of the first lane.
+    /// A request that is sent on the toy protocol's first lane (streaming RPC). Its response is `Answer`.
     Ask { number: u64, payload: Bytes },
     /// The response to the `Ask` with this number.
     Answer { number: u64 },
-    /// A request of the second lane.
+    /// A test message that is sent on the toy protocol's second request stream (lane).
     Tell { number: u64 },
 }
 

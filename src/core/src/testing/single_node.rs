@@ -16,7 +16,7 @@ use crate::{
 pub struct SingleNode {
     /// The last slot that the node committed.
     committed: Index,
-    /// The client table's statuses of earlier requests.
+    /// All request statuses that this replica has received through `Input::RequestStatuses`.
     pub request_statuses: Vec<(RequestId, RequestStatus)>,
     /// Whether the node answers with bytes that are not a valid reply.
     babbles: bool,

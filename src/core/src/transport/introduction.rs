@@ -41,7 +41,7 @@ pub struct Introduction {
     pub caller: NodeId,
     /// The replica that the caller means to call.
     pub callee: NodeId,
-    /// Distinguishes the calling process from all others that run, or ran, as this caller.
+    /// An id that distinguishes the calling process from all other past or present processes with the same `caller` id.
     pub instance: u64,
     /// The caller's pid on its own host.
     pub process: u32,

@@ -31,7 +31,7 @@ pub trait Wire: FullProtocol<Message: Sync> {
     /// The service's full name in its proto file, as `package.Service`. The package must begin with `consensusctl.`:
     /// that is how a node's port tells the calls of peers from those of clients.
     const SERVICE: &'static str;
-    /// The names of the service's RPCs.
+    /// The names of the RPCs in the protocol's gRPC service, one for each lane (a separate stream of messages).
     const LANES: &'static [&'static str];
     /// The positions in [`LANES`](Self::LANES) that clients may open; empty if clients do not take part in the
     /// protocol.
@@ -48,7 +48,7 @@ pub trait Wire: FullProtocol<Message: Sync> {
         None
     }
 
-    /// Encodes a message as the protobuf message of its lane.
+    /// Writes `message` to `buf`, using the protobuf type of the lane (streaming RPC) that carries it.
     fn encode(message: Self::Message, buf: &mut impl BufMut);
 
     /// Decodes a message that arrived on `lane`. Arbitrary bytes give an error, never a panic.

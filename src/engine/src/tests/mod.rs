@@ -56,7 +56,7 @@ impl Replica {
         Ok(Self { stages, effects: Effects::default(), answers: Vec::new(), now: Time::ZERO, counter: 0 })
     }
 
-    /// A leader, with everything durable and executed.
+    /// Opens a replica on `disk`, and runs it until it is the leader and has no pending work.
     fn leading(disk: &FaultyDisk) -> Self {
         let mut replica = Self::open(disk).unwrap();
         while replica.stages.sequencer.status().role != consensusctl_core::Role::Leader {
@@ -140,7 +140,7 @@ impl Replica {
         }
     }
 
-    /// Puts one key after another until the disk fails, and records the answered ones.
+    /// Writes up to 60 keys, and stops at the first disk error. Adds the key of each acknowledged write to `answered`.
     fn put_until_the_disk_fails(
         &mut self,
         answered: &mut Vec<String>,
@@ -259,7 +259,7 @@ fn a_crash_at_any_disk_operation_loses_no_answered_write() {
     }
 }
 
-/// Bug 25: after an fsync has failed, a later success proves nothing.
+/// Checks that after one failed fsync, later syncs fail too and the pending write is not acknowledged (bug 25).
 #[test]
 fn a_failed_sync_is_final() {
     let disk = FaultyDisk::new();

@@ -66,7 +66,7 @@ impl Replica {
         self.do_work(ExecutorWork::Commit(indices.map(|index| slot(index, value)).collect()))
     }
 
-    /// Takes a checkpoint and passes the state to the snapshot store.
+    /// Takes a checkpoint at `index`, passes its state to the snapshot store, and returns its digest.
     fn keep(&mut self, index: u64) -> consensusctl_core::Digest {
         let done = self.do_work(ExecutorWork::Checkpoint(Index(index)));
         done.snapshot_store.into_iter().for_each(|work| self.stages.snapshot_store.push(work));
@@ -246,7 +246,7 @@ fn in_a_checkpoint(value: &str) -> Replica {
     replica
 }
 
-/// Does all steps, and returns the result of the last one.
+/// Steps the replica's executor until it has no unfinished work, and returns the result of the last step.
 fn finish(replica: &mut Replica) -> Executed<Store> {
     (0..100).map(|_| replica.do_work(ExecutorWork::Continue)).find(|done| !done.unfinished).unwrap()
 }

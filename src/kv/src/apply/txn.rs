@@ -16,7 +16,7 @@ struct Branch<'a> {
     steps: Vec<BranchOp<'a>>,
 }
 
-/// An operation of a branch.
+/// An operation in the `success` or `failure` branch of a transaction.
 enum BranchOp<'a> {
     Range(&'a RangeRequest),
     Put(&'a PutRequest),

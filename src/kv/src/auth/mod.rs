@@ -83,7 +83,8 @@ impl Auth {
         Some(Grantee::new(name, may_write))
     }
 
-    /// Executes an operation that may write.
+    /// Executes an operation that may modify the auth state, such as users and roles. Increments the auth revision if
+    /// it does.
     pub(crate) fn execute(&mut self, op: &AuthOp) -> Result<AuthResult, KvError> {
         let before = self.clone();
         if !self.change(op)? {

@@ -52,7 +52,8 @@ impl Alarms {
     }
 }
 
-/// Whether an operation may change keys, leases or the history. Leases still expire.
+/// Whether `op` may write keys, grant or revoke a lease, or compact the history. The `CORRUPT` alarm blocks such
+/// operations.
 fn changes_data(op: &Op) -> bool {
     match op {
         Op::Put(_)

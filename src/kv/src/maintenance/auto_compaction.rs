@@ -45,7 +45,7 @@ pub(crate) struct AutoCompaction {
 }
 
 impl AutoCompaction {
-    /// Keeps the history within these limits.
+    /// Creates a policy that decides when to compact, so that the store's history stays within `limits`.
     pub(crate) fn new(limits: HistoryLimits) -> Self {
         Self { limits, reached: VecDeque::new() }
     }

@@ -22,7 +22,7 @@ const VOTE_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct Expiry {
     max_votes: usize,
-    /// The least time that any lease gets.
+    /// The minimum time before a lease expires, even if its TTL is shorter.
     minimum: Duration,
     /// The number of the latest lease renewal (grant or keep-alive) that this tracker has processed.
     seen: u64,

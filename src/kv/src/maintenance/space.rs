@@ -22,7 +22,7 @@ const RESERVE_PARTS: u64 = 6;
 /// The disk space of a member, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// The space for the next snapshot and for more log.
+    /// The disk space available for the next snapshot and for new log records, in bytes.
     pub available: u64,
     /// The size of the file system.
     pub total: u64,

@@ -21,7 +21,7 @@ const SMALL_STORE: u64 = 1 << 20;
 /// Postponing is safe because clients cannot write this much between two maintenance checks.
 const LARGE_QUOTA: u64 = 256 << 20;
 
-/// The quota that a member wants, in bytes.
+/// The storage quota that a member wants the cluster to use, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WantedQuota {
     /// The quota in the member's configuration.
@@ -58,7 +58,7 @@ pub struct MaintenanceVoter {
 }
 
 impl MaintenanceVoter {
-    /// The voter of a member that keeps this much history, and wants this quota.
+    /// Creates the maintenance voter for `member`, given that member's history limits and its preferred storage quota.
     pub fn new(member: NodeId, history: HistoryLimits, quota: WantedQuota) -> Self {
         Self {
             member,

@@ -23,7 +23,8 @@ pub struct Vote {
     pub time: u64,
 }
 
-/// The votes of the current members.
+/// Each member's vote on maintenance decisions that depend on a node's own settings or clock, such as how much history
+/// to compact.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Votes(pub(crate) BTreeMap<NodeId, Vote>);
 
@@ -45,7 +46,7 @@ impl Votes {
         values.into_iter().nth_back(needed.saturating_sub(1)).unwrap_or_default()
     }
 
-    /// Withdraws all votes in one `field`.
+    /// Resets the given `field` of every member's vote to its default value.
     pub(crate) fn withdraw<T: Default>(&mut self, field: fn(&mut Vote) -> &mut T) {
         self.0.values_mut().for_each(|vote| *field(vote) = T::default());
     }

@@ -17,7 +17,8 @@ use crate::{Setting, SettingChange};
 /// The usual keys of requests. One key is a prefix of another, and one is the immediate successor of another.
 const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"b", b"ba", b"c", b"\xff"];
 
-/// The maximum number of keys in most ranges, so that a large store is not deleted all the time.
+/// The maximum number of keys in a narrow random range. Most generated ranges are narrow, so that range deletions
+/// rarely empty a large store.
 const NARROW_RANGE_KEYS: u64 = 8;
 
 /// Generates random requests for tests. The requests use all options, but few keys, revisions and names, so they often
@@ -39,7 +40,7 @@ pub struct Generator {
 }
 
 impl Default for Generator {
-    /// A generator for a few dozen requests to a new store.
+    /// Creates a generator whose settings suit a short test: a few dozen requests to an empty store.
     fn default() -> Self {
         let leases = vec![-1, 0, 1, 2];
         Self { keys: Self::keys_with([]), revision: 16, new_leases: leases.clone(), leases, padding: 0 }
@@ -48,7 +49,7 @@ impl Default for Generator {
 
 /// Generating operations on keys.
 impl Generator {
-    /// The usual keys and the keys in `more`, in ascending order.
+    /// Returns the generator's built-in keys (`KEYS`) together with those in `more`, in ascending order.
     pub fn keys_with(more: impl IntoIterator<Item = Bytes>) -> Arc<[Bytes]> {
         let mut keys: Vec<Bytes> = KEYS.map(Bytes::from_static).into_iter().chain(more).collect();
         keys.sort();
@@ -66,7 +67,7 @@ impl Generator {
         &KEYS
     }
 
-    /// One of the keys.
+    /// Picks a random key from the generator's key set.
     pub fn key(&self, rng: &mut Rng) -> Bytes {
         rng.pick(&self.keys).clone()
     }
@@ -106,7 +107,7 @@ impl Generator {
         if !self.leases.is_empty() && rng.chance(300) { *rng.pick(&self.leases) } else { 0 }
     }
 
-    /// A read with any options.
+    /// Generates a range request with random keys and options.
     pub fn range(&self, rng: &mut Rng) -> RangeRequest {
         use SortTarget::{Create, Key, Mod, Value, Version};
         let KeyRange { key, range_end } = self.key_range(rng);
@@ -190,7 +191,7 @@ impl Generator {
     }
 }
 
-/// Leases, alarms and users.
+/// Methods that generate random operations on leases, alarms and users.
 impl Generator {
     /// The users that requests name, apart from `root`.
     pub const USERS: [&str; 2] = ["ann", "bob"];

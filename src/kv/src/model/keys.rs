@@ -166,7 +166,8 @@ impl Model {
         Ok(response)
     }
 
-    /// Executes a member's report that leases have expired.
+    /// Records the votes of member `by` to expire leases. Each lease that has enough votes is deleted along with its
+    /// keys.
     pub(super) fn expire(&mut self, by: NodeId, expiry_votes: &[ExpiryVote]) -> Response {
         let mut expired = Vec::new();
         for ExpiryVote { lease: id, renewal } in expiry_votes {

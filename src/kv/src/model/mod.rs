@@ -43,7 +43,7 @@ const RESULT_TOLERANCE: usize = 256;
 pub struct Model {
     config: StoreConfig,
     applied: Index,
-    /// The size of the replies that replicas keep for the current slot so far.
+    /// The total size in bytes of the replies that replicas cache for the log slot being executed.
     slot_bytes: usize,
     states: BTreeMap<i64, KeySpace>,
     compacted: i64,
@@ -52,7 +52,7 @@ pub struct Model {
     /// The position in `changes` at which the changes of the last operation begin.
     last_changes: usize,
     leases: BTreeMap<i64, ModelLease>,
-    /// The number of the latest renewal of any lease.
+    /// The sequence number of the most recent lease renewal. All leases share one sequence.
     renewals: u64,
     sessions: Sessions,
     users: Users,
@@ -181,7 +181,7 @@ impl Model {
         self.keep(reply)
     }
 
-    /// The right answer to a proposal whose bytes are no command.
+    /// Returns the expected reply to a proposal that cannot be decoded as a command: `KvError::Malformed`.
     pub fn refuse(&mut self) -> Reply {
         self.keep(Err(KvError::Malformed))
     }
@@ -285,7 +285,9 @@ impl Model {
         }
     }
 
-    /// How large the next result of this slot may be, in bytes. A small result always fits.
+    /// Returns the size limit for the next command's result, in bytes.
+    ///
+    /// The commands of a log slot share one budget, but a small result is allowed even after that budget is used up.
     fn room(&self) -> usize {
         let most = self.config.max_result_bytes;
         most.saturating_sub(self.slot_bytes).max(most / 960)
@@ -360,7 +362,8 @@ impl Model {
         }
     }
 
-    /// The highest value that more members have voted for than may be faulty.
+    /// Returns the highest value of `field` that the votes of at least f + 1 members reach or exceed, if any. Here, f
+    /// is the number of members that may be faulty.
     fn agreed<T: Ord + Copy>(&self, field: fn(&Vote) -> T) -> Option<T> {
         let supporters = |value: &T| self.votes.values().filter(|vote| field(vote) >= *value).count();
         self.votes.values().map(field).filter(|value| supporters(value) > self.faulty()).max()
@@ -413,7 +416,8 @@ impl Model {
         self.alarms.contains(&Alarm { kind, member: NodeId::ZERO })
     }
 
-    /// Refuses operations while there are alarms.
+    /// Fails if an active alarm forbids `op`. `Corrupt` forbids adding and removing data, and `NoSpace` forbids adding
+    /// data.
     fn check_alarms(&self, op: &Op) -> Result<(), KvError> {
         let (adds, removes) = match op {
             Op::Put(_) | Op::Lease(LeaseOp::Grant { .. }) => (true, false),

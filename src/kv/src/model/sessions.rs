@@ -23,7 +23,9 @@ struct ModelSession {
 }
 
 impl Sessions {
-    /// Opens a session, which has the id `first` if it is the first one.
+    /// Opens a session for `owner` and returns its id. Ids count up from `first`.
+    ///
+    /// If the session limit is reached, evicts a session of the owner who has the most.
     pub(super) fn open(&mut self, owner: Owner, first: u64, config: &StoreConfig) -> u64 {
         if self.open.len() >= config.max_sessions {
             let share = |owner| (self.open.iter().filter(|session| session.owner == owner).count(), owner);

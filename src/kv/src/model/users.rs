@@ -23,14 +23,15 @@ pub(super) struct Users {
     /// The access that each role has to each range of keys.
     permissions: BTreeMap<(String, KeyRange), Access>,
     pub(super) validity: Validity,
-    /// The public key whose owner has made each delegation. The model checks no signatures.
+    /// Maps each encoded token delegation to its signer's public key. The model looks signers up here instead of
+    /// verifying signatures.
     pub(super) signers: BTreeMap<Bytes, [u8; 32]>,
 }
 
 /// A permission that an operation requires.
 enum Need {
     Keys(Access, KeyRange),
-    /// The access to all keys of a lease.
+    /// The user needs the given access to every key that is attached to the lease with the given id.
     Lease(Access, i64),
     Root,
 }

@@ -14,7 +14,8 @@ use crate::types::key::Key;
 /// large.
 pub(crate) const HISTORIES_PER_BLOCK: usize = 64;
 
-/// The number of bits in a [`HashPrefix`] that follow the number of its bucket.
+/// The number of low bits in a [`HashPrefix`] that give a key's position within its bucket. The remaining high bits
+/// select the bucket.
 const PLACE_BITS: u32 = 52;
 
 /// The first bytes of a key's hash, also called the key's *name*. The prefix determines the key's place in the tree.
@@ -22,7 +23,7 @@ const PLACE_BITS: u32 = 52;
 pub(crate) struct HashPrefix(u64);
 
 impl HashPrefix {
-    /// A key's full hash, which is the start of its history's chain.
+    /// Returns the full hash of `key`. The hash chain over the key's versions starts from this value.
     pub(crate) fn hash(key: &[u8]) -> Digest {
         Hasher::new(Domain::Key).bytes(key).finish()
     }
@@ -57,7 +58,7 @@ pub(crate) struct Reclaimed {
     pub(crate) work: usize,
     /// The keys that no longer have a history.
     pub(crate) removed: Vec<Key>,
-    /// The size of what was dropped.
+    /// The size of the data that compaction removed from the bucket.
     pub(crate) freed: Size,
 }
 
@@ -106,7 +107,7 @@ impl Bucket {
         Self { digest: EMPTY.into(), slots: Vec::new() }
     }
 
-    /// The slots, in the order in which they are hashed.
+    /// Returns this bucket's entries, one for each key, in the order in which they are hashed.
     pub(crate) fn slots(&self) -> &[BucketSlot] {
         &self.slots
     }
@@ -231,7 +232,7 @@ impl Bucket {
         self.slots.iter().any(|slot| slot.history.compaction(revision) != Compaction::Nothing)
     }
 
-    /// Drops what is not needed to read the keys at `revision` or later.
+    /// Discards the key versions in this bucket that are not needed for reads at `revision` or later.
     pub(crate) fn compact(&mut self, revision: i64) -> Reclaimed {
         self.digest.take();
         let mut compacted =

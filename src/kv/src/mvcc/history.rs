@@ -14,7 +14,7 @@ use crate::{Change, KeyValue};
 /// The number of versions in a full chunk. The versions of a chunk share one allocation.
 const VERSIONS_PER_CHUNK: usize = 64;
 
-/// The memory that the bookkeeping of a value takes, in bytes.
+/// The memory overhead that is counted for each stored value, in bytes.
 const VALUE_MEMORY: u64 = 256;
 
 /// All versions of a key except the newest, stored in chunks.
@@ -206,7 +206,7 @@ impl History {
     }
 }
 
-/// How much data there is.
+/// The size of a set of stored keys and values, and their memory overhead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Size {
     /// The size of keys and values, in bytes.

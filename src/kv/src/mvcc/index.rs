@@ -63,7 +63,7 @@ impl KeyIndex {
         self.leaves.get_prev(key).is_some_and(|(_, leaf)| leaf.exists(key))
     }
 
-    /// Notes that a key exists now.
+    /// Inserts or replaces a key's entry, and marks the key as existing.
     pub(crate) fn insert(&mut self, entry: IndexEntry) {
         let Some((_, leaf)) = self.leaves.get_prev_mut(&entry.key[..]) else {
             self.leaves.insert(Key::from(&[][..]), Leaf::from_iter([(entry, true)]));
@@ -75,7 +75,7 @@ impl KeyIndex {
         }
     }
 
-    /// The leaf of a key that is in the index.
+    /// Returns the leaf that holds `key`. The key must be in the index.
     fn leaf_mut(&mut self, key: &[u8]) -> &mut Leaf {
         self.leaves.get_prev_mut(key).expect("the key is in the index").1
     }

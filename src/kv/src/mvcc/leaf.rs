@@ -32,7 +32,7 @@ pub(crate) struct IndexEntry {
     pub(crate) lease: i64,
 }
 
-/// Fewer than [`MAX_LEAF_KEYS`] keys, in order.
+/// A leaf of the key index. It holds consecutive keys in sorted order, always fewer than [`MAX_LEAF_KEYS`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leaf {
     entries: Arc<Vec<IndexEntry>>,
@@ -105,7 +105,9 @@ impl Leaf {
         self.existing().filter(|(_, entry)| entry.lease == lease).map(|(at, _)| 1 << at).sum()
     }
 
-    /// Notes that a key exists now. If this fills the leaf, splits off its upper half and returns it.
+    /// Inserts or replaces a key's entry, and marks the key as existing.
+    ///
+    /// If this fills the leaf, splits off its upper half and returns it.
     pub(crate) fn insert(&mut self, entry: IndexEntry) -> Option<Self> {
         let found = self.find(&entry.key);
         let (Ok(at) | Err(at)) = found;
@@ -133,7 +135,7 @@ impl Leaf {
         Some(upper)
     }
 
-    /// Marks existing keys as deleted. Returns a leaf in which exactly these keys exist.
+    /// Marks the keys at `positions` as deleted, and returns a new leaf that holds only those keys.
     pub(crate) fn delete(&mut self, positions: Positions) -> Self {
         self.existing &= !positions;
         let deleted = Self { entries: Arc::clone(&self.entries), existing: positions };
@@ -188,7 +190,7 @@ impl FromIterator<(IndexEntry, bool)> for Leaf {
 /// Keys of one leaf that were deleted one after the other, in the same revision.
 #[derive(Debug)]
 pub(crate) struct Deleted {
-    /// When the first of the keys was deleted.
+    /// The revision of these deletions, and the position of the first deletion among that revision's writes.
     pub(crate) at: Moment,
     /// The deleted keys: the result of [`Leaf::delete`].
     pub(crate) keys: Leaf,

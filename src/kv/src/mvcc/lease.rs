@@ -48,7 +48,8 @@ pub(crate) const MAX_LEASES_WITHOUT_KEYS: usize = 100;
 pub(crate) struct Grantee {
     /// A hash of the user's name.
     owner: u64,
-    /// Whether the user may write any key.
+    /// Whether the user has write permission for at least one key. Users without it may hold at most
+    /// `MAX_LEASES_WITHOUT_KEYS` leases.
     may_write: bool,
 }
 
@@ -69,7 +70,7 @@ pub struct Leases {
     by_renewal: OrdMap<u64, i64>,
     /// The number of leases of each owner that has any.
     held: OrdMap<u64, usize>,
-    /// The digests of sections that have not changed since they were computed.
+    /// The cached digest of each section (group of leases). An entry is removed when a lease in its section changes.
     digests: OrdMap<u64, Digest>,
     /// Keys that were detached from their leases in bulk, and whose memory is yet to be freed. Freeing a million keys
     /// at once would hold up other commands.
@@ -90,7 +91,7 @@ struct Lease {
 struct LeaseState {
     /// The time to live, in seconds.
     ttl: i64,
-    /// The number of the latest renewal.
+    /// The store-wide sequence number of this lease's latest renewal (its grant or a keep-alive).
     renewal: u64,
     /// The replicas that have voted that the lease has expired: a bit for each position among the members.
     voters: u64,
@@ -128,7 +129,7 @@ impl Leases {
         self.by_renewal.get(&vote.renewal) == Some(&vote.lease)
     }
 
-    /// The number of the latest renewal of any lease.
+    /// Returns the sequence number of the most recent lease renewal. All leases share one sequence.
     pub fn latest_renewal(&self) -> u64 {
         self.renewals
     }
@@ -157,7 +158,9 @@ impl Leases {
         Some((Renewal { number: terms.renewal, lease: id, ttl: terms.ttl }, keys))
     }
 
-    /// Creates a lease if there is room for it, and returns its time to live.
+    /// Creates a lease and returns its time to live, which is at least `MIN_LEASE_TTL`.
+    ///
+    /// Fails if `id` is 0 or in use, `ttl` is too large, or there are too many leases.
     pub(crate) fn grant(
         &mut self,
         id: i64,
@@ -278,7 +281,7 @@ impl Leases {
         }
     }
 
-    /// Whether the memory of all keys that were detached in bulk has been freed.
+    /// Whether no memory remains to be freed for keys that were detached from their leases in bulk.
     pub(crate) fn is_settled(&self) -> bool {
         self.detached.is_empty()
     }
@@ -340,7 +343,8 @@ impl Leases {
         Ok((LeaseSection(leases), hasher.finish()))
     }
 
-    /// Adds a section whose digest was verified. The keys are attached later.
+    /// Restores the leases in one section of a snapshot, without attaching their keys. The section's digest must
+    /// already have been verified.
     pub(crate) fn restore_section(&mut self, section: LeaseSection) {
         for (id, terms) in section.0 {
             self.by_renewal.insert(terms.renewal, id);
@@ -348,7 +352,7 @@ impl Leases {
         }
     }
 
-    /// The size of each section in a snapshot, in bytes.
+    /// Returns the number of bytes that each section of the lease table takes in a snapshot, by section number.
     pub(crate) fn weights(&self) -> BTreeMap<u64, usize> {
         let mut weights = BTreeMap::new();
         for id in self.ids() {

@@ -20,7 +20,7 @@ use crate::types::key::Key;
 /// snapshot.
 const FANOUT: usize = 64;
 
-/// The number of buckets.
+/// The number of buckets (leaves) in the store's Merkle tree. A key's hash determines its bucket.
 pub(crate) const BUCKETS: usize = FANOUT * FANOUT;
 
 /// The number of a bucket's keys that can be hashed in the time that one deletion takes.
@@ -44,7 +44,7 @@ struct PendingDeletions {
     /// An entry holds the list of all keys that the command deleted, and the positions in that list of this bucket's
     /// keys.
     deletions: Vec<(Arc<Deletions>, Range<usize>)>,
-    /// The bucket after the deletions, once somebody has read it.
+    /// A cached copy of the bucket with the pending deletions applied, computed on the first read.
     after: OnceLock<Arc<Bucket>>,
 }
 
@@ -109,7 +109,9 @@ impl LazyBucket {
         self.pending.as_ref().map_or(&self.bucket, |pending| pending.after(&self.bucket))
     }
 
-    /// Records the deletion of keys that exist. Returns whether no other deletions are pending.
+    /// Queues the range `part` of `deletions` to be applied to this bucket later. The deleted keys must exist.
+    ///
+    /// Returns `true` if no other deletions are queued.
     fn note(&mut self, deletions: &Arc<Deletions>, part: Range<usize>) -> bool {
         let pending = Arc::make_mut(self.pending.get_or_insert_default());
         // Only now, because a clone on another thread may read the bucket as long as it shares `pending`.
@@ -122,7 +124,7 @@ impl LazyBucket {
         pending.deletions.len() == 1
     }
 
-    /// Carries out the deletions, and returns their number.
+    /// Applies the bucket's deferred key deletions, and returns how many there were.
     fn settle(&mut self) -> usize {
         let Some(pending) = self.pending.take() else { return 0 };
         // Clones share the result, so that the work is done only once.
@@ -200,7 +202,7 @@ impl Tree {
         Self { groups: vec![group; FANOUT], size: Size::default(), unsettled: Vec::new() }
     }
 
-    /// The size of all histories.
+    /// Returns the total size of the version histories of all keys in the tree.
     pub(crate) fn size(&self) -> Size {
         self.size
     }
@@ -225,7 +227,7 @@ impl Tree {
         &mut group.places[number % FANOUT]
     }
 
-    /// Inserts slots from a snapshot before the existing ones of a bucket.
+    /// Inserts key histories from a snapshot at the front of bucket `number`.
     pub(crate) fn restore(&mut self, number: usize, slots: Vec<BucketSlot>) {
         for slot in &slots {
             self.size += slot.history.size();

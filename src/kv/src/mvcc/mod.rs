@@ -39,7 +39,8 @@ pub(crate) struct Mvcc {
     pub(crate) sweep: Sweep,
     /// Every key that has a history, in order.
     index: KeyIndex,
-    /// The revision of the last write. From there on, the index alone shows which keys exist.
+    /// The revision of the most recent write. Reads at this revision or later can tell from the index alone which keys
+    /// exist.
     last_write: i64,
     /// All writes from the compacted revision on. There may be some older writes that were not removed yet.
     pub(crate) writes: Writes,
@@ -54,7 +55,7 @@ pub(crate) struct Mvcc {
 pub(crate) struct Sweep {
     /// The next bucket to compact.
     pub(crate) next: u32,
-    /// How many buckets are left.
+    /// The number of buckets that the current compaction has yet to process.
     pub(crate) left: u32,
 }
 
@@ -318,7 +319,8 @@ impl Writer<'_> {
         self.record_deleted(leaves)
     }
 
-    /// Records the deletion of keys that the index has marked, and returns their number.
+    /// Records the deletion of the keys in `leaves`, and returns how many there are. The key index must already have
+    /// marked them as deleted.
     fn record_deleted(&mut self, leaves: Vec<Leaf>) -> i64 {
         let before = self.changes;
         let record = |keys: Leaf| {

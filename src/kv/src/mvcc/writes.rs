@@ -62,7 +62,7 @@ impl WriteRun {
 }
 
 impl Write {
-    /// The revision of the last key.
+    /// Returns the revision of the most recent write or deletion in this entry.
     fn revision(&self) -> i64 {
         match self {
             Self::WriteRun(run) => run.last.revision,
@@ -117,12 +117,12 @@ impl Writes {
         self.0.focus().narrow(first..).into_iter()
     }
 
-    /// The writes from a revision on.
+    /// Iterates over the writes made at or after `revision`, yielding the moment and the key of each.
     pub(crate) fn since(&self, revision: i64) -> impl Iterator<Item = (Moment, &Key)> {
         self.entries_from(revision).flat_map(Write::keys).skip_while(move |(at, _)| at.revision < revision)
     }
 
-    /// Whether there are more than `limit` writes from a revision on.
+    /// Whether there are more than `limit` writes at or after `revision`.
     pub(crate) fn exceed(&self, revision: i64, limit: usize) -> bool {
         self.since(revision).nth(limit).is_some()
     }

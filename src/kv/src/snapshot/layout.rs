@@ -27,11 +27,11 @@ pub(crate) mod kind {
     pub(crate) const LEASES: u8 = 9;
 }
 
-/// A part of the state that is transferred and checked as a whole.
+/// A part of a snapshot that is transferred and verified as a unit.
 #[derive(Debug)]
 enum PieceNode {
     Clients(TablePartId),
-    /// A section of sessions.
+    /// The group of client sessions with this section number.
     Sessions(u64),
     /// A section of leases.
     Leases(u64),
@@ -59,7 +59,8 @@ struct SlotRange {
 /// Describes which parts of the state go into each piece of a snapshot, apart from the manifest (piece 0).
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
-    /// The nodes of the piece. The nodes of buckets come last, in the order of the buckets.
+    /// The `PieceNode`s of all pieces; each piece refers to a range of this list. Those for buckets come last, in
+    /// bucket order.
     nodes: Vec<PieceNode>,
     pieces: Vec<Piece>,
 }
@@ -67,14 +68,14 @@ pub(crate) struct Layout {
 #[derive(Debug)]
 struct Piece {
     nodes: Range<usize>,
-    /// The approximate size of `nodes`.
+    /// The approximate size of this snapshot piece, in bytes.
     bytes: usize,
 }
 
 /// A part of an abridged piece: a snapshot piece that omits the data which its receiver already has.
 #[derive(Debug, Encode, Decode)]
 enum Fragment {
-    /// Bytes of the piece.
+    /// Snapshot data that is sent verbatim, rather than as a reference to data that the receiver already has.
     Literal(Bytes),
     /// A reference to data that the receiver already has: the node at `position` among the nodes of `bucket`.
     Shared { bucket: u32, position: u32 },
@@ -169,7 +170,7 @@ impl Layout {
         Some(buf.freeze())
     }
 
-    /// Where the nodes of a bucket begin.
+    /// Returns the index in `nodes` at which the entries for `bucket` start.
     fn first_of(&self, bucket: u32) -> usize {
         self.nodes.partition_point(|node| node.bucket() < Some(bucket))
     }

@@ -22,7 +22,8 @@ pub struct Restore {
     index: Index,
     digest: Digest,
     state: State<Store>,
-    /// The missing parts with their digests, the next one last; `None` before the manifest.
+    /// A stack of the snapshot parts that are still expected, each with its digest. `None` until the snapshot's
+    /// manifest has arrived.
     missing: Option<Vec<(MissingPart, Digest)>>,
     /// The groups of versions received so far for a key whose history is split across several parts, the newest group
     /// first.
@@ -55,7 +56,7 @@ enum Decoded {
     Parts(u32, Result<Vec<(Part, Digest)>, DecodeError>),
 }
 
-/// A decoded part.
+/// A decoded part of a store snapshot, such as a section of the lease table or a block of keys.
 #[derive(Debug)]
 enum Part {
     Clients(TablePart),
@@ -198,7 +199,7 @@ impl Restore {
 }
 
 impl Part {
-    /// Whether the part is of the expected kind.
+    /// Returns whether this snapshot part is of the kind that `missing` describes.
     fn is(&self, missing: MissingPart) -> bool {
         if let (Self::Clients(part), MissingPart::Clients(place)) = (self, missing) {
             return part.fits(place);

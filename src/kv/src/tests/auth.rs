@@ -49,7 +49,7 @@ fn from(store: &mut Store, origin: u64, credential: &Credential, op: Op) -> Resu
     propose(store, origin, &Payload::Client(credential.clone(), Command { session: None, op })).map(drop)
 }
 
-/// Executes an operation that node 1 proposes.
+/// Executes `op` with `credential`, as if node 1 had proposed it.
 fn by(store: &mut Store, credential: &Credential, op: Op) -> Result<(), KvError> {
     from(store, 1, credential, op)
 }

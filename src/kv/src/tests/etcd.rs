@@ -27,7 +27,7 @@ fn compact(store: &mut Store, revision: i64) -> Result<i64, KvError> {
     store.execute(&Op::Compact(CompactionRequest { revision })).map(|response| response.revision())
 }
 
-/// Four writes: `a` twice, `b` and `c`. The store is at revision 5.
+/// Creates a store at revision 5 by writing the keys `a`, `b`, `c`, and `a` again.
 fn letters() -> Store {
     store_with(&[("a", "v"), ("b", "v"), ("c", "z"), ("a", "x")])
 }
@@ -381,7 +381,8 @@ fn the_check_for_overlaps_is_not_quadratic() {
     assert_eq!(validate_many(op), Err(KvError::DuplicateKey));
 }
 
-/// Comparing the long key with itself for each deletion would take 10^12 steps.
+/// Checks that a transaction with one very long key and many deletions is validated quickly. Comparing that key with
+/// itself for each deletion would take 10^12 steps.
 #[test]
 fn the_check_for_overlaps_does_not_pay_for_a_long_key_again_and_again() {
     let long = TxnOp::DeleteRange(delete(&"a".repeat(10_000_000), "c"));
@@ -413,7 +414,7 @@ fn a_transaction_cannot_scan_the_store_again_and_again() {
     }
 }
 
-/// The whole result would have 3 GB.
+/// An oversized result is refused before it is built. Building this test's result would take 3 GB.
 #[test]
 fn a_result_is_refused_before_it_is_built() {
     let mut store = Store::default();

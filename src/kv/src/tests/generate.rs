@@ -13,7 +13,7 @@ pub(super) fn report() -> impl Strategy<Value = (NodeId, Vec<ExpiryVote>)> {
     ((1..6_u64).prop_map(NodeId), vec(vote, 0..9))
 }
 
-/// The configs of clusters in which one or two replicas must find a lease expired.
+/// Generates store configurations for a four-member cluster in which expiring a lease takes either one or two votes.
 pub(super) fn config() -> impl Strategy<Value = StoreConfig> {
     let members = || [1, 2, 3, 4].map(NodeId).into();
     (1..3_usize).prop_map(move |expiry_votes| StoreConfig {
@@ -28,7 +28,7 @@ pub(super) fn op() -> impl Strategy<Value = Op> {
     any::<u64>().no_shrink().prop_map(|seed| Generator::default().op(&mut Rng::new(seed, 0)))
 }
 
-/// A sequence of operations.
+/// A strategy that generates sequences of fewer than `count` random operations.
 pub(super) fn ops(count: usize) -> impl Strategy<Value = Vec<Op>> {
     vec(op(), 0..count)
 }

@@ -21,7 +21,7 @@ use consensusctl_engine::{ApplyResult, apply_slot};
 
 use super::{DeleteRangeRequest, Op, PutRequest, RangeRequest, Reply, StoreConfig};
 
-/// A store with its client table, as a replica has it.
+/// A replica's full state: the key-value store, and the client table that deduplicates requests.
 type Store = State<crate::Store>;
 
 /// An empty store with this config, and the client table for this fault model.

@@ -172,10 +172,10 @@ fn kept_replies_are_part_of_the_digest() {
     assert_ne!(one.digest(), other.digest(), "executed in another incarnation");
 }
 
-/// A simple model of what [`FaultModel::Byzantine`] promises.
+/// A reference model of the replies that must be remembered for a client under [`FaultModel::Byzantine`].
 #[derive(Default)]
 struct Model {
-    /// For each incarnation, when it was last used, and its replies.
+    /// Maps each incarnation (process) of a client to the time of its last use and to its cached replies.
     incarnations: BTreeMap<u64, (usize, BTreeMap<u64, Bytes>)>,
     floor: u64,
     uses: usize,

@@ -176,7 +176,7 @@ fn the_least_recently_used_session_expires_and_is_not_taken_for_a_new_one() {
     assert_eq!(client.store.revision(), 4);
 }
 
-/// A client may outlive a cluster, and meet the one that was restored from its backup.
+/// A cluster restored from a backup must reject the original cluster's sessions, which clients may still use.
 #[test]
 fn the_sessions_of_another_cluster_do_not_exist() {
     let mut old = Client::new();
@@ -208,7 +208,8 @@ fn a_gap_in_the_order_is_not_executed() {
     apply_committed(&mut store, &Committed::new(consensusctl_core::Index(2), Epoch(1), Vec::new()));
 }
 
-/// The command computes the session's digest between its admission and its reply.
+/// Covers a special case: `Op::PinSnapshot` computes its session's digest after the session has admitted the command,
+/// but before the reply is stored.
 #[test]
 fn a_snapshot_can_be_restored_after_one_was_pinned_in_a_session() {
     let mut client = Client::new();

@@ -65,7 +65,7 @@ fn fault_models() -> impl Strategy<Value = FaultModel> {
     prop_oneof![Just(FaultModel::Crash), Just(FaultModel::Byzantine)]
 }
 
-/// Sizes of pieces, from one part per piece up to the real size.
+/// Generates target sizes for snapshot pieces, from one byte up to the size used in production.
 fn piece_sizes() -> impl Strategy<Value = usize> {
     prop_oneof![Just(1), Just(100), Just(1000), Just(PIECE_BYTES)]
 }
@@ -184,7 +184,8 @@ fn a_key_with_a_long_history_is_split() {
     }
 }
 
-/// An attacker who chooses the keys can fill a single bucket.
+/// Checks that a large hash bucket is split across snapshot pieces, because an attacker can choose keys that all fall
+/// into one bucket.
 #[test]
 fn a_bucket_with_many_keys_is_split() {
     let hash = |key: &String| crate::mvcc::bucket::HashPrefix::of(key.as_bytes()).bucket();

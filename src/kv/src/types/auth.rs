@@ -5,7 +5,7 @@ use consensusctl_core::{Decode, Encode, Index, SecretKey};
 use super::interval::KeyRange;
 use crate::hash::{Domain, Hasher};
 
-/// The user and the role that may do everything; the same as in etcd.
+/// The name of the superuser, and of the role that grants all permissions, as in etcd.
 pub const ROOT: &str = "root";
 
 /// The name of the role that may save backups. Like [`ROOT`], this role need not be created.
@@ -55,7 +55,9 @@ pub struct Password {
 }
 
 impl Password {
-    /// What to keep of a password, given the private key that was derived from it.
+    /// Creates the stored form of a password, which consists of `salt` and a public key.
+    ///
+    /// `key` is the private key that was derived from the password.
     pub fn new(salt: [u8; 16], key: &SecretKey) -> Self {
         Self { salt, key: key.public().to_bytes() }
     }
@@ -106,14 +108,15 @@ pub enum AuthOp {
     Check(Action),
 }
 
-/// What a server does for a caller without executing a command.
+/// An action that needs a permission check, but that a server performs itself instead of executing a command in the
+/// store.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Action {
-    /// Accepts a credential.
+    /// Logging in with a credential.
     LogIn,
-    /// Sends the changes of these keys.
+    /// Serving a watch on the given key ranges.
     Watch(Vec<KeyRange>),
-    /// Shows the server's status, or the members.
+    /// Reading the server's status or the list of cluster members.
     Inspect,
     /// Hashes the server's data.
     Hash,
@@ -123,7 +126,7 @@ pub enum Action {
     /// Defragments, transfers leadership, or begins a membership change.
     #[codec(tag = 4)]
     Administer,
-    /// Derives the key of a new password, which is a lot of work.
+    /// Deriving a key from a new password, which is computationally expensive.
     SetPassword,
 }
 
@@ -191,11 +194,11 @@ pub enum AuthResult {
     Names(Vec<String>),
     /// The permissions of a role, in the order of keys.
     Permissions(Vec<Permission>),
-    /// What a login needs.
+    /// The data that a user needs to create a login token.
     Challenge(Challenge),
 }
 
-/// Whether auth is enabled, as of a slot.
+/// Whether authentication is enabled, together with the auth revision and the log index at which this was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct AuthStatus {
     /// Whether requests are authenticated and authorized.

@@ -104,7 +104,9 @@ impl<'a> KeySet<'a> {
         }
     }
 
-    /// Whether the set contains the first key of an interval, and all other keys of the interval.
+    /// Returns whether the set contains every key in `interval`.
+    ///
+    /// The interval's start key must be in the set even if the interval is empty.
     pub(crate) fn covers(&self, interval: Interval<'_>) -> bool {
         let (Interval::One(first) | Interval::From(first) | Interval::Between(first, _)) = interval;
         let mut earlier = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(first)));
@@ -134,7 +136,9 @@ pub struct KeyRange {
     /// The first key.
     #[serde(with = "text", skip_serializing_if = "is_default")]
     pub key: Bytes,
-    /// The end of the range.
+    /// The exclusive end of the range.
+    ///
+    /// As in etcd, an empty value selects only `key`, and a single zero byte selects all keys from `key` onwards.
     #[serde(with = "text", skip_serializing_if = "is_default")]
     pub range_end: Bytes,
 }

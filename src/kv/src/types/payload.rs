@@ -81,7 +81,7 @@ pub enum Maintenance {
     ContinueCompaction,
     /// Votes for the alarm `NOSPACE`, because the member's [disk](crate::DiskSpace) is nearly full.
     NoSpace,
-    /// Raises an alarm at once. Only if [nodes are trusted](crate::StoreConfig::trusts_nodes).
+    /// Raises an alarm immediately. This is allowed only if [nodes are trusted](crate::StoreConfig::trusts_nodes).
     Raise(Alarm),
     /// A member's vote that the current time is at least this many seconds since 1970.
     ///

@@ -200,7 +200,7 @@ pub struct ExpiryVote {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RangeRequest {
-    /// The first key.
+    /// The key to read, or the first key of the range if `range_end` is set.
     #[serde(with = "text", skip_serializing_if = "is_default")]
     pub key: Bytes,
     /// The end of the range.
@@ -393,10 +393,10 @@ pub struct Compare {
     pub result: CompareResult,
     /// The property to compare, and the value to compare it with.
     pub target: CompareTarget,
-    /// The first key.
+    /// The key to compare, or the first key of the range to compare.
     #[serde(default, with = "text")]
     pub key: Bytes,
-    /// The end of the range.
+    /// The end of the range of keys to compare, as in etcd's `range_end`.
     #[serde(default, with = "text")]
     pub range_end: Bytes,
 }
@@ -408,7 +408,7 @@ pub enum CompareResult {
     /// The property equals the target.
     #[default]
     Equal,
-    /// The property is greater than the target.
+    /// The compared field of the key must be greater than the value given in the comparison.
     Greater,
     /// The property is less than the target.
     Less,
@@ -433,7 +433,7 @@ pub enum CompareTarget {
     Lease(i64),
 }
 
-/// Removes the versions that are not needed to read at a revision or later.
+/// A request to discard old versions of keys, keeping only those needed to read at `revision` or later.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CompactionRequest {

@@ -139,7 +139,8 @@ impl Budget {
         if self.examined > self.max_examined { Err(KvError::TooManyOps) } else { Ok(()) }
     }
 
-    /// Counts a key-value pair that becomes part of the result.
+    /// Deducts the size of `kv` from the remaining result size, and returns `kv`. Fails if the result becomes too
+    /// large.
     pub(crate) fn spend(&mut self, kv: KeyValue) -> Result<KeyValue, KvError> {
         self.count(&kv, true).map(|()| kv)
     }
@@ -271,7 +272,7 @@ pub struct CompactionResponse {
 pub struct PinSnapshotResponse {
     /// The store's revision.
     pub revision: i64,
-    /// The digest of the state.
+    /// The digest of the state in the pinned snapshot.
     pub digest: Digest,
 }
 
@@ -333,7 +334,7 @@ pub enum LeaseResult {
     KeptAlive(Vec<i64>),
     /// The leases that have ended.
     Expired(Vec<i64>),
-    /// A lease, if it exists.
+    /// The details of the requested lease; `None` if it does not exist.
     #[codec(option_in_tag)]
     Shown(Option<LeaseInfo>),
     /// The ids of all leases, in ascending order.

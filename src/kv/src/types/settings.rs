@@ -38,7 +38,9 @@ impl Setting {
         }
     }
 
-    /// The valid values. With a smaller quota, a cluster would refuse writes almost at once.
+    /// Returns the range of valid values for this setting.
+    ///
+    /// The quota is at least 1 MiB, because a smaller store would be full almost at once.
     pub const fn range(self) -> RangeInclusive<u64> {
         match self {
             Self::QuotaBytes => 1 << 20..=1 << 50,

@@ -55,7 +55,7 @@ struct Certificate {
     epoch: u64,
     /// When the certificate expires, in seconds since 1970.
     expires: u64,
-    /// The public key of the token.
+    /// The public key whose holder may act for `user`.
     key: [u8; 32],
     /// The user's signature of all other fields of the certificate.
     signature: Signature,
@@ -147,7 +147,7 @@ impl fmt::Debug for Token {
 pub struct Delegation {
     certificate: Certificate,
     origin: NodeId,
-    /// The token's signature of the certificate and the origin.
+    /// The signature over `certificate` and `origin`, made with the private key of the user's token.
     signature: Signature,
 }
 

@@ -17,7 +17,7 @@ pub enum Update {
     /// The store is now at this revision, but has not reported the changes that led there, for example because it
     /// installed a snapshot. Watches have to read the changes from the store.
     Jump(i64),
-    /// The next changes.
+    /// The changes to the store since the previous update.
     Changes(Changes),
     /// Permissions may have changed.
     ///
@@ -48,7 +48,7 @@ impl Default for EventBuffer {
 }
 
 impl EventBuffer {
-    /// Keeps about `max_bytes` of changes.
+    /// Creates an empty buffer that retains about `max_bytes` of changes.
     pub fn new(max_bytes: usize) -> Self {
         Self { after: 0, through: 0, changes: Arc::default(), bytes: 0, max_bytes, permissions: 0 }
     }
@@ -82,7 +82,7 @@ impl EventBuffer {
         self.after = oldest;
     }
 
-    /// The store's revision when it last reported.
+    /// Returns the revision up to which this buffer has received the store's changes.
     pub fn through(&self) -> i64 {
         self.through
     }

@@ -18,7 +18,7 @@ pub struct WatchRequest {
     pub id: i64,
     /// The key or range that is watched.
     pub keys: KeyRange,
-    /// The first revision; 0 for the next one.
+    /// The revision at which the watch starts, or 0 to start after the store's current revision.
     pub start_revision: i64,
     /// Also send the previous key-value pairs.
     pub prev_kv: bool,
@@ -96,7 +96,7 @@ pub enum WatchError {
     TooMany,
 }
 
-/// The changes that a watch has to read from the store.
+/// A request to read past changes from the store, so that a lagging watch can catch up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CatchUpRead {
     /// The key or range that is watched.

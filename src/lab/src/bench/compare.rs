@@ -62,7 +62,7 @@ pub struct Plan {
     ///
     /// Faults are injected only into this project's own protocols. Other systems run only for `Outage::None`.
     pub faults: Vec<Outage>,
-    /// How many times everything is repeated.
+    /// How many times each measurement of the benchmark is run.
     pub rounds: u32,
     /// The loads, which are measured one after the other on the same cluster.
     pub loads: Vec<Load>,
@@ -122,7 +122,7 @@ impl Plan {
     }
 }
 
-/// The number of systems, each counted once for each fault under which it is measured.
+/// Counts the combinations of system and fault that a benchmark measures.
 pub fn count_runs(systems: &[System], faults: &[Outage]) -> usize {
     systems.iter().map(|system| faults_of(system, faults).count()).sum()
 }
@@ -180,7 +180,7 @@ pub async fn compare(
     Ok(())
 }
 
-/// What is measured at the moment.
+/// Identifies the benchmark run in progress: the system, its number of nodes, the round and the outage.
 struct RunInfo {
     system: String,
     nodes: usize,
@@ -265,7 +265,7 @@ async fn measure_protocol(
     Ok(())
 }
 
-/// Measures a cluster under all faults of the plan, with all its loads.
+/// Benchmarks `cluster` with every combination of a fault and a load in `plan`.
 async fn measure_cluster(
     plan: &Plan,
     mut cluster: SupervisedCluster,

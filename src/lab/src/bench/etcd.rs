@@ -14,7 +14,7 @@ use super::{BenchTarget, CALL_TIMEOUT};
 
 /// How long the cluster may take to accept its first write.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
-/// The pause between attempts.
+/// The pause between checks of whether a newly started etcd node accepts writes.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A cluster of etcd with a process for each node, all on this machine. The processes end, and their data is deleted,

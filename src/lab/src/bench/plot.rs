@@ -16,7 +16,7 @@ const HEADER_HEIGHT: f64 = 64.0;
 /// The number of colours that `plot.css` has for protocols.
 const COLOURS: usize = 4;
 
-/// What a panel shows of a summary.
+/// A function that extracts the quantity to plot from a benchmark summary.
 type Values = fn(&BenchSummary) -> Spread;
 
 /// The horizontal axis.
@@ -118,7 +118,7 @@ fn horizontal_axis(over: Over, summaries: &[&BenchSummary]) -> Axis {
     Axis::logarithmic(span(measured.iter().copied()), ticks.collect())
 }
 
-/// An axis with round labels that covers the values of all rounds.
+/// Creates a logarithmic y-axis that covers the smallest and the largest of `values` across `summaries`.
 fn vertical_axis(summaries: &[&BenchSummary], values: Values) -> Axis {
     let spreads = summaries.iter().copied().map(values);
     let range = span(spreads.flat_map(|spread| [spread.min, spread.max]));

@@ -13,7 +13,7 @@ pub struct BenchSummary {
     pub nodes: usize,
     /// How many of the nodes were down.
     pub fault: Outage,
-    /// How many callers there were.
+    /// The number of concurrent callers that generated the load.
     pub concurrency: usize,
     /// How many keys the callers used.
     pub keys: u64,
@@ -27,7 +27,7 @@ pub struct BenchSummary {
     pub per_second: Spread,
     /// Latencies, in milliseconds. Each percentile is the median of the rounds, and `max` is the longest of all rounds.
     pub latency_ms: Latency,
-    /// What a command cost all nodes together. Each figure is the median of the rounds.
+    /// The resources used per command, summed over all nodes. Each figure is the median over the benchmark's rounds.
     pub per_command: Option<Costs>,
     /// The processor time of a command in all nodes together, in microseconds: the median of the rounds.
     pub cpu_us: Option<f64>,
@@ -43,7 +43,7 @@ pub struct BenchSummary {
     pub footprint: Option<Footprint>,
 }
 
-/// [`Arrivals`] in all rounds.
+/// The rate and latency of watch events or list results ([`Arrivals`]), summarized over all rounds of a benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ArrivalsSummary {
     /// The number of changes or lists per second. A change is counted once for each watch.
@@ -66,11 +66,11 @@ pub struct Ratio {
     pub concurrency: usize,
     /// How many keys the callers used.
     pub keys: u64,
-    /// Commands per second. Above 1, `protocol` is faster.
+    /// The throughput of `protocol` divided by that of the baseline protocol. Above 1, `protocol` is faster.
     pub per_second: Spread,
     /// Median latency. Above 1, `protocol` is slower.
     pub p50: Spread,
-    /// 99th percentile of the latency.
+    /// The ratio of the two protocols' 99th percentile latencies. Above 1, `protocol` is slower.
     pub p99: Spread,
 }
 
@@ -96,7 +96,7 @@ fn groups(measurements: &[Measurement]) -> Vec<SummaryKey> {
     groups
 }
 
-/// Summarizes the rounds.
+/// Groups benchmark measurements by their parameters, and returns one summary of all rounds in each group.
 pub fn summarize(measurements: &[Measurement]) -> Vec<BenchSummary> {
     let of = |group: SummaryKey| summary(group, measurements);
     groups(measurements).into_iter().filter_map(of).collect()
@@ -147,7 +147,7 @@ fn footprint(rounds: &[&Measurement]) -> Option<Footprint> {
     })
 }
 
-/// The median of each percentile, and the longest latency of all.
+/// Combines the latencies of several benchmark rounds, taking the median of each percentile and the overall maximum.
 fn latencies(rounds: &(impl Iterator<Item = Latency> + Clone)) -> Latency {
     let of = |at: fn(Latency) -> f64| Spread::of(rounds.clone().map(at)).unwrap_or_default();
     Latency {

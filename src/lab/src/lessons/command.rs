@@ -75,13 +75,14 @@ const OPTIONS: &[&str] = &[
     ENDPOINTS,
 ];
 
-/// The option whose value must be the address of a node.
+/// The `--endpoints` option. In a lesson's commands, it must be followed by the placeholder for a node's address.
 const ENDPOINTS: &str = "--endpoints";
 
-/// The placeholder for the address at which the cluster's [liar](super::liar) answers.
+/// The placeholder in a lesson's commands for the address of the [proxy](super::liar) that falsifies a node's
+/// responses.
 pub(super) const LIAR: &str = "{liar}";
 
-/// The placeholder for the address of a node.
+/// Returns the placeholder, such as `{node 1}`, that stands for the address of node `id` in a lesson's commands.
 pub(super) fn place_of(id: NodeId) -> String {
     format!("{{node {id}}}")
 }
@@ -125,7 +126,7 @@ pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Les
 /// Only certain commands and options are allowed. A node's address must be written as one of the `placeholders`, such
 /// as `{node 1}`.
 pub(super) fn check(line: &str, placeholders: &[String]) -> Result<(), String> {
-    /// Any placeholder, as a single word.
+    /// The word that is substituted for every placeholder in a lesson's command line before the line is validated.
     const ADDRESS: &str = "{address}";
     let is = |known: &&str| line == *known || line.starts_with(&format!("{known} "));
     if !COMMANDS.iter().any(is) {

@@ -12,7 +12,7 @@ use super::liar::Liar;
 
 macro_rules! built_in {
     ($($name:literal),+ $(,)?) => {
-        /// The built-in lessons, in the order in which they build on each other: names and files.
+        /// The name and TOML source of each built-in lesson, in teaching order.
         const BUILT_IN: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../lessons/", $name, ".toml")))),+];
     };
 }
@@ -92,13 +92,13 @@ pub struct Question {
     pub choices: Vec<String>,
     /// The text of the right choice.
     pub(super) answer: Option<String>,
-    /// Where to find the answer if the question has no choices.
+    /// The command whose output contains the correct answer; `None` for a multiple-choice question.
     pub(super) from: Option<AnswerSource>,
     /// Why the answer is right. Shown after the answer.
     pub because: String,
 }
 
-/// Where to read an answer that depends on the run.
+/// Specifies how to look up the correct answer to a lesson's question on the running cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct AnswerSource {
@@ -108,7 +108,7 @@ pub(super) struct AnswerSource {
     pub(super) field: String,
 }
 
-/// All built-in lessons by name, without the number that orders their files.
+/// Returns all built-in lessons, each paired with its name. The name omits the numeric prefix of the lesson's file.
 pub fn built_in() -> impl Iterator<Item = (&'static str, Lesson)> {
     let lesson = |(file, text): &(&'static str, &str)| {
         let name = file.split_once('-').map_or(*file, |(_, name)| name);

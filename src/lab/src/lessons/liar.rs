@@ -28,7 +28,8 @@ pub(super) struct Liar {
 }
 
 impl Liar {
-    /// Checks that the two words are equally long, because messages state their length.
+    /// Checks that the replaced word and its replacement have the same nonzero length, so that the length prefixes in
+    /// altered responses stay valid.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.says.is_empty() || self.says.len() != self.instead_of.len() {
             return Err("the two words of a liar must have the same length, greater than 0".to_owned());
@@ -36,7 +37,8 @@ impl Liar {
         Ok(())
     }
 
-    /// Starts the proxy for the node at this address, among `tasks`. Returns the proxy's address.
+    /// Spawns this proxy on `tasks`, forwarding connections to the address `node`. Returns the address that the proxy
+    /// listens on.
     pub(super) async fn start(self, node: String, tasks: &mut JoinSet<()>) -> io::Result<SocketAddr> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;

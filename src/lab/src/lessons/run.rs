@@ -50,7 +50,8 @@ pub struct Ran {
 }
 
 impl LessonRun {
-    /// Launches the clusters of a lesson with this program; [`begin`](Self::begin) waits for them.
+    /// Launches the clusters of `lesson` using the executable `program`. Call [`begin`](Self::begin) to wait until they
+    /// are ready.
     pub fn new(lesson: Lesson, program: &Path, state: &StateDir) -> Result<Self> {
         let clusters = lesson.clusters.iter().map(|spec| LessonCluster::launch(spec, program, state));
         Ok(Self { clusters: clusters.collect::<Result<_>>()?, lesson })
@@ -220,7 +221,7 @@ impl LessonCluster {
         })
     }
 
-    /// Replaces the placeholders in a command line with addresses.
+    /// Replaces the `{…}` placeholders in a lesson's command line with the addresses of the nodes that they name.
     async fn fill_in(&self, line: &str) -> Result<String> {
         if !line.contains('{') {
             return Ok(line.to_owned());

@@ -11,7 +11,7 @@ fn lesson(steps: &str) -> Result<Lesson, String> {
     parse("nodes = 3", steps)
 }
 
-/// `tests/cli/learn.rs` shows that the commands behave as the lessons say.
+/// Checks only the lessons' definitions. `tests/cli/learn.rs` checks that their commands behave as described.
 #[test]
 fn built_in_lessons_refute_every_choice_but_the_answer() {
     consensusctl_protocols::register();

@@ -12,7 +12,7 @@ macro_rules! files {
     };
 }
 
-/// The names and files, in the order in which they run.
+/// The name and source text of each built-in scenario, in the order in which the scenarios run.
 const FILES: &[(&str, &str)] = files![
     "election/leader-election",
     "election/failover",
@@ -110,7 +110,7 @@ fn suite_of(scenario: &Scenario) -> &str {
     scenario.name.split('/').next().unwrap_or_default()
 }
 
-/// The suites, in order.
+/// Returns the names of the built-in scenario suites, in catalogue order.
 pub fn suites() -> Vec<&'static str> {
     let mut suites: Vec<&str> = SCENARIOS.iter().map(suite_of).collect();
     suites.dedup();
@@ -140,7 +140,8 @@ mod tests {
         assert_eq!(files, FILES.len() + 1);
     }
 
-    /// A mistake in a built-in scenario would only make `test all` skip it.
+    /// Checks which protocols accept each built-in scenario, because `test all` would skip an invalid scenario instead
+    /// of failing.
     #[test]
     fn each_protocol_runs_exactly_the_scenarios_that_are_meant_for_it() {
         consensusctl_protocols::register();

@@ -15,7 +15,7 @@ const TAIL_LINES: usize = 12;
 /// How many bytes at the end of a log are searched for its last lines.
 const TAIL_BYTES: u64 = 16 * 1024;
 
-/// What was found before the cluster was shut down.
+/// Information for troubleshooting a scenario's run, collected before its cluster is shut down.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Diagnostics {
     /// The cluster's status, with the reasons why it is not healthy.
@@ -34,7 +34,10 @@ pub(crate) struct Tail {
 }
 
 impl Diagnostics {
-    /// Collects everything that can be found, in the logs that the status names and in `others`.
+    /// Gathers diagnostics, including the last lines of the log files in `others` and of the node logs listed in
+    /// `status`.
+    ///
+    /// Unreadable and empty logs are skipped.
     pub(crate) fn collect(
         others: impl IntoIterator<Item = PathBuf>,
         status: Option<ClusterStatus>,

@@ -66,7 +66,7 @@ impl Subject {
         }
     }
 
-    /// How many nodes the subject has in a scenario.
+    /// The number of nodes that the cluster under test has when it runs `scenario`.
     pub fn nodes(&self, scenario: &Scenario) -> u64 {
         match self {
             Self::Running(cluster) => cluster.endpoints.len() as u64,
@@ -106,17 +106,19 @@ impl Subject {
 
 /// The interface through which a scenario's script observes and controls a cluster.
 trait Harness {
-    /// What the nodes report. The time and the clients' counts are left out.
+    /// Collects the state that the cluster's nodes report. The time and the client counters of the returned `View` are
+    /// not filled in.
     async fn view(&mut self) -> Result<View, Failure>;
 
-    /// Carries out an action that concerns more than the clients. [`Subject::check`] has accepted it.
+    /// Performs a scenario action that the test clients cannot perform alone. The action must have passed
+    /// [`Subject::check`].
     async fn perform(&mut self, action: Action, clients: &mut ScenarioClients) -> StepResult;
 
     /// Stops the clients, waits until the nodes have converged, and reads everything back.
     async fn finish(&mut self, clients: &mut ScenarioClients) -> StepResult;
 }
 
-/// Turns the error of a step into its failure.
+/// Converts an error into a `Failure` which reports that a scenario step did not succeed.
 fn step_failed(error: impl std::fmt::Display) -> Failure {
     Failure::new("the step succeeds", error)
 }

@@ -58,7 +58,8 @@ pub struct ScenarioReport {
     pub failure: Option<Failure>,
     /// The checker's verdict on the history.
     pub verdict: Verdict,
-    /// Other kinds of violations than that of the verdict.
+    /// Additional violations found in the scenario's history, of different kinds than the one that the checker's
+    /// verdict reports.
     pub further: Vec<Explanation>,
     /// The number of operations in the history.
     pub operations: usize,

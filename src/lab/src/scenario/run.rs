@@ -24,7 +24,8 @@ use super::{
 const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
 /// How often the cluster is looked at while a script only waits for writes.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest that an action may take: a few of them wait several times.
+/// The time limit for one action of a scenario. It is a multiple of `STEP_TIMEOUT` because some actions wait for
+/// several things in turn.
 const ACTION_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(5);
 
 /// What all scenarios of a test run have in common.
@@ -64,7 +65,7 @@ impl From<Error> for RunError {
     }
 }
 
-/// One scenario on one subject.
+/// The context for running one scenario against one system under test.
 pub(super) struct ScenarioRun<'a> {
     pub(super) scenario: &'a Scenario,
     pub(super) setup: &'a TestSetup,
@@ -89,7 +90,9 @@ pub(super) struct RecordedRun {
 }
 
 impl RecordedRun {
-    /// Ends the recording. All clients must be gone.
+    /// Finishes `journal` and takes its history.
+    ///
+    /// If a client still holds a reference to the journal, the history is empty and `flaw` is set.
     pub(super) fn of(journal: Arc<Journal>) -> Self {
         let history = Arc::into_inner(journal).map(Journal::finish);
         Self {
@@ -154,7 +157,9 @@ pub async fn run(
     Ok(report)
 }
 
-/// The name of a built-in scenario with its suite, or that of a file without its directory.
+/// Returns a name for `scenario` that can be used in file names.
+///
+/// This is `SUITE-NAME` for a built-in scenario, and otherwise the stem of the scenario's file.
 pub(super) fn file_name(scenario: &Scenario) -> String {
     let is_built_in = super::SCENARIOS.iter().any(|known| known.name == scenario.name);
     let stem = Path::new(&scenario.name).file_stem().unwrap_or_default().to_string_lossy();

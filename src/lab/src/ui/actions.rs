@@ -37,13 +37,13 @@ enum DirectAction {
 /// The response to a request of the web UI that has succeeded.
 #[derive(Serialize)]
 pub(super) struct Done {
-    /// The commands that have the same effect as the request.
+    /// The command lines that are equivalent to the action which the user requested in the web UI.
     commands: Vec<String>,
     /// The result, in words.
     text: Option<String>,
 }
 
-/// Carries out a request.
+/// Parses `body` as a JSON request from the web UI, and performs it on `cluster`.
 pub(super) async fn act(cluster: &mut Cluster, body: &[u8]) -> Result<Done> {
     let invalid = |error: serde_json::Error| Error::usage(format!("invalid request: {error}"));
     let body: &RawValue = serde_json::from_slice(body).map_err(invalid)?;

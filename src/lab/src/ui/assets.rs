@@ -26,7 +26,7 @@ pub(super) const MODULES: &[(&str, &str)] = files!(
     "app.js",
 );
 
-/// The other files of the live web UI.
+/// The names and contents of the files that the live web UI serves in addition to `MODULES`.
 const FILES: &[(&str, &str)] = files!("index.html", "style.css", "live.js", "lessons.js");
 
 /// Serves the HTML document.

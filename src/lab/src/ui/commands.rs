@@ -26,7 +26,7 @@ pub(super) enum UiCommand {
 }
 
 impl UiCommand {
-    /// Runs the command. Returns its command line, and what it said.
+    /// Runs the command in a child process. Returns the command line and the text that the process printed.
     pub(super) async fn run(self, cluster: &Cluster) -> Result<(String, String)> {
         let program = this_program()?;
         let command_line = self.command_line(cluster);

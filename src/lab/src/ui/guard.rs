@@ -41,7 +41,7 @@ pub(super) async fn guard(port: u16, request: Request, next: Next) -> Response {
     response
 }
 
-/// The response to everyone who does not know the token.
+/// Refuses a request whose URL lacks the web UI's access token.
 pub(super) async fn without_token() -> Response {
     refuse("this address is incomplete: open the one that `consensusctl ui` prints")
 }
@@ -50,7 +50,7 @@ fn refuse(why: &str) -> Response {
     (StatusCode::FORBIDDEN, format!("{why}\n")).into_response()
 }
 
-/// What is wrong with a request, if anything.
+/// Checks a web UI request's headers to guard against cross-site requests. Returns the reason to refuse it, if any.
 fn problem(port: u16, method: &Method, headers: &HeaderMap) -> Option<&'static str> {
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let is_here =

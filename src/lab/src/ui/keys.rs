@@ -51,7 +51,7 @@ pub(super) async fn list(cluster: &mut Cluster, body: &[u8]) -> Result<KeyListin
     Ok(KeyListing { revision: range.revision, count: range.count, keys, history, leases })
 }
 
-/// Reads values until it has read [`MAX_BYTES`].
+/// A reader that fetches the values of keys for the web UI. It stops once it has read [`MAX_BYTES`] in total.
 struct Values<'a> {
     client: &'a Client,
     bytes: usize,

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::respond::respond;
 use crate::lessons::{Lesson, LessonRun, LessonStep, built_in, judge};
 
-/// How often an empty line is sent. Writing it reveals a connection that is gone.
+/// How often an empty line is sent to the browser during a lesson, so that a closed connection is detected.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lessons in progress, by id.
@@ -49,7 +49,7 @@ impl Runs {
     }
 }
 
-/// An answer of the reader.
+/// The user's answer to a question in a lesson.
 #[derive(Deserialize)]
 struct GivenAnswer {
     answer: String,
@@ -64,7 +64,7 @@ pub(super) fn list(is_lesson: bool) -> Response {
     respond(Ok(lessons.collect::<Vec<_>>()))
 }
 
-/// What the web UI may know of a lesson before it is carried out: everything but the answers.
+/// Describes a lesson as JSON for the web UI, omitting the answers to its questions.
 fn describe(name: &str, lesson: &Lesson) -> Value {
     let step = |step: &LessonStep| {
         json!({
@@ -117,7 +117,8 @@ async fn start(name: &str, state: &StateDir) -> Result<Arc<LessonRun>> {
     Ok(Arc::new(run))
 }
 
-/// Runs the commands of the step at a position, from 0.
+/// Handles the HTTP request to run the commands of a lesson step. `id` identifies the running lesson, and `step` is
+/// counted from 0.
 pub(super) async fn run(Extension(runs): Extension<Runs>, Path((id, step)): Path<(u64, usize)>) -> Response {
     let ran = async {
         let run = runs.get(id)?;

@@ -43,7 +43,8 @@ const MAX_BURST: usize = 2000;
 /// causes a constant stream of those.
 const BUSY_RATE: f64 = 400.0;
 
-/// The number of busy intervals in a row after which the web UI gets only a sample.
+/// The number of consecutive update intervals with an event rate above `BUSY_RATE` after which the web UI gets only a
+/// sample of the events.
 const BUSY_INTERVALS: u32 = 5;
 
 /// The number of protocol messages in each sample that the web UI gets from a busy cluster.
@@ -51,7 +52,7 @@ const BUSY_INTERVALS: u32 = 5;
 /// The number is small because a browser's memory use grows with the rate of events.
 const SAMPLE_MESSAGES: usize = 40;
 
-/// The number of intervals between two samples of a busy cluster's messages.
+/// How often the web UI gets a sample of a busy cluster's messages, in polling intervals.
 const INTERVALS_PER_SAMPLE: u64 = 25;
 
 /// The maximum number of events in one message to the browser.
@@ -74,16 +75,16 @@ pub(super) struct Live {
     ticks: u64,
     /// When events were last collected.
     collected: Instant,
-    /// In how many intervals in a row there were many events.
+    /// The number of consecutive update intervals, up to now, in which the cluster produced many events.
     busy: u32,
-    /// How many events the current series of busy intervals has had.
+    /// The number of notable events in the current streak of busy update intervals (those with many events).
     burst: usize,
 }
 
 struct Followed {
     cluster: Cluster,
     events: EventCollector,
-    /// The last status, and the nodes at that time.
+    /// The cluster's most recently fetched status and list of nodes, or `None` before the first fetch.
     known: Option<(ClusterStatus, Roster)>,
     /// Whether the cluster's past events have yet to be collected.
     is_new: bool,

@@ -14,7 +14,9 @@ use nix::unistd::Uid;
 use procfs_core::net::TcpNetEntry;
 use tokio::net::{TcpListener, TcpStream};
 
-/// How many times to look for a connection. A listing can skip a socket while others come and go.
+/// How many times to search the system's socket list for the owner of a connection.
+///
+/// One search may not be enough, because the list can omit a socket while others open and close.
 const MAX_LOOKUPS: usize = 3;
 
 /// The other end of a connection to the web UI.
@@ -31,7 +33,7 @@ impl Connected<IncomingStream<'_, TcpListener>> for PeerUser {
 }
 
 impl PeerUser {
-    /// The other end of an accepted connection, as seen by the user `me`.
+    /// Looks up whether the client end of the local connection `stream` belongs to the OS user `me` or to root.
     fn of(stream: &TcpStream, me: Uid) -> Self {
         let look_up = |_| {
             let (Ok(SocketAddr::V4(client)), Ok(SocketAddr::V4(server))) =
@@ -89,7 +91,8 @@ mod tests {
 
     use super::*;
 
-    /// A connection from this process, and its accepted end.
+    /// Connects to a new local listener through `host`, and returns the client and server ends. Returns `None` if
+    /// connecting fails.
     async fn connection(host: &str) -> Option<(TcpStream, TcpStream)> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect((host, listener.local_addr().unwrap().port())).await.ok()?;

@@ -17,7 +17,7 @@ pub struct Caption {
     pub title: String,
     /// Paragraphs below the heading, such as the violated invariant.
     pub notes: Vec<String>,
-    /// The violation on which the picture opens. The first note describes the violation.
+    /// The invariant violation that the event diagram initially shows, if any. The first entry of `notes` describes it.
     pub violation: Option<PicturedViolation>,
     /// The cluster at the end of the run, if that is known.
     pub scene: Option<Scene>,

@@ -7,7 +7,8 @@ use consensusctl_cluster::{Error, Result};
 use serde::Serialize;
 use serde_json::json;
 
-/// A result, or an error in the form of the command line's JSON.
+/// Converts `result` into an HTTP response with a JSON body. An error becomes status 409, with the fields `error` and
+/// `hint`.
 pub(super) fn respond<T: Serialize>(result: Result<T>) -> Response {
     match result {
         Ok(value) => document(&value),

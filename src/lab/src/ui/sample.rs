@@ -11,7 +11,8 @@ use consensusctl_telemetry::{Event, EventKind, Fact, ProtocolFact};
 /// such messages.
 const MAX_ELECTION_EVENTS: usize = 200;
 
-/// The maximum number of heartbeats that are kept. Raft's reads cause any number of heartbeats.
+/// The maximum number of heartbeats kept for the web UI. A limit is needed because reads in Raft can trigger
+/// arbitrarily many heartbeats.
 const MAX_HEARTBEATS: usize = 200;
 
 /// Drops the oldest events, so that only a period remains for which every node's events are complete.

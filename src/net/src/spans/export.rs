@@ -122,7 +122,9 @@ fn is_wanted(variable: impl Fn(&str) -> Option<String>) -> Result<bool, &'static
     Ok(true)
 }
 
-/// Describes this process. The environment can give the service another name.
+/// Returns the OpenTelemetry resource that identifies this process in exported spans.
+///
+/// The service name is `consensusctl` unless the environment sets one.
 fn resource() -> Resource {
     let name = Resource::builder().build().get(&"service.name".into());
     let name = name.filter(|name| !name.as_str().starts_with("unknown_service"));

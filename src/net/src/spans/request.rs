@@ -20,7 +20,9 @@ use super::export::TRACER;
 /// support of at least this length.
 const MAX_HEADER_BYTES: usize = 512;
 
-/// The span of a request. It ends when it is dropped, which also covers callers that give up.
+/// The tracing span of a request.
+///
+/// The span ends when this value is dropped, so it also ends if the caller cancels the request.
 pub struct RequestSpan {
     tracer: &'static SdkTracer,
     context: Context,
@@ -29,7 +31,8 @@ pub struct RequestSpan {
 }
 
 impl RequestSpan {
-    /// Begins the span of a request with this metadata, unless spans are not exported.
+    /// Starts the tracing span of a request, taking the parent span from its gRPC `metadata`. Returns `None` if span
+    /// export is disabled.
     pub fn begin(
         metadata: &MetadataMap,
         describe: impl FnOnce() -> (&'static str, Vec<KeyValue>),
@@ -78,7 +81,8 @@ impl Drop for RequestSpan {
 pub struct Phases(Arc<Mutex<Vec<(&'static str, SystemTime)>>>);
 
 impl Phases {
-    /// The phases of the request that this task is running, if its span is exported.
+    /// Returns the `Phases` of the request that the current task is handling; `None` if no trace span is exported for
+    /// that request.
     pub fn current() -> Option<Self> {
         TRACER.get()?;
         Context::map_current(|context| context.get::<Self>().cloned())

@@ -39,7 +39,8 @@ pub struct ServerStream {
     _statistics: Option<Arc<OwnedFd>>,
 }
 
-/// Who opened a connection: an extension of each request on it.
+/// The identity of the caller that opened a connection. It is attached to each of the connection's requests as an
+/// extension.
 #[derive(Clone, Debug)]
 pub struct PeerIdentity {
     /// The addresses of both ends.

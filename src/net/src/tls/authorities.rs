@@ -71,7 +71,8 @@ impl Authorities {
         times_left.filter(|left| !left.is_zero()).fold(MAX_RECHECK_INTERVAL, Ord::min)
     }
 
-    /// Checks that one of these CAs vouches for the first certificate of a chain.
+    /// Verifies that the first certificate of `chain` chains up to one of these CAs, is valid for `purpose`, and is not
+    /// revoked.
     pub(super) fn verify(
         &self,
         chain: &[CertificateDer<'_>],

@@ -77,7 +77,7 @@ impl CertificateAuthority {
             .all(|der| der.ok().and_then(name).is_some_and(|it| it.starts_with(NAME)))
     }
 
-    /// Makes whoever gets a certificate from this CA also trust the CAs in `others`.
+    /// Adds the CA certificates in `others` to those that the holders of this CA's certificates will trust.
     #[must_use]
     pub fn trusting(mut self, others: &str) -> Self {
         self.trusted.push_str(others);

@@ -63,7 +63,7 @@ impl ClientFiles {
     }
 }
 
-/// Reads a client's files, or says why it cannot.
+/// A function that reads a client's TLS files, or returns an error message.
 type ReadFiles = dyn Fn() -> Result<ClientFiles, String> + Send + Sync;
 
 /// A client's TLS settings: the CA against which it verifies nodes, and optionally its own certificate.
@@ -100,7 +100,9 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Reads PEM files: the certificate of a CA, and a private key with its certificate.
+    /// Creates a client's TLS settings from PEM text.
+    ///
+    /// `ca` holds the trusted CA certificate. `own`, if given, holds the client's private key and certificate.
     pub fn new(ca: &str, own: Option<&str>) -> Result<Self, InvalidCredentials> {
         Self::of(ClientFiles::new(ca, own))
     }

@@ -18,7 +18,7 @@ impl ClientPolicy {
     /// All policies.
     pub const ALL: [Self; 3] = [Self::Optional, Self::Required, Self::Certificate];
 
-    /// The name in the configuration.
+    /// Returns this policy's name, as written in the configuration file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Optional => "optional",
@@ -27,7 +27,8 @@ impl ClientPolicy {
         }
     }
 
-    /// Checks a caller. The error says what the caller needs.
+    /// Checks that `caller` uses TLS and has a client certificate, where this policy requires them. The error message
+    /// explains what is missing.
     pub fn check(self, caller: &PeerIdentity) -> Result<(), &'static str> {
         match self {
             Self::Required | Self::Certificate if !caller.is_encrypted => Err(

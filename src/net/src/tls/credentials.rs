@@ -79,7 +79,8 @@ struct AcceptSettings {
     /// Decides whose certificates are accepted; `None` if callers have no certificates.
     trust: Option<Arc<Trust>>,
     identity: Identity,
-    /// The PEM files with the keys for members and for clients.
+    /// The port's own keys and certificates as PEM text: first for connections from members, then for those from
+    /// clients.
     keys: [Zeroizing<String>; 2],
     /// All certificates that this end presents.
     presented: Vec<Issued>,
@@ -97,7 +98,7 @@ pub enum InvalidCredentials {
     /// A file that should have revocation lists has none.
     #[error("{} does not contain a revocation list", .0.display())]
     NoCrl(PathBuf),
-    /// The certificate is for someone else.
+    /// The certificate was not issued to the expected subject.
     #[error("it does not contain the certificate of {0}")]
     OtherSubject(Subject),
     /// A certificate has expired, so peers would refuse it.

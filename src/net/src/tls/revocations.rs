@@ -16,7 +16,8 @@ use super::{InvalidCredentials, Issued};
 /// The beginning of a line with a revoked serial number, in a file that the cluster's CA has written.
 pub const REVOKED: &str = "revoked ";
 
-/// The serial numbers in the lines of a file that begin with [`REVOKED`].
+/// Returns the serial numbers of the revoked certificates listed in `text`, one for each line that starts with
+/// [`REVOKED`].
 pub fn revoked_in(text: &str) -> impl Iterator<Item = String> {
     text.lines().filter_map(|line| line.strip_prefix(REVOKED)).map(str::to_owned)
 }
@@ -27,7 +28,7 @@ pub fn revoked_in(text: &str) -> impl Iterator<Item = String> {
 pub struct CrlFile {
     /// The file's path, which is used in error messages.
     pub path: PathBuf,
-    /// The bytes that were read.
+    /// The file's contents, in PEM or DER format.
     pub contents: Vec<u8>,
 }
 
@@ -87,9 +88,9 @@ pub struct Revocations(BTreeSet<[u8; 32]>);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Scope<'a> {
     All,
-    /// The certificate from the CA with this name.
+    /// The revocation applies only to a certificate issued by the CA with this name.
     Issuer(&'a str),
-    /// Certificates that are used as a member's.
+    /// The revocation applies to certificates that are used to authenticate as a cluster member.
     Members,
     /// Certificates that are used as a client's.
     Clients,
@@ -122,7 +123,7 @@ impl Revocations {
         self.len() > before
     }
 
-    /// The entries that at least `votes` of the reports have.
+    /// Returns the revocations that appear in at least `votes` of the `reports`.
     pub fn agreed(reports: &[Self], votes: usize) -> Self {
         let has_votes =
             |entry: &&[u8; 32]| reports.iter().filter(|report| report.0.contains(*entry)).count() >= votes;
@@ -153,7 +154,7 @@ impl Revocations {
         Ok(())
     }
 
-    /// The form in which a node sends revocations to gateways.
+    /// Encodes the revoked certificates as the report that a node sends to gateways.
     pub fn report(&self) -> RevocationReport {
         let entries: Bytes = self.0.iter().flatten().copied().collect();
         RevocationReport { digest: Bytes::copy_from_slice(&Sha256::digest(&entries)), entries }
@@ -168,8 +169,8 @@ impl Revocations {
 /// Encoded [`Revocations`]. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct RevocationReport {
-    /// The entries in ascending order, with 32 bytes each.
+    /// One 32-byte entry for each revoked certificate, concatenated in ascending order.
     pub entries: Bytes,
-    /// The SHA-256 of the entries.
+    /// The SHA-256 hash of `entries`, the encoded list of revoked certificates.
     pub digest: Bytes,
 }

@@ -15,7 +15,9 @@ fn calling(caller: &Credentials, id: u64) -> impl FnOnce(Endpoint) -> Endpoint {
     move |endpoint| caller.to_node(NodeId(id), endpoint).unwrap().0
 }
 
-/// Connects to a port that uses `server`. Returns what each end finds out.
+/// Makes a TLS connection to a listener that has the credentials `server`.
+///
+/// Returns the server's result, which identifies the client, and then the client's result.
 async fn connect(
     server: &Credentials,
     client: impl FnOnce(Endpoint) -> Endpoint,

@@ -21,7 +21,7 @@ use super::{CrlFile, InvalidCredentials, Issued, RevocationReport, Revocations};
 /// The placeholder for a member's id in [`Subjects::member_pattern`].
 pub const ID: &str = "{id}";
 
-/// The issuers and subjects that a port accepts. CAs are the contents of PEM files.
+/// The rules for which TLS certificates a port accepts. The CA fields hold PEM text, not paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustPolicy {
     /// The issuers of members' certificates.
@@ -53,9 +53,9 @@ pub struct TrustPolicy {
 /// The certificate names that identify members, operators and clients when an external PKI issues the certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subjects {
-    /// The DNS name of a member, with [`ID`] in it.
+    /// The pattern for the DNS names in members' certificates, in which [`ID`] stands for a member's id.
     pub member_pattern: Option<String>,
-    /// The members that are named by an IP address, or by a DNS name outside the pattern.
+    /// The IP address or DNS name in the certificate of each member that `member_pattern` does not cover.
     pub members: BTreeMap<NodeId, String>,
     /// The subjects of operators. Each is `dns:NAME`, `uri:URI`, or a common name.
     pub operators: BTreeSet<String>,
@@ -69,7 +69,7 @@ pub struct Subjects {
 /// Which kinds of certificate holders a port recognises: members, operators or clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Roles {
-    /// Members, operators and clients.
+    /// The port recognises the certificates of members, operators and clients.
     All,
     /// Only operators and clients, as at etcd's client URLs. A member's certificate counts only if it also qualifies
     /// for one of these roles.
@@ -81,7 +81,8 @@ pub enum Roles {
 pub(super) struct Certified {
     /// The member or operator that holds the certificate; `None` for a client.
     pub(super) subject: Option<Subject>,
-    /// The holder's name; `None` if the name proves nothing.
+    /// The name of the certificate's holder; `None` if the certificate has no name that the trust policy accepts as an
+    /// identity.
     pub(super) name: Option<String>,
 }
 
@@ -98,7 +99,7 @@ pub(super) struct Trust {
     members: RoleIssuers,
     operators: RoleIssuers,
     clients: RoleIssuers,
-    /// The issuers of all roles.
+    /// The CAs for members, operators and clients, combined.
     pub(super) all: Authorities,
     /// The verifier for the TLS handshake. It checks that a caller owns its certificate's key, and refuses unknown
     /// issuers early. [`Trust::identify`] makes the final decision afterwards.
@@ -109,7 +110,7 @@ pub(super) struct Trust {
 #[derive(Debug)]
 struct RoleIssuers {
     authorities: Authorities,
-    /// Which certificates the serial numbers in this role's revocation list apply to.
+    /// The scope of the revocation list for this kind of caller, such as member certificates or client certificates.
     scope: Scope<'static>,
     invalid_list: Option<PathBuf>,
 }
@@ -124,21 +125,22 @@ impl RoleIssuers {
 /// A revocation list that does not do what the operator expects.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListProblem {
-    /// No known CA has the name of the list's issuer.
+    /// The issuer of a certificate revocation list matches no known CA.
     #[error("the revocation list {} matches no CA: its issuer is {issuer:?}; if that is an intermediate, add it to the CA file", .path.display())]
     Unmatched {
-        /// The file with the list.
+        /// The path of the certificate revocation list.
         path: PathBuf,
         /// The name of the list's issuer.
         issuer: String,
     },
-    /// The revocation list of a role is missing or invalid.
+    /// The revocation list for members or for clients, at the given path, is missing or invalid.
     #[error("refuses new connections, because it cannot read the revocation list {}", .0.display())]
     Invalid(PathBuf),
 }
 
 impl Trust {
-    /// See [`Credentials::revoked`](super::Credentials::revoked).
+    /// Returns the individually revoked serial numbers, and a summary of the revocation lists. See
+    /// [`Credentials::revoked`](super::Credentials::revoked).
     pub(super) fn revoked(&self) -> (Vec<String>, (i64, usize)) {
         (self.policy.revoked.iter().cloned().collect(), self.listed)
     }

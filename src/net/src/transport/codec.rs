@@ -15,7 +15,7 @@ use super::counters::TransportCounters;
 /// under load, and no waiting otherwise.
 const COALESCED_BYTES: usize = 64 * 1024;
 
-/// The steps in which a buffer grows, in bytes.
+/// The increment by which gRPC's encoding and decoding buffers grow, in bytes.
 const BUFFER_BYTES: usize = 16 * 1024;
 
 /// The number of bytes by which an encoded message may exceed twice its decoded size.

@@ -34,7 +34,7 @@ pub(crate) struct NodeCounters {
     pub(crate) fsync_began_us: AtomicU64,
     /// Whether there was no space for the last snapshot.
     pub(crate) snapshot_lacks_space: AtomicBool,
-    /// The bytes that are written of the snapshot that is being saved.
+    /// The number of bytes written so far for the snapshot in progress.
     pub(crate) saving_bytes: AtomicU64,
     samples: Mutex<DiskSamples>,
 }

@@ -20,7 +20,7 @@ use consensusctl_wal::{GuardedDisk, Scrubber, WalError};
 use super::clock::Clock;
 use crate::failure::NodeFailure;
 
-/// The pause between two checks of the files.
+/// How often a running node checks its data files for storage faults.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of bytes that each periodic file check rereads from disk.

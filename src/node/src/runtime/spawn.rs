@@ -25,7 +25,7 @@ pub(crate) struct Stages<M: StateMachine> {
     pub(crate) data_dir: Arc<DataDir>,
 }
 
-/// Starts the threads. Returns the threads and the channels for their work.
+/// Spawns a node's worker threads. Returns their join handles, and the channels for sending work to them.
 pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     id: NodeId,
     context: &Arc<ThreadContext<P>>,

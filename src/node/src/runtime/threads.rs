@@ -64,7 +64,7 @@ const fn is_urgent(saved: u64, logged: u64) -> bool {
 
 /// State that every thread needs.
 pub(crate) struct ThreadContext<P: Protocol> {
-    /// The channel for reports to the core.
+    /// The channel on which this thread reports to the node's core, which runs the protocol.
     pub(crate) reports: UnboundedSender<Event<P::Message>>,
     pub(crate) applied: QuietProgress,
     pub(crate) gate: Gate,
@@ -247,7 +247,7 @@ fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, no
     now
 }
 
-/// Where the results of the apply thread go, apart from the core and the callers.
+/// The channels on which the apply thread passes work to the node's worker threads and publishes its progress.
 pub(crate) struct ApplyOutputs<M: StateMachine> {
     /// The apply thread's own queue, for work that is done in steps.
     pub(crate) apply: Sender<ToApply<M>>,

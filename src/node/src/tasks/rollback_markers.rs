@@ -70,7 +70,7 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
 /// detect a data directory that was replaced by an older copy.
 pub(crate) struct MarkerFiles {
     own_file: Option<PathBuf>,
-    /// Why the last attempt to write `own_file` has failed.
+    /// Publishes the storage fault, if any, from the last attempt to write this node's own rollback marker file.
     pub(crate) own_fault: watch::Sender<Option<StorageFault>>,
     disk: GuardedDisk,
     pub(crate) on_disk: Markers,

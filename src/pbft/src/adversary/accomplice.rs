@@ -23,7 +23,9 @@ pub(super) struct Accomplice {
 }
 
 impl AttackStrategy for Accomplice {
-    /// Withholds the replica's own PREPAREs and COMMITs until the receiver's vote is known.
+    /// Rewrites this replica's outgoing vote to match the receiver's own vote.
+    ///
+    /// If the receiver's vote is not known yet, a PREPARE or COMMIT is withheld, unless this replica is the primary.
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         // The primary need not wait, because all replicas have its proposal.

@@ -9,7 +9,8 @@ use crate::message::Message;
 /// minutes, and long enough for an attack to cause a view change.
 const TIMERS_PER_ATTACK: u32 = 8;
 
-/// A domain separator for [`FaultyReplica::choose`].
+/// The tag passed to [`FaultyReplica::choose`] when picking an attack, to keep this random choice independent of
+/// others.
 const ATTACK: u64 = 1;
 
 /// Creates the strategy of an attack.
@@ -23,7 +24,7 @@ pub(super) struct Any {
     /// The attacks to draw from.
     names: &'static [&'static str],
     create: Create,
-    /// The number of the current period, and its attack.
+    /// The number of the current time period, paired with the attack that the adversary runs during that period.
     current: Option<(u64, Box<dyn AttackStrategy>)>,
 }
 

@@ -63,7 +63,7 @@ pub(super) struct FaultyReplica {
     seed: u64,
     /// The current time, as the honest replica knows it.
     pub(super) now: Time,
-    /// The view that the honest replica is in, or wants to enter.
+    /// The view that the replica's honest protocol code, which the adversary wraps, is in or is trying to enter.
     pub(super) view: View,
 }
 

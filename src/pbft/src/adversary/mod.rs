@@ -69,7 +69,7 @@ impl Adversary {
         Ok(Self { me, strategy, per_mille: attack.per_mille, from_view })
     }
 
-    /// Gives the adversary the configuration chain.
+    /// Gives the adversary access to the cluster's history of membership configurations.
     pub(crate) fn knowing(mut self, configurations: ConfigurationChain) -> Self {
         self.me.configurations = Some(configurations);
         self

@@ -37,7 +37,8 @@ const FORGED: &str = "a signature is invalid";
 /// Why a message is not accepted.
 enum Unaccepted {
     Refused(&'static str),
-    /// The message's sender may know another configuration than this replica, usually a later one.
+    /// The message cannot be checked, because its sender may be using a different, usually newer, membership
+    /// configuration.
     Later,
 }
 
@@ -53,7 +54,7 @@ impl Checker {
         Self { configurations, options: options.clone() }
     }
 
-    /// The configuration chain.
+    /// Returns the chain of membership configurations that this checker knows.
     pub(crate) fn configurations(&self) -> &ConfigurationChain {
         &self.configurations
     }

@@ -25,7 +25,7 @@ const MAX_WINDOW: usize = 16 * REQUEST_BYTES;
 /// A client's congestion control: adapts the retry timeout and the bytes in flight to the measured latency.
 #[derive(Debug)]
 pub(super) struct Congestion {
-    /// The shortest retry interval.
+    /// The minimum time before the client resends a request.
     retry: Duration,
     /// The latencies of the last requests, the oldest first.
     latencies: VecDeque<Duration>,

@@ -7,7 +7,7 @@ use consensusctl_core::{Proposal, RejectReason, Time};
 use crate::message::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
 use crate::options::Options;
 
-/// Waiting commands with their deadlines, by counter. Their number and size are limited.
+/// A bounded queue of a client's waiting commands and their deadlines, ordered by request counter.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     waiting: BTreeMap<u64, (Time, Proposal)>,
@@ -15,7 +15,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Why a command cannot be queued, if at all.
+    /// Returns the reason to reject `proposal` if it is too large or the queue is full.
     pub(super) fn refusal(&self, proposal: &Proposal, options: &Options) -> Option<RejectReason> {
         if proposal.command.len() > options.max_request_bytes {
             Some(RejectReason::TooLarge)

@@ -17,7 +17,7 @@ const BOOTSTRAP: [u64; 4] = [1, 2, 3, 4];
 const ONE_FAULT: TrustedCheckpoint =
     TrustedCheckpoint { index: Index::ZERO, digest: Digest([0; 32]), min_faults: 1 };
 
-/// A client, and the checker that its links got when it started.
+/// A PBFT client under test, together with the checker for its incoming messages that was created at its startup.
 struct Process {
     signers: Signers,
     client: Client,
@@ -177,7 +177,9 @@ fn two_proven_successors_of_one_configuration_stop_the_client() {
     assert!(!process.believes(&[2, 5], 8));
 }
 
-/// Most changes leave the voters alone, so the same keys sign several configurations in a row.
+/// Checks that a client accepts configurations only in order.
+///
+/// Valid signatures are not enough, because the same voters often sign several configurations in a row.
 #[test]
 fn a_later_configuration_can_neither_skip_an_earlier_one_nor_conflict_with_it() {
     let mut process = Process::new(ONE_FAULT);

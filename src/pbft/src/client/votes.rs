@@ -8,7 +8,9 @@ use consensusctl_core::{Digest, NodeId, Outcome};
 use crate::message::{Reply, Signed, View, reply_size};
 use crate::state::observers::result_digest;
 
-/// The size of the largest REPLY that is kept until its commands are answered, in bytes.
+/// The maximum size in bytes of a REPLY that the client keeps in full while it waits for matching replies.
+///
+/// For a larger REPLY, only the digests of its results are kept.
 const MAX_KEPT_BYTES: usize = 16 * 1024;
 
 /// The results of one command, by replica. Only their digests and short REPLYs are kept, so that a Byzantine replica's
@@ -37,7 +39,7 @@ impl From<&Outcome> for ResultSummary {
 #[derive(Debug)]
 struct ReplyVote {
     result: ResultSummary,
-    /// The REPLY, unless it is too long.
+    /// The signed REPLY that carried this vote, or `None` if it is larger than `MAX_KEPT_BYTES`.
     reply: Option<Arc<Signed<Reply>>>,
 }
 

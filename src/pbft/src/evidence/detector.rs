@@ -21,12 +21,12 @@ pub(crate) struct Detector {
     pool: EvidencePool,
 }
 
-/// What the detector needs to know about the replica.
+/// The parts of a replica's state that the `Detector` needs in order to find contradictory messages.
 #[derive(Clone, Debug)]
 pub(crate) struct Retained<'a> {
     /// The VIEW-CHANGEs and the NEW-VIEW that the replica keeps.
     pub(crate) views: &'a Views,
-    /// The sequence numbers about which statements are remembered.
+    /// The sequence numbers for which the detector remembers other replicas' signed messages.
     pub(crate) remembered: RangeInclusive<Sequence>,
 }
 

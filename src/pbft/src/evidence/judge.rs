@@ -19,16 +19,17 @@ pub(crate) const UNKNOWN_MEMBERS: &str = "the members at that time are not known
 pub(crate) struct Verdict {
     pub(crate) accused: NodeId,
     pub(crate) kind: Kind,
-    /// The view of the statements; zero for CHECKPOINTs.
+    /// The view for which the accused replica signed the offending messages; zero if they are CHECKPOINTs.
     pub(crate) view: View,
-    /// The sequence number of the statements; zero for VIEW-CHANGEs and NEW-VIEWs.
+    /// The sequence number for which the accused replica signed the offending messages; zero if they are VIEW-CHANGEs
+    /// or NEW-VIEWs.
     pub(crate) sequence: Sequence,
     /// What the accused signed, such as `two PREPAREs for view 0, sequence 7`. Part of evidence files, so a change
     /// makes existing files invalid.
     pub(crate) charge: String,
 }
 
-/// The kinds of contradictions: see [the module](super).
+/// The kinds of misbehavior that a replica's signed messages can prove. See [the module documentation](super) for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Votes,

@@ -30,13 +30,13 @@ struct SlotStatements {
 }
 
 impl Memory {
-    /// Forgets everything up to and including `floor`.
+    /// Discards the remembered messages for all sequence numbers up to and including `floor`.
     pub(crate) fn forget(&mut self, floor: Sequence) {
         self.slots = self.slots.split_off(&floor.next());
         self.checkpoints = self.checkpoints.split_off(&(floor.next(), NodeId(0)));
     }
 
-    /// Forgets everything above `after`.
+    /// Discards the remembered messages of other replicas for all sequence numbers greater than `after`.
     pub(super) fn forget_above(&mut self, after: Sequence) {
         drop(self.slots.split_off(&after.next()));
         drop(self.checkpoints.split_off(&(after.next(), NodeId(0))));

@@ -12,7 +12,7 @@ use crate::proof::ConfigurationChain;
 /// as proof, and a second shows that the fault was repeated.
 pub(crate) const MAX_PIECES_PER_KIND: usize = 2;
 
-/// Evidence against other replicas, limited for each culprit.
+/// The evidence of Byzantine behaviour that a replica holds. Only a limited amount is kept for each faulty replica.
 #[derive(Debug)]
 pub(crate) struct EvidencePool {
     configurations: ConfigurationChain,
@@ -51,7 +51,8 @@ impl EvidencePool {
         Some((id, key))
     }
 
-    /// Adds a piece. Fails if it proves nothing.
+    /// Verifies `evidence` of a replica's misbehaviour and adds it to the pool, unless it is redundant. Fails if the
+    /// evidence proves nothing.
     pub(super) fn add(&mut self, evidence: &Evidence) -> Result<Added, &'static str> {
         // Checking signatures is expensive, so a replica that keeps equivocating must not cause such checks for pieces
         // that would not be kept.
@@ -91,7 +92,7 @@ impl EvidencePool {
         has_room_for_kind(self.against(culprit), kind)
     }
 
-    /// The pieces against the member that currently has this id.
+    /// Returns the evidence against the member that currently has this id.
     fn against(&self, id: NodeId) -> &[Piece] {
         if self.pieces.is_empty() {
             return &[];
@@ -99,7 +100,7 @@ impl EvidencePool {
         self.current(id).and_then(|culprit| self.pieces.get(&culprit)).map_or(&[][..], Vec::as_slice)
     }
 
-    /// All pieces, by culprit.
+    /// Iterates over all evidence in the pool, grouped by accused replica.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Evidence> + '_ {
         self.pieces.values().flatten().map(|piece| &piece.evidence)
     }

@@ -5,8 +5,8 @@ use consensusctl_core::{
     Configuration, Decode, Digest, Encode, NodeId, Outcome, RequestId, Signature, WallTime,
 };
 
-/// A view, which determines the primary (TOCS §4.1). Each configuration has
-/// views of its own.
+/// A PBFT view number, which determines the primary (TOCS §4.1). Each view belongs to exactly one membership
+/// configuration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct View(pub u64);
 
@@ -148,11 +148,11 @@ pub struct ViewChange {
     pub replica: NodeId,
 }
 
-/// <NEW-VIEW, v, V, O> from the primary of v.
+/// The message with which the primary of view v starts that view: `<NEW-VIEW, v, V, O>` in the PBFT paper.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NewView {
     pub view: View,
-    /// V: VIEW-CHANGEs for v from Q different replicas, in ascending order of replicas.
+    /// V in the paper: VIEW-CHANGEs for the new view from a quorum of replicas, sorted by replica id.
     pub view_changes: Vec<Signed<ViewChange>>,
     /// O in the paper: the PRE-PREPAREs that the new view starts with. They cover each sequence number after the latest
     /// stable checkpoint in `view_changes`, up to the highest prepared one.
@@ -212,7 +212,7 @@ pub struct ReadRound {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ReadReport {
     pub round: ReadRound,
-    /// The slot after which the sender's configuration begins.
+    /// Identifies the sender's membership configuration by the sequence number after which it takes effect.
     pub configuration: Sequence,
     /// An upper bound on the slots for which the sender has sent a COMMIT in its current configuration.
     pub prepared: Sequence,

@@ -16,7 +16,7 @@ pub enum SignedStatement {
     Checkpoint(Signed<Checkpoint>),
     ViewChange(Box<Signed<ViewChange>>),
     NewView(Box<Signed<NewView>>),
-    /// A certificate from other replicas that the accused contradicts.
+    /// A prepared certificate that conflicts with a message signed by the accused replica.
     Certificate(Prepared),
 }
 
@@ -49,7 +49,7 @@ impl Evidence {
         Self { statements }
     }
 
-    /// The statements: one, or two in ascending order of their bytes.
+    /// The one or two signed statements that make up the evidence, sorted by their encoded bytes.
     pub fn statements(&self) -> &[SignedStatement] {
         &self.statements
     }

@@ -188,7 +188,7 @@ mod tests {
     use crate::state::record::Record;
     use crate::testing::Signers;
 
-    /// A log that cannot hold a NEW-VIEW would stop the node in the middle of a view change.
+    /// A NEW-VIEW must fit into one log record, because otherwise the node would stop in the middle of a view change.
     #[test]
     fn no_new_view_is_larger_than_the_largest_record() {
         for members in [4, 7, 13] {

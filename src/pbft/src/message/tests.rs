@@ -67,7 +67,8 @@ fn signed<T>(body: T) -> Signed<T> {
     Signed { body, signature: Signature([99; 64]) }
 }
 
-/// These bytes are signed, and are in the logs and the evidence of existing clusters.
+/// The encoding of messages must not change, because signatures cover it, and existing clusters store it in their logs
+/// and evidence.
 #[test]
 fn the_encoding_is_pinned() {
     let view = View(1);

@@ -8,7 +8,7 @@ use crate::state::context::Out;
 use crate::state::observers::Symptom;
 
 impl Replica {
-    /// The digest of a checkpoint of this replica's own state is ready.
+    /// Handles the newly computed `digest` of this replica's state at the checkpoint `sequence`.
     pub(super) fn on_checkpointed(&mut self, sequence: Sequence, digest: Digest, out: &mut Out) {
         if sequence > self.ordering.executed() {
             return; // The state was discarded by a repair.

@@ -138,7 +138,7 @@ impl Replica {
     }
 }
 
-/// Disputed answers.
+/// Handling of clients' reports that another replica sent a wrong REPLY.
 impl Replica {
     /// Handles a client's report that another replica's REPLY is wrong: looks up the true results in this replica's
     /// store.

@@ -138,7 +138,7 @@ impl Replica {
         later
     }
 
-    /// Tells a replica about the members that took over after `known`.
+    /// Sends replica `to` the membership changes that happened after log index `known`, if there are any.
     fn introduce_members(&self, to: NodeId, known: Index, out: &mut Out) {
         let later = self.changes_after(known.into());
         if !later.is_empty() {

@@ -97,7 +97,8 @@ impl Replica {
         self.assert_invariants();
     }
 
-    /// Looks for contradictions in a message, and handles it.
+    /// Handles a message from `from`, after examining it for evidence that a replica has signed contradictory
+    /// statements.
     fn on_message(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) {
         if self.ctx.is_recovering() && !matches!(message.get(), Message::Members(_) | Message::Successors(_))
         {
@@ -213,7 +214,7 @@ impl Replica {
         timers.into_iter().flatten().min()
     }
 
-    /// Notes that the checks refused messages from a peer.
+    /// Records that `times` messages from the peer `from` failed validation.
     pub(crate) fn note_refused(&mut self, now: Time, from: NodeId, times: u64) {
         self.ctx.now = self.ctx.now.max(now);
         self.suspicions.note_refused(from, times, &self.ctx);

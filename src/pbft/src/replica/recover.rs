@@ -39,7 +39,8 @@ pub(super) struct LogReplay {
     pub(super) stable: Stable,
     checkpoints: Vec<(Signed<Checkpoint>, Lsn)>,
     pub(super) slots: BTreeMap<Sequence, Slot>,
-    /// The slots that have a [`Record::Decision`], each with the configuration that begins after it.
+    /// The slots for which the log has a [`Record::Decision`]. If a slot changes the membership, its value is the new
+    /// configuration.
     decisions: BTreeMap<Sequence, Option<Configuration>>,
     /// The last slot that has been applied to the state machine, through the snapshot or during the replay.
     executed: Sequence,
@@ -49,7 +50,7 @@ pub(super) struct LogReplay {
     /// The first half of a two-record piece of evidence, while the second record is still to be read. A crash may have
     /// lost the second record.
     half: Option<SignedStatement>,
-    /// The configuration certificates, with their records.
+    /// The configuration certificates found in the log, each paired with the number of its record.
     pub(super) certificates: Vec<(ConfigurationCertificate, Lsn)>,
 }
 

@@ -42,7 +42,9 @@ const NEGLECTED_AT_ONCE: usize = 32;
 
 /// The built-in PBFT client, which submits the commands that are proposed at this node.
 impl Replica {
-    /// Callers of this node propose commands: its client sends requests for them.
+    /// Passes proposals from this node's callers to the replica's built-in PBFT client, which sends them as requests.
+    ///
+    /// Rejects the proposals if the replica is not a member, or if its disk is slow or full.
     pub(super) fn on_propose(&mut self, proposals: Vec<Proposal>, out: &mut Out) {
         proposals.iter().take(1).for_each(|first| self.reads.on_proposed(self.ctx.now, first.id));
         let reason = match self.ctx.disk.pressure() {
@@ -68,7 +70,8 @@ impl Replica {
         }
     }
 
-    /// A reply to this node's client.
+    /// Passes a REPLY to this replica's built-in PBFT client, and suspects any replicas whose replies prove to be
+    /// wrong.
     pub(super) fn on_reply(&mut self, reply: Signed<Reply>, out: &mut Out) {
         let mut wanted = ClientOutput::default();
         self.client.on_reply(self.ctx.now, reply, &mut wanted);
@@ -98,7 +101,7 @@ impl Replica {
     }
 }
 
-/// Requests.
+/// Handling of client requests.
 impl Replica {
     /// Handles a request from a client, or from a replica that considers this replica the primary.
     pub(super) fn on_request(&mut self, from: NodeId, request: Signed<Request>, out: &mut Out) -> Handled {
@@ -179,7 +182,7 @@ impl Replica {
     }
 }
 
-/// Answers.
+/// Replying to clients once their requests have been executed.
 impl Replica {
     /// The store has executed slots. Each client gets one REPLY for all commands of one incarnation.
     pub(super) fn on_applied(&mut self, index: Index, outcomes: Vec<(RequestId, Outcome)>, out: &mut Out) {
@@ -225,7 +228,7 @@ impl Replica {
     }
 }
 
-/// Divides results into lists of bounded size.
+/// Splits `results` into chunks, one per REPLY, limited by `REPLY_BYTES` and `REPLY_RESULTS`.
 fn pieces(results: Results) -> Vec<Vec<(u64, Outcome)>> {
     let mut pieces = vec![Vec::new()];
     let mut bytes = 0;

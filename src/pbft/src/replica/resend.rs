@@ -75,7 +75,9 @@ impl Replica {
         }
     }
 
-    /// This replica's STATUS, or `None` if the replica is not a member, because nobody would answer.
+    /// Creates this replica's signed STATUS message, and records it as sent.
+    ///
+    /// Returns `None` if the replica is not a member, or if its current view is not durable yet.
     fn report(&mut self) -> Option<Message> {
         let status = Status {
             view: self.views.view(),
@@ -115,7 +117,7 @@ impl Replica {
     }
 }
 
-/// Slots that are only on disk.
+/// Resending of slots that are no longer in memory and must be read from disk.
 impl Replica {
     /// Starts reading the COMMITs of up to `slots` slots from disk for the lagging sender of `status`, and returns the
     /// number of slots.
@@ -137,7 +139,7 @@ impl Replica {
         count
     }
 
-    /// Reads records from the log for a replica.
+    /// Asks for `records` to be read back from the log, so that their contents can be sent to `peer`.
     pub(super) fn read_records(&mut self, peer: NodeId, records: Vec<Lsn>, out: &mut Out) -> Handled {
         self.peers.begin_read(peer)?;
         out.read_records
@@ -145,7 +147,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Sends a replica the COMMITs and batches that were read for it.
+    /// Handles log records that were read from disk for `peer`, by sending it the COMMITs and batches in them.
     pub(super) fn on_records(&mut self, ReadRecords { peer, records }: ReadRecords, out: &mut Out) {
         self.peers.end_read(peer);
         let mut send = |message| self.ctx.send(peer, message, Lsn::ZERO, out);

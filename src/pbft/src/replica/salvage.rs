@@ -28,7 +28,7 @@ use crate::proof::{ConfigurationChain, VerifiedConfiguration, encode_chain};
 use crate::state::ordering::{Slot, committed};
 use crate::state::record::Record;
 
-/// The log of a replica. Its records have been moved from `remains` to `replay`.
+/// A replica's log as read for disaster recovery. The records are in `replay`, and are no longer in `remains`.
 struct SalvagedLog {
     remains: Remains<Record>,
     replay: LogReplay,
@@ -44,7 +44,7 @@ impl SalvagedLog {
     }
 }
 
-/// All logs that do not contradict themselves.
+/// The logs salvaged from a cluster's replicas, excluding any log that contradicts itself.
 struct Logs<'a> {
     all: Vec<&'a SalvagedLog>,
     /// The newest history of membership changes that any of the logs proves.
@@ -142,7 +142,9 @@ impl<'a> Logs<'a> {
         self.all.iter().filter_map(move |log| log.replay.slots.get(&sequence))
     }
 
-    /// The digest in the valid certificate from the highest view of these members.
+    /// Returns the digest of the batch that prepared at `sequence` in the highest view, if any.
+    ///
+    /// Only prepared certificates that are valid in the configuration `members` count.
     fn prepared(&self, sequence: Sequence, members: &VerifiedConfiguration) -> Option<Digest> {
         let mut certificates: Vec<_> =
             self.slots(sequence).filter_map(|slot| slot.prepared.as_ref()).collect();
@@ -155,7 +157,8 @@ impl<'a> Logs<'a> {
         certificates.into_iter().find(is_valid).map(Prepared::digest)
     }
 
-    /// The batch with this digest. The null request needs no record.
+    /// Finds the batch with `digest` in slot `sequence` of any of the logs. The empty batch is found even if no log has
+    /// it.
     fn batch(&self, sequence: Sequence, digest: &Digest) -> Option<Batch> {
         let logged = self.slots(sequence).filter_map(|slot| slot.batch(digest).cloned());
         logged.chain([Batch::default()]).find(|batch| batch.digest() == *digest)

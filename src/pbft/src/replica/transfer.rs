@@ -117,7 +117,7 @@ impl Replica {
         Ok(())
     }
 
-    /// A requested piece has been read: sends it.
+    /// Sends a snapshot piece that has just been read to the peer that requested it.
     pub(super) fn on_piece(&mut self, piece: SnapshotPiece, out: &mut Out) {
         let SnapshotPiece { peer, meta, number, data } = piece;
         self.peers.end_piece(peer);

@@ -9,7 +9,7 @@ use crate::state::observers::Symptom;
 use crate::state::views::Plan;
 
 impl Replica {
-    /// Leaves the view for a later one, unless the disk is too far behind to send anything.
+    /// Starts a view change to `view`. Does nothing if this replica is not a voter, or if its disk is too far behind.
     pub(super) fn start_view_change(&mut self, view: View, why: &'static str, out: &mut Out) {
         if self.ctx.disk.is_behind() || !self.ctx.is_voter() {
             return;
@@ -48,7 +48,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Takes the steps that the received VIEW-CHANGEs allow.
+    /// Acts on the VIEW-CHANGEs received so far: joins a view change, announces a new view as its primary, or starts
+    /// the view change timer.
     pub(super) fn settle_view_change(&mut self, out: &mut Out) {
         if let Some(view) = self.views.view_to_join(&self.ctx) {
             probe!("a replica joins a view change");

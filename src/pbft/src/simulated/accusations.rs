@@ -37,16 +37,19 @@ struct SeenVote {
 struct ReplicaKnowledge {
     /// The vote that the replica handles in this step.
     arriving: Option<SeenVote>,
-    /// The votes that the replica received and must remember.
+    /// The digest of each vote that the replica has received, by sequence number, view and signer.
+    ///
+    /// Used to check that the replica detects contradictory votes.
     votes: BTreeMap<(Sequence, View, NodeId), Digest>,
-    /// The high water mark after the last step. The replica remembers nothing above this mark.
+    /// The replica's high water mark after its last step. It is not expected to remember votes with higher sequence
+    /// numbers.
     high_water_mark: Sequence,
     view: View,
-    /// Whether evidence was written in this step.
+    /// Whether the replica wrote evidence of misbehaviour to its log during the current simulation step.
     accuses: bool,
-    /// The accused replicas of evidence that is written but not durable yet.
+    /// The evidence records that are written but not yet durable, as pairs of record number and accused replica.
     pending: Vec<(Lsn, NodeId)>,
-    /// The accused replicas of durable evidence.
+    /// The replicas against which this replica has durably stored evidence.
     durable: BTreeSet<NodeId>,
 }
 
@@ -129,7 +132,7 @@ impl Accusations {
         Err(Violation::new("contradictions-convict", detail))
     }
 
-    /// The replica's disk is replaced.
+    /// Forgets what `node` has received and stored, because its disk was replaced.
     pub(super) fn lost(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
@@ -149,7 +152,10 @@ impl Accusations {
 }
 
 impl ReplicaKnowledge {
-    /// Adds a vote. Returns the vote if it contradicts a vote that the replica must remember.
+    /// Records a vote that the replica has seen, and returns it if its signer voted for a different digest in the same
+    /// view and slot.
+    ///
+    /// Ignores votes outside the views and slots that the replica is required to remember.
     fn add(&mut self, vote: SeenVote, floor: Sequence) -> Option<SeenVote> {
         let in_window = floor < vote.sequence && vote.sequence <= self.high_water_mark;
         let in_view = self.view.0.saturating_sub(VIEWS_BACK) <= vote.view.0 && vote.view <= self.view.next();

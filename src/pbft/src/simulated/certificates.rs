@@ -15,7 +15,7 @@ use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChan
 pub(super) struct Certificates {
     voter_sets: VoterSets,
     adversaries: BTreeSet<NodeId>,
-    /// By view and sequence number: the digest that has a certificate.
+    /// The digest of the batch that has a prepared certificate, for each view and sequence number.
     prepared: BTreeMap<(View, Sequence), Digest>,
     /// For each certificate, the honest replicas that have it on disk.
     holders: BTreeMap<(Sequence, Digest), BTreeMap<View, BTreeSet<NodeId>>>,

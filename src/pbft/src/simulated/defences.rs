@@ -27,14 +27,15 @@ pub(super) struct Defences {
     services: BTreeMap<NodeId, Service>,
 }
 
-/// A view that has served all requests in time so far, as seen by one replica.
+/// An ongoing period in which a replica has seen all requests served promptly within one view.
 #[derive(Clone, Copy, Debug)]
 struct Service {
     view: View,
     since: Time,
     /// The last slot that was handed to the store.
     executed: Sequence,
-    /// The first slot of this view that was handed to the store after [`GOOD_SERVICE`].
+    /// The first slot passed to the store once the view had served requests promptly for [`GOOD_SERVICE`] request
+    /// timeouts; `None` until then.
     progress: Option<Sequence>,
 }
 

@@ -49,7 +49,7 @@ pub(super) struct Departures {
 #[derive(Debug, Default)]
 struct ObservedReplica {
     view: View,
-    /// Whether the view has started here.
+    /// Whether the replica has entered `view`, rather than still waiting for it to start.
     active: bool,
     /// When the replica entered its current view or began to wait for it, by the replica's own clock.
     since: Time,
@@ -63,7 +63,7 @@ struct ObservedReplica {
     slow_slots: usize,
     /// When the replica started, and up to which slot the others had executed by then.
     started: (Time, Sequence),
-    /// What each honest replica reports as committed.
+    /// The committed sequence number that each honest peer has reported to this replica in a STATUS message.
     reported: BTreeMap<NodeId, Sequence>,
     /// When this replica learned how far the cluster had progressed by the time of the replica's restart; `None` if it
     /// has not learned that yet.
@@ -73,7 +73,7 @@ struct ObservedReplica {
     /// For each peer: since when it has been waiting for a later view, if it is, and how often this replica has changed
     /// views just to join it.
     lone_view_changes: BTreeMap<NodeId, (Option<Time>, u32)>,
-    /// The requests that arrived in the current step, whose time is not known yet.
+    /// The requests that reached the replica in the current simulation step, and have not been given a timestamp yet.
     arrived: Vec<RequestId>,
     statuses: Vec<Status>,
     records: Vec<ViewEvent>,
@@ -81,12 +81,12 @@ struct ObservedReplica {
     is_dismissed: bool,
 }
 
-/// A record that concerns the view.
+/// An event in a replica's log that shows how a view starts, makes progress or ends.
 #[derive(Debug)]
 enum ViewEvent {
-    /// The replica asks for this view.
+    /// The replica has logged a VIEW-CHANGE that asks to move to the given view.
     Left(View),
-    /// The view starts.
+    /// The replica entered this view.
     Entered(View),
     /// The replica accepts a batch from the primary.
     Accepted(Digest),
@@ -125,12 +125,12 @@ impl Departures {
         self.node(node).is_dismissed = true;
     }
 
-    /// The replica's disk is replaced.
+    /// Forgets what was observed about `node`. Called when the node's disk is replaced.
     pub(super) fn lost(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    /// Requests arrive, from clients or other replicas.
+    /// Records that the requests `ids` have reached `node`, either from clients or from other replicas.
     pub(super) fn requested(&mut self, node: NodeId, ids: impl Iterator<Item = RequestId>) {
         self.node(node).arrived.extend(ids);
     }
@@ -166,7 +166,7 @@ impl Departures {
         self.node(node).records.push(step);
     }
 
-    /// A slot is handed to the store.
+    /// Records the sequence number of each request in a committed slot, unless the request was committed before.
     pub(super) fn committed(&mut self, slot: &Committed) {
         for proposal in &slot.proposals {
             self.committed.entry(proposal.id).or_insert(slot.index.into());
@@ -238,7 +238,7 @@ impl Departures {
         executed.into_iter().nth_back(self.voter_sets.thresholds(view).f).unwrap_or_default()
     }
 
-    /// Whether there is a reason to ask for `view`.
+    /// Whether `replica` has a legitimate reason to leave its current view and request a change to `view`.
     fn may_leave(&self, state: &ObservedReplica, view: View, replica: &Replica) -> bool {
         let has_reason = if state.active {
             state.slow_slots >= SLOW_SLOTS
@@ -260,7 +260,10 @@ impl Departures {
         })
     }
 
-    /// Whether a request has waited for its timer in this view, and is still not handed to the store.
+    /// Returns whether the replica has waited a full request timeout in its current view for a request that it has not
+    /// executed.
+    ///
+    /// Always `false` while the replica is catching up.
     fn is_request_ignored(&self, state: &ObservedReplica, replica: &Replica) -> bool {
         if is_catching_up(state, replica) {
             return false;
@@ -272,7 +275,8 @@ impl Departures {
         })
     }
 
-    /// Whether a quorum has left the previous view, and the next one has not started in time.
+    /// Whether `replica` has waited a full view-change timeout for its new view to start, and a quorum has asked for
+    /// that view or a later one.
     fn is_new_view_late(&self, state: &ObservedReplica, replica: &Replica) -> bool {
         let wanting = state.wanted.values().filter(|wanted| **wanted >= state.view).count() + 1;
         let waited = replica.context().now.since(state.since);
@@ -301,7 +305,8 @@ impl Departures {
         (state.view.0..view.0).all(is_convicted) && !is_convicted(view.0)
     }
 
-    /// After a restart, the replica knows no requests, and no VIEW-CHANGEs of others.
+    /// Resets what was observed about `node` after a restart, because a restarted replica has forgotten its pending
+    /// requests and the VIEW-CHANGEs of its peers.
     pub(super) fn restarted(&mut self, node: NodeId, replica: &Replica) {
         let honest = self.nodes.iter().filter(|(id, _)| **id != node && !self.adversaries.contains(id));
         let others = self.settled(honest.map(|(_, state)| state.executed), replica.view());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
 use consensusctl_core::{Committed, Index, NodeId, Outcome, Proposal, RequestId};
 
-/// The clients' requests, and their execution.
+/// Tracks client requests in a simulation, to check that replicas commit the same batches and execute no request twice.
 #[derive(Debug, Default)]
 pub(super) struct Execution {
     /// The fingerprints of all requests from clients of honest replicas.

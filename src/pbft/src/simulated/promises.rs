@@ -15,19 +15,21 @@ use crate::state::record::Record;
 pub(super) enum Promise {
     /// The replica has accepted this PRE-PREPARE, and may send a matching PREPARE.
     Accepted(View, Sequence, Digest),
-    /// The replica has the certificate, and may send a matching COMMIT.
+    /// The replica has a prepared certificate for this view, sequence number and digest, so it may send a matching
+    /// COMMIT.
     Prepared(View, Sequence, Digest),
     /// The replica knows that the slot is decided.
     Committed(Sequence, Digest),
     /// The replica has reached this checkpoint, and may send a matching CHECKPOINT.
     Checkpoint(Sequence, Digest),
-    /// The replica knows that the checkpoint is stable.
+    /// The replica has recorded that the checkpoint with this sequence number and digest is stable.
     Stable(Sequence, Digest),
-    /// The replica's VIEW-CHANGE, with a fingerprint.
+    /// The replica has logged a VIEW-CHANGE for this view. The `u64` is a fingerprint of the message.
     ViewChange(View, u64),
     /// The replica entered the view with the NEW-VIEW that has this fingerprint.
     NewView(View, u64),
-    /// The replica knows the configuration with this first view.
+    /// The replica has logged a new membership configuration. The fields are the configuration's first view and its
+    /// fingerprint.
     Members(View, u64),
 }
 
@@ -109,11 +111,12 @@ fn fingerprint(body: &impl Encode) -> u64 {
 /// What the invariant checker knows about one replica's log records and sent messages.
 #[derive(Debug, Default)]
 struct ReplicaFacts {
-    /// The promises that were on disk when the replica started, and those that it has written since.
+    /// The promises (log records that permit the replica to send a message) that it found on disk at startup or has
+    /// written since.
     written: BTreeMap<(u8, View, Sequence), Promise>,
-    /// The promises on the replica's disk.
+    /// The promises that the replica must never contradict, because their log records are durable.
     durable: BTreeSet<Promise>,
-    /// The promises that were on a disk that the replica has lost.
+    /// The promises that were durable on the replica's disk before that disk was lost.
     lost: BTreeSet<Promise>,
     /// The newest configuration at the time when the replica lost its disk.
     lost_in: Option<Sequence>,
@@ -140,12 +143,13 @@ struct ReplicaFacts {
 #[derive(Debug, Default)]
 pub(super) struct Promises {
     nodes: BTreeMap<NodeId, ReplicaFacts>,
-    /// The replicas that had a memory error. Their CHECKPOINTs may be wrong, and correct later.
+    /// The replicas whose state was corrupted in memory. Such a replica may send a wrong CHECKPOINT, and a correct one
+    /// later.
     memory_errors: BTreeSet<NodeId>,
 }
 
 impl Promises {
-    /// The replica's state was damaged in memory.
+    /// Records that the in-memory state of `node` was corrupted.
     pub(super) fn memory_error(&mut self, node: NodeId) {
         self.memory_errors.insert(node);
     }
@@ -204,7 +208,7 @@ impl Promises {
         state.damaged = state.damaged.filter(|damaged| *damaged > at);
     }
 
-    /// The replica restarts. Records that did not reach the disk are lost.
+    /// Records that `node` has restarted, and forgets its log records that had not reached the disk.
     pub(super) fn restarted(&mut self, node: NodeId) {
         let state = self.nodes.entry(node).or_default();
         state.pending.clear();
@@ -224,14 +228,15 @@ impl Promises {
         );
     }
 
-    /// Whether the promise is on the replica's disk, or was before the disk was replaced.
+    /// Returns whether `node` has durably recorded `promise`, even if the record was later lost in a disk replacement.
     pub(super) fn holds(&self, node: NodeId, promise: &Promise) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|state| state.durable.contains(promise) || state.lost.contains(promise))
     }
 
-    /// The certificates above a checkpoint that the replica has written.
+    /// Returns the view, sequence number and digest of each prepared certificate that `node` has logged for a slot
+    /// after `stable`.
     pub(super) fn certificates_above(
         &self,
         node: NodeId,
@@ -314,7 +319,8 @@ impl ReplicaFacts {
         }
     }
 
-    /// Compares the replica's own state with the stable one, once both are known.
+    /// Tracks the replica's checkpoint digests, and marks the replica as damaged if a stable checkpoint contradicts one
+    /// of them.
     fn compare_states(&mut self, promise: Promise) {
         match promise {
             Promise::Checkpoint(at, own) => drop(self.states.insert(at, own)),

@@ -19,7 +19,7 @@ const MOST_REPEATS: u32 = 100;
 /// expected, because messages can cross in transit.
 const MOST_KNOWN: u32 = 20;
 
-/// What each replica has sent to each other one.
+/// Checks that simulated replicas do not keep resending messages that the receiver already has or does not use.
 #[derive(Debug)]
 pub(super) struct Resends {
     voter_sets: VoterSets,
@@ -28,17 +28,20 @@ pub(super) struct Resends {
 
 #[derive(Debug, Default)]
 struct LinkHistory {
-    /// The progress that the receiver has last reported to the sender.
+    /// The highest committed sequence number that the link's receiver has reported to its sender in a STATUS message.
     committed: Sequence,
-    /// The slots for which the sender has sent its own COMMIT. They may prepare in any order.
+    /// The slots for which the sender has sent its own COMMIT on this link. This is a set because slots can become
+    /// prepared in any order.
     sent: BTreeSet<Sequence>,
     /// Whether the sender has repeated a COMMIT since the last STATUS.
     has_repeated: bool,
-    /// How many STATUS messages with the same progress were answered with repeated COMMITs.
+    /// How many of the receiver's STATUS messages the sender has answered by resending COMMITs, since the receiver last
+    /// reported progress.
     repeats: u32,
-    /// The receiver's last STATUS.
+    /// The most recent STATUS message from the replica at the receiving end of this link.
     status: Option<Status>,
-    /// How many VIEW-CHANGEs the receiver was sent although its last STATUS says that it has them.
+    /// The number of redundant VIEW-CHANGEs sent on this link: those that the receiver already had according to its
+    /// last STATUS.
     known: u32,
 }
 
@@ -103,7 +106,7 @@ impl Resends {
         Err(Violation::new("repeats-are-rare", detail))
     }
 
-    /// After a restart, a replica does not know what it has sent.
+    /// Clears the record of what `node` has sent, because a restarted replica does not remember it either.
     pub(super) fn restarted(&mut self, node: NodeId) {
         self.links.retain(|(sender, _), _| *sender != node);
     }

@@ -27,7 +27,8 @@ impl Thresholds {
     }
 }
 
-/// The voters of each configuration, by the slot after which it begins.
+/// The voters of each membership configuration, keyed by the sequence number after which the configuration takes
+/// effect.
 #[derive(Clone, Debug)]
 pub(super) struct VoterSets(BTreeMap<Sequence, Vec<NodeId>>);
 
@@ -56,7 +57,8 @@ impl VoterSets {
         voters.get(view.number() as usize % voters.len().max(1)).copied()
     }
 
-    /// The configuration that orders this slot.
+    /// Finds the membership configuration that is responsible for slot `sequence`, and returns the slot after which
+    /// that configuration begins.
     pub(super) fn ordering(&self, sequence: Sequence) -> Sequence {
         self.0.range(..sequence).next_back().map_or(Sequence::ZERO, |(after, _)| *after)
     }

@@ -17,14 +17,14 @@ use crate::message::Sequence;
 pub(crate) struct Archive {
     /// The slot before the first archived slot.
     base: Sequence,
-    /// The running total of record bytes (`end`) as of the slot `base`.
+    /// The total size of all log records up to the slot `base`, in bytes.
     base_end: usize,
     slots: VecDeque<ArchivedSlot>,
-    /// The size of all records so far.
+    /// The running total of the sizes of all log records that the archive has seen, in bytes.
     end: usize,
     /// For slots that are not executed yet: the log record that contains each batch, by sequence number and digest.
     batches: BTreeMap<(Sequence, Digest), Lsn>,
-    /// The last [`Record::Decision`].
+    /// The sequence number and the log position of the latest [`Record::Decision`].
     decision: Option<(Sequence, Lsn)>,
 }
 
@@ -36,12 +36,13 @@ pub(crate) struct Archive {
 pub(crate) struct ArchivedSlot {
     pub(crate) decision: Option<Lsn>,
     pub(crate) batch: Option<Lsn>,
-    /// The size of all records up to the slot's last record.
+    /// The cumulative size of the log records up to and including this slot's last record, in bytes.
     end: usize,
 }
 
 impl Archive {
-    /// Notes the next record of the log.
+    /// Updates the archive's index of decided slots with `record`, which is at `lsn` in the log. Records must be passed
+    /// in log order.
     pub(crate) fn note(&mut self, lsn: Lsn, record: &Record) {
         self.end += record.size();
         match record {

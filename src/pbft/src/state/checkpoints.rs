@@ -35,7 +35,7 @@ pub(crate) struct Checkpoints {
     votes: BTreeMap<NodeId, BTreeMap<Sequence, Signed<Checkpoint>>>,
     /// The newest state on disk.
     saved: Option<SnapshotMeta>,
-    /// The state that is being written to disk.
+    /// The sequence number of the checkpoint that is being saved to disk, if any.
     saving: Option<Sequence>,
     /// The stable checkpoint at which this replica's own state differs from the digest that Q replicas signed.
     diverged: Option<Sequence>,
@@ -90,7 +90,7 @@ impl Checkpoints {
         self.kept
     }
 
-    /// The stable checkpoint at which this replica's own state is wrong.
+    /// Returns the stable checkpoint at which this replica's state was found to differ from the agreed state, if any.
     pub(crate) fn diverged(&self) -> Option<Sequence> {
         self.diverged
     }
@@ -120,7 +120,8 @@ impl Checkpoints {
         of.filter(move |vote| content(&vote.body) == content(&checkpoint))
     }
 
-    /// A fetched state has replaced this replica's own.
+    /// Records that a snapshot fetched from a peer has replaced this replica's state, and discards the checkpoints of
+    /// the old state.
     pub(crate) fn installed(&mut self, meta: SnapshotMeta) {
         let sequence = Sequence::from(meta.index);
         if self.diverged.is_some_and(|at| at <= sequence) {
@@ -234,7 +235,8 @@ impl Checkpoints {
         true
     }
 
-    /// Writes a stable state to disk if enough has been written since the last save.
+    /// Starts saving the stable checkpoint at `sequence` as a snapshot, if the log has grown enough since the last one
+    /// and no save is in progress.
     fn save(&mut self, sequence: Sequence, ctx: &mut ReplicaContext, out: &mut Out) {
         let enough = ctx.options.snapshot_bytes.max(ctx.disk.snapshot_size.next_snapshot_after());
         let due = ctx.disk.bytes() >= enough && sequence > self.saved();
@@ -245,7 +247,10 @@ impl Checkpoints {
         }
     }
 
-    /// Handles a new size of the state on disk.
+    /// Records the newly reported snapshot size.
+    ///
+    /// Marks the saved snapshot as outdated if the state has shrunk, or if a shortage of disk space calls for a new
+    /// snapshot.
     pub(crate) fn on_snapshot_size(
         &mut self,
         size: SnapshotSize,
@@ -276,7 +281,8 @@ impl Checkpoints {
             && std::mem::replace(&mut self.hurried, executed) < executed
     }
 
-    /// A stable state is on disk. Returns whether that state is newer than the last saved state.
+    /// Records that the snapshot of a stable checkpoint is on disk. Returns whether it is newer than the last one
+    /// saved.
     pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) -> bool {
         let sequence = Sequence::from(meta.index);
         if self.saving.is_some_and(|saving| saving <= sequence) {
@@ -305,7 +311,7 @@ impl Checkpoints {
     }
 }
 
-/// The checkpoints of all replicas.
+/// Collecting the replicas' CHECKPOINT messages and advancing the stable checkpoint.
 impl Checkpoints {
     /// Keeps a CHECKPOINT. Returns the proof of a stable checkpoint if the CHECKPOINT completes that proof.
     pub(crate) fn on_checkpoint(
@@ -356,7 +362,7 @@ impl Checkpoints {
         dissenters
     }
 
-    /// Drops the states that nobody needs.
+    /// Releases this replica's checkpoint states below the low water mark, except those listed in `needed`.
     fn release(&mut self, out: &mut Out) {
         let release = Release { below: Index(self.low_water_mark().0), except: self.needed.clone() };
         self.own.retain(|sequence, _| release.keeps(Index(sequence.0)));

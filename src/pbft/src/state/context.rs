@@ -29,7 +29,7 @@ pub(crate) struct ReplicaContext {
     pub(crate) quorum: Quorum,
     /// All members: those that vote, and learners.
     pub(crate) configuration: Arc<Configuration>,
-    /// The configuration chain, up to the current configuration.
+    /// The cluster's successive membership configurations, up to the current one.
     pub(crate) configurations: ConfigurationChain,
     /// Whether the current configuration lists this replica's public key under its id. It does not after the replica
     /// has changed its key, until a membership change registers the new key.
@@ -59,19 +59,19 @@ pub(crate) enum OwnVote {
     PrePrepare(Sequence),
     /// A backup's PREPARE for a PRE-PREPARE that it accepted.
     Prepare(Signed<Prepare>),
-    /// A COMMIT for a certificate.
+    /// This replica's COMMIT for a slot that has a prepared certificate.
     Commit(Signed<Commit>),
     Checkpoint(Sequence),
     ViewChange(View),
 }
 
-/// Where a replica stands: its view, and its window.
+/// A replica's current view, and the low and high water marks that bound the sequence numbers it accepts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position {
     pub(crate) view: View,
     /// Whether the replica has entered `view`, as opposed to waiting for the NEW-VIEW.
     pub(crate) active: bool,
-    /// h: the last stable checkpoint.
+    /// The low water mark h: the sequence number of the last stable checkpoint.
     pub(crate) low_water_mark: Sequence,
     /// The high water mark: H = h + L, the last stable checkpoint plus the window (TOCS §4.3).
     pub(crate) high_water_mark: Sequence,
@@ -88,7 +88,7 @@ impl Position {
         self.active && ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()
     }
 
-    /// L: the width of the window.
+    /// The distance between the low and the high water mark (L in the PBFT paper).
     pub(crate) fn window(&self) -> u64 {
         self.high_water_mark.0 - self.low_water_mark.0
     }
@@ -102,14 +102,14 @@ impl Position {
     }
 }
 
-/// Whether the members know the key with which `id` signs.
+/// Whether the public key that `members` lists for `id` matches the secret key in `keys`.
 fn knows_owner(members: &VerifiedConfiguration, id: NodeId, keys: &Keys) -> bool {
     let own = keys.secret().map(SecretKey::public);
     own.is_some() && members.verifier.key(id).copied() == own
 }
 
 impl ReplicaContext {
-    /// Starts with all records on disk durable.
+    /// Creates the context of a starting replica, using the latest of `configurations` as its membership.
     pub(crate) fn new(setup: &Setup<Options>, configurations: ConfigurationChain, disk: ReplicaDisk) -> Self {
         let latest = configurations.latest();
         Self {
@@ -195,7 +195,7 @@ impl ReplicaContext {
         self.key_is_spent || !self.has_known_key && self.configuration.get(self.id).is_some()
     }
 
-    /// Whether this replica had its current key in a view.
+    /// Whether the configuration that `view` belongs to lists this replica with its current signing key.
     pub(crate) fn has_key_of(&self, view: View) -> bool {
         self.configurations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
     }
@@ -206,7 +206,7 @@ impl ReplicaContext {
         self.signer.sign(Prepare { view, sequence, digest, replica: self.id })
     }
 
-    /// The COMMIT that follows from a certificate.
+    /// Creates and signs this replica's COMMIT for the given view, sequence number and digest.
     pub(crate) fn own_commit(&self, view: View, sequence: Sequence, digest: Digest) -> Signed<Commit> {
         self.signer.sign(Commit { view, sequence, digest, replica: self.id })
     }
@@ -233,7 +233,8 @@ impl ReplicaContext {
         self.votes.clear();
     }
 
-    /// The digest of the configuration that applies after a slot, as CHECKPOINTs name it.
+    /// Returns the digest of the configuration in effect after slot `sequence`. A CHECKPOINT for that slot carries this
+    /// digest.
     pub(crate) fn configuration_digest(&self, sequence: Sequence) -> Digest {
         match &self.successor {
             Some(next) if sequence == next.index.into() => digest_of(next),
@@ -241,7 +242,7 @@ impl ReplicaContext {
         }
     }
 
-    /// Keeps one of this replica's own votes until its record is durable.
+    /// Queues this replica's own `vote`, to be counted once the log record `lsn` is durable.
     pub(crate) fn count_once_durable(&mut self, lsn: Lsn, vote: OwnVote) {
         self.votes.push_back((lsn, vote));
     }

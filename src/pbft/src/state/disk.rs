@@ -9,7 +9,8 @@ use super::archive::Archive;
 use super::record::Record;
 use crate::message::Sequence;
 
-/// Numbers the records, and tracks which of them are durable and which are still needed.
+/// A replica's bookkeeping for its write-ahead log. It numbers the log records, and tracks which are durable and which
+/// are still needed.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaDisk {
     /// The number of the next record. Never goes back (contract invariant 2).
@@ -46,7 +47,7 @@ pub(crate) struct ReplicaDisk {
 }
 
 impl ReplicaDisk {
-    /// Starts with all records below `next` durable.
+    /// Creates the disk state for a log whose next record has the number `next`. All earlier records count as durable.
     pub(crate) fn new(next: Lsn, limit: usize, now: Time) -> Self {
         Self { next, durable: next.prev(), answered: now, limit, ..Self::default() }
     }
@@ -71,7 +72,7 @@ impl ReplicaDisk {
         lsn
     }
 
-    /// Notes a record that is already in the log.
+    /// Updates the log's size and its index of slots for a record that has been written at `lsn`.
     pub(crate) fn note(&mut self, lsn: Lsn, record: &Record) {
         self.bytes += record.size();
         self.archive.note(lsn, record);

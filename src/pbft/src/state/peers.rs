@@ -67,7 +67,7 @@ pub(crate) struct Peers {
 pub(crate) struct Help {
     /// The maximum number of slots whose messages are resent.
     pub(crate) slots: usize,
-    /// Whether the peer also gets everything else that it lacks, such as the NEW-VIEW.
+    /// Whether to resend everything that the peer lacks, such as the NEW-VIEW, rather than only the messages for slots.
     pub(crate) everything: bool,
 }
 
@@ -82,7 +82,7 @@ struct PeerState {
     returned: Option<Time>,
     /// When the peer was last sent what it lacks.
     helped: Option<Time>,
-    /// The limit for the slots that the peer is sent in answer to a STATUS.
+    /// Limits how many slots are resent to the peer in answer to its STATUS.
     slot_limit: SlotLimit,
     /// The last slot that the peer was sent in the latest answer to its STATUS; `None` if that answer had no slots.
     sent: Option<Sequence>,
@@ -116,7 +116,7 @@ impl PeerState {
 /// batches forever, and a few Byzantine replicas could cause most of the traffic of a large cluster.
 #[derive(Clone, Copy, Debug)]
 struct SlotLimit {
-    /// The highest progress that the peer has reported.
+    /// The highest committed sequence number that the peer has reported in a STATUS.
     furthest: Sequence,
     /// Whether the peer has been behind this replica since it last made progress. If not, its lack of progress may only
     /// mean that the cluster is idle.
@@ -155,7 +155,8 @@ impl SlotLimit {
     }
 }
 
-/// The maximum number of slots that a replica can use at once: those within its window.
+/// Returns the maximum number of slots to send to a peer at once: `SLOTS_AT_ONCE`, capped by the size of the log
+/// window.
 fn slots_at_once(ctx: &ReplicaContext) -> usize {
     SLOTS_AT_ONCE.min(ctx.options.window as usize)
 }
@@ -228,7 +229,8 @@ impl Peers {
         committed.into_iter().nth_back(ctx.quorum.weak() - 1).unwrap_or_default()
     }
 
-    /// Whether this replica is so far behind that the others send it what it lacks.
+    /// Whether this replica, having executed up to `executed`, lags its peers by more than `LAG_THRESHOLD` slots. Peers
+    /// then send it the missing slots.
     pub(crate) fn is_behind(&self, executed: Sequence, ctx: &ReplicaContext) -> bool {
         self.settled(ctx).0 > executed.0 + LAG_THRESHOLD
     }

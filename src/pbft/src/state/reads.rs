@@ -26,9 +26,9 @@ const BARRIER_INTERVALS: u32 = 10;
 /// takes too long, the replica proposes a *barrier*: an empty command whose execution releases all earlier reads.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    /// The newest round that has begun.
+    /// The id of the most recent round of READ messages that this replica has started.
     newest: ReadRound,
-    /// The rounds that have begun, the oldest first.
+    /// The batches of reads for which a READ message has been sent, oldest first.
     rounds: VecDeque<Round>,
     /// The reads for which no READ message has been sent yet, each with its arrival time.
     next: Vec<(Time, ReadId)>,
@@ -45,7 +45,7 @@ pub(crate) struct Reads {
     /// first waits for the peers to answer a READ message. That wait is skipped for a while after a barrier was needed,
     /// so that a faulty primary cannot delay every read.
     impatient_until: Time,
-    /// The status interval.
+    /// The time after which an unanswered READ message is resent. Equal to the interval between STATUS messages.
     interval: Duration,
     timeout: Duration,
 }
@@ -70,7 +70,7 @@ struct Barrier {
 }
 
 impl Reads {
-    /// Starts without waiting reads. Reads are rejected after `timeout`.
+    /// Creates an empty queue of linearizable reads. A read is rejected once it has waited for `timeout`.
     pub(crate) fn new(incarnation: u64, interval: Duration, timeout: Duration) -> Self {
         Self {
             newest: ReadRound { incarnation, number: 0 },

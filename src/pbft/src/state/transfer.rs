@@ -60,12 +60,13 @@ const GAP_PART: u64 = 8;
 /// the replica behind forever.
 const GAP_WAITS: u32 = 32;
 
-/// What happens to the pieces that the store already has when another replica is asked.
+/// Whether the snapshot pieces received so far are kept when a state transfer switches to another replica.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StoredPieces {
-    /// The pieces are kept, because each was checked on arrival.
+    /// The snapshot pieces received so far are kept when the transfer switches to another peer, because each was
+    /// verified on arrival.
     Kept,
-    /// The pieces are discarded, and the transfer starts again.
+    /// The snapshot pieces received so far are discarded, and the state transfer starts from the beginning.
     Lost,
 }
 
@@ -97,12 +98,12 @@ impl Situation {
     }
 }
 
-/// What remains to do after a step of a transfer.
+/// What a replica must do after a step of a state transfer.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     Wait,
-    /// Send a STATUS, so that the others keep the state from now on, and then request the pieces.
+    /// Send a STATUS so that the other replicas retain the checkpoint state to be fetched, and then request its pieces.
     Announce,
 }
 
@@ -118,7 +119,7 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
-    /// The reason, for the trace.
+    /// Describes why a piece of a snapshot was refused, for the event trace.
     pub(crate) fn why(self) -> &'static str {
         match self {
             Self::NotRequested => "it was not requested",
@@ -128,7 +129,7 @@ impl Refusal {
     }
 }
 
-/// Fetches states, one at a time.
+/// Fetches snapshots from peers so that this replica can catch up. At most one transfer runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct StateTransfer {
     current: Option<IncomingTransfer>,
@@ -162,11 +163,13 @@ struct IncomingTransfer {
     ///
     /// Once all peers have said so, a newer snapshot must be fetched instead.
     refusals: usize,
-    /// When to ask another replica; at first, when to stop waiting for messages.
+    /// When to request the snapshot from the next peer.
+    ///
+    /// Before the first request, this is when to stop waiting for ordinary messages to bring the replica up to date.
     deadline: Time,
     /// When to switch to another peer, even if the current peer is still sending pieces.
     turn: Time,
-    /// How many status intervals to wait for a piece.
+    /// How long to wait for the next piece of the snapshot, as a multiple of the interval between STATUS messages.
     patience: u32,
     /// A count of timeouts, used to detect that the timeout for a snapshot piece (`patience`) is too short.
     ///
@@ -240,7 +243,9 @@ impl StateTransfer {
         self.current.is_some()
     }
 
-    /// Whether the store's state is about to be replaced, so that it must not get any slots.
+    /// Returns whether a fully received snapshot is about to replace the store's state.
+    ///
+    /// While this is true, no slots may be passed to the store for execution.
     pub(crate) fn is_replacing_store(&self) -> bool {
         self.current.as_ref().is_some_and(IncomingTransfer::is_complete)
     }
@@ -380,7 +385,9 @@ impl StateTransfer {
         }
     }
 
-    /// Asks the next replica for the missing pieces, or for all of them.
+    /// Switches the state transfer to the next peer.
+    ///
+    /// The transfer resumes with the missing snapshot pieces, or starts over if the stored pieces were lost.
     fn ask_next_source(&mut self, progress: StoredPieces, ctx: &ReplicaContext, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         let source = ctx.next_peer(transfer.source);
@@ -479,7 +486,7 @@ impl StateTransfer {
         }
     }
 
-    /// The source sends invalid pieces: fetches the whole state from the next replica.
+    /// Restarts the state transfer from the next replica, because the current source has sent invalid data.
     pub(crate) fn on_invalid(&mut self, ctx: &ReplicaContext, out: &mut Out) -> Next {
         self.ask_next_source(StoredPieces::Lost, ctx, out)
     }
@@ -576,7 +583,7 @@ impl StateTransfer {
     }
 }
 
-/// The time after a number of status intervals.
+/// Returns the current time plus `intervals` times the interval between STATUS messages.
 fn after(intervals: u32, ctx: &ReplicaContext) -> Time {
     ctx.now + ctx.options.status_interval() * intervals
 }

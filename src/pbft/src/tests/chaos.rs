@@ -18,7 +18,8 @@ impl Rng {
     }
 }
 
-/// Messages are lost, reordered and duplicated, and at most f replicas are down at a time.
+/// Runs a random test of a cluster with `size` replicas, in which messages are lost, reordered and duplicated. At most
+/// f replicas are down at a time.
 fn run(size: u64, seed: u64) {
     let mut rng = Rng(ChaCha8Rng::seed_from_u64(seed));
     let mut cluster = Cluster::new(size);

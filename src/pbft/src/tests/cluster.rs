@@ -35,13 +35,14 @@ pub(super) struct Cluster {
     blocked: BTreeSet<(u64, u64)>,
     /// Kinds of messages that are lost.
     lost: BTreeSet<&'static str>,
-    /// Kinds of messages to one replica that are lost.
+    /// The messages that the test network drops, as pairs of message kind and receiving replica.
     lost_to: BTreeSet<(&'static str, u64)>,
     /// The answers to the client's requests, by replica.
     pub(super) replies: BTreeMap<RequestId, BTreeMap<u64, Bytes>>,
-    /// The requests that any replica has executed.
+    /// The ids of the requests in each executed slot, as reported by the first replica to execute it.
     order: BTreeMap<Index, Vec<RequestId>>,
-    /// All states so far, by digest. The pieces of a state refer to these.
+    /// Every checkpointed store state, by digest. In these tests, state transfer pieces refer to an entry here instead
+    /// of containing the state.
     states: BTreeMap<consensusctl_core::Digest, Store>,
     requests: u64,
     /// The kind of messages that are held back.
@@ -73,7 +74,7 @@ pub(super) struct Node {
     probed: bool,
     /// The replica sends wrong pieces of states.
     pub(super) lies: bool,
-    /// The replica has lost the states that it should have.
+    /// Whether to act as if the replica had lost its checkpoint states, both in memory and on disk.
     pub(super) forgets: bool,
     durable: Vec<(Lsn, Record)>,
     pending: Vec<(Lsn, Record)>,
@@ -123,7 +124,7 @@ impl Node {
         }
     }
 
-    /// The size of all records, and the number of messages, that wait for the disk.
+    /// Returns the total size of the unsynced records in bytes, and the number of messages held back until a sync.
     pub(super) fn waiting(&self) -> (usize, usize) {
         let bytes = self.pending.iter().map(|(_, record)| record.to_bytes().len()).sum();
         (bytes, self.held.len())
@@ -670,7 +671,7 @@ impl Cluster {
         self.handle(id, Input::Storage(pressure));
     }
 
-    /// A caller of replica `id` proposes a command.
+    /// Proposes `command` at replica `id`, and returns the id of the new request.
     pub(super) fn propose(&mut self, id: u64, command: &str) -> RequestId {
         self.requests += 1;
         let incarnation = self.node(id).setup.incarnation;
@@ -723,7 +724,7 @@ impl Cluster {
         answers.len()
     }
 
-    /// Delivers a message from a Byzantine replica, or an old one.
+    /// Delivers `message` to replica `to` as if `from` had sent it. Tests use this for Byzantine or replayed messages.
     pub(super) fn inject(&mut self, from: u64, to: u64, message: Message) {
         self.deliver(Envelope { from, to, message });
     }
@@ -757,7 +758,7 @@ impl Cluster {
     }
 }
 
-/// Control over the order of messages.
+/// Methods that let a test control the order in which messages are delivered.
 impl Cluster {
     /// Lets time pass. Timers fire, but no messages are delivered.
     pub(super) fn tick(&mut self, millis: u64) {
@@ -812,14 +813,14 @@ impl Cluster {
         }
     }
 
-    /// Replica `id` has refused `count` messages from `from`.
+    /// Tells replica `id` that `count` messages from replica `from` failed validation.
     pub(super) fn refuse(&mut self, id: u64, from: u64, count: u64) {
         let now = self.now;
         let pbft = self.node_mut(id).pbft.as_mut().expect("the node runs");
         pbft.note_refused(now, NodeId(from), count);
     }
 
-    /// Lets time pass, in which each message that is held back arrives after `late` milliseconds.
+    /// Advances time by `millis` milliseconds, delivering each held-back message with a delay of `late` milliseconds.
     pub(super) fn advance_with_late_messages(&mut self, millis: u64, late: u64) {
         let mut under_way = VecDeque::new();
         for now in (0..millis).step_by(100) {

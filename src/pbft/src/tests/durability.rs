@@ -176,7 +176,8 @@ fn null_requests_survive_a_restart() {
     });
 }
 
-/// Replica 4 has saved its state at 4, but its log does not contain the stable checkpoint yet.
+/// Returns a cluster whose replica 4 has restarted with a snapshot at sequence 4, but without the log record that marks
+/// this checkpoint as stable.
 fn saved_state_ahead_of_the_log() -> Cluster {
     let mut cluster = Cluster::new(4);
     (1..=3).for_each(|counter| cluster.put(counter, "x"));
@@ -239,7 +240,9 @@ fn records_and_messages_that_wait_for_a_stalled_disk_are_limited() {
     cluster.wait_executed(&["x"; 100]);
 }
 
-/// Evidence may be large, and snapshots can become durable while the log stalls.
+/// After a snapshot is saved, rewriting log records must wait while the log's disk writes are behind.
+///
+/// This matters because the rewritten records include evidence, which may be large.
 #[test]
 fn what_a_snapshot_writes_again_waits_until_the_disk_has_caught_up() {
     let mut cluster = Cluster::with_options(4, |options| options.max_undurable_bytes = 500);

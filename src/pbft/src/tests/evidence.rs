@@ -153,7 +153,9 @@ fn two_different_checkpoints_for_one_number_convict() {
     assert_eq!(convicted(&cluster, 2)[0].newest, "two CHECKPOINTs for sequence 4");
 }
 
-/// A memory error does not lead to a conviction, even if the replica has signed the wrong state.
+/// A replica that signed a CHECKPOINT for a corrupted state must not sign a conflicting one after repairing the state.
+///
+/// Otherwise, a memory error would get an honest replica convicted as Byzantine.
 #[test]
 fn a_replica_that_has_repaired_its_state_keeps_its_first_checkpoint() {
     let mut cluster = Cluster::new(4);

@@ -36,7 +36,7 @@ struct Story {
     requests: BTreeMap<String, Signed<Request>>,
 }
 
-/// The arguments of a command.
+/// The parsed arguments of a command in a golden test's script.
 #[derive(Default)]
 struct Arguments {
     words: Vec<String>,
@@ -81,7 +81,8 @@ impl Story {
         self.requests.entry(name.to_owned()).or_insert_with(|| self.cluster.sign(counter, name)).clone()
     }
 
-    /// Takes the messages in flight that match.
+    /// Removes and returns the in-flight messages whose kind, sender and receiver match `arguments`. Fails if there are
+    /// none.
     fn take(&mut self, arguments: &Arguments) -> Result<Vec<Envelope>, Box<dyn Error>> {
         let Arguments { words, from, to, .. } = arguments;
         let mut taken = Vec::new();
@@ -112,7 +113,7 @@ impl Story {
         }
     }
 
-    /// The sender signs its message again, with the digest of another batch.
+    /// Rewrites `message` to refer to the batch `other`, and signs it again with the key of replica `from`.
     fn falsify(&self, from: u64, message: &mut Message, other: &Batch) -> Result<(), Box<dyn Error>> {
         let key = self.cluster.signers.signer(from);
         let digest = other.digest();
@@ -142,7 +143,7 @@ impl Story {
         Ok(())
     }
 
-    /// Lets time pass. Only STATUS messages are delivered.
+    /// Advances the cluster's clock by `millis`, and then delivers only the pending STATUS messages.
     fn tick(&mut self, millis: u64) {
         self.cluster.tick(millis);
         while self.cluster.deliver_if(|envelope| matches!(envelope.message, Message::Status(_))) {}
@@ -167,7 +168,9 @@ impl Story {
         lines
     }
 
-    /// What the replicas have noted, sent and answered. Skips the first `known` messages in flight.
+    /// Formats the replicas' new trace events, messages and replies, one per line.
+    ///
+    /// Skips the first `known` messages in the network.
     fn report(&mut self, known: usize) -> String {
         let mut lines = Vec::new();
         for (id, node) in &mut self.cluster.nodes {

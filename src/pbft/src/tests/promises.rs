@@ -8,7 +8,8 @@ use consensusctl_core::{Digest, Encode};
 use crate::message::Message;
 use crate::state::record::Record;
 
-/// Kind, view and sequence number. A replica may sign only one statement for each subject.
+/// The kind, view and sequence number of a signed message. A replica may sign only one message for each such
+/// combination.
 type Subject = (&'static str, u64, u64);
 
 /// Checks that one replica never contradicts its earlier messages, and sends no vote before its log record is durable.

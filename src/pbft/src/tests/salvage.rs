@@ -28,7 +28,7 @@ fn decided(slot: u64, batch: Batch) -> Vec<Record> {
     vec![Record::Committed { sequence: sequence(slot), digest: batch.digest(), batch: Some(batch) }]
 }
 
-/// The intact data of a replica.
+/// Builds the salvage input for replica `id`: an undamaged log that contains `records`, and no snapshot.
 fn log(id: u64, records: &[Vec<Record>]) -> Remains<Record> {
     Remains {
         id: NodeId(id),
@@ -111,7 +111,9 @@ fn the_members_change_with_their_slot_and_what_former_members_ordered_above_it_i
     assert_eq!(salvaged.slots[0].configuration.as_ref().map(|next| next.index), Some(Index(1)));
 }
 
-/// Node 1 founds the cluster alone, and three others join it after slot 2.
+/// Disaster recovery must ignore the configurations and slots that a cluster's sole founder forges later.
+///
+/// In this test, node 1 founds the cluster, and three other nodes join after slot 2.
 #[test]
 fn a_bootstrap_member_that_once_was_alone_forges_neither_members_nor_slots() {
     let alone = Signers::new(1);

@@ -15,7 +15,8 @@ fn fill(cluster: &mut Cluster, counters: std::ops::RangeInclusive<u64>) {
     }
 }
 
-/// Replica 4 was away, and the others no longer have the messages that it missed.
+/// Creates a cluster of four in which replica 4 needs a state transfer, because the others have discarded the messages
+/// that it missed.
 fn left_behind() -> Cluster {
     let mut cluster = Cluster::new(4);
     cluster.isolate(4);
@@ -258,7 +259,7 @@ fn if_the_others_have_dropped_the_state_a_newer_one_is_fetched() {
     cluster.wait_executed(&["x"; 40]);
 }
 
-/// Under load, many checkpoints become stable before a large state has arrived.
+/// A slow state transfer must finish without restarting, even though newer checkpoints become stable in the meantime.
 #[test]
 fn a_transfer_that_takes_longer_than_a_checkpoint_interval_succeeds_under_load() {
     let mut cluster = left_behind();

@@ -340,7 +340,7 @@ fn a_primary_that_ignores_a_request_does_not_gain_time_by_keeping_a_replica_behi
     assert!((1..100).contains(&counter), "it asked for another primary after {counter} slots");
 }
 
-/// Replica 4 leaves the view on its own, because only it knows a request.
+/// Makes only replica 4 start a view change, by sending it a request that cannot reach the other replicas.
 fn leave_alone(cluster: &mut Cluster, counter: u64) {
     let before = cluster.view(4);
     (1..=3).for_each(|id| cluster.block_kind("Request", id));

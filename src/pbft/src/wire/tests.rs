@@ -93,7 +93,7 @@ fn responses_are_sent_on_the_receivers_stream() {
     }
 }
 
-/// A replica serves the service of the proto file.
+/// Checks that `Pbft::SERVICE` and `Pbft::LANES` match the service and the RPCs in `pbft.proto`.
 #[test]
 fn the_lanes_are_the_rpcs_of_the_proto_file() {
     let proto = include_str!("../../../../protos/pbft.proto");
@@ -126,7 +126,8 @@ fn errors_name_the_missing_or_invalid_field() {
     assert_eq!(refused(Lane::Request(REQUEST), &unsigned), "field signature does not have 64 bytes");
 }
 
-/// Decoding would turn every two bytes into a hundred.
+/// Messages with many tiny fields must be rejected early, because each two-byte field would take about a hundred bytes
+/// once decoded.
 #[test]
 fn messages_that_take_too_much_memory_are_refused_before_they_are_decoded() {
     let nested = |field: u8, inside: &[u8]| {

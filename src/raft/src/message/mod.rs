@@ -123,7 +123,8 @@ pub(crate) enum AppendOutcome {
     Conflict {
         /// The `prev_index` of the request that did not match.
         prev_index: Index,
-        /// The last index up to `prev_index` that could match, because its term is not above `prev_term`.
+        /// The follower's last index up to `prev_index` whose term is at most the request's `prev_term`. No later entry
+        /// can match the leader's log.
         index: Index,
         /// The term of the follower's entry at `index`.
         term: Term,
@@ -153,7 +154,7 @@ pub(crate) struct InstallSnapshotResponse {
 pub(crate) enum InstallOutcome {
     /// The follower has stored all pieces with a lower number than this.
     Next(u32),
-    /// Everything up to the snapshot's index is durable, through the snapshot or otherwise.
+    /// The follower has durably stored everything up to the snapshot's index, so it needs no more pieces.
     Done,
     /// The snapshot could not be stored or did not match its digest: start again.
     Failed,

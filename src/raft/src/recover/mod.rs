@@ -267,7 +267,8 @@ impl ReplayedState {
         log.term_at(index) == Some(term) || (log.base_index() == index && !self.is_reset)
     }
 
-    /// Executes the committed entries that follow the snapshot, and evicts all committed ones.
+    /// Passes the committed entries that have not been executed yet to `execute`, then evicts committed entries from
+    /// memory.
     fn execute_committed(&mut self, execute: &mut dyn FnMut(Committed), options: &Options) {
         if let Some(log) = self.log.as_ref().filter(|log| self.continues_snapshot(log)) {
             log.range(self.executed, self.committed).map(Entry::to_committed).for_each(execute);
@@ -298,7 +299,8 @@ impl ReplayedState {
         missing.is_some()
     }
 
-    /// Runs the checks that need all records.
+    /// Checks the fully replayed log: there must be no gap after the snapshot, and no entry's term may exceed the
+    /// stored term.
     fn check(&self) -> Result<(), RecoverError> {
         let base = self.log.as_ref().map_or(Index::ZERO, Log::base_index);
         let snapshot = self.snapshot.0;

@@ -60,7 +60,9 @@ impl Elected {
 }
 
 impl Campaigning<'_> {
-    /// What the server has won with the votes counted so far; `None` without a quorum.
+    /// Returns whether the server has won the pre-vote or the election, or `None` if it has won neither yet.
+    ///
+    /// Both need a quorum. An election also needs the server's own vote to be durable.
     fn won(&self) -> Option<Won> {
         let Self { server, campaign } = self;
         if !server.configuration().has_quorum(|id| campaign.granted.contains(&id)) {
@@ -92,7 +94,8 @@ impl Campaigning<'_> {
         self.won()
     }
 
-    /// Counts the server's own vote if it is durable, like any other vote (invariant 1).
+    /// Counts this candidate's vote for itself, but only once that vote is durable (invariant 1). Returns `Some` if the
+    /// election is now won.
     fn count_own_vote(&mut self) -> Option<Won> {
         if self.campaign.pre_vote || !self.server.disk.is_hard_state_durable() {
             return None;
@@ -245,7 +248,7 @@ impl Raft {
     }
 }
 
-/// Votes.
+/// Handling of election timeouts and votes.
 impl Raft {
     /// The election timer, or a candidate's retry timer, may have expired (§5.2).
     pub(crate) fn on_election_timeout(&mut self, out: &mut Out) {
@@ -324,7 +327,8 @@ impl Raft {
         self.follow_up(won, out);
     }
 
-    /// Changes the role if a quorum has granted its votes.
+    /// Advances a candidate that has `won` a round of voting: it starts an election after a pre-vote, and becomes
+    /// leader after an election.
     fn follow_up(&mut self, won: Option<Won>, out: &mut Out) {
         let (Some(won), RoleState::Candidate(campaign)) = (won, &self.state) else { return };
         let (voters, of) = self.server.voters_that(|id| campaign.granted.contains(&id));

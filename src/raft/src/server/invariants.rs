@@ -19,13 +19,13 @@ pub(crate) struct Before {
     voted_for: Option<NodeId>,
     commit_index: Index,
     configuration: Arc<Configuration>,
-    /// The record of the entry at the commit index.
+    /// The number of the write-ahead log record that holds the entry at the commit index.
     commit_lsn: Lsn,
-    /// The number of records that were in the output before the input.
+    /// The length of the output's `records` before the server handled the input.
     records: usize,
-    /// The number of messages that were in the output before the input.
+    /// The number of outgoing messages that were already queued before the server handled the current input.
     messages: usize,
-    /// The number of committed slots that were in the output before the input.
+    /// The length of the output's `committed` list before the server handled the input.
     committed: usize,
 }
 
@@ -45,7 +45,9 @@ impl Before {
 }
 
 impl Raft {
-    /// Checks everything that can be checked at a low cost.
+    /// Asserts the invariants of a Raft server that are cheap to check after a step.
+    ///
+    /// `before` is the state before the step, and `out` holds the step's output.
     pub(crate) fn assert_invariants(&self, before: &Before, out: &Out) {
         let server = &self.server;
         server.invariant_1_promises_are_durable_when_sent(&out.messages[before.messages..]);
@@ -60,7 +62,7 @@ impl Raft {
         server.invariant_8_an_installation_is_not_disturbed(before, out);
     }
 
-    /// Checks invariants 3 and 6 for every entry.
+    /// Asserts that the log is well-formed (the crate's invariants 3 and 6). Visits every entry in memory.
     pub(crate) fn assert_log_invariants(&self) {
         self.server.log.assert_invariants();
     }

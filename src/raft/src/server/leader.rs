@@ -85,7 +85,7 @@ pub(crate) struct Leading<'a> {
     pub(crate) leader: &'a mut Leader,
 }
 
-/// A leader must become a follower, for this reason.
+/// A signal that the leader must become a follower. Holds the reason.
 #[derive(Debug)]
 pub(crate) struct StepDown(pub(crate) &'static str);
 

@@ -55,7 +55,7 @@ impl Configurations {
         self.history.iter().filter(move |one| one.index >= first)
     }
 
-    /// Notes an entry that was appended to the log.
+    /// Records the membership configuration in a newly appended log entry. Ignores other kinds of entries.
     pub(crate) fn append(&mut self, entry: &Entry) {
         if let Payload::Configuration(configuration, _) = &entry.payload {
             self.push(Arc::clone(configuration));
@@ -130,7 +130,7 @@ impl Server {
 }
 
 impl Leading<'_> {
-    /// Checks an operator's request, and returns the configuration with which the change begins.
+    /// Validates a membership change, and returns the first configuration on the way to the requested members.
     pub(crate) fn plan_change(&self, change: &MembershipChange) -> Result<Configuration, MembershipError> {
         if self.server.commit_index < self.leader.term_start {
             probe!("a new leader refuses a membership change");

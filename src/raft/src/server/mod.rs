@@ -292,7 +292,7 @@ impl Server {
         out.trace.push(TraceEvent::Became { role, epoch: self.term, why });
     }
 
-    /// Traces something about this server.
+    /// Emits a trace event with the text `what` and this server's last log index.
     pub(crate) fn note(&self, what: &'static str, out: &mut Out) {
         out.trace.push(TraceEvent::Noted { what, index: self.log.last_index() });
     }

@@ -58,7 +58,7 @@ pub(crate) struct Sending {
     pub(crate) next: u32,
     /// The number of the first piece that was not yet requested from the engine.
     pub(crate) asked: u32,
-    /// How many requested pieces have not been read yet.
+    /// The number of snapshot pieces that were requested from the engine and have not been read yet.
     pub(crate) reading: u32,
     /// When to resend unconfirmed pieces.
     pub(crate) deadline: Time,
@@ -189,7 +189,10 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Notes that the member has everything up to `matched`, while the log ends at `last`.
+    /// Updates a new member's catch-up progress: it has replicated the leader's log up to `matched`, and that log ends
+    /// at `last`.
+    ///
+    /// The member counts as caught up if it completes a round of replication in less than `patience`.
     pub(crate) fn advance(&mut self, matched: Index, last: Index, now: Time, patience: Duration) {
         match self.round {
             Some((end, began)) if matched < end => self.done &= now.since(began) < patience,

@@ -89,7 +89,7 @@ impl Raft {
     }
 }
 
-/// Appending.
+/// Appending proposals to the leader's log.
 impl Leading<'_> {
     /// Appends the waiting proposals `ids` of this server's own clients to the log, and replicates them.
     ///
@@ -166,7 +166,7 @@ impl Leading<'_> {
     }
 }
 
-/// Accepting and forwarding.
+/// Methods that accept clients' proposals and forward them to the leader.
 impl Server {
     /// Keeps the proposals that this server can accept, and returns their ids. Rejects the others.
     fn accept_proposals(&mut self, proposals: Vec<Proposal>, out: &mut Out) -> Vec<RequestId> {
@@ -284,7 +284,8 @@ impl Server {
         self.retry_reads(patience, out);
     }
 
-    /// Removes committed proposals from the waiting ones: the state machine answers their clients.
+    /// Stops tracking this server's pending proposals that appear in `committed`, because the state machine now answers
+    /// their clients.
     pub(crate) fn forget_committed(&mut self, committed: &[Committed]) {
         for proposal in committed.iter().flat_map(|slot| &slot.proposals) {
             if proposal.id.origin == self.id {

@@ -11,7 +11,7 @@ use super::{Out, Server, ignore_kind};
 use crate::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body};
 use crate::storage::record::{Entry, Record, Term};
 
-/// Sending.
+/// Sending of log entries to followers.
 impl Leading<'_> {
     /// Sends every follower its missing entries, within the limits on unacknowledged messages.
     pub(crate) fn broadcast_append_entries(&mut self, out: &mut Out) {
@@ -123,7 +123,7 @@ impl Leading<'_> {
     }
 }
 
-/// Responses, and what they commit.
+/// Handling followers' responses to `AppendEntries`, and advancing the commit index.
 impl Leading<'_> {
     /// Handles a follower's response to `AppendEntries` (§5.3, §5.4).
     ///

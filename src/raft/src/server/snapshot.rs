@@ -84,7 +84,7 @@ impl Raft {
     }
 }
 
-/// Taking snapshots.
+/// Methods for taking the server's own snapshots.
 impl Server {
     /// Handles the news that a snapshot taken by this server is durable, and plans the log's compaction.
     ///
@@ -243,7 +243,7 @@ impl Leading<'_> {
         self.request_pieces(piece.peer, out);
     }
 
-    /// Handles a follower's progress report (§7).
+    /// Handles a follower's response to `InstallSnapshot`, which says how much of the snapshot it has received (§7).
     pub(crate) fn on_install_snapshot_response(
         &mut self,
         from: NodeId,
@@ -378,7 +378,9 @@ impl Server {
         self.log.term_at(meta.index) == Some(meta.epoch)
     }
 
-    /// Continues after an installed snapshot.
+    /// Updates the log, the membership and the commit index after a snapshot has been installed.
+    ///
+    /// If the current leader sent the snapshot, it is told that the installation is done.
     fn continue_after(&mut self, meta: SnapshotMeta, out: &mut Out) {
         let from = self.snapshots.receiving.take().map(|receiving| receiving.from);
         let index = meta.index;

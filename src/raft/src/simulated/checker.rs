@@ -76,7 +76,8 @@ impl InvariantChecker<Raft> for RaftInvariants {
         view.snapshot = view.snapshot.max((meta.index, meta.epoch));
     }
 
-    /// Terms, votes and acknowledgements must be durable before they leave a node.
+    /// Checks a message that `node` sends. In particular, its term, and any vote or acknowledgement in it, must already
+    /// be durable.
     fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let view = &self.views[node.prev().0 as usize];
         let term = message.term;

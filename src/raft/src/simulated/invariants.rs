@@ -26,7 +26,7 @@ pub(super) struct KnownEntry {
 #[derive(Debug, Default)]
 pub struct RaftInvariants {
     pub(super) views: Vec<NodeView>,
-    /// What was in the data directories that were lost.
+    /// The last known contents of the data directories that nodes have lost, by node id and directory id.
     pub(super) lost: BTreeMap<(NodeId, Option<DataId>), Vec<NodeView>>,
     pub(super) leaders: BTreeMap<Term, NodeId>,
     /// All votes that were ever durable, by term, voter, and the voter's data directory.

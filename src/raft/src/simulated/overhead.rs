@@ -53,9 +53,9 @@ struct LinkState {
     last_repeat: u64,
     /// How many times each piece of a snapshot was sent since the last answer.
     pieces: BTreeMap<(Index, u32), u32>,
-    /// Whether the follower's disk was full. The follower then gets an entry with each heartbeat.
+    /// Whether the follower has reported a full disk. If so, the leader sends it one entry with each heartbeat.
     full: bool,
-    /// The index at which the leader last assumed the logs to match.
+    /// The index at which the leader last assumed that the follower's log matches its own.
     assumed: Index,
     /// How many times the leader has lowered `prev_index` since the follower last confirmed that the logs match.
     steps: u32,

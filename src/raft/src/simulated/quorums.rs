@@ -38,14 +38,15 @@ pub(super) struct Quorums {
     /// All configurations that were ever written.
     configurations: BTreeMap<(Index, Term), Arc<Configuration>>,
     servers: BTreeMap<NodeId, ObservedServer>,
-    /// The requests for a read point that servers sent before their last start.
+    /// The `ReadIndex` requests that each server sent before its most recent restart.
     earlier_attempts: BTreeSet<(NodeId, Attempt)>,
     /// The election message that is being handled, if any: its sender, its term, and the `RequestVote`, or `None` for a
     /// `TimeoutNow`.
     arrival: Option<(NodeId, Term, Option<RequestVote>)>,
 }
 
-/// What a server has been told, and has asked, since its start.
+/// What the simulator's quorum checks have observed of one Raft server since it started: its configurations, vote
+/// requests and reads.
 #[derive(Debug, Default)]
 struct ObservedServer {
     /// The configurations that the server has used, each with the last moment of its use.
@@ -62,9 +63,9 @@ struct ObservedServer {
     pre_votes: BTreeSet<(Term, NodeId)>,
     /// When each read of the server's clients arrived.
     reads: BTreeMap<ReadId, Moment>,
-    /// When each request of a follower for a read point arrived.
+    /// The arrival time of each `ReadIndex` request at this server, keyed by sender and attempt.
     requests: BTreeMap<(NodeId, Attempt), Moment>,
-    /// When the server first sent each of its own requests for a read point.
+    /// When the server first sent each of its `ReadIndex` requests.
     attempts: BTreeMap<Attempt, Moment>,
     /// The send time of the server's newest read index request that has been answered.
     answered: Moment,
@@ -99,7 +100,7 @@ impl Quorums {
         }
     }
 
-    /// A server starts, and knows only what is on its disk.
+    /// Resets what has been observed about the server `node`, which has just started or restarted.
     pub(super) fn started(&mut self, node: NodeId, replica: Option<&Raft>) {
         let before = self.servers.remove(&node).unwrap_or_default();
         self.earlier_attempts.extend(before.attempts.into_keys().map(|attempt| (node, attempt)));
@@ -244,7 +245,8 @@ impl Quorums {
         }
     }
 
-    /// A server uses the newest configuration in its log or its snapshot, committed or not (§6).
+    /// Checks that `replica` uses the newest configuration in its log or snapshot, whether or not that configuration is
+    /// committed (§6).
     fn uses_newest_configuration(
         &self,
         node: NodeId,

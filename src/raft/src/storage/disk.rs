@@ -7,10 +7,11 @@ use consensusctl_core::{Lsn, Pressure, Time};
 
 use super::record::Record;
 
-/// Numbers the records, and tracks which of them are durable.
+/// Assigns numbers to the records that a Raft server writes, and tracks which of them are durable.
 #[derive(Debug, Default)]
 pub(crate) struct ServerDisk {
-    /// The number of the next record. Never goes back (contract invariant 2).
+    /// The log sequence number for the next record written. It never decreases, as invariant 2 of the `Protocol`
+    /// contract requires.
     next: Lsn,
     /// The record up to which all records are durable.
     durable: Lsn,

@@ -28,7 +28,7 @@ pub(super) struct Cluster {
     /// Messages in flight, oldest first.
     pub(super) network: VecDeque<Envelope>,
     blocked: BTreeSet<(u64, u64)>,
-    /// While this is set, pieces of snapshots are not read, and the requests gather here.
+    /// If `Some`, requests to read a snapshot piece are collected here instead of being served.
     pub(super) unread: Option<Vec<PieceRequest>>,
     /// All events and messages, for golden traces.
     pub(super) journal: String,
@@ -61,7 +61,7 @@ pub(super) struct Node {
     held: Vec<Outgoing<Message>>,
     next_lsn: Lsn,
     retained: Lsn,
-    /// The next value of `retained`, once the next records are durable.
+    /// The first log record that the server still needs. This becomes `retained` once the pending records are durable.
     retain_next: Lsn,
     pub(super) snapshot: Option<SnapshotMeta>,
     /// The previous snapshot, if it can still be read.
@@ -538,7 +538,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Election safety (§5.2) and state machine safety (§5.4.3).
+    /// Asserts that server `id` agrees with the other servers on each term's leader (election safety, §5.2) and on
+    /// committed entries (state machine safety, §5.4.3).
     fn check_between_servers(&mut self, id: u64) {
         let node = &self.nodes[&id];
         let raft = node.raft();
@@ -582,7 +583,7 @@ impl Node {
         }
     }
 
-    /// The index of the replicated state before the first slot in `committed`.
+    /// The index of the node's snapshot while `committed` is empty. Zero otherwise, or if there is no snapshot.
     fn start(&self) -> Index {
         if self.committed.is_empty() {
             self.snapshot.as_ref().map_or(Index::ZERO, |meta| meta.index)
@@ -604,7 +605,7 @@ fn describe_event(event: &TraceEvent) -> String {
     }
 }
 
-/// One line about a message.
+/// Formats a message as one line of text.
 pub(super) fn describe(message: &Message) -> String {
     let what = match &message.body {
         Body::RequestVote(request) => format!(" last={}@{}", request.last_index, request.last_term),
@@ -652,7 +653,7 @@ pub(super) fn describe(message: &Message) -> String {
 }
 
 impl Envelope {
-    /// Whether the message belongs to an election, and not to the new leader.
+    /// Whether the message is a `RequestVote` or a response to one.
     pub(super) fn message_is_vote(&self) -> bool {
         matches!(
             self.message.body,

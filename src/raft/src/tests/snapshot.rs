@@ -20,7 +20,7 @@ fn write(cluster: &mut Cluster, leader: u64, count: usize) {
     }
 }
 
-/// Server 3 is isolated while 1 and 2 take a snapshot.
+/// Creates a cluster of three in which servers 1 and 2 have taken a snapshot, while server 3 is isolated and behind.
 fn one_behind() -> Cluster {
     let mut cluster = Cluster::led_with(3, eager);
     cluster.isolate(3);

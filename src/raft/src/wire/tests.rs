@@ -251,7 +251,7 @@ fn entries_are_sent_in_their_on_disk_encoding_and_not_copied() {
     assert!(bytes.as_ptr_range().contains(&arrived.as_ptr()), "the command was copied");
 }
 
-/// A replica serves the service of the proto file.
+/// `Raft::SERVICE` and `Raft::LANES` match the service and the streaming RPCs in `raft.proto`.
 #[test]
 fn the_lanes_are_the_rpcs_of_the_proto_file() {
     let proto = include_str!("../../../../protos/raft.proto");

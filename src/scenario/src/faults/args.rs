@@ -246,7 +246,7 @@ impl TargetArgs {
 }
 
 impl PartitionArgs {
-    /// Whether the partition is only to be shown.
+    /// Returns whether the command is `partition show`, which changes nothing.
     pub fn is_show(&self) -> bool {
         self.sides == ["show"]
     }

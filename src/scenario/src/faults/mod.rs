@@ -34,7 +34,7 @@ pub enum Fault {
     /// Stop these nodes if they are running, then start them. If `rolling`, restart one node at a time, each only once
     /// the previous one is healthy again.
     Restart { ids: BTreeSet<NodeId>, rolling: bool },
-    /// Replace the partition.
+    /// Partition the network as given, replacing any current partition.
     Partition(Partition),
     /// Add a link fault.
     Link(LinkFault),
@@ -112,7 +112,7 @@ fn option_of(effect: LinkEffect) -> String {
     }
 }
 
-/// A comma-separated list, as a single word.
+/// Joins `items` with commas, without spaces.
 pub(crate) fn list(items: impl IntoIterator<Item: ToString>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(",")
 }

@@ -9,7 +9,7 @@ use FaultGroup::{Crashes, Disks, Links, Nodes, Partitions};
 pub enum FaultKind {
     /// Links lose messages.
     Loss,
-    /// Links delay messages by up to seconds.
+    /// Network links delay messages, by up to several seconds.
     Delay,
     /// Links deliver messages twice.
     Duplicate,
@@ -217,7 +217,7 @@ impl FaultName {
         }
     }
 
-    /// The name as messages spell it.
+    /// Returns the name of the fault kind or fault group.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Kind(kind) => kind.name(),

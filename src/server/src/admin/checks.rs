@@ -152,7 +152,8 @@ impl ReplicaChecks for NodeChecks {
     }
 }
 
-/// Reads a node's own state, and then its status.
+/// Determines a node's health from its status. Fails if the node does not respond in time to a read of its local state
+/// or to the status request.
 async fn health_of(node: &Handle) -> Result<ReplicaHealth, String> {
     timely(node.inspect(|_| ())).await?;
     let status = timely(node.status(false)).await?;

@@ -48,7 +48,7 @@ impl Control {
         )))
     }
 
-    /// A peer of this node, by id.
+    /// Returns `id` if it names a member other than this node, and an error otherwise.
     fn peer(&self, id: NodeId) -> Result<NodeId, Status> {
         if id == self.node.id() {
             return Err(Status::invalid_argument(format!("node {id} cannot be cut off from itself")));

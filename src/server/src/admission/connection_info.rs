@@ -9,7 +9,7 @@ use super::connection_slots::ConnectionMemory;
 use super::throttle::Throttle;
 use crate::api::flow::Flow;
 
-/// What the services know about the connection of a call: an extension of its request.
+/// Information about the connection on which a request arrived. Services read it from the request's extensions.
 #[derive(Clone)]
 pub(crate) struct ConnectionInfo {
     pub(crate) caller: PeerIdentity,

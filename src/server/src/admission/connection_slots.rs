@@ -91,13 +91,13 @@ struct OpenConnections {
     closing: Option<u64>,
     /// The warning that connections are closed to make room for new connections.
     warning: RepeatedWarning,
-    /// The warning that connections are closed because of their memory.
+    /// Rate-limits the warning that is logged when connections are closed for using too much memory.
     memory_warning: RepeatedWarning,
 }
 
 #[derive(Default)]
 pub(super) struct SlotState {
-    /// When something was last received, in milliseconds.
+    /// When the connection last received data, in milliseconds since the server began tracking connections.
     last_active: AtomicU64,
     /// How much of the shared memory the connection holds.
     held: AtomicUsize,
@@ -253,7 +253,7 @@ impl ConnectionSlot {
         self.state.last_active.store(self.slots.now(), Ordering::Release);
     }
 
-    /// Makes sure that the connection is not closed to free its slot.
+    /// Protects this connection from being closed to make room for another one.
     pub(crate) fn keep(&self) {
         self.state.is_kept.store(true, Ordering::Release);
         self.throttle.on_answer();
@@ -284,7 +284,8 @@ impl ConnectionSlot {
         &self.throttle
     }
 
-    /// Whether the connection holds much memory while little is left.
+    /// Whether this connection holds a large share of the memory for connections while over three quarters of that
+    /// memory is in use.
     pub(crate) fn holds_scarce_memory(&self) -> bool {
         let scarce = self.slots.limit() / 4 * 3;
         self.slots.0.held.load(Ordering::Relaxed) > scarce

@@ -62,7 +62,9 @@ impl FairQueue {
         self.acquire_many(flow, 1).await
     }
 
-    /// Waits for a permit of `units` units, which may be more than the queue has. Cancel safe.
+    /// Waits for a permit that takes `units` units of the queue's capacity. `units` may exceed the total capacity.
+    ///
+    /// This method is cancel safe.
     pub(crate) async fn acquire_many(&self, flow: &Flow, units: usize) -> Permit {
         let units = units as isize;
         let waiter = self.lock().take_or_enqueue(flow, units);

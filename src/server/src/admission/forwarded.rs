@@ -24,12 +24,13 @@ impl ForwardedCalls {
         Self(Semaphore::new(MAX_UNITS))
     }
 
-    /// Waits for room for a command of this size.
+    /// Waits until the limit on forwarded calls has room for a command of `bytes` bytes, and reserves that room.
     pub(crate) async fn acquire(&self, bytes: usize) -> SemaphorePermit<'_> {
         self.0.acquire_many(units_of(bytes)).await.expect("the semaphore is never closed")
     }
 
-    /// Takes room for a call of this size, or refuses the call.
+    /// Reserves capacity for forwarding a call of `bytes` bytes. Fails with "too many requests" if not enough capacity
+    /// is left.
     pub(crate) fn try_acquire(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Status> {
         self.0.try_acquire_many(units_of(bytes)).map_err(|_| too_many_requests())
     }

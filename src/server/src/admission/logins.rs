@@ -34,16 +34,16 @@ const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
 /// Why a login attempt keeps its permit for a while after it has finished, which slows down further attempts.
 #[derive(Clone, Copy)]
 pub(crate) enum LoginPause {
-    /// The secret was wrong.
+    /// The login failed because the credentials were wrong.
     Failure,
-    /// The cluster was asked for a login challenge.
+    /// The login attempt requested a challenge from the cluster.
     Challenge,
 }
 
-/// The queues for work on passwords and tokens.
+/// Throttles password and token checks by making callers wait in fair queues.
 pub(crate) struct LoginThrottle {
     logins: FairQueue,
-    /// The time and the flow of each recent failed login, oldest first.
+    /// The time and the source (user or address, and connection) of each recent failed login, oldest first.
     failures: Arc<Mutex<VecDeque<(Instant, Flow)>>>,
     /// Extra queues that callers with a recent failed login must pass before they join the main login queue.
     ///

@@ -172,14 +172,15 @@ pub(crate) async fn count_link<F: Future<Output = Response>>(
     response.map(|body| Body::new(body.map_frame(count)))
 }
 
-/// The memory that one call on a member's link takes.
+/// Tracks the memory used by one gRPC call on a connection from another member.
 struct LinkCall {
     held: HeldMemory,
     /// The bytes of memory that the call takes apart from its messages.
     fixed: usize,
     /// The bytes of the response that wait to be sent.
     unsent: usize,
-    /// Whether the transport still reads the request.
+    /// Whether the peer transport is still reading this call's request stream. While it is, unsent response bytes are
+    /// not charged to the connection.
     is_read: bool,
 }
 
@@ -191,7 +192,8 @@ impl LinkCall {
     }
 }
 
-/// Updates a [`LinkCall`] when its request is dropped, or when a part of its response is dropped.
+/// A guard attached to a call's request or to an unsent chunk of its response. Dropping it updates the memory that the
+/// [`LinkCall`] accounts for.
 enum LinkPart {
     Request(Arc<Mutex<LinkCall>>),
     Unsent(Arc<Mutex<LinkCall>>, usize),
@@ -280,7 +282,7 @@ impl<H> AsRef<[u8]> for UnsentData<H> {
     }
 }
 
-/// Measures the messages of a request while they arrive.
+/// Tracks the size of the gRPC messages in a request body while the body is being received.
 #[derive(Default)]
 struct ArrivingMessages {
     /// How many bytes of the current message have arrived, with the prefix.
@@ -293,13 +295,13 @@ struct ArrivingMessages {
     inflater: Option<GzDecoder<ByteCounter>>,
     /// The most memory that any message so far can have taken.
     largest: usize,
-    /// The greatest length of any message so far, as far as it has arrived or was inflated.
+    /// The length in bytes of the longest message so far, counting only the bytes already received or decompressed.
     longest: usize,
     /// The size above which the gRPC library refuses a message, in bytes.
     max_bytes: usize,
 }
 
-/// Counts bytes, and refuses them once there are more than a message may have.
+/// Counts the bytes of a message, and fails once they exceed `max_bytes`.
 struct ByteCounter {
     bytes: usize,
     max_bytes: usize,

@@ -22,7 +22,7 @@ impl PastReads {
         Self(Arc::new(Semaphore::new(MAX_FROM_STORE)))
     }
 
-    /// Creates the queue for a gateway's reads from the cluster.
+    /// Creates the limiter for a gateway's concurrent reads of past changes from the cluster.
     pub(crate) fn of_cluster() -> Self {
         Self(Arc::new(Semaphore::new(MAX_FROM_CLUSTER)))
     }

@@ -25,7 +25,7 @@ pub(crate) const MAX_EXECUTING_BFT: usize = 256;
 /// refused by the protocol's own limits.
 const UNIT_BYTES: usize = 8 << 10;
 
-/// The number of units in the fair queue for large requests: 4 MiB in total.
+/// The capacity of the fair queue for large requests, in units of `UNIT_BYTES` (4 MiB in total).
 const MAX_UNITS: usize = 512;
 
 /// How many tasks may continue after their callers have given up. Each task may hold a large request.
@@ -46,7 +46,7 @@ const MAX_TRANSLATIONS: usize = 1;
 /// The maximum number of leases whose remaining time a node asks its peers for in one batch.
 pub(crate) const LEASE_QUESTIONS_PER_ROUND: usize = 512;
 
-/// Who answers a request. Each kind of request has a queue of its own.
+/// Whether a request needs the cluster or only the local server. The two kinds wait in separate admission queues.
 #[derive(Clone, Copy)]
 pub(crate) enum AnsweredBy {
     /// The request needs the cluster, and may have to wait for a quorum.
@@ -59,7 +59,7 @@ pub(crate) enum AnsweredBy {
 pub(crate) struct Queues {
     /// The queue for requests that the cluster answers.
     cluster_requests: FairQueue,
-    /// The queue for requests that the server's own state answers.
+    /// The queue for requests that the server answers from its own state, without asking the cluster.
     local_requests: FairQueue,
     /// The queue in which large requests wait first, in units of [`UNIT_BYTES`].
     large_requests: FairQueue,

@@ -69,7 +69,9 @@ struct Sending {
     /// Before this time, a connection is closed only if it has stalled, because it may be slow merely from sharing a
     /// network link.
     deadline: Option<Instant>,
-    /// When the receivers' deadlines were last checked. Thousands of waiters may ask for a check.
+    /// When the deadlines of the clients that are receiving results were last checked.
+    ///
+    /// This limits the rate of checks, because thousands of waiting requests may each ask for one.
     checked: Option<Instant>,
     warning: RepeatedWarning,
 }
@@ -111,7 +113,7 @@ impl ResultQueue {
         Arc::new(Self { queue, share, sending: Mutex::default() })
     }
 
-    /// Adds a connection, which closes when `evicted` is notified.
+    /// Creates a connection's handle to this queue. The queue notifies `evicted` when the connection must close.
     pub(super) fn join(self: &Arc<Self>, flow: Flow, evicted: Arc<Notify>) -> ConnectionResults {
         ConnectionResults { all: Arc::clone(self), own: FairQueue::new(self.share), flow, evicted }
     }

@@ -23,7 +23,9 @@ use crate::api::flow::{Flow, Principal};
 #[derive(Clone, Debug)]
 pub(crate) struct StreamLimit(Arc<Mutex<Holdings>>);
 
-/// Who holds how many units. No entry is zero.
+/// Tracks how much of a limit is free, and how much each principal, flow and stream is using.
+///
+/// The maps contain only entries with nonzero usage.
 #[derive(Debug, Default)]
 struct Holdings {
     free: usize,
@@ -104,7 +106,7 @@ impl Holdings {
         Some((key.clone(), Arc::clone(evicted)))
     }
 
-    /// Frees units of a stream, as far as it still holds them.
+    /// Returns `units` of a stream's share to the free pool, but no more than the stream holds.
     fn release(&mut self, key: &(Flow, u64), units: usize) {
         let Some((held, _)) = self.streams.get_mut(key) else { return };
         let units = units.min(*held);

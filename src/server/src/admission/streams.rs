@@ -41,7 +41,9 @@ pub(crate) const WATCH_UNIT_BYTES: usize = 512;
 const LIMITED_BY_USER: [&str; 3] =
     ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
 
-/// The limits on the streams of a server. The transport limits the streams of links.
+/// A server's limits on streaming calls, such as watches and lease keep-alives.
+///
+/// The streams that carry consensus messages are limited separately, by the transport.
 pub(crate) struct StreamLimits {
     pub(crate) watches: StreamSlots,
     /// The memory for the keys of all watches, in units of [`WATCH_UNIT_BYTES`].
@@ -49,7 +51,8 @@ pub(crate) struct StreamLimits {
     pub(crate) keep_alives: StreamSlots,
     pub(crate) observers: StreamSlots,
     pub(crate) snapshots: StreamSlots,
-    /// The slots of every streaming method that is not [`LIMITED_BY_USER`], by path.
+    /// The limit on concurrent streams for each streaming gRPC method, keyed by its path. Excludes the methods in
+    /// [`LIMITED_BY_USER`].
     pub(crate) by_method: BTreeMap<String, StreamSlots>,
 }
 

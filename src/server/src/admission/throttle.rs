@@ -100,7 +100,7 @@ impl CpuBudget {
         Some(now + left)
     }
 
-    /// Waits until the budget is not empty, and takes `work` from it.
+    /// Charges the processor time `work` to the budget. If the budget is exhausted, first waits for it to recover.
     async fn take(&self, flow: &Flow, work: Duration) {
         let mut _permit = None;
         if self.empty_until().is_some() {
@@ -163,7 +163,7 @@ impl Throttle {
         self.lock().stage != ThrottleStage::Established
     }
 
-    /// Waits until the connection may be opened.
+    /// Charges the cost of opening a connection to the throttle, and waits until the throttle allows it.
     pub(crate) async fn open(&self) {
         self.pay_within(OPENING_COST, MAX_FIRST_WAIT).await;
     }
@@ -208,7 +208,7 @@ impl Throttle {
         account.owed > MAX_DEBT
     }
 
-    /// Notes a call whose messages are compressed.
+    /// Charges the CPU cost of decompressing a call, unless the connection has reached the stage `Established`.
     pub(crate) fn on_compressed_call(&self) {
         let mut account = self.lock();
         if account.stage != ThrottleStage::Established {

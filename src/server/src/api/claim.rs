@@ -10,7 +10,7 @@ const AUTHORIZATION: &str = "authorization";
 /// Which user a caller claims to be.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum UserClaim {
-    /// The caller claims to be no user.
+    /// The caller does not identify itself as a user.
     Anonymous,
     /// A token, which has not been checked.
     Token(MetadataValue<Ascii>),

@@ -10,7 +10,7 @@ use consensusctl_kv::{ErrorClass, KvError, Response};
 use consensusctl_node::NodeError;
 use tonic::{Code, Status};
 
-/// The advice for a caller whose snapshot is refused for lack of a quorum.
+/// The hint in the error that a client gets when it requests a snapshot while the cluster has no quorum.
 pub(crate) const WITHOUT_QUORUM: &str =
     "if the quorum is lost for good, save this node's data with `consensusctl cluster recover`";
 
@@ -84,7 +84,7 @@ pub(crate) fn stopped() -> Status {
     rejected(&Rejection { reason: RejectReason::Stopping, never_executed: false, leader: None })
 }
 
-/// The status for a request that a gateway's client did not complete.
+/// Converts an error from a gateway's call to the cluster into the gRPC status for the gateway's caller.
 pub(crate) fn client_error(error: client::Error) -> Status {
     match error {
         // Callers know etcd's texts. The client's own may have more details.
@@ -137,7 +137,7 @@ pub(crate) fn no_leader() -> Status {
     never_executed_because(RejectReason::NoLeader)
 }
 
-/// The status for a stream above the limit for streams of its kind.
+/// Returns the gRPC error that refuses a new stream because the port already serves `limit` streams of this `kind`.
 pub(crate) fn too_many_streams(kind: &str, limit: usize) -> Status {
     let text = format!("this port already serves {limit} {kind} streams, which is the limit");
     never_executed(Code::ResourceExhausted, text)
@@ -186,7 +186,7 @@ pub(crate) fn too_many_requests() -> Status {
     never_executed_because(RejectReason::TooManyRequests)
 }
 
-/// The code and etcd's text for a reason.
+/// Returns the gRPC code and the etcd-style error message for a request that was rejected for `reason`.
 const fn etcd_error(reason: RejectReason) -> (Code, &'static str) {
     match reason {
         RejectReason::NoLeader => (Code::Unavailable, "etcdserver: no leader"),

@@ -61,7 +61,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// JSON.
 const LARGE_BYTES: usize = 64 << 10;
 
-/// The prefix of headers that are passed on as metadata.
+/// The prefix of the HTTP headers that the JSON gateway forwards as gRPC metadata.
 const METADATA: &str = "grpc-metadata-";
 
 /// The prefixes of the JSON API's paths. etcd 3.4 also accepts the paths of etcd 3.3.
@@ -170,7 +170,7 @@ struct JsonMethod {
     max_body_bytes: usize,
     /// The gRPC services that serve the translated calls.
     services: Router,
-    /// The queue that lets one large translation run at a time.
+    /// The queue that limits large conversions between JSON and protobuf to one at a time.
     translations: FairQueue,
 }
 
@@ -255,7 +255,7 @@ pub(crate) fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes,
     Ok(encoded.into())
 }
 
-/// The messages that [`from_json`] has encoded.
+/// Splits the length-delimited output of [`from_json`] into individual messages.
 pub(crate) fn split(mut encoded: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
         let length = decode_length_delimiter(&mut encoded).ok()?;
@@ -263,7 +263,7 @@ pub(crate) fn split(mut encoded: Bytes) -> impl Iterator<Item = Bytes> {
     })
 }
 
-/// Translates the messages of a call.
+/// Converts the requests and responses of one call between JSON and protobuf.
 #[derive(Clone)]
 struct Translations {
     queue: FairQueue,
@@ -322,7 +322,7 @@ pub(crate) fn metadata_of(headers: &HeaderMap) -> MetadataMap {
     MetadataMap::from_headers(passed.collect())
 }
 
-/// A line of a stream's response.
+/// Formats one item of a streaming response as a line of JSON, with either a `result` or an `error` field.
 fn line_of(message: Result<Vec<u8>, Status>) -> Bytes {
     let line = match message {
         Ok(json) => [b"{\"result\":", &*json, b"}\n"].concat(),

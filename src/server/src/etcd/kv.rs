@@ -211,7 +211,8 @@ impl KvService {
     }
 }
 
-/// Continues a compaction until all old versions are gone, and returns its last answer.
+/// Sends `ContinueCompaction` commands until the compaction that returned `answer` has finished, and returns the final
+/// response.
 async fn complete(
     service: &SharedService,
     caller: &Caller,

@@ -45,7 +45,7 @@ pub(crate) struct LargeRead {
     caller: Caller,
     metadata: MetadataMap,
     serializable: bool,
-    /// Whether the caller has named no revision.
+    /// Whether the request reads the latest revision rather than a specific one.
     is_current: bool,
     pages: Pages,
     /// The header of the first page.
@@ -131,7 +131,7 @@ impl LargeRead {
         Ok(())
     }
 
-    /// The whole result.
+    /// Reads all remaining pages of the range, and returns the result as a single response.
     pub(crate) async fn whole(mut self) -> Result<pb::RangeResponse, Status> {
         let mut held = self.caller.hold_nothing()?;
         self.collect(&mut held).await?;
@@ -154,7 +154,8 @@ impl LargeRead {
         })
     }
 
-    /// The responses of `RangeStream`.
+    /// Converts this read into the response stream of a `RangeStream` call. Fails unless the keys are requested in
+    /// ascending order.
     pub(crate) fn stream(
         self,
     ) -> Result<BoxStream<'static, Result<pb::RangeStreamResponse, Status>>, Status> {

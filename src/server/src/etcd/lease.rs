@@ -248,7 +248,8 @@ async fn serve_stream(
     Ok(())
 }
 
-/// Waits for the first response, if any is expected.
+/// Waits for the response to the oldest keep-alive in `waiting`, and removes it from the queue. Never completes if the
+/// queue is empty.
 async fn next_response(waiting: &mut VecDeque<oneshot::Receiver<KeptAlive>>) -> KeptAlive {
     let Some(first) = waiting.front_mut() else { return std::future::pending().await };
     let response = first.await;
@@ -256,7 +257,7 @@ async fn next_response(waiting: &mut VecDeque<oneshot::Receiver<KeptAlive>>) -> 
     response.unwrap_or_else(|_| Err(stopped()))
 }
 
-/// The part of the store's answer that is about leases.
+/// Extracts the `LeaseResponse` from a store response, keeping the header. Fails for any other kind of response.
 fn lease_answer((response, header): (kv::Response, Header)) -> Result<(LeaseResponse, Header), Status> {
     match response {
         kv::Response::Lease(response) => Ok((response, header)),

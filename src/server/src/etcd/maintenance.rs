@@ -32,7 +32,7 @@ pub(crate) struct MaintenanceService {
 }
 
 impl MaintenanceService {
-    /// Hashes the store, for a caller who may ask for hashes.
+    /// Checks that the sender of `request` is authorized, and then hashes the part of the store that `scope` selects.
     async fn hash_of<T: Debug>(
         &self,
         request: &Request<T>,

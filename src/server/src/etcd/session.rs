@@ -122,7 +122,7 @@ impl SessionService for SessionHandler {
     }
 }
 
-/// Executes a command that a client has encoded.
+/// Executes a client's `command`: as a query if it is read-only, and as a proposal otherwise.
 async fn serve(
     service: &SharedService,
     caller: &Caller,

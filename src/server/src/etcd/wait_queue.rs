@@ -151,7 +151,7 @@ async fn execute(service: &SharedService, caller: &Caller, txn: TxnRequest) -> R
     }
 }
 
-/// Reads linearizably.
+/// Performs a linearizable range read on behalf of `caller`.
 pub(super) async fn read(
     service: &SharedService,
     caller: &Caller,

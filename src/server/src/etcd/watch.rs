@@ -288,7 +288,7 @@ async fn admitted(
     }
 }
 
-/// What happens to a stream apart from requests and changes.
+/// A control event for a watch stream: send progress notifications, or end the stream.
 enum Signal {
     /// It is time for progress notifications.
     Progress,

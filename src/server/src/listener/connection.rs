@@ -22,7 +22,8 @@ use crate::admission::connection_slots::{ConnectionSlot, HeldMemory};
 /// HTTP/2 connections do not need it, because their pings detect a dead peer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time between the reads of a connection that holds much memory while little is left.
+/// The pause between socket reads that slows down a connection with high memory use while the server is short of
+/// memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
 /// How many bytes the HTTP/1 library buffers at most, for example of headers that never end.
@@ -45,7 +46,8 @@ pub(crate) struct Connection {
     slot: ConnectionSlot,
     /// Completes when the connection may be read again; `None` if it need not wait.
     delay: Option<Wakeup>,
-    /// What the HTTP/1 library may have buffered since the last response.
+    /// The memory charged to this connection for bytes that the HTTP/1 library may have buffered since the last
+    /// response.
     buffered: HeldMemory,
     /// Fires when the connection has been idle for too long; `None` once it is HTTP/2.
     idle_timer: Option<Pin<Box<Sleep>>>,
@@ -54,7 +56,7 @@ pub(crate) struct Connection {
     /// Each such response holds a clone. The connection is not closed for being idle while any clone exists.
     kept_open: Arc<()>,
     rewriter: AuthorityRewriter,
-    /// Completes when the connection must be closed; `None` afterwards.
+    /// A future that completes when the connection must be closed; `None` once it has completed.
     cut: Option<Wakeup>,
     /// How many bytes were read since the task last yielded.
     read_since_yield: usize,

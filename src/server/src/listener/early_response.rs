@@ -31,7 +31,8 @@ pub(super) fn may_be_discarded(request: &Request<RequestBody>) -> bool {
     request.version() == Version::HTTP_2 && !is_grpc(request.headers()) && !request.body().is_end_stream()
 }
 
-/// Serves a request. If the response is an error, reads the rest of the request first.
+/// Handles `request` with `serve`. Before returning an error response, reads the rest of the request body, for at most
+/// `DRAIN_TIMEOUT`.
 pub(super) async fn serve_to_the_end<F: Future<Output = Response>>(
     request: Request<RequestBody>,
     serve: impl FnOnce(Request<RequestBody>) -> F,

@@ -59,12 +59,12 @@ pub(crate) async fn read_message<M: Message + Default>(
     message.ok_or_else(|| put_back(read, None, RequestBody::empty()))
 }
 
-/// Whether `data` is the prefix of an uncompressed message, and exactly that message.
+/// Whether `data` is exactly one uncompressed gRPC message, including its five-byte prefix.
 fn is_one_message(data: &[u8]) -> bool {
     matches!(data, [0, a, b, c, d, rest @ ..] if u32::from_be_bytes([*a, *b, *c, *d]) as usize == rest.len())
 }
 
-/// A body that begins with what was already read from `rest`.
+/// Reassembles a partly read request body. The result yields `data`, then `next`, and then the unread `rest`.
 fn put_back(
     data: Option<Bytes>,
     next: Option<Result<Frame<Bytes>, Status>>,
@@ -131,7 +131,7 @@ fn prefix(length: usize) -> [u8; PREFIX] {
     [0, a, b, c, d]
 }
 
-/// The end of a response that fails after it has begun.
+/// Builds the trailers frame that ends an already started gRPC response with the error `status`.
 pub(crate) fn failure(status: &Status) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     // Without a status, the client reports an error, too.
@@ -163,7 +163,8 @@ mod tests {
     use super::*;
     use crate::admission::connection_slots::ConnectionSlots;
 
-    /// The message in a body with these frames, or else the bytes of the body that is returned.
+    /// Calls `read_message` on a request body made of `frames`. If it hands the body back undecoded, the error holds
+    /// the body's bytes.
     async fn read(frames: &[&[u8]]) -> Result<PutRequest, Vec<u8>> {
         let frames: Vec<_> = frames.iter().map(|data| Frame::data(Bytes::copy_from_slice(data))).collect();
         let body = RequestBody::new(StreamBody::new(stream::iter(frames).map(Ok::<_, Status>)));

@@ -48,16 +48,16 @@ const LINK_SERVICE: &str = "/consensusctl.link.";
 /// The call with which a gateway asks a node for the revoked certificates.
 const GET_REVOCATIONS: &str = "/consensusctl.control.v1.ControlService/GetRevocations";
 
-/// How many of the largest messages a caller may send ahead on one stream.
+/// The limit on unread request data buffered for one stream, as a multiple of the maximum message size.
 const BACKLOG_MESSAGES: usize = 4;
 
-/// What a port is for.
+/// Which services a listening port offers, and to whom.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Offers {
     All,
-    /// All services, but only to members and the operator.
+    /// The port offers all services, but only to cluster members and the operator.
     Peers,
-    /// All services but the links of the protocol.
+    /// The port offers all services except those that carry the consensus protocol's messages.
     Clients,
     /// The metrics and the health checks, to anyone.
     Metrics,
@@ -278,7 +278,7 @@ pub(crate) fn is_plain_grpc<B>(request: &Request<B>) -> bool {
     request.method() == Method::POST && is_grpc(request.headers()) && !is_compressed(request)
 }
 
-/// Responds to a caller that the port does not accept, in a way that it understands.
+/// Builds a refusal with the message `why`: `UNAUTHENTICATED` for a gRPC request, and HTTP 403 otherwise.
 fn refuse(why: &str, headers: &HeaderMap) -> Response {
     if is_grpc(headers) {
         Status::unauthenticated(why).into_http()

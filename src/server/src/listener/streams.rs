@@ -16,7 +16,9 @@ use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::queues::Queues;
 use crate::admission::stream_limit::StreamHolder;
 
-/// Serves a call. A stream holds a share of its method's limit until its response ends.
+/// Middleware that limits the number of open streams of each gRPC method.
+///
+/// A stream counts towards the limit until its response ends. Calls of methods without a limit pass through.
 pub(super) async fn limit_streams(
     State(queues): State<Arc<Queues>>,
     request: Request,

@@ -35,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 /// A returning node triggers a comparison because its log may have diverged in a way that Raft cannot detect: if some
 /// node has forgotten its vote, one term can have had two leaders.
 const MIN_INTERVAL: Duration = Duration::from_mins(1);
-/// How often a node checks whether it has to raise an alarm, or to compare the data.
+/// How often a node checks whether a corruption alarm or a comparison of the members' data is due.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the hash of a node, which may have to catch up first.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(30);
 /// It is used to compute the timeout for a hash. The value is conservative: even a small machine is about ten times as
 /// fast.
 const HASHED_PER_SECOND: u64 = 16 << 20;
-/// How long to wait before a node is asked again.
+/// The pause before retrying a failed request for a member's hash of its keys.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Checks a node's data until the node has stopped.
@@ -63,7 +63,8 @@ pub(crate) async fn check_for_corruption(node: Handle) {
 
 struct CorruptionChecker {
     node: Handle,
-    /// When to compare the data, if this node leads.
+    /// When this node, as the leader, next compares the members' data to detect corruption. `None` if no check is
+    /// scheduled.
     due: Option<Instant>,
     not_before: Instant,
     /// The peers that were inactive at the last check.
@@ -125,7 +126,8 @@ impl CorruptionChecker {
         self.node.maintain(Maintenance::Raise(alarm)).await.map(drop)
     }
 
-    /// The hashes of all nodes that respond within `limit`.
+    /// Asks the members for the hash of their store at `revision`, and returns the hashes that arrive within `limit`.
+    /// Skips members that are known to be absent.
     async fn hashes(&self, revision: i64, limit: Duration) -> BTreeMap<NodeId, u32> {
         let mut asked = JoinSet::new();
         // An absent one may be refused for good reasons, and is compared when it returns.
@@ -162,7 +164,10 @@ async fn hash(member: Member, credentials: Credentials, revision: i64) -> u32 {
     }
 }
 
-/// The alarms to raise because of these hashes, in a cluster with this many members.
+/// Compares the nodes' hashes of their data, and returns a corruption alarm for each node that differs from the
+/// majority.
+///
+/// If all `members` have answered and no hash has a majority, returns a single alarm for `NodeId::ZERO`.
 fn alarms(hashes: &BTreeMap<NodeId, u32>, members: usize) -> Vec<Alarm> {
     let count = |hash: &u32| hashes.values().filter(|other| *other == hash).count();
     let alarm = |member| Alarm { kind: AlarmKind::Corrupt, member };

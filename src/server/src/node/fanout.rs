@@ -74,7 +74,7 @@ impl Fanout {
     }
 }
 
-/// Follows the changes for one stream.
+/// A subscription to the store's changes, held by one gRPC stream.
 pub(crate) struct Subscriber {
     pub(crate) events: watch::Receiver<EventBuffer>,
     sleeper: Arc<Sleeper>,

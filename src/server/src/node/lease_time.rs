@@ -26,7 +26,7 @@ use super::Handle;
 use crate::admission::queues::LEASE_QUESTIONS_PER_ROUND;
 use crate::api::errors::{deadline_exceeded, node_error, stopped};
 
-/// How long to wait for the remaining peers once enough peers have answered.
+/// When asking peers for a lease's remaining time, how long to wait for more answers after enough have arrived.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The minimum time between two calls that ask a peer how much time leases have left.

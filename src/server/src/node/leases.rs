@@ -15,7 +15,7 @@ use super::Handle;
 /// and leave nothing in the queue if they give up.
 pub(crate) const MAX_QUESTIONS: usize = 256;
 
-/// Asks the task that expires leases how much time a lease has left since it was renewed.
+/// A request to the lease expiry task for the time that a lease has left, given its latest renewal.
 #[derive(Debug)]
 pub(crate) struct RemainingTime {
     pub(crate) renewal: Renewal,

@@ -33,7 +33,8 @@ impl LogGrowth {
     }
 }
 
-/// Runs maintenance until the node has stopped.
+/// Runs the node's background task that votes on compactions, the quota, disk space and the time. Returns when the node
+/// has stopped.
 pub(crate) async fn run_maintenance(node: Handle, log_has_grown: Arc<Notify>) -> Result<(), NodeError> {
     let start = |limits: StoreLimits| {
         (

@@ -92,14 +92,14 @@ async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, St
     Ok(id)
 }
 
-/// etcd's `MemberRemove`.
+/// Removes member `id` from the cluster, for etcd's `MemberRemove` call.
 async fn remove(node: &Handle, id: NodeId) -> Result<(), Status> {
     find(node, id)?;
     let change = MembershipRequest { remove: vec![id], ..MembershipRequest::default() };
     change_members(node, &change).await.map(drop)
 }
 
-/// etcd's `MemberUpdate`.
+/// Changes the address of member `id` to the one in `urls`. Implements etcd's `MemberUpdate`.
 async fn update(node: &Handle, id: NodeId, urls: &[String]) -> Result<(), Status> {
     let address = Some(address_of(urls)?);
     find(node, id)?;
@@ -130,7 +130,7 @@ fn find(node: &Handle, id: NodeId) -> Result<Member, Status> {
     found.ok_or_else(|| Status::not_found("etcdserver: member not found"))
 }
 
-/// The address in the first of these URLs.
+/// Extracts `host:port` from the first URL. Fails if there is no URL or its address is invalid.
 fn address_of(urls: &[String]) -> Result<String, Status> {
     let url = urls.first().map(|url| url.split_once("://").map_or(&**url, |(_, rest)| rest));
     let address =

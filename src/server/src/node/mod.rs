@@ -80,7 +80,7 @@ impl StoreLimits {
 pub struct LocalSettings {
     /// The limits that the node votes for, unless the cluster has settings of its own.
     pub limits: StoreLimits,
-    /// The duration from which a request is logged as slow.
+    /// The latency threshold for logging a request as slow.
     pub slow_request: Duration,
     /// The API settings for the ports that are [served](crate::serve) from now on.
     pub api: ApiSettings,
@@ -275,7 +275,7 @@ impl Handle {
         Ok(Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.id()) })
     }
 
-    /// Whether the heartbeats of a quorum arrive.
+    /// Returns whether this node and the peers whose heartbeats it receives form a quorum.
     pub(crate) async fn hears_quorum(&self) -> Result<bool, NodeError> {
         let links = self.measurements().await?.links;
         let heard =
@@ -311,7 +311,7 @@ impl Handle {
         self.shared.lease_clocks.remaining_time(self, renewal).await
     }
 
-    /// Returns how much time a lease has left of this renewal, by this node's own clock.
+    /// Returns the time left until a lease expires, measured from `renewal` by this node's own clock.
     async fn measured_time(&self, renewal: Renewal) -> Result<Duration, NodeError> {
         let (reply, remaining) = oneshot::channel();
         self.shared.leases.send(RemainingTime { renewal, reply }).await.map_err(|_| NodeError::Stopped)?;
@@ -404,7 +404,7 @@ impl Handle {
     }
 }
 
-/// What an alarm means for writes.
+/// Returns a message which explains that an alarm blocks writes. `refusal` is the error with which the writes fail.
 fn alarm_text(refusal: KvError) -> String {
     let why = match refusal {
         KvError::NoSpace => "the store has reached its quota, or the disks are nearly full",

@@ -38,9 +38,9 @@ pub(crate) struct Activity {
     pub(crate) calls: CallCounters,
     /// The number of requests in the current period.
     requests: AtomicU64,
-    /// How long a request must take to be among the slowest of the current period.
+    /// The duration above which a request is listed among the slowest recent requests, in microseconds.
     notable_us: AtomicU64,
-    /// The previous period and the current one.
+    /// The request statistics of the previous and the current measurement period, in that order.
     periods: Mutex<[Period; 2]>,
     log: LogBudget,
 }
@@ -130,7 +130,9 @@ impl Activity {
         periods
     }
 
-    /// Reports the recent activity. Must be called regularly, because it also ends periods.
+    /// Reports the busiest key prefixes and clients, and the slowest recent requests.
+    ///
+    /// Must be called regularly, because it also rotates the measurement periods.
     pub(crate) fn report(&self) -> ActivityReport {
         let [previous, current] = &*self.periods();
         let millis = previous.began.elapsed().as_millis().max(1000) as u64;

@@ -18,7 +18,9 @@ static REQUESTS: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
 /// such lines cannot suppress lines about changed permissions.
 static ROUTINE: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
 
-/// Logs that a caller has asked for a command, which the store may refuse.
+/// Records in the audit log that `client` requested the operation `what`. Such entries are rate-limited.
+///
+/// The entry does not imply success, because the store may still refuse the operation.
 pub(crate) fn requested(what: &str, client: &str) {
     if let Some(left_out) = REQUESTS.admit() {
         tracing::info!(target: AUDIT, client, left_out = (left_out > 0).then_some(left_out), "requested: {what}");

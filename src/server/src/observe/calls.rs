@@ -64,7 +64,7 @@ impl CallCounters {
     }
 }
 
-/// A call, which counts as handled when this is dropped.
+/// A guard for a gRPC call in progress. Dropping it counts the call as handled in its method's metrics.
 pub(crate) struct CountedCall {
     pub(crate) method: Arc<MethodCounters>,
     began: Instant,

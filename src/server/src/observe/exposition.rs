@@ -28,7 +28,8 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Begins the response to a request with these headers.
+    /// Creates an empty set of metrics for an HTTP request. The output is in OpenMetrics format if the `Accept` header
+    /// asks for it.
     pub fn for_request(headers: &HeaderMap) -> Self {
         let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
         Self {

@@ -16,7 +16,7 @@ use consensusctl_kv::Op;
 pub const REQUESTS: &str = "consensusctl::requests";
 /// The log target for failed logins and administrative changes.
 pub const AUDIT: &str = "consensusctl::audit";
-/// The log target for problems that begin and end.
+/// The log target for messages that report the start or the end of a health problem.
 pub(crate) const HEALTH: &str = "consensusctl::health";
 
 /// Formats an untrusted key or name so that it is safe to put into a log line.

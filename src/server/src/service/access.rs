@@ -61,7 +61,8 @@ impl SharedService {
         }
     }
 
-    /// Waits for the permit of a task that continues even if the caller gives up.
+    /// Waits for a permit to start a detached task for `caller`. Such a task keeps running even if the caller cancels
+    /// its request.
     pub(crate) async fn detach(&self, caller: &Caller) -> Result<Permit, Status> {
         let flow = self.flow(caller).await?;
         Ok(self.queues.detached_tasks.acquire(&flow).await)

@@ -29,7 +29,7 @@ use crate::upstream::identity::UserIdentity;
 use crate::upstream::read_points::RECHECK;
 use crate::upstream::{RequestTicket, Upstream};
 
-/// How many valid tokens a port remembers, and how many invalid ones.
+/// The maximum number of auth tokens in a port's cache. The limit applies separately to valid and invalid tokens.
 const MAX_TOKENS: usize = 16_384;
 
 /// The text of a token.

@@ -45,7 +45,7 @@ pub(crate) fn needs_of(path: &str, headers: &HeaderMap) -> CallNeeds {
     CallNeeds { kind, requires_leader: headers.get(REQUIRE_LEADER).is_some_and(|value| value == "true") }
 }
 
-/// Tracks whether the server behind a port keeps up with the cluster.
+/// Tracks whether this node or gateway keeps up with the cluster.
 pub(crate) struct AvailabilityMonitor {
     sampler: Sampler<Availability>,
     upstream: Arc<dyn Upstream>,
@@ -53,7 +53,7 @@ pub(crate) struct AvailabilityMonitor {
 }
 
 impl AvailabilityMonitor {
-    /// Starts to monitor the server with this upstream. Must be called within a tokio runtime.
+    /// Starts monitoring the availability of `upstream`. Must be called within a tokio runtime.
     pub(super) fn start(upstream: Arc<dyn Upstream>) -> Self {
         let sampler = Arc::clone(&upstream).observe_availability();
         Self { sampler, upstream, started: Instant::now() }
@@ -95,7 +95,9 @@ impl AvailabilityMonitor {
         }
     }
 
-    /// Completes with the error for the caller when an open call must end.
+    /// Returns a future that completes when the server can no longer serve a running call with the requirements `call`.
+    ///
+    /// The future yields the error to send to the client.
     pub(crate) fn end_of(&self, call: CallNeeds) -> BoxFuture<'static, Status> {
         let mut latest = self.sampler.subscribe();
         Box::pin(async move {

@@ -71,7 +71,9 @@ impl Caller {
         self.hold(bytes)
     }
 
-    /// Counts `bytes` towards the caller's connection until the result is dropped.
+    /// Charges `bytes` of memory to the caller's connection until the returned guard is dropped.
+    ///
+    /// Returns `None` if memory is not tracked for this caller.
     pub(crate) fn hold(&self, bytes: usize) -> Option<HeldMemory> {
         Some(self.memory.as_ref()?.hold(bytes))
     }

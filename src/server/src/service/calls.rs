@@ -31,7 +31,9 @@ impl SharedService {
         self.propose_command(caller, Command { session, op }, bytes, metadata).await
     }
 
-    /// Checks and proposes a write whose session is not in the metadata, and waits for its execution.
+    /// Validates and proposes a write, and waits for its result. `bytes` is the size of the request.
+    ///
+    /// The client session, if any, is taken from `command` and not from `metadata`.
     pub(crate) async fn propose_command(
         &self,
         caller: &Caller,
@@ -137,7 +139,7 @@ impl Drop for CallInProgress<'_> {
     }
 }
 
-/// Waits for an answer, within the span if there is one.
+/// Awaits `answer`, inside the request's tracing `span` if one is given.
 async fn within(
     span: Option<Box<RequestSpan>>,
     answer: impl Future<Output = ExecuteResult>,

@@ -25,7 +25,7 @@ impl Subscription {
         Ok(subscription)
     }
 
-    /// The latest changes.
+    /// Returns the buffer of the store's recent changes, and marks it as seen by this subscription.
     pub(crate) fn events(&mut self) -> EventBuffer {
         self.subscriber.events.borrow_and_update().clone()
     }
@@ -45,7 +45,7 @@ impl Subscription {
         self.upstream.sync(&self.subscriber)
     }
 
-    /// Reads changes from revision `from` on.
+    /// Reads the past changes to `keys`, starting at revision `from`.
     pub(crate) fn past(&self, keys: KeyRange, from: i64) -> PastChanges {
         self.upstream.past_changes(&self.subscriber, keys, from)
     }

@@ -21,7 +21,7 @@ pub(crate) enum HashScope {
 }
 
 impl HashScope {
-    /// The revision that is hashed, if the store is at the revision `current`.
+    /// Returns the revision to hash: the one that this scope names, or else the store's `current` revision.
     pub(super) fn revision(self, current: i64) -> i64 {
         match self {
             Self::KeysAt(revision @ 1..) => revision,

@@ -45,10 +45,10 @@ use crate::node::fanout::Subscriber;
 use crate::observe::exposition::Metrics;
 use crate::observe::sampler::Sampler;
 
-/// A read of past changes. The inner error ends only the watch that needs the changes.
+/// A future that reads past changes of the store for a watch. The inner error ends only that watch.
 pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes, WatchEnd>, Status>> + Send>>;
 
-/// Completes when all changes up to a point have arrived.
+/// A future that completes when a subscriber has caught up with the store's changes. Returned by `Upstream::sync`.
 pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// Signs the summary of a read's result, such as its digest, so that a BFT client can compare the results of several
@@ -199,7 +199,8 @@ pub(crate) trait Upstream: Send + Sync {
     /// Adds a subscriber to the store's changes. The subscriber is up to date only after a [`sync`](Self::sync).
     fn subscribe(&self) -> Subscriber;
 
-    /// Waits until a subscriber has all changes that a caller of this server may know about.
+    /// Waits until `subscriber` has received every change to the store that a client of this server may already know
+    /// about.
     fn sync(&self, subscriber: &Subscriber) -> Synced;
 
     /// Reads the changes from revision `from` on, for a subscriber that has missed them.
@@ -210,7 +211,7 @@ pub(crate) trait Upstream: Send + Sync {
     /// The header for a response about the current state of the store.
     async fn header(&self) -> Result<pb::ResponseHeader, Status>;
 
-    /// The header for the responses of a stream that begins now, without a revision.
+    /// Returns the response header for a newly opened stream. The header does not include a revision.
     async fn stream_header(&self) -> Result<Header, Status>;
 
     /// Whether this server is in contact with a cluster that has a leader.

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::api::errors::{ExecuteResult, store_error, store_error_of};
 
-/// What a port knows about the alarm `NOSPACE`.
+/// Remembers whether the server has seen the cluster's `NOSPACE` alarm.
 #[derive(Debug, Default)]
 pub(super) struct SpaceAlarm {
     was_seen: AtomicBool,
@@ -26,12 +26,14 @@ impl SpaceAlarm {
         }
     }
 
-    /// Whether an operation has to pass [`check`](Self::check).
+    /// Whether `op` must pass [`check`](Self::check) before it is proposed, because it adds data and the alarm
+    /// `NOSPACE` may be raised.
     pub(super) fn concerns(&self, op: &Op) -> bool {
         self.was_seen.load(Ordering::Relaxed) && op.adds_data()
     }
 
-    /// Fails if the alarm is still raised. `read` must read linearizably.
+    /// Lists the cluster's alarms with `read`, and fails if the `NoSpace` alarm is among them. `read` must be
+    /// linearizable.
     pub(super) async fn check<F: Future<Output = ExecuteResult>>(
         &self,
         read: impl FnOnce(Op) -> F,

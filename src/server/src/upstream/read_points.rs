@@ -51,7 +51,7 @@ pub(super) trait ReadPointSource: Send + Sync {
         wanted.notified().await;
     }
 
-    /// Called once, when the first read has succeeded.
+    /// Called once, after the first successful linearizable read.
     fn on_first_read_point(&self) {}
 
     /// The minimum time from the start of a successful read to the start of the next read.
@@ -71,7 +71,7 @@ struct SharedReader {
     source: Arc<dyn ReadPointSource>,
     wanted: Notify,
     rounds: watch::Sender<Rounds>,
-    /// The log index that the first successful read since the server's start has returned.
+    /// The log index returned by the server's first successful linearizable read.
     first: OnceLock<Index>,
 }
 
@@ -82,7 +82,7 @@ struct Rounds {
     result: Result<ReadPoint, Status>,
     /// Whether auth was enabled at the last successful read; `true` until a read has succeeded.
     needs_login: bool,
-    /// When the last round began.
+    /// When the most recent shared linearizable read began.
     began: Instant,
     /// When `result` arrived; `None` before the first round has ended.
     arrived: Option<Instant>,

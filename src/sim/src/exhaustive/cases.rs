@@ -34,7 +34,7 @@ const TWINS: &[NodeId] = &[NodeId(1), NodeId(2), NodeId(3), NodeId(4), NodeId(1)
 /// The position, in the list of nodes, of the Byzantine node's second copy (its twin).
 pub(super) const TWIN: Place = 4;
 
-/// A line of a script in which any one of `places` takes `action`.
+/// Builds a script line with one alternative for each node in `places`: that this node performs `action`.
 fn at(places: &[Place], action: NodeAction) -> Vec<Choice> {
     places.iter().map(|place| Choice::At(*place, action)).collect()
 }

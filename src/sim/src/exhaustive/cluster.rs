@@ -20,7 +20,7 @@ use crate::invariants::agreement::fingerprint;
 use crate::world::participants::keys;
 use crate::world::{CLUSTER_ID, DATA_DIR};
 
-/// The most inputs that one step may cause within a node.
+/// The maximum number of inputs that a node may handle in one step of the exhaustive search.
 const MOST_INPUTS: usize = 10_000;
 
 /// An index into the list of nodes. A Byzantine node that runs as two copies (twins) has one id, but two places.
@@ -61,12 +61,12 @@ pub(super) enum SafetyClaim {
 pub struct Reaction<M> {
     /// The messages that have left the node, with their receivers.
     pub sent: Vec<(NodeId, M)>,
-    /// Whether something waits for [`NodeAction::Sync`].
+    /// Whether the node has pending log work that only a [`NodeAction::Sync`] completes.
     pub needs_sync: bool,
     pub(super) claims: Vec<SafetyClaim>,
 }
 
-/// The state machine: the list of all commands.
+/// A minimal state machine for the exhaustive search, which only records the commands applied to it.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 struct Journal(Vec<u64>);
 
@@ -226,7 +226,7 @@ impl<P: Simulated> SteppedCluster<P> {
         step.finish()
     }
 
-    /// A hash of everything that determines what the node at this place does from now on.
+    /// Returns a hash of all the state that determines the future behaviour of the node at index `place`.
     pub(super) fn fingerprint(&self, place: Place) -> u64 {
         let Host { now, stages, requests, history, .. } = &self.hosts[place];
         let mut print = *history;

@@ -39,14 +39,14 @@ use self::search::Search;
 pub struct Bounds {
     /// How many times a run may deviate from the default schedule, for example by delaying or duplicating a message.
     pub deviations: u8,
-    /// The number of states at which the search of a case ends. Each state takes about 70 bytes.
+    /// The maximum number of states to explore for each test case. Each state takes about 70 bytes of memory.
     pub states: usize,
 }
 
 /// The result of exhaustively searching one test case, with a given limit on deviations from the default schedule.
 #[derive(Clone, Debug, Serialize)]
 pub struct Explored {
-    /// The name of the case.
+    /// The name of the test case that the exhaustive search explored.
     pub case: &'static str,
     /// What happens in the case.
     pub about: &'static str,
@@ -54,7 +54,7 @@ pub struct Explored {
     pub deviations: u8,
     /// The number of distinct states of the cluster.
     pub states: usize,
-    /// The number of distinct steps of single nodes. Each was executed on the real code.
+    /// The number of distinct single-node transitions that the search executed on the real protocol code.
     pub node_steps: usize,
     /// The search depth: the largest number of steps that a run took before it ended or reached a known state.
     pub depth: usize,

@@ -24,7 +24,7 @@ pub(super) enum Stimulus {
     Action(NodeAction),
 }
 
-/// A step that the node at a place can take.
+/// A step that the exhaustive search can take next: a node, and the input for that node to handle.
 pub(super) type EnabledStep = (Place, Stimulus);
 
 /// The state of the whole cluster.
@@ -41,7 +41,7 @@ pub(super) struct ClusterState {
     isolated: Option<Place>,
     /// A bit mask of the nodes that talk to the second copy of the Byzantine node. See [`Choice::Split`].
     split: u8,
-    /// The next line of the script.
+    /// The index of the next line to execute in the script of the test case being explored.
     line: usize,
 }
 
@@ -93,7 +93,8 @@ impl ClusterState {
         moves
     }
 
-    /// Makes a move. Returns the step that a node takes in it, if any.
+    /// Applies a scheduling decision of the exhaustive search. Returns the step that a node must take as a result, if
+    /// any.
     pub(super) fn make(&mut self, chosen: Move) -> Option<EnabledStep> {
         if let Move::Delay(step) | Move::Duplicate(step) = chosen {
             self.delayed.insert(self.delayed.partition_point(|other| *other < step), step);
@@ -146,7 +147,8 @@ impl ClusterState {
         }
     }
 
-    /// Adds a step to the queue. The queue is sorted by link, and each link keeps its order.
+    /// Inserts `step` into the queue, which is sorted by receiver and sender. Steps with the same pair stay in FIFO
+    /// order.
     fn enqueue(&mut self, step: EnabledStep) {
         let link = |(to, stimulus): EnabledStep| match stimulus {
             Stimulus::Message { from, .. } => (to, from),
@@ -156,7 +158,7 @@ impl ClusterState {
     }
 }
 
-/// Whether a step is a message from or to this place.
+/// Returns whether the step delivers a message whose sender or receiver is `place`.
 fn crosses((to, stimulus): EnabledStep, place: Place) -> bool {
     matches!(stimulus, Stimulus::Message { from, .. } if from == place || to == place)
 }

@@ -27,7 +27,7 @@ const MOST_STEPS: usize = 1000;
 
 /// The result of a node's step.
 struct Transition {
-    /// The node's new fingerprint.
+    /// The fingerprint of the node's state after this transition.
     node: u64,
     /// The messages that the node has sent, each as its receiver and the message's number.
     sent: Vec<(NodeId, usize)>,
@@ -35,7 +35,7 @@ struct Transition {
     claims: Vec<SafetyClaim>,
 }
 
-/// How a state was reached.
+/// What the exhaustive search remembers about a cluster state that it has already visited.
 #[derive(Clone, Copy)]
 struct Visit {
     /// The smallest number of deviations from the default schedule with which the search has reached the state.
@@ -47,7 +47,7 @@ struct Visit {
 pub(super) struct Search<'a, P: Simulated> {
     case: &'a Case,
     most_states: usize,
-    /// The maximum number of deviations in this round.
+    /// The maximum number of deviations from the default schedule that the search allows in its current round.
     round: u8,
     depth: usize,
     leaders: usize,
@@ -67,7 +67,7 @@ pub(super) struct Search<'a, P: Simulated> {
 /// The path that the search has taken from the initial state to the current state.
 #[derive(Default)]
 struct SearchPath {
-    /// Each move of the run, and whether the move is a deviation.
+    /// The moves of the explored run so far, each paired with whether it deviates from the default schedule.
     moves: Vec<(Move, bool)>,
     steps: Vec<EnabledStep>,
     claims: Vec<(NodeId, SafetyClaim)>,

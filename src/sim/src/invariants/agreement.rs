@@ -98,7 +98,7 @@ impl Agreement {
         Err(Violation::new("snapshots-have-their-members", detail).at(meta.index))
     }
 
-    /// Compares states at the same index by their digest.
+    /// Checks that `node`'s state digest at `index` equals the first digest that any node reported for that index.
     pub(crate) fn digest(&mut self, node: NodeId, index: Index, digest: Digest) -> CheckResult {
         let (known, first) = *self.digests.entry(index).or_insert((digest, node));
         self.compared += u64::from(first != node);

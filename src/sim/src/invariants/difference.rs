@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-/// The longest text of a value, in characters.
+/// The maximum number of characters of a value that are shown when a mismatch is reported.
 const MAX_SHOWN_CHARS: usize = 80;
 
 /// Describes the first field that differs, such as `Ok.Range.kvs[2].version is 3, but should be 4`. Works on the
@@ -54,7 +54,9 @@ fn step(line: &str, items: usize) -> String {
     format!("{}{position}", name.map_or_else(String::new, |name| format!(".{name}")))
 }
 
-/// The beginning of the value that starts on a line.
+/// Extracts the value that starts on `line` of pretty-printed text, and shortens it to a single line.
+///
+/// `rest` yields the following lines. Returns `missing` if `line` only closes a bracket.
 fn value<'a>(line: &'a str, rest: impl Iterator<Item = &'a str>) -> String {
     if is_closing(line) {
         return "missing".to_owned();

@@ -18,11 +18,12 @@ use crate::world::node::{
 };
 use crate::world::{DATA_DIR, Workload, World};
 
-/// The maximum number of commands that a leader gets at once after it has been cut off.
+/// The upper bound on the random number of commands that the simulator sends in a burst to a leader it has just cut
+/// off.
 const MOST_BACKLOG: u64 = 300;
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// A fault is due: it starts, or waits for its trigger.
+    /// Injects the fault at `position` in the schedule. A fault that has a trigger is queued until the trigger fires.
     pub(crate) fn on_due(&mut self, position: usize) -> CheckResult {
         if self.plan.schedule[position].trigger.is_none() {
             return self.inject(position);
@@ -245,7 +246,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.plan_recovery();
     }
 
-    /// Damages the disk, unless too many nodes are faulty already.
+    /// Crashes node `n`, and arranges for its disk to be corrupted before it restarts.
+    ///
+    /// Does nothing and returns `false` if the node is down or Byzantine, or if the cluster tolerates no further fault.
     fn begin_rot(&mut self, n: usize, away: u64, rng: &mut Rng) -> bool {
         if self.spare() == 0 || self.nodes[n].replica.is_none() || self.nodes[n].byzantine {
             return false;
@@ -267,7 +270,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// A node loses its data, unless too many nodes are faulty already.
+    /// Crashes node `n` and erases its disk. The node stays down for `away` microseconds.
+    ///
+    /// Does nothing and returns `false` if the node is down or already faulty, or if too many nodes are faulty.
     fn wipe(&mut self, n: usize, away: u64, rng: &mut Rng) -> bool {
         if !self.may_lose_data() || self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
             return false;

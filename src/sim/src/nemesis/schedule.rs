@@ -30,7 +30,7 @@ pub struct Injection {
 pub enum Target {
     /// The leader when the fault starts, or the first node if there is none.
     Leader,
-    /// The node at this position.
+    /// The node with this zero-based index.
     Node(usize),
 }
 

@@ -26,16 +26,16 @@ use crate::world::{Workload, World};
 const POLL_US: u64 = 10_000;
 /// How often a node is asked whether it serves clients, in microseconds.
 const ASK_EVERY_US: u64 = 500_000;
-/// How long nodes must keep refusing writes in a step `expect`, in microseconds.
+/// How long nodes must refuse writes to satisfy a scenario step that expects them to refuse, in microseconds.
 const REFUSED_US: u64 = 3_000_000;
 
-/// How long nodes may take to serve a write in a step `expect`, in microseconds.
+/// How long an `expect` step of a scenario script waits for the nodes to acknowledge a write, in microseconds.
 const SERVED_US: u64 = 20_000_000;
 /// A duration longer than any run, in microseconds.
 const FOREVER_US: u64 = u64::MAX / 4;
-/// The rate of a workload that names none, in calls per second.
+/// The number of client calls per second if a scenario's workload does not set a rate.
 const DEFAULT_RATE: u64 = 200;
-/// How often to draw a protocol's options until they fit a scenario.
+/// The maximum number of attempts to generate random protocol options that fit a scenario.
 const MAX_DRAWS: usize = 50;
 
 /// The state of a scenario whose steps the simulator is running.
@@ -65,10 +65,10 @@ impl Injected {
 
 /// A scenario's `expect` step in progress: it sends requests to check that certain nodes serve or refuse them.
 struct Asking {
-    /// When the step began. The time also tells the step's answers from the answers to earlier steps.
+    /// When the `expect` step began. Also serves as the step's id, so that late answers to earlier steps are ignored.
     since: u64,
     next: u64,
-    /// The nodes that have not served a request yet.
+    /// The nodes named in the scenario's `expect` step that have not served a request yet.
     unserved: Vec<NodeId>,
     must_serve: bool,
 }
@@ -132,7 +132,9 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
     })
 }
 
-/// Draws valid options with a scenario's settings.
+/// Generates random, valid options for protocol `P`, with the settings of `scenario` applied on top.
+///
+/// Starts from the default options instead if no random choice is valid.
 pub(crate) fn protocol_options<P: Simulated>(scenario: &Scenario, rng: &mut Rng) -> P::Options {
     let fits = |options: &P::Options| P::check_options(options).is_ok();
     let drawn = (0..MAX_DRAWS).filter_map(|_| scenario.cluster.configure(P::small_options(rng))).find(fits);
@@ -155,7 +157,8 @@ impl Scripted {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// A client has learnt that its write was executed.
+    /// Counts a write that was acknowledged to a client, and resumes the scenario's script if it was waiting for that
+    /// write.
     pub(crate) fn on_write(&mut self) {
         if let Some(Scripted { began: Some(began), writes, script, .. }) = &mut self.scripted {
             writes.acknowledge(Duration::from_micros(self.now - *began));
@@ -165,7 +168,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// A node has executed a request of the step `expect` that began at `since`.
+    /// Records that node `n` acknowledged a test write sent by an `expect` step of the scenario script.
+    ///
+    /// `since` identifies the step by its start time. Fails if the step expects no write to be acknowledged.
     pub(crate) fn on_served_script(&mut self, n: usize, since: u64) -> CheckResult {
         let (Some(scripted), id) = (&mut self.scripted, self.nodes[n].id) else { return Ok(()) };
         match scripted.asking.as_mut().filter(|asking| asking.since == since) {
@@ -393,7 +398,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// The positions of the nodes with these ids.
+/// Converts node ids to indexes into the simulator's list of nodes.
 pub(crate) fn positions(ids: &BTreeSet<NodeId>) -> impl Iterator<Item = usize> {
     ids.iter().map(|id| id.position())
 }

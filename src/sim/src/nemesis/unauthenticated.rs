@@ -30,7 +30,8 @@ enum Flaw {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// What identifies a node, as in production: only BFT protocols have keys.
+    /// Returns the identity that node `n` presents to its peers. As in production, it has signing keys only in a BFT
+    /// protocol.
     fn identity(&self, n: usize) -> Identity {
         let node = &self.nodes[n];
         let keys =

@@ -26,7 +26,7 @@ use crate::world::{CLUSTER_ID, DATA_DIR, RngStream, Workload, World};
 /// The maximum number of backups and recoveries in a run. Each of these drills copies all the data.
 const MAX_DRILLS: u32 = 8;
 
-/// How many forged variants of a state are tried.
+/// The number of forged copies of a snapshot that the simulator tries to restore, to check that forgeries are refused.
 const FORGERIES: usize = 12;
 
 /// How many runs in a thousand begin with a restore.
@@ -78,7 +78,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Writes a backup to a node's disk. From then on, the node starts as after a crash.
+    /// Restores `backup` onto the disk of node `n`. Unsynced writes are then discarded, as in a crash.
     fn restore_node(&mut self, n: usize, backup: &mut Backup<W::Machine>) -> CheckResult {
         let EngineConfig { id, keys, configuration, wal, .. } = self.engine_config(n);
         let member = BootstrapMember { id, cluster_id: CLUSTER_ID, keys };
@@ -284,7 +284,10 @@ fn read_state<M: StateMachine>(
     restore.finish().ok()
 }
 
-/// Changes the pieces of a state in one way. `older` are the pieces of an earlier state.
+/// Corrupts the `pieces` of a snapshot in one random way, and returns a description of the flaw with the resulting
+/// pieces.
+///
+/// `older` holds the pieces of an earlier snapshot, one of which may be substituted.
 fn forge(mut pieces: Vec<Bytes>, older: &[Bytes], rng: &mut Rng) -> (&'static str, Vec<Bytes>) {
     let [at, other] = [(); 2].map(|()| rng.below(pieces.len() as u64) as usize);
     let mut bytes = pieces[at].to_vec();

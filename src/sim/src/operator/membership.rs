@@ -25,12 +25,13 @@ const THIEF: NodeId = NodeId(6666);
 /// it is up to the leader to refuse a change that depends on the node.
 const UNNOTICED_LOSS_US: u64 = 1_000_000;
 
-/// What was observed about the members so far.
+/// The simulator's record of the cluster's membership and of requested changes to it.
 #[derive(Debug)]
 pub(crate) struct Members {
     /// The newest configuration that any node has committed.
     pub(crate) committed: Configuration,
-    /// The last change that was requested: its base configuration and its desired voters.
+    /// The most recently requested membership change: the index of the configuration that it starts from, and the
+    /// desired voters.
     pub(super) requested: Option<(Index, BTreeSet<NodeId>)>,
     /// The nodes that have got a new key.
     pub(crate) rekeyed: BTreeSet<NodeId>,
@@ -109,7 +110,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.groups().into_iter().map(spare).min().unwrap_or(0)
     }
 
-    /// Whether a node counts towards quorums. If not, it has lost its data or is new.
+    /// Returns whether node `id` counts towards quorums. A node that is new or has lost its data does not count yet.
     fn is_trusted(&self, id: NodeId) -> bool {
         let n = id.position();
         if P::FAULT_MODEL == FaultModel::Byzantine {
@@ -219,7 +220,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(true)
     }
 
-    /// Begins a `member` command. The members that are paired with `true` are to be voters.
+    /// Makes the simulated operator start a membership change. `members` yields each desired member and whether it
+    /// should vote.
     pub(crate) fn begin_command(&mut self, members: impl Iterator<Item = (NodeId, bool)>) {
         // Bootstrap members may get other stale addresses.
         let bootstrap = self.plan.participants.bootstrap();
@@ -266,7 +268,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.request(n, ReplyTo::Nobody, ClientRequest::Command(command));
     }
 
-    /// The operator's current key, and a revoked one. Under BFT, they swap places with each change.
+    /// Returns the simulated operator's current signing key, followed by one that is not valid.
+    ///
+    /// Under BFT, each membership change rotates the key, so the two swap places.
     fn operator_keys(&self) -> [SecretKey; 2] {
         let first = self.plan.keys[&NodeId::OPERATOR].secret().expect("the operator has a key").clone();
         let second = SecretKey::from_seed(Scheme::Tag, first.seed().map(|byte| !byte));
@@ -303,7 +307,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         free.filter(|_| rng.chance(500)).map(|id| (id, false)).collect()
     }
 
-    /// The id of a data directory that a node creates now, if it knows of no earlier incarnation.
+    /// Generates the id for a new data directory of node `n`, from the node's wall-clock time and its node id.
     pub(crate) fn new_data_id(&self, n: usize) -> DataId {
         DataId::new(self.wall_time(n).0, self.nodes[n].id.0 as u16)
     }

@@ -14,10 +14,11 @@ use crate::world::{RngStream, Workload, World};
 /// The longest time between two steps of the operator, in microseconds.
 const PAUSE_US: u64 = 1_500_000;
 
-/// How many commands a thief starts after the operator has begun to replace the key.
+/// How many more commands a simulated attacker sends with a stolen client key after the operator has begun to replace
+/// that key.
 const LATE_COMMANDS: u64 = 25;
 
-/// How long each of a thief's commands runs at most, in microseconds.
+/// The timeout of each command that a simulated attacker sends with a stolen client key, in microseconds.
 const THIEF_WAITS_US: u64 = 200_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -59,7 +60,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.queue.at(self.now + rng.between(1, PAUSE_US), SimEvent::Recover(n));
     }
 
-    /// Notes which new keys a committed configuration accepts.
+    /// Activates the newly issued client and node keys that appear in the committed `configuration`.
     pub(crate) fn note_keys(&mut self, configuration: &Configuration) {
         let accepted = configuration.keys.get(&CLIENT).copied().flatten();
         if let Some(key) = self.operator.client_key.take_if(|key| Some(key.public()) == accepted) {
@@ -111,7 +112,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The keys of `id` with another secret key.
+    /// Returns a copy of `id`'s key set in which the secret key is replaced by `new`.
     fn keys_with(&self, id: NodeId, new: SecretKey) -> Keys {
         let old = &self.plan.keys[&id];
         Keys::new(new, old.ids().filter_map(|id| Some((id, *old.public(id)?))).collect())

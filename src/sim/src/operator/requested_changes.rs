@@ -90,7 +90,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// Whether the cluster is on its way to the desired members, or has them.
+/// Whether the configuration `now` has the `desired` members, or is in the middle of changing to them.
 fn is_goal(now: &Configuration, desired: &DesiredMembers) -> bool {
     let goal = |id: NodeId| desired.members.get(&id).map_or(Goal::Gone, |(_, votes)| goal_of(*votes));
     let is_there = |(id, (address, _)): (&NodeId, &(Option<String>, bool))| {

@@ -23,21 +23,23 @@ use crate::world::{CLUSTER_ID, Workload, World};
 /// The longest time, in microseconds, until a running operator command polls the cluster again.
 const POLL_US: u64 = 400_000;
 
-/// How long a command waits for the effect of a step before it repeats the step, in microseconds.
+/// How long the simulated operator waits for a submitted configuration change to take effect before submitting it
+/// again, in microseconds.
 const EFFECT_US: u64 = 1_500_000;
 
 /// The state of the simulated operator: the contents of its configuration file, and its running commands.
 #[derive(Debug)]
 pub(crate) struct Operator {
-    /// The trusted checkpoint in the operator's file.
+    /// The trusted checkpoint with which the simulated operator verifies the cluster's configurations.
     pub(crate) checkpoint: TrustedCheckpoint,
-    /// How many times the trusted checkpoint in the file has changed.
+    /// How many times the trusted checkpoint in the simulated operator's configuration file has changed.
     pub(crate) version: u64,
-    /// The members that a `member` command is to bring about.
+    /// The target membership of the `member` command that the simulated operator is running, if any.
     pub(crate) desired: Option<DesiredMembers>,
-    /// Under crash faults, the steps of the running `member` command.
+    /// The progress of the `member` command that the simulated operator is running, if any. Used only with crash-fault
+    /// protocols.
     pub(super) request: Option<MemberCommand>,
-    /// The key that is to replace the clients' key.
+    /// The new signing key for the simulated clients, if the operator is replacing a stolen one.
     pub(crate) client_key: Option<SecretKey>,
     /// The index of the configuration on which the last submitted membership change was based, and the time of
     /// submission in microseconds.
@@ -48,7 +50,7 @@ pub(crate) struct Operator {
     pub(super) restored: Option<Arc<dyn Snapshot>>,
     /// The pieces of the last backup.
     pub(super) last_backup: Vec<bytes::Bytes>,
-    /// How many backups and recoveries there have been.
+    /// The number of backups and recoveries that the simulated operator has performed.
     pub(super) drills: u32,
 }
 
@@ -73,7 +75,8 @@ impl Operator {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// The nodes in the operator's file: the members, and those that are about to join.
+    /// Returns the nodes that the simulated operator's configuration file lists: current members and those about to
+    /// join.
     pub(crate) fn listed(&self) -> Vec<NodeId> {
         let desired = self.operator.desired.iter().flat_map(|it| it.roles().into_keys());
         self.observed.members.committed.ids().chain(desired).collect::<BTreeSet<_>>().into_iter().collect()
@@ -100,7 +103,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         members.chain(self.operator.client_key.as_ref().map(|key| (CLIENT, Some(key.public())))).collect()
     }
 
-    /// The running commands look at the cluster, and take their next step.
+    /// Advances the simulated operator's membership commands by one step, based on the cluster's current members.
     pub(crate) fn on_operator(&mut self) -> CheckResult {
         self.operator.is_due = false;
         if P::FAULT_MODEL == FaultModel::Crash {
@@ -244,7 +247,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Signs a change and sends it, unless a change for the same configuration is still under way.
+    /// Signs a membership change and submits it through a random running node.
+    ///
+    /// Does nothing if no node is running, or if a change based on the same configuration was submitted recently.
     fn order(&mut self, change: MembershipChange) -> CheckResult {
         let base = change.base;
         let mut running = self.endpoints();

@@ -21,21 +21,23 @@ const CONTINUATIONS: u64 = 20;
 /// 100 because some reruns avoid the failure by chance.
 const INEVITABLE_PERCENT: u64 = 95;
 
-/// How many times the interval in which the failure becomes inevitable is halved.
+/// The maximum number of bisection steps in the search for the moment at which a simulation's failure became
+/// inevitable.
 const HALVINGS: usize = 12;
 
 /// The shortest interval that causality analysis still halves, in microseconds.
 const MIN_GAP_US: u64 = 100;
 
-/// How often a run fails in the same way if it continues differently from some moment on.
+/// How often a failed simulation fails in the same way when it is replayed up to time `at` and then continued with
+/// different random choices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Chance {
-    /// The moment, in microseconds of the run.
+    /// The simulated time, in microseconds, from which the reruns diverge from the original failed run.
     #[serde(rename = "at_us")]
     pub at: u64,
-    /// How many of the continuations failed.
+    /// The number of reruns that diverged from the original run at time `at` and still violated the same invariant.
     pub failed: u64,
-    /// The number of continuations that were run.
+    /// The total number of reruns from this moment of the simulation, whether they failed or not.
     pub of: u64,
 }
 
@@ -50,7 +52,7 @@ impl Chance {
 pub struct Chances {
     /// The failure rate of the run's continuations from each sampled point in time, earliest first.
     pub moments: Vec<Chance>,
-    /// What happened while the failure became inevitable.
+    /// The trace events of the interval in which the simulation's failure became inevitable.
     pub events: Vec<Event>,
 }
 
@@ -96,7 +98,9 @@ pub fn analyze_causality(
     chances
 }
 
-/// Continues a run several times from this moment on, on all cores.
+/// Estimates how likely a run is to violate `invariant`, given its state at the time `at`.
+///
+/// Forks the run `CONTINUATIONS` times at that time, and runs the forks in parallel.
 fn chance(
     simulator: Simulator,
     options: &RunOptions,

@@ -15,18 +15,21 @@ pub(crate) struct Guide {
     reached: Coverage,
 }
 
-/// A seed that was run.
+/// A seed that the coverage-guided search has already run, with an estimate of how useful another variant of it would
+/// be.
 #[derive(Debug)]
 struct Tried {
     seed: u64,
     /// The number of the seed's variants that were run.
     variants: u64,
-    /// How much new coverage the next variant is expected to bring.
+    /// An estimate of how much new coverage another variant of this seed's run would add.
     promise: usize,
 }
 
 impl Guide {
-    /// The next `count` runs.
+    /// Returns the options for the next `count` simulation runs.
+    ///
+    /// Every second run is a variant of the most promising seed so far, if there is one. The others use new seeds.
     pub(crate) fn next_runs(&mut self, options: &RunOptions, count: u64) -> Vec<RunOptions> {
         let mut runs = Vec::new();
         for place in 0..count {
@@ -46,7 +49,7 @@ impl Guide {
         runs
     }
 
-    /// Notes what a run has reached.
+    /// Records the coverage of a finished simulation run, and credits the run's seed with any coverage that is new.
     pub(crate) fn learn(&mut self, report: &RunReport) {
         let new = self.reached.add(&report.coverage);
         if let Some(tried) = self.tried.iter_mut().find(|tried| tried.seed == report.seed) {

@@ -7,7 +7,7 @@ use crate::trace::Tracing;
 /// The maximum number of runs for shrinking one failure. These runs take about a minute.
 const MAX_RUNS: usize = 300;
 
-/// The number of trace lines of the failed run.
+/// How many lines to keep from the end of the trace when a failing run is shrunk.
 const TRACE_LINES: usize = 80;
 
 /// A failed run, reduced to few faults.
@@ -41,7 +41,9 @@ pub fn shrink(simulator: Simulator, options: &RunOptions, failing: &RunReport) -
     Shrunk { options: RunOptions { tracing: Tracing::Off, ..options }, report, faults_before }
 }
 
-/// Removes chunks, from halves down to single faults, as long as the rest still fails.
+/// Shrinks the list of faults `keep` to a subset for which `fails` still returns `true`.
+///
+/// Tries removing ever smaller chunks, from half of the list down to single faults.
 fn minimize(mut keep: Vec<usize>, fails: &mut impl FnMut(&[usize]) -> bool) -> Vec<usize> {
     let mut chunk = keep.len().div_ceil(2);
     while chunk > 0 {

@@ -27,7 +27,7 @@ pub struct Sweep {
     pub guided: bool,
 }
 
-/// The result of a sweep.
+/// The combined results of simulating many seeds.
 #[derive(Clone, Debug, Default)]
 pub struct SweepReport {
     /// The number of runs.
@@ -75,7 +75,8 @@ pub fn sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync
     outcome
 }
 
-/// Runs seeds and variants until one fails.
+/// Runs simulations until one fails or `sweep.seeds` have run. The coverage of earlier runs guides the choice of later
+/// ones.
 fn guided_sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
     let mut outcome = SweepReport::default();
     let mut guide = Guide::default();
@@ -89,7 +90,7 @@ fn guided_sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + S
     outcome
 }
 
-/// Runs all options on several threads. The reports are in the same order.
+/// Runs one simulation for each element of `options`, on `jobs` threads. Returns the reports in the order of `options`.
 pub(super) fn run_all(
     simulator: Simulator,
     options: &[RunOptions],

@@ -37,7 +37,7 @@ pub(super) enum Effect {
     Faults(Vec<Fault>),
     Heal,
     Lead(NodeId),
-    /// A request to the node at this position.
+    /// Sends a key-value operation to the node with this zero-based index.
     Request(usize, Op),
 }
 
@@ -93,7 +93,7 @@ fn shell_words(words: &[&str]) -> String {
     words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
 }
 
-/// Refuses a fault that a session cannot cause.
+/// Checks that `fault` can be injected into an interactive simulation of protocol `P`.
 fn check<P: Simulated>(fault: &Fault) -> Result<(), Invalid> {
     match fault {
         Fault::Restart { rolling: true, .. } => {
@@ -119,7 +119,7 @@ impl<P: Simulated> World<P, UserWorkload> {
         }
     }
 
-    /// Causes a fault, and reports it as real nodes do.
+    /// Injects `fault`, and adds the trace events that real nodes would report for it.
     fn cause_visibly(&mut self, mut fault: Fault) -> CheckResult {
         match &mut fault {
             // The node reports its crash and its start.

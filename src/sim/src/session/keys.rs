@@ -4,7 +4,9 @@ use bytes::Bytes;
 use consensusctl_kv::{KeyRange, KeyValue, KvError, RangeRequest, Store};
 use consensusctl_telemetry::scene::{KeyListing, KeyQuery, KeyVersion};
 
-/// Answers a query. It lists no leases, because a session cannot grant any.
+/// Lists the keys in `store` that match `query`.
+///
+/// The result contains no leases, because an interactive simulation cannot grant any.
 pub(super) fn list(store: &Store, query: &KeyQuery) -> Result<KeyListing, KvError> {
     let KeyRange { key, range_end } = KeyRange::prefix(Bytes::from(query.prefix.clone()));
     let limit = KeyListing::KEYS as i64;

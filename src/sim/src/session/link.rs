@@ -9,7 +9,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 use super::action::UserAction;
 
-/// The longest session, in microseconds. Rewinding replays it from the start.
+/// The maximum simulated duration of a session, in microseconds. It is limited because rewinding replays the session
+/// from the start.
 pub(super) const MAX_TIME_US: u64 = 3_600_000_000;
 /// The maximum number of nodes in a session. More nodes do not fit on a screen.
 const MAX_NODES: u64 = 9;
@@ -19,10 +20,11 @@ const MAX_ACTIONS: usize = 1000;
 /// The maximum length of a session's URL, in bytes. All browsers accept this length, and it fits into one command-line
 /// argument.
 const MAX_BYTES: usize = 64 << 10;
-/// How many bytes of a link are reserved for the parameters other than `do`.
+/// The number of bytes in a session's URL that are reserved for everything except the user's actions (the parameter
+/// `do`).
 const RESERVED_BYTES: usize = 256;
 
-/// The characters of a word that are percent-encoded.
+/// The characters to percent-encode when an action is written into the URL of a simulator session.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b',').remove(b'/');
 
 const EXAMPLE: &str = "a link looks like `nodes=5&seed=1&until=2500000&do=1200000:kill+1;1900000:heal`";

@@ -47,7 +47,7 @@ const MAX_SAMPLES: usize = 600;
 pub struct Session<P: Simulated> {
     world: World<P, UserWorkload>,
     link: Link,
-    /// How many of the link's actions have happened.
+    /// How many of the user actions in `link.actions` have been performed.
     performed: usize,
     /// The result of the invariant checks so far. A violation ends the session.
     checked: CheckResult,
@@ -171,7 +171,8 @@ impl<P: Simulated> Session<P> {
         self.now_us() >= MAX_TIME_US || self.world.observed.stats.steps >= MAX_STEPS
     }
 
-    /// The time of the next event, action or sample.
+    /// Returns the next simulated time at which something is due, in microseconds: a queued event, a user action, or
+    /// the once-per-second sample.
     fn next_instant(&self) -> u64 {
         let now = self.now_us();
         let action = self.link.actions.get(self.performed).map(|action| action.at_us);
@@ -218,12 +219,13 @@ impl<P: Simulated> Session<P> {
         self.world.now
     }
 
-    /// The link that repeats the session up to now.
+    /// Returns the shareable URL fragment that replays this session up to the current time.
     pub fn link(&self) -> &Link {
         &self.link
     }
 
-    /// A digest of everything that has happened: equal for equal links, on any machine.
+    /// Returns a digest of everything that has happened in this simulation. Replaying the session gives the same digest
+    /// on any machine.
     pub fn digest(&self) -> u64 {
         self.world.observed.digest.value()
     }
@@ -271,7 +273,9 @@ impl<P: Simulated> Session<P> {
     }
 }
 
-/// Whether a message says nothing new, if the slots up to `committed` are decided.
+/// Whether `message` counts as a heartbeat.
+///
+/// Some kinds of message are heartbeats only if they concern no slots, or only slots up to the index `committed`.
 fn is_heartbeat<P: Simulated>(message: &TracedMessage, committed: u64) -> bool {
     let kind = P::Message::KINDS.iter().find(|kind| message.name == kind.name);
     kind.is_some_and(|kind| match kind.heartbeat {
@@ -281,7 +285,9 @@ fn is_heartbeat<P: Simulated>(message: &TracedMessage, committed: u64) -> bool {
     })
 }
 
-/// Runs a link up to its time. There is no verdict if the session reaches its limit before that.
+/// Replays the interactive session that `link` describes, up to the time `link.until_us`.
+///
+/// If the session hits a limit earlier, the report has no verdict.
 pub(crate) fn replay<P: Simulated>(link: &Link, tracing: Tracing) -> RunReport {
     let mut session = Session::<P>::new(link.clone(), tracing);
     let unknown = session.advance(link.until_us).err().map(|why| why.message);

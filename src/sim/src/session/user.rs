@@ -30,7 +30,7 @@ pub struct UserAnswer {
 /// client, and is never retried.
 #[derive(Default)]
 pub(super) struct UserWorkload {
-    /// The requests that their nodes have not answered, by their numbers.
+    /// The user's requests that have not been answered yet, keyed by client number.
     calls: BTreeMap<usize, UserCall>,
     begun: usize,
     /// The answers that the user has not seen yet.
@@ -42,7 +42,7 @@ struct UserCall {
     began: u64,
     /// The id that the node gave the request; `None` until the node has accepted it.
     ticket: Option<Ticket>,
-    /// Whether the user still waits. A node that was paused may answer later.
+    /// Whether the user is still waiting for this call's answer. A paused node may answer after the user has given up.
     is_awaited: bool,
 }
 

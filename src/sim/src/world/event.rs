@@ -39,7 +39,7 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
         node: usize,
         answer: AttemptResult<ReplyOf<W>>,
     },
-    /// A client has waited long enough for this attempt.
+    /// The given attempt of a client's call times out.
     GiveUp {
         client: usize,
         attempt: u64,
@@ -62,11 +62,11 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
         node: usize,
         incarnation: u32,
     },
-    /// The operator attends to a node that needs a new key.
+    /// The simulated operator recovers the given node, which needs a new signing key.
     Recover(usize),
     /// The operator tries `cluster recover` on copies of the disks, with this seed.
     RecoveryDrill(u64),
-    /// The operator's commands poll the cluster.
+    /// The simulated operator takes its next step, polling the cluster for the commands that it has in progress.
     Operator,
     /// An attacker who has stolen the clients' signing key submits a command.
     ///
@@ -82,31 +82,31 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
 
 /// A unit of work for one of a node's simulated threads or tasks.
 pub(crate) enum StageStep<P: Simulated, W: Workload> {
-    /// The signatures of a message have been checked.
+    /// A message from `from` has passed its signature checks and is ready to be handled.
     Message { from: NodeId, sent: Sent, message: Checked<P::Message> },
     /// A message arrives from a BFT client, which signs its own requests.
     FromClient(P::Message),
-    /// The links do their periodic work.
+    /// The periodic timer of the node's peer connections fires, for work such as dialing peers.
     Links,
-    /// The node calls the peers to which it has no connection.
+    /// The node tries to connect to each peer to which it has no connection.
     Dial,
-    /// The core handles an event.
+    /// The node's core task, which runs the consensus protocol, handles the given event.
     Core(engine::Event<P::Message>),
-    /// The core's timer, which was set for this time, expires.
+    /// The protocol timer of a simulated node fires. The value is the time for which the timer was set.
     Timer(u64),
-    /// The core handles the waiting requests.
+    /// The node's core, which runs the protocol, wakes up to handle its queued requests.
     Wake,
     /// The log thread writes everything that is waiting.
     LogWrite,
     /// The log thread's sync returns.
     LogSynced,
-    /// The next segment is created.
+    /// The node creates the next segment file of its write-ahead log.
     Prepare(Box<Preparation>),
     /// The next segment is ready.
     Prepared(Box<Prepared>),
     /// Operations that failed because the disk was full are tried again.
     Retry,
-    /// Records are read back from the log.
+    /// The node reads the requested records from its log on disk.
     ReadRecords(RecordRequest),
     /// The apply thread begins its next piece of work.
     Execute,
@@ -128,7 +128,7 @@ pub(crate) struct Sent {
     pub(crate) id: MessageId,
 }
 
-/// What a client learns about an attempt.
+/// The result of one attempt by a simulated client to have a request executed.
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptResult<R> {
     /// The state machine's reply.
@@ -144,7 +144,7 @@ pub(crate) enum AttemptResult<R> {
 /// The phases of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The faults end, except at a minority of the nodes.
+    /// The phase of a simulation in which injected faults end, except on a minority of the nodes.
     Calm,
     /// By now, every client must have been served.
     Served,

@@ -56,7 +56,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.expose(n, witness)
     }
 
-    /// The settings of a node that knows nothing about its earlier incarnations.
+    /// Returns the engine configuration for starting node `n`. The fields that describe the node's earlier runs are
+    /// left as `None`.
     pub(crate) fn engine_config(&self, n: usize) -> EngineConfig<P> {
         let node = &self.nodes[n];
         let mut salt = Fingerprint::seeded(self.plan.options.seed);
@@ -215,7 +216,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// The node loses everything that is not on its disk.
+    /// Crashes node `n`, discarding its in-memory state, and schedules its restart.
     pub(crate) fn crash(&mut self, n: usize, crash: &NodeCrash) {
         self.observed.stats.crashes += 1;
         self.trace_at(n, || LifecycleFact::Crashed { reason: crash.why.to_owned() });

@@ -27,7 +27,9 @@ use super::{CLUSTER_ID, DATA_DIR, Workload, World};
 /// How often a node calls the peers to which it has no connection, in microseconds.
 const TICK_US: u64 = 250_000;
 
-/// After how many ticks a node writes its rollback markers: as often as a real node.
+/// The number of ticks between a simulated node's writes of its rollback markers, chosen to match a real node.
+///
+/// A rollback marker lets a node detect that its disk was replaced by an older copy.
 const WRITE_TICKS: u64 = 2;
 
 /// After how many ticks a node probes its connections: as often as a real node.
@@ -189,7 +191,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Does what the tasks of a node's links do from time to time.
+    /// Runs the periodic work of node `n`'s peer links: cuts off removed members, writes rollback markers and dials
+    /// peers.
     pub(super) fn on_links_tick(&mut self, n: usize) -> CheckResult {
         self.later(n, TICK_US, StageStep::Links);
         let id = self.nodes[n].id;

@@ -133,7 +133,7 @@ pub(crate) struct RunPlan<P: Simulated> {
 /// When the run reached each phase.
 #[derive(Debug, Default)]
 pub(crate) struct RunProgress {
-    /// When the faults ended.
+    /// The simulated time at which fault injection ended; `None` until then.
     pub(crate) calm: Option<u64>,
     /// The totals of messages, syncs and other work at the time when the faults ended.
     pub(crate) overhead_until_calm: Option<Overhead>,
@@ -142,7 +142,7 @@ pub(crate) struct RunProgress {
     pub(crate) done: bool,
 }
 
-/// What was observed so far, for the invariants and the report.
+/// The data that a simulation collects while it runs, to check invariants and to produce the final report.
 pub(crate) struct RunObservations<P: Simulated> {
     pub(crate) invariants: P::InvariantChecker,
     pub(crate) agreement: Agreement,
@@ -150,7 +150,8 @@ pub(crate) struct RunObservations<P: Simulated> {
     pub(crate) digest: Fingerprint,
     pub(crate) stats: Stats,
     pub(crate) coverage: Coverage,
-    /// What the protocol of each node reported last, as a hash.
+    /// A hash of the last protocol trace event of each node, by node position. Coverage uses it to record which event
+    /// follows which.
     pub(crate) reported: BTreeMap<usize, u64>,
     /// How many messages of each kind were sent over each link, by the positions of sender and receiver.
     pub(crate) traffic: BTreeMap<(usize, usize, &'static str), u64>,
@@ -412,7 +413,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         reached
     }
 
-    /// Adds to the digest of everything that happened.
+    /// Hashes `value` and the current simulated time into the run's digest.
     pub(crate) fn mix(&mut self, value: u64) {
         self.observed.digest.mix(value ^ self.now << 1);
     }
@@ -461,7 +462,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Sends an answer to whoever waits for it.
+    /// Schedules the delivery of `node`'s answer to `caller`. Does nothing if `caller` is `ReplyTo::Nobody`.
     pub(crate) fn answer(&mut self, node: usize, caller: ReplyTo, answer: AttemptResult<ReplyOf<W>>) {
         if caller == ReplyTo::Nobody {
             return;

@@ -21,14 +21,14 @@ pub(crate) enum Delivery {
     Twice(u64, u64),
 }
 
-/// All links, one for each direction.
+/// The simulated network, with a separate link for each direction between two nodes.
 #[derive(Debug)]
 pub(crate) struct Network {
     nodes: usize,
     rng: Rng,
     /// The shortest and the longest delay on a healthy link, in microseconds.
     delay: (u64, u64),
-    /// The number of partitions that cut each link, with one row for each sender.
+    /// The number of active network partitions that block each link, indexed by `from * nodes + to`.
     cut: Vec<u16>,
     /// When the last message of each link arrives. A healthy link keeps the order.
     last: Vec<u64>,
@@ -51,7 +51,7 @@ struct LinkFault {
     kinds: BTreeSet<String>,
     /// How many messages in a thousand are affected.
     per_mille: u64,
-    /// The additional delay, in microseconds.
+    /// The lower and upper bound of the random delay that the fault adds to a message, in microseconds.
     delay: (u64, u64),
     until: u64,
 }
@@ -131,7 +131,8 @@ impl Network {
         again.map_or(Delivery::At(at), |later| Delivery::Twice(at, at + later))
     }
 
-    /// Starts a fault.
+    /// Activates the network fault `injection`. Its parameters, such as the loss rate or the delay, are drawn from the
+    /// injection's seed.
     pub(crate) fn begin(&mut self, injection: &Injection, node: usize) {
         let mut rng = Rng::new(injection.seed, 0);
         let links = self.links_of(injection.fault, node, &mut rng);
@@ -162,7 +163,9 @@ impl Network {
         });
     }
 
-    /// Replaces all faults by those of a scenario, in which the node at position 0 has the id 1.
+    /// Replaces all network faults with a scenario's `partition` and link `faults`.
+    ///
+    /// Node ids in the arguments start at 1, so id 1 means the simulated node at position 0.
     pub(crate) fn set(&mut self, partition: &Partition, faults: &[scenario::LinkFault]) {
         let ids = NodeId::up_to(self.nodes as u64);
         let links = || ids.clone().flat_map(|from| ids.clone().map(move |to| (from, to)));

@@ -39,7 +39,7 @@ impl SimClock {
         self.showed + (now - self.set_at) * self.rate / 1000
     }
 
-    /// The time that the clock shows.
+    /// Returns this clock's reading at the simulation time `now`, which is in microseconds.
     pub(crate) fn at(&self, now: u64) -> Time {
         Time::from_origin(Duration::from_micros(self.micros(now)))
     }
@@ -56,7 +56,8 @@ impl SimClock {
         *self = Self { set_at: now, showed: self.micros(now) + jump, rate };
     }
 
-    /// Since when the clock has measured time correctly; `u64::MAX` if it is wrong now.
+    /// Returns the simulated time since which this clock has run at the correct rate, or `u64::MAX` if it is running
+    /// fast or slow.
     pub(crate) fn exact_since(&self) -> u64 {
         if self.rate == 1000 { self.set_at } else { u64::MAX }
     }
@@ -67,7 +68,7 @@ impl SimClock {
 pub(crate) enum ClientRequest<M: StateMachine> {
     /// Execute an encoded command.
     Command(Bytes),
-    /// Read everything that was acknowledged before.
+    /// A linearizable read, which must see all writes that were acknowledged before it began.
     Linearizable(M::Query),
     /// Read the current state of the node.
     Serializable(M::Query),
@@ -76,13 +77,14 @@ pub(crate) enum ClientRequest<M: StateMachine> {
 /// Where the answer to a request goes, and which request it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplyTo {
-    /// A client, with one of its attempts.
+    /// The reply goes to the simulated client `client`. `attempt` identifies which of its attempts is being answered.
     Client { client: usize, attempt: u64 },
-    /// The gateway, which has asked a voter for the summary of a range during a client's attempt.
+    /// The reply goes to the simulated gateway, which asked a voter to summarize a key range while serving this
+    /// `attempt` of `client`.
     Summary { client: usize, attempt: u64, limit: usize },
-    /// A program at a node, with one of its calls.
+    /// A simulated application, such as a lock client, that runs at `node`. `number` identifies its call.
     Program { node: usize, number: u64 },
-    /// The step `expect` of a scenario that began at this time.
+    /// The reply goes to a scenario's `expect` step. `since` is the time at which the step began.
     Script { since: u64 },
     /// Nobody waits for the answer.
     Nobody,
@@ -126,7 +128,7 @@ pub(crate) enum KeyState {
 /// A scheduled crash.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingCrash {
-    /// The number of effects before the crash occurs.
+    /// How many more effects of its engine the node carries out before it crashes.
     pub(crate) effects: u64,
     /// What the crash does to the disk, and how long the node stays down.
     pub(crate) crash: NodeCrash,
@@ -181,7 +183,7 @@ pub(crate) struct SimNode<P: Simulated, W: Workload> {
     pub(crate) pending_crash: Option<PendingCrash>,
 }
 
-/// What is wrong with a node's disk, and what must be on it.
+/// The simulator's bookkeeping for a node's disk: the injected faults, and the data that the disk is expected to hold.
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Storage {
@@ -215,11 +217,11 @@ pub(crate) struct Storage {
     /// Whether the disk was damaged since the last start.
     pub(crate) rotten: bool,
     pub(crate) full: bool,
-    /// The crash that follows when the disk fails, if the disk is about to fail.
+    /// How the node will crash when its disk fails; `None` if no disk failure is pending.
     pub(crate) armed: Option<NodeCrash>,
     /// How much longer than usual a sync takes, in microseconds.
     pub(crate) slow_sync: u64,
-    /// The number of faults that stall the disk's syncs.
+    /// The number of active injected faults that stall the disk. Syncs do not complete while this is nonzero.
     pub(crate) stalled: u32,
     /// The highest record number that was durable in any incarnation.
     pub(crate) highest_lsn: Lsn,
@@ -237,13 +239,14 @@ impl Storage {
         faults.into_iter().find_map(|(has, fault)| has.then_some(fault))
     }
 
-    /// The node's durable position, as recorded outside its disk.
+    /// Returns the node's rollback marker, if it has one. The marker is kept outside the node's disk and records how
+    /// far its log was durable.
     pub(crate) fn known(&self) -> Option<RollbackMarker> {
         self.marker.map(|marker| RollbackMarker { last_lsn: self.highest_lsn, ..marker })
     }
 }
 
-/// The faults that pause a node.
+/// The state of a paused node: the number of faults that keep it paused, and the events that wait for it to resume.
 pub(crate) struct Pause<P: Simulated, W: Workload> {
     pub(crate) faults: u32,
     /// The events that arrived while the node was paused.
@@ -378,7 +381,7 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) leader: Option<(NodeId, Epoch)>,
 }
 
-/// A node's contact with the others.
+/// Tracks when a simulated node last heard from each peer, and for how long it has led without a quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Contact {
     /// When the last message of each other node arrived, by this node's clock.

@@ -7,7 +7,8 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulate
 
 use super::{Workload, World};
 
-/// The number of extra messages that each link may carry, so that nodes can catch up.
+/// The allowance per link that the simulator adds to its limit on the number of messages, so that lagging nodes can
+/// catch up.
 const MESSAGES_TO_CATCH_UP: u64 = 350;
 
 /// The number of extra bytes that each link may carry, for the states and logs of nodes that catch up.
@@ -35,7 +36,7 @@ pub(crate) struct Overhead {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// What the honest nodes have done so far.
+    /// Returns the simulation's running totals of messages, bytes, syncs and other work by honest nodes.
     pub(crate) fn overhead(&self) -> Overhead {
         let honest = self.observed.traffic.iter().filter(|((from, ..), _)| !self.nodes[*from].byzantine);
         Overhead {

@@ -18,7 +18,7 @@ use consensusctl_scenario::FaultKind;
 use super::voting_clients::CLIENT;
 use crate::run::RunOptions;
 
-/// How many of ten seeds in a row have an adversary.
+/// How many of every ten consecutive seeds produce a simulation with a Byzantine node.
 const WITH_ADVERSARY: u64 = 7;
 
 /// How many runs in a thousand have several adversaries, if the cluster tolerates that.
@@ -56,7 +56,7 @@ pub struct Participants {
     /// Whether the bootstrap members are too few to tolerate an adversary. If so, the adversary lies only once the
     /// cluster has grown.
     pub(crate) starts_weak: bool,
-    /// Whether the protocol has adversaries.
+    /// Whether the simulated protocol tolerates attacks by Byzantine nodes.
     pub(crate) is_bft: bool,
     /// Whether there are more adversaries than the protocol tolerates, so that nothing is guaranteed.
     pub outside_the_fault_model: bool,
@@ -133,7 +133,7 @@ impl Participants {
         self.malicious.iter().map(|(id, _)| *id).collect()
     }
 
-    /// The ids of the nodes that run twice.
+    /// Returns the ids of the Byzantine nodes that run as twins: two instances with the same identity.
     pub(crate) fn twins(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.malicious.iter().filter(|(_, attack_kind)| attack_kind == TWIN).map(|(id, _)| *id)
     }
@@ -170,16 +170,16 @@ impl fmt::Display for Participants {
 enum AdversaryPlace {
     /// The primary of the first view.
     Primary,
-    /// The primary of the next view.
+    /// The adversary is the replica that becomes primary after the first view change.
     Next,
-    /// Any other node.
+    /// A node that is the primary of neither the first nor the second view.
     Backup,
 }
 
-/// The cluster's size and the adversary, as they follow from a seed's number.
+/// The cluster size and the adversary that a simulation's seed selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SeedRotation {
-    /// The position of the cluster's size among the possible ones.
+    /// The cluster size for this seed, as an index into the protocol's `SIZES`.
     size: usize,
     /// The index of the attack in the list of all attacks, and the Byzantine node's initial role; `None` if all nodes
     /// are honest.
@@ -210,7 +210,7 @@ impl SeedRotation {
     }
 }
 
-/// The attacks through which seeds rotate.
+/// Returns the names of the attacks on protocol `P` from which a simulation's seed selects one.
 fn attacks<P: Simulated>() -> Vec<&'static str> {
     [P::TOLERATED_ATTACKS, &[TWIN], P::ATTACKS_ON_HISTORY].concat()
 }

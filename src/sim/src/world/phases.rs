@@ -72,7 +72,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Progress: every client has been served since the faults ended.
+    /// Checks that every client has been served since the injected faults ended. Reports a `progress` violation
+    /// otherwise.
     fn all_served(&self) -> CheckResult {
         let unserved = self.unserved();
         if unserved.is_empty() {
@@ -86,7 +87,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("progress", detail))
     }
 
-    /// When every client must have been served.
+    /// The simulated time by which every client must have received an answer after the faults have ended.
     fn served_by(&self) -> u64 {
         let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
         let faulty = P::FAULT_MODEL.max_faulty(self.plan.participants.nodes) as u64;
@@ -103,7 +104,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         u64::from(pieces.max().unwrap_or_default()) * self.plan.piece_delay
     }
 
-    /// Whether a disk stays slow, or each piece of a snapshot takes long.
+    /// Whether any node's disk syncs are slowed down, or the run delays each snapshot piece by at least
+    /// `P::SLOW_PIECE_US`.
     pub(crate) fn has_slow_disks(&self) -> bool {
         self.plan.piece_delay >= P::SLOW_PIECE_US || self.nodes.iter().any(|node| node.storage.slow_sync > 0)
     }

@@ -82,7 +82,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The node that says that it leads, and that a quorum follows in its epoch.
+    /// Returns the node that claims to be the leader and that a quorum follows in the same term or view, if any.
     fn followed_leader(&self, nodes: &[SceneNode]) -> Option<NodeId> {
         let is_followed = |node: &&SceneNode| {
             node.status.as_ref().filter(|own| own.role == Role::Leader).is_some_and(|own| {
@@ -95,7 +95,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         nodes.iter().find(is_followed).map(|node| node.id)
     }
 
-    /// The partition that was asked for, or else the one that random faults have made.
+    /// Returns the current network partition.
+    ///
+    /// In an interactive or scripted run, this is the partition that was injected. Otherwise, it is derived from the
+    /// blocked links.
     fn partition(&self) -> Partition {
         if W::IS_INTERACTIVE || self.scripted.is_some() {
             return self.injected.partition.clone();

@@ -34,7 +34,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How often a process whose calls wait for replicas looks at its connections, in microseconds.
 const POLL_US: u64 = 50_000;
 
-/// What kind of process makes a call.
+/// The kind of simulated BFT client process that makes a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProcessKind {
     Gateway,
@@ -43,7 +43,7 @@ pub(crate) enum ProcessKind {
     Thief,
 }
 
-/// The next step of a process.
+/// An event for a simulated BFT client process: a message arrives, or a timer expires.
 pub(crate) enum ProcessStep<M> {
     Message {
         from: usize,
@@ -65,7 +65,7 @@ pub(crate) struct VotingClients<P: Simulated> {
     saved: (TrustedCheckpoint, Index),
     /// The key that was stolen last, and how many times the key had been replaced by then.
     pub(crate) stolen: Option<(Keys, usize)>,
-    /// The configurations that have replaced the clients' key.
+    /// The log index of each configuration that replaced the clients' signing key, oldest first.
     replaced: Vec<Index>,
     /// Maps each client incarnation to the generation of the key that it signs with.
     ///
@@ -85,9 +85,10 @@ struct VotingProcess<P: Simulated> {
     generation: usize,
     /// The replicas to which the process has links.
     members: Vec<NodeId>,
-    /// The index of the operator's checkpoint when the process started.
+    /// The index of the trusted checkpoint that was in the operator's file when this client process started.
     given: Index,
-    /// The version of the operator's file that the process has read last.
+    /// The version of the operator's trusted checkpoint that this client process last read; `None` before the first
+    /// read.
     version: Option<u64>,
     callers: BTreeMap<u64, WaitingCaller>,
     timer_at: u64,
@@ -185,7 +186,10 @@ fn time(micros: u64) -> Time {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// Makes a call through the gateway, or through a new process at `node`. It ends by `deadline`.
+    /// Sends `command` to the replicas through a simulated BFT client. The call ends by `deadline`.
+    ///
+    /// Uses the running gateway if `kind` is `Gateway` and there is one. Otherwise, starts a new client process at
+    /// `node`.
     pub(crate) fn call_replicas(
         &mut self,
         (kind, node): (ProcessKind, usize),
@@ -316,7 +320,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// A replica sends a message on the streams that the processes have opened.
+    /// Sends a response from replica `from` to every simulated client process that is connected to it. Ignores other
+    /// messages.
     pub(super) fn send_to_clients(&mut self, from: usize, message: &P::Message) {
         let is_linked = |process: &VotingProcess<P>| process.members.contains(&self.nodes[from].id);
         let linked = self.clients.running.iter().filter(|(_, process)| is_linked(process));
@@ -329,7 +334,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// A message of a process reaches a replica.
+    /// Validates a message from a simulated BFT client, and delivers it to the replica on node `n`.
     pub(super) fn on_client_message(&mut self, n: usize, message: P::Message) -> CheckResult {
         match Checked::new::<P>(&self.replica(n).checker, CLIENT, message) {
             Ok(message) => {

@@ -28,13 +28,13 @@ pub(crate) struct WorkloadSetup<'a> {
 /// The [`World`] calls these methods. It identifies nodes and clients by their zero-based positions.
 pub(crate) trait Workload: Sized {
     type Machine: StateMachine;
-    /// The next step of one of the workload's tasks at a node.
+    /// An event for one of the workload's background tasks at a node. It is passed to `on_task`.
     type Task;
 
     /// The crates that the workload's clients and tasks run, apart from the state machine's crate.
     const CRATES: &[&str] = &[];
 
-    /// Whether some of the workload's clients have a key of their own under BFT.
+    /// Whether, under a BFT protocol, some of this workload's clients sign their requests with their own key.
     const HAS_VOTING_CLIENTS: bool = false;
 
     /// Whether a user is watching. Then the nodes have the settings of real nodes, and no delay or fault occurs that
@@ -158,7 +158,7 @@ pub(crate) trait Workload: Sized {
         1
     }
 
-    /// How many keys, or other units of work, a read with this reply takes.
+    /// Returns the cost of the read that produced this reply, in units of work such as keys read. Defaults to 1.
     fn work_of_read(_reply: &ReplyOf<Self>) -> u64 {
         1
     }

@@ -91,7 +91,8 @@ impl Fact {
         }
     }
 
-    /// The first and the last index of the slots that are proposed, voted for, committed or executed.
+    /// Returns the first and the last index of the log slots that this fact concerns, or `None` if it concerns no
+    /// slots.
     pub const fn slots(&self) -> Option<(u64, u64)> {
         match self {
             Self::Send(message) | Self::Receive(message) => message.slots,
@@ -177,7 +178,7 @@ impl fmt::Display for Fact {
     }
 }
 
-/// Implements `From` for the enum inside each of these variants.
+/// Implements `From<Inner>` for `Fact`, for each `Variant(Inner)` listed.
 macro_rules! convert_into_fact {
     ($($variant:ident($inner:ty),)+) => {
         $(impl From<$inner> for Fact {

@@ -33,13 +33,13 @@ pub struct TracedMessage {
     /// The first eight hexadecimal digits of the digest that the message is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-    /// What the message's digest stands for, if the message says so in words, such as `null request`.
+    /// A description of what the message's digest refers to, such as `null request`, if the message provides one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content: Option<String>,
     /// Whether the message is a negative reply, such as a refused vote.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub declines: bool,
-    /// The node whose reply a client disputes with this message.
+    /// If this message is a client's complaint about a reply, the node that sent that reply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disputed: Option<NodeId>,
     /// Why the message never arrives, if that is known.

@@ -52,7 +52,7 @@ pub struct Event {
     pub fact: Fact,
 }
 
-/// The message that has led to a decision.
+/// Identifies the incoming message that caused a replica to make a decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DecisionCause {
     /// The sender of the message.
@@ -95,7 +95,9 @@ impl Event {
         serde_json::to_string(self).expect("every fact is an object with texts as keys")
     }
 
-    /// Moves the event to the beginning of a trace that would otherwise not include the event.
+    /// Changes this event's time to `at_us`, and keeps the original time in `earlier_us`.
+    ///
+    /// This is used to include an earlier event at the start of a trace.
     #[must_use]
     pub fn moved_to(self, at_us: u64) -> Self {
         Self { at_us, earlier_us: Some(self.at_us), ..self }

@@ -35,7 +35,7 @@ impl Place {
         }
     }
 
-    /// The place's name in a trace, with a mark if the place performs an attack.
+    /// Returns the name to show in a trace, followed by "(lies)" if `lies` is set.
     pub(super) fn marked(self, lies: bool) -> String {
         if lies { format!("{self} (lies)") } else { self.to_string() }
     }

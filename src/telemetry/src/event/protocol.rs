@@ -16,7 +16,8 @@ pub enum ProtocolFact {
     Became { role: Role, epoch: Epoch, reason: String, summary: String },
     /// The replica has learned who the leader of an epoch is.
     Follows { leader: NodeId, epoch: Epoch, summary: String },
-    /// The replica has counted the last vote that it needed for some slots, or else for the epoch.
+    /// The replica has collected a quorum of votes. The votes are for the range `slots`, or for the epoch itself if
+    /// `slots` is `None`.
     Quorum { quorum: EventQuorum, epoch: Epoch, slots: Option<(u64, u64)>, summary: String },
     /// A message of the type `message` had no effect.
     Ignored { message: String, from: NodeId, summary: String },
@@ -24,7 +25,7 @@ pub enum ProtocolFact {
     Convicted { accused: NodeId, charge: String, summary: String },
     /// The replica has replaced its uncommitted entries from `index` on.
     EntriesReplaced { index: Index, summary: String },
-    /// The replica has done something at `index` that only its protocol has a name for.
+    /// A protocol-specific event, described by `note`, has happened at the log position `index`.
     Noted { note: String, index: Index, summary: String },
     /// The replica was elected before the recording began.
     AlreadyLeads,
@@ -94,6 +95,6 @@ pub struct EventQuorum {
     pub elects: bool,
     /// The protocol's term for what was counted, such as `durable copies`.
     pub votes: String,
-    /// The protocol's term for what the replica does with the slot or the epoch, such as `commits`.
+    /// The protocol's word for what a replica does on reaching this quorum, such as `commits`.
     pub effect: String,
 }

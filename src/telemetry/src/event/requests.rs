@@ -38,7 +38,7 @@ impl fmt::Display for RequestName {
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum RequestFact {
-    /// The node accepts one request. The `operation` of a long command is not recorded.
+    /// The node accepts a client request. `operation` summarizes the request, and is `None` for a large command.
     Accepted { request: RequestName, operation: Option<OperationSummary> },
     /// A simulated node passes the commands with these ids to its protocol.
     CommandsAccepted { commands: Vec<String> },
@@ -86,7 +86,7 @@ pub enum ClientFact {
     NotExecuted { reason: String },
     /// A simulated client cannot know whether its request was executed.
     OutcomeUnknown { reason: String },
-    /// A simulated process has an answer or an error for the call with this number.
+    /// The call numbered `call` of a simulated client process has ended. `error` is `None` if the call got an answer.
     CallEnded { call: u64, error: Option<String> },
 }
 

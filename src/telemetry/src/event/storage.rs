@@ -54,11 +54,11 @@ impl fmt::Display for DiskFact {
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum StoreFact {
-    /// A real node learns that a range of slots is decided.
+    /// A node learns that the inclusive range `slots` is committed. Only real nodes report this, not simulated ones.
     Committed { slots: (u64, u64), unit: String },
     /// A simulated node learns that a range of slots is decided, and lists the ids of their commands.
     CommandsCommitted { slots: (u64, u64), commands: Vec<String>, unit: String },
-    /// A node learns the slot of a command of its own clients.
+    /// A node learns that `request`, from one of its own clients, was assigned the log position `index`.
     Ordered { request: RequestName, index: Index, unit: String },
     /// The state machine has executed everything up to a slot.
     Executed { up_to: Index, unit: String },

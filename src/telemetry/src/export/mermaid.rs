@@ -45,7 +45,7 @@ pub fn mermaid(events: &[Event]) -> String {
     text
 }
 
-/// A place as an identifier.
+/// Converts the name of `place` into a valid Mermaid identifier.
 fn name(place: Place) -> String {
     place.to_string().replace('\'', "_twin").replace(' ', "_")
 }

@@ -35,13 +35,14 @@ pub fn read_jsonl(text: &str) -> Result<Vec<Event>, String> {
     Ok(events)
 }
 
-/// Whether a line is an event of an earlier version, which has some facts only in its text.
+/// Returns whether a line of a trace is an event in the old format, which has a `text` field but no `type` or
+/// `summary`.
 fn is_untyped_event(line: &str) -> bool {
     let Ok(json) = serde_json::from_str::<serde_json::Value>(line) else { return false };
     json["text"].is_string() && json["type"].is_null() && json["summary"].is_null()
 }
 
-/// All places in which something happened: first the nodes, by number.
+/// Returns the distinct sources of `events`. Nodes come first, sorted by id.
 fn places(events: &[Event]) -> Vec<Place> {
     let distinct: BTreeSet<Place> = events.iter().map(|event| event.place).collect();
     let mut places = Vec::from_iter(distinct);
@@ -49,12 +50,12 @@ fn places(events: &[Event]) -> Vec<Place> {
     places
 }
 
-/// A message, with what is known about its two ends.
+/// A message in an exported trace, paired with its send and receive events where these were recorded.
 #[derive(Clone, Copy, Debug)]
 struct Arrow<'a> {
     from: Place,
     to: Place,
-    /// The message, as its first event reports it.
+    /// The message that the arrow depicts, taken from the first send or receive event that mentions it.
     message: &'a TracedMessage,
     sent: Option<&'a Event>,
     received: Option<&'a Event>,
@@ -89,7 +90,7 @@ mod tests {
     use crate::event::tests::{N1, N2, N3, became_candidate, message};
     use crate::event::{HealFact, Loss};
 
-    /// A vote request that is answered, and one that is lost.
+    /// Returns a sample trace in which node 1 sends two vote requests: one is answered, and the other is lost.
     pub(super) fn run() -> Vec<Event> {
         let lost = TracedMessage { lost: Some(Loss::CutLink), ..message("RequestVote", N3, 2) };
         vec![

@@ -124,7 +124,7 @@ impl DataDir {
         self.incarnation
     }
 
-    /// The id that distinguishes this directory from the node's earlier ones.
+    /// Returns this data directory's id, which distinguishes it from any data directory that the same node had before.
     pub fn data_id(&self) -> DataId {
         self.data_id
     }
@@ -202,7 +202,7 @@ pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, Wal
     })
 }
 
-/// Reads the owner of the directory; `None` if it has none yet.
+/// Reads the identity of the node that owns the data directory `dir`. Returns `None` if there is no identity file.
 pub fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, WalError> {
     let path = dir.join(IDENTITY);
     let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(None) };

@@ -61,7 +61,7 @@ pub struct PeerMarkers {
 }
 
 impl PeerMarkers {
-    /// Reads the file `peers` in a data directory. Without the file, nothing is known.
+    /// Reads the file `peers` in the data directory `dir`. Returns an empty value if the file does not exist.
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
         let path = dir.join(PEERS);
         let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(Self::default()) };

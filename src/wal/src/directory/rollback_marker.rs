@@ -86,7 +86,7 @@ impl Lineage {
         self.0.push((run.incarnation, run.found.last_lsn));
     }
 
-    /// Whether this incarnation is remembered.
+    /// Whether the recorded history of the node's starts contains a start with this incarnation number.
     pub fn has(&self, incarnation: u64) -> bool {
         self.0.iter().any(|(known, _)| *known == incarnation)
     }

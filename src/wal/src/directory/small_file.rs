@@ -89,7 +89,7 @@ impl<'a> ChecksummedFile<'a> {
         Ok(Some(Self { path, body }))
     }
 
-    /// Fails if the file exists, and is damaged or names another owner.
+    /// Checks that the file at `path` is intact and names no owner other than `owner`. A missing file passes the check.
     pub(crate) fn check(disk: &dyn Disk, path: &'a Path, owner: &Identity) -> Result<(), WalError> {
         let found = Self::read(disk, path)?.and_then(|file| file.owner());
         found.map_or(Ok(()), |found| owner.check(path, &found))

@@ -11,7 +11,7 @@ const SECTOR_BYTES: usize = 512;
 /// Which unsynced changes survive a simulated crash. This applies to both file contents and directory entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// All changes are lost.
+    /// All unsynced changes are lost in the crash.
     Lose,
     /// All changes survive, as when a process is killed but the machine keeps running.
     Keep,
@@ -39,7 +39,7 @@ impl Crash {
         }
     }
 
-    /// How many bytes of the writes survive.
+    /// Returns how many bytes of unsynced writes survive a `Cut` crash; 0 for other kinds of crashes.
     pub(super) fn budget(&self) -> u64 {
         match self {
             Self::Cut(bytes) => *bytes,
@@ -47,7 +47,7 @@ impl Crash {
         }
     }
 
-    /// Whether change `number` survives completely.
+    /// Decides whether the unsynced change at position `number` survives this simulated crash in full.
     pub(super) fn keeps(&self, number: usize, rng: &mut CrashRng) -> bool {
         match self {
             Self::Lose => false,
@@ -83,7 +83,8 @@ pub(super) fn survivors(
     content
 }
 
-/// Applies as many bytes of a change as the budget allows.
+/// Simulates a torn write by applying at most `budget` bytes of `change` to `content`. Subtracts the bytes written from
+/// `budget`.
 fn cut(change: &FileChange, content: &mut Vec<u8>, budget: &mut u64) {
     match change {
         FileChange::SetLen(_) => change.apply(content),

@@ -36,7 +36,7 @@ pub(super) struct DiskState {
     pub(super) names: BTreeMap<PathBuf, DirEntry>,
     /// The directory entries that have been synced, and so survive a crash that loses all unsynced changes.
     pub(super) durable_names: BTreeMap<PathBuf, DirEntry>,
-    /// The changes that lead from the durable names to the current ones, in order.
+    /// The changes to directory entries that are not durable yet, oldest first.
     pub(super) pending: Vec<NameChange>,
     pub(super) locks: BTreeSet<PathBuf>,
     pub(super) counters: DiskCounters,

@@ -103,7 +103,7 @@ impl KnownFile {
     }
 }
 
-/// The lock file. While the lock file is in its place, the directory is still this node's.
+/// The open lock file of a data directory. The node owns the directory as long as this file remains at its path.
 #[derive(Debug)]
 struct LockFile {
     path: PathBuf,
@@ -131,7 +131,7 @@ impl LockFile {
 }
 
 impl GuardedDisk {
-    /// A disk for the data directory `dir`. The disk checks nothing yet.
+    /// Creates a guarded disk for the data directory `dir`, with no files tracked yet.
     pub fn new(dir: PathBuf, owner: Identity) -> Self {
         Self(Arc::new(GuardState { dir, owner, lock_file: Mutex::default(), files: Mutex::default() }))
     }
@@ -299,7 +299,7 @@ struct GuardedFile {
 }
 
 impl GuardedFile {
-    /// The name that the node has given the file; `None` while the file is unfinished.
+    /// Returns the path under which the guarded disk tracks this file, or `None` while the file is still temporary.
     fn final_path(&self) -> Option<PathBuf> {
         let files = self.disk.files();
         // The segment that is being written sorts near the end.

@@ -43,13 +43,14 @@ pub struct Scrubber {
     disk: GuardedDisk,
     log: LogReader,
     visits: BTreeMap<PathBuf, Visit>,
-    /// The files that are left in this round, in reverse order.
+    /// The files that the scrubber has yet to check in its current pass. The next file is last.
     round: Vec<PathBuf>,
     current: Option<(PathBuf, Parts)>,
 }
 
 impl Scrubber {
-    /// A scrubber for a node that has just recovered, and so has read all its files.
+    /// Creates a scrubber that treats all files as checked at `now`, because the node has just read them during
+    /// recovery.
     pub fn new(disk: GuardedDisk, log: LogReader, now: Time) -> Self {
         let mut visits = BTreeMap::new();
         for path in disk.paths() {

@@ -252,7 +252,7 @@ impl Wal {
         self.failed.as_ref()
     }
 
-    /// What the log has done since it was opened.
+    /// Returns statistics on the log's activity since it was opened.
     pub fn counters(&self) -> LogCounters {
         self.counters
     }

@@ -56,7 +56,7 @@ pub struct Preparation {
     pub(crate) dir: PathBuf,
     pub(crate) identity: Identity,
     pub(crate) options: WalOptions,
-    /// The segment to prepare, if one is needed.
+    /// The id of the log segment to prepare; `None` if no new segment is needed.
     pub(crate) id: Option<u64>,
     /// Segments that are no longer needed, oldest first.
     pub(crate) retired: VecDeque<u64>,
@@ -104,7 +104,7 @@ impl Preparation {
         }
     }
 
-    /// Durably removes the oldest retired segment.
+    /// Deletes the oldest segment file that the log no longer needs, and syncs the directory.
     fn drop_oldest(&mut self) -> Result<(), WalError> {
         let Some(&oldest) = self.retired.front() else { return Ok(()) };
         let path = segment_path(&self.dir, oldest);

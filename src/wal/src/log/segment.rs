@@ -22,7 +22,7 @@ pub(crate) const RECORD_HEADER_BYTES: u64 = 4;
 /// existing log would produce a different state.
 pub const FORMAT: u32 = 7;
 
-/// Refuses a file with another format.
+/// Checks that `found`, the format version of the file at `path`, is the version that this program uses.
 pub(crate) fn check_format(path: &Path, found: u32) -> Result<(), WalError> {
     let path = path.to_owned();
     let known = FORMAT;

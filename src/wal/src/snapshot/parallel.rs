@@ -3,7 +3,7 @@
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
-/// How many results of a thread may wait to be taken.
+/// The maximum number of finished results that each worker thread can queue before it blocks.
 const MAX_WAITING_RESULTS: usize = 4;
 
 /// Calls `make` for each number below `count`, on `threads` threads, and passes the results to `take` in order. Ends at

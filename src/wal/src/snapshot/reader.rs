@@ -55,7 +55,9 @@ impl SnapshotReader {
         Ok(Self { path: path.to_owned(), identity, meta, table, end, file })
     }
 
-    /// The owner in the header of a snapshot, which may be unfinished or set aside.
+    /// Reads the identity of the owning node from a snapshot file's header; `None` if the header cannot be read.
+    ///
+    /// The rest of the file need not be complete or intact.
     pub(crate) fn owner_of(disk: &dyn Disk, path: &Path) -> Option<Identity> {
         let file = disk.open(path, OpenMode::Read).ok()?;
         let frame = Frame { path, file: &*file, bytes: file.len().ok()? };
@@ -138,7 +140,8 @@ impl Frame<'_> {
         if read < buf.len() { Err(self.damaged(Defect::SnapshotTruncated)) } else { Ok(buf) }
     }
 
-    /// The header's body and its checksum.
+    /// Reads and verifies the header of the snapshot file. Returns the header's variable-length body and that body's
+    /// checksum.
     fn body(&self) -> Result<(Bytes, u32), WalError> {
         let mut fixed = Bytes::from(self.read(0, FIXED_BYTES)?);
         if &fixed.split_to(8)[..] != MAGIC {

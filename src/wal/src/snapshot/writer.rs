@@ -22,7 +22,7 @@ pub struct SnapshotWriter {
     file: Arc<dyn DiskFile>,
     path: PathBuf,
     meta: SnapshotMeta,
-    /// Checksum of the header's body.
+    /// The CRC32C of the body of the snapshot file's header. The footer's checksum covers it too.
     body_crc: u32,
     /// The offset of each piece.
     table: Vec<u64>,

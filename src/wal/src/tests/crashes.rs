@@ -155,7 +155,9 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Runs a step. If it fails because the power is off, a crash interrupted it.
+/// Applies one step of a crash test to `model`.
+///
+/// A `PowerOff` step stores its crash in `crash_at`, and makes a later step fail when the power goes off.
 fn run_step(model: &mut Model, step: Step, crash_at: &mut Option<Crash>) -> Result<(), WalError> {
     match step {
         Step::Batch(lengths) => model.batch(&lengths),

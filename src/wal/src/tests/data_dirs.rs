@@ -6,7 +6,7 @@ use super::*;
 
 const HOME: &str = "/state/node-3";
 
-/// The id with which the directory may be created.
+/// Returns a fixed id for a new data directory if `create` is true, and `None` otherwise.
 fn id(create: bool) -> Option<DataId> {
     create.then_some(DataId::new(70, 1))
 }

@@ -43,7 +43,8 @@ impl Running {
         node
     }
 
-    /// Fills some segments, saves a snapshot, and drops the segments of earlier calls.
+    /// Appends several records to the log, saves a snapshot at `index`, and drops the segments that hold only older
+    /// records.
     fn work(&mut self, index: u64) {
         let first = self.wal.next_lsn();
         for _ in 0..6 {

@@ -118,7 +118,8 @@ impl Model {
         }
     }
 
-    /// Crashes, then reopens and checks what is left, and continues with it.
+    /// Simulates a crash of the disk, reopens the log, and checks the data that survived. The test then continues with
+    /// the reopened log.
     fn crash(&mut self, crash: &Crash) {
         self.reopen(self.disk.crash(crash)).unwrap_or_else(|error| panic!("after {crash:?}: {error}"));
     }

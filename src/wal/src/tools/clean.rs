@@ -100,7 +100,9 @@ pub fn clean(disk: &dyn Disk, dir: &Path) -> Result<DataDirContents, WalError> {
     Ok(contents)
 }
 
-/// Adds the files of a directory, all of which must have known names.
+/// Appends the files in `dir` to `files`, skipping the log and snapshot subdirectories.
+///
+/// Fails if `known` rejects the name of any entry.
 fn list_files(
     disk: &dyn Disk,
     dir: &Path,

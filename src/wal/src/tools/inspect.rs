@@ -20,7 +20,7 @@ pub type Render<'a> = &'a dyn Fn(&[u8]) -> String;
 /// What to show of a log.
 #[derive(Default)]
 pub struct InspectOptions<'a> {
-    /// Batches that end before this record are skipped.
+    /// The log record at which the inspection starts. Batches that end before it are skipped.
     pub from: Lsn,
     /// How to format records; if `None`, records are not shown.
     pub render: Option<Render<'a>>,
@@ -32,7 +32,7 @@ pub struct InspectOptions<'a> {
 pub enum InspectedEntry {
     /// A segment begins.
     Segment(SegmentReport),
-    /// A batch, or what is left of one.
+    /// A batch of log records, which may be damaged.
     Batch(BatchReport),
     /// A record of the preceding batch.
     Record(RecordReport),

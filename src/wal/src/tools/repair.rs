@@ -21,7 +21,7 @@ use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
 use crate::log::segment::{records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
-/// What can be read of a data directory.
+/// The contents that can still be read from a possibly damaged data directory.
 #[derive(Debug)]
 pub struct Readable {
     /// The directory's owner.
@@ -29,7 +29,7 @@ pub struct Readable {
     /// How far the directory's log is durable. `None` if that is uncertain: a file is missing, a metadata file is
     /// damaged, or the node is still running.
     pub reached: Option<RollbackMarker>,
-    /// The newest snapshot. The snapshot's pieces were not checked.
+    /// The newest snapshot in the data directory, if any. Its contents have not been verified.
     pub snapshot: Option<SnapshotReader>,
     /// The records before the first damage, in order.
     pub records: Vec<(Lsn, Bytes)>,

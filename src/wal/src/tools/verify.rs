@@ -20,7 +20,7 @@ use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 pub struct DirectoryReport {
     /// The path that was checked.
     pub dir: PathBuf,
-    /// The directory's owner, if it can be read.
+    /// The identity of the node that the data directory belongs to; `None` if it cannot be read.
     pub identity: Option<Identity>,
     /// How many times the directory was opened, if that can be read.
     pub boots: Option<u64>,

@@ -91,7 +91,7 @@ enum NodeCommand {
     },
 }
 
-/// A node on this host, and where its files are.
+/// The command-line options that identify a node on this host and locate its data, certificate and key.
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 pub(crate) struct NodeFiles {
     /// The id of the member [default: the one whose certificate is here]
@@ -257,7 +257,8 @@ fn attack(args: &NodeArgs, config: &ClusterConfig, id: NodeId) -> CliResult<Opti
     Err(CliError::usage("--malicious requires --laboratory, which allows faults on a node"))
 }
 
-/// Warns if other hosts can reach `address`; `what` says what that means.
+/// Prints a warning if `address` is not a loopback address. `what` is the clause of the warning that describes the
+/// risk.
 pub(crate) fn warn_beyond_loopback(context: &mut CliContext<'_>, address: &str, what: &str) {
     if !is_loopback(address) {
         context

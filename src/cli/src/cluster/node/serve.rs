@@ -22,7 +22,8 @@ use crate::{CliContext, CliError, CliResult};
 /// How often systemd gets the node's status.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs a node until it fails, is signalled, or is `abandoned`. `load` reads its configuration.
+/// Runs a node until it fails, a signal stops it, or the future `abandoned` completes. `load` reads the cluster's
+/// configuration.
 pub(crate) async fn serve(
     context: &mut CliContext<'_>,
     load: &dyn Fn() -> CliResult<ClusterConfig>,

@@ -171,7 +171,8 @@ fn for_problem(problem: ProblemKind, file: Option<&StorageFault>, status: &Clust
     }
 }
 
-/// The remedy for nodes that may be healthy, but whose status the caller cannot read.
+/// Chooses the remedy for a failure to read the status of nodes that may well be healthy. `tls` is the TLS error, if
+/// there was one.
 fn for_access(tls: Option<&TlsProblem>, status: &ClusterStatus) -> Remedy {
     match tls {
         None | Some(TlsProblem::UnknownCa | TlsProblem::OwnRejected | TlsProblem::OwnRevoked)
@@ -205,7 +206,8 @@ fn for_tls(problem: &TlsProblem) -> Remedy {
     }
 }
 
-/// The remedy for a file in a data directory, if a quorum of the nodes has sound files.
+/// Returns the remedy for a faulty file in a node's data directory, assuming that a quorum of nodes still has intact
+/// files.
 pub(super) fn for_data_file(fault: &StorageFault) -> Remedy {
     match fault.kind {
         StorageFaultKind::Missing | StorageFaultKind::Damaged => Remedy::Recover,
@@ -215,7 +217,7 @@ pub(super) fn for_data_file(fault: &StorageFault) -> Remedy {
     }
 }
 
-/// The remedy for a rollback marker that keeps its node from starting.
+/// Returns the remedy for a node that cannot start because of a `fault` in its rollback marker file.
 pub(super) fn for_marker(fault: &StorageFault) -> Remedy {
     match fault.kind {
         StorageFaultKind::Missing => Remedy::Restart,
@@ -225,7 +227,9 @@ pub(super) fn for_marker(fault: &StorageFault) -> Remedy {
     }
 }
 
-/// The remedy if too few nodes have sound files: keep the best data that is left.
+/// Chooses a remedy for a cluster in which too few nodes have intact files.
+///
+/// The data is rescued from a node's memory if possible, and otherwise from the disks.
 fn rescue(status: &ClusterStatus) -> Remedy {
     let mut faults = status.findings.iter().filter_map(Finding::file);
     match best_memory(status) {

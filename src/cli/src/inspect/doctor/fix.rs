@@ -7,7 +7,7 @@ use consensusctl_core::SuggestedCommand;
 /// Advice, followed by commands. The commands come last, so that the end of the line can be pasted into a shell.
 #[derive(Debug, Default)]
 pub(super) struct Fix {
-    /// The clauses of the advice.
+    /// The advice for the user, as phrases that are joined with commas when printed.
     advice: Vec<String>,
     pub(super) commands: Vec<SuggestedCommand>,
     /// Whether each command runs even if the command before it has failed.

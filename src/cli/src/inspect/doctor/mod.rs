@@ -28,7 +28,7 @@ use crate::{CliContext, CliError, CliResult, Exit, Page, Span, Tone};
 /// How many times `doctor` looks at a problem that may be over in a moment, such as an election.
 const MAX_LOOKS: usize = 5;
 
-/// The pause between two looks at the cluster.
+/// How long `doctor` waits before it checks the cluster again.
 const PAUSE_BETWEEN_LOOKS: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Args)]

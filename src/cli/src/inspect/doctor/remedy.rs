@@ -82,9 +82,9 @@ pub(super) enum Remedy {
 /// The facts about a finding and its cluster that a fix may mention.
 #[derive(Debug, Default)]
 pub(super) struct Particulars<'a> {
-    /// The first node of the finding.
+    /// The first of the nodes affected by the diagnosed problem, if any.
     pub(super) node: Option<NodeId>,
-    /// The address of the last node of the finding, which is the receiving end of a link.
+    /// The address of the last node that the finding names. For a finding about a link, this is the receiving node.
     pub(super) address: &'a str,
     /// The file or directory that the finding is about.
     pub(super) path: Option<&'a str>,
@@ -301,7 +301,7 @@ mod tests {
     use super::*;
     use crate::Cli;
 
-    /// Each kind of site, with and without options for the connection.
+    /// Returns sample deployments: every variant of `Site`, with and without connection options.
     fn sites() -> Vec<Site> {
         let dir = StateDir::new(Some("/srv/my clusters".into())).unwrap().cluster("lab").unwrap();
         let mut sites = vec![Site::Supervised(dir.clone()), Site::Down(dir), Site::Hosts(Vec::new())];

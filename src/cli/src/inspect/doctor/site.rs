@@ -16,7 +16,8 @@ pub(super) enum Site {
     Supervised(ClusterDir),
     /// The cluster was started by `cluster up`, and is down now.
     Down(ClusterDir),
-    /// Each node is a service on its own host. The options select the cluster.
+    /// Each node runs as a service on its own host. Holds the command-line options that suggested commands need to
+    /// select the cluster.
     Hosts(Vec<CommandOption>),
 }
 
@@ -37,7 +38,7 @@ impl Site {
         }
     }
 
-    /// A command of this program for the cluster.
+    /// Builds a suggested command line that runs `subcommand` on the cluster being diagnosed.
     pub(super) fn command(&self, subcommand: &str) -> SuggestedCommand {
         match self {
             Self::Supervised(dir) | Self::Down(dir) => dir.command(subcommand),
@@ -93,13 +94,13 @@ impl Site {
         }
     }
 
-    /// The command that collects the data that is left on the disks.
+    /// Returns the `cluster recover` command to suggest for salvaging the data that remains on the nodes' disks.
     pub(super) fn salvage(&self) -> SuggestedCommand {
         let recover = self.command("cluster recover");
         if self.dir().is_some() { recover } else { recover.option("--data-dir", "DIR") }
     }
 
-    /// The command that saves the memory of a node as a backup.
+    /// Returns the `backup save` command that saves the in-memory state of node `id`.
     pub(super) fn save_memory(&self, id: &str) -> SuggestedCommand {
         self.command("backup save").arg(BACKUP).option("--from", id)
     }

@@ -49,7 +49,9 @@ pub(super) fn examine_stopped_nodes(dir: &ClusterDir, status: &mut ClusterStatus
     }
 }
 
-/// The faults in the files of a cluster that has served, and is down now.
+/// Diagnoses problems in the data files of a stopped cluster.
+///
+/// Returns an empty list if the cluster is running, has never served clients, or has no readable configuration.
 pub(super) fn examine_stopped_cluster(dir: &ClusterDir) -> Vec<Diagnosis> {
     let config = match ClusterConfig::load(&dir.config()) {
         Ok(config) if dir.served().exists() && !dir.is_running() => config,

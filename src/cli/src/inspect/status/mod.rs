@@ -148,7 +148,8 @@ pub(crate) fn headline(page: &mut Page, status: &ClusterStatus, width: Option<us
     page.wrapped(&format!("{} ({}): {}", status.name, status.protocol, status.headline), tone, width);
 }
 
-/// The status with what each node measures: the worst of its links, and its disk.
+/// Renders the cluster's status, followed by a table of each node's worst link measurements, fsync time and free disk
+/// space.
 fn detailed(status: &ClusterStatus, widths: &Widths) -> Page {
     let row = |node: &ObservedNode| {
         let measured = &node.report.as_ref()?.measurements;
@@ -196,7 +197,8 @@ fn render(status: &ClusterStatus, widths: &Widths) -> Page {
     page
 }
 
-/// The reasons why a node is unhealthy, except for its conviction, which has its own line below.
+/// Returns the reasons why `node` is unhealthy. Omits a conviction as Byzantine, because `status` prints convictions
+/// separately.
 fn other_reasons<'a>(status: &ClusterStatus, node: &'a ObservedNode) -> &'a [String] {
     let convicted = status.convicted.iter().any(|one| one.id == node.id);
     &node.why[usize::from(convicted)..]
@@ -216,7 +218,7 @@ fn reasons(status: &ClusterStatus) -> Vec<(Tone, String)> {
     reasons.into_iter().map(|(tone, why, ids)| (tone, format!("{}: {why}", node_list(&ids)))).collect()
 }
 
-/// A column of the table.
+/// A column of the node table that `status` prints.
 struct Column {
     title: &'static str,
     /// Columns with higher ranks are dropped first when there is little room.
@@ -272,7 +274,9 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
     columns
 }
 
-/// The columns that fit. A column is shown only if all columns with lower ranks are shown, too.
+/// Selects the columns of the status table that fit into a width of `room`, or all columns if `room` is `None`.
+///
+/// Columns are dropped starting with the highest `rank`. Those with rank 0 or 1 are always kept.
 fn fitting(columns: Vec<Column>, status: &ClusterStatus, room: Option<usize>) -> Vec<Column> {
     let Some(room) = room else { return columns };
     let width = |column: &Column| {
@@ -321,7 +325,7 @@ fn tone(node: &ObservedNode) -> Tone {
     }
 }
 
-/// Whether a node is honest, or else its attack, as a sentence.
+/// Returns a sentence that says either that `node` is honest or which attack it runs.
 pub(crate) fn honesty(node: &ObservedNode) -> String {
     match &node.attack {
         Some(attack) => format!("node {} lies: {attack}", node.id),

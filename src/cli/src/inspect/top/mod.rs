@@ -152,7 +152,7 @@ fn fault_for(screen: &Screen, key: char) -> Option<Result<Option<Fault>, Error>>
     Some(Ok(Some(fault)))
 }
 
-/// Injects a fault or heals everything, and returns the commands that do the same.
+/// Injects `fault`, or ends all faults if it is `None`. Returns the equivalent CLI commands, for display.
 async fn carry_out(cluster: &mut Cluster, fault: Option<Fault>) -> Result<String, Error> {
     let done = match fault {
         Some(fault) => cluster.inject(fault.clone()).await.map(|_| vec![fault.to_string()])?,

@@ -32,10 +32,10 @@ const FILTERS: [(&str, &[EventKind]); 4] = [
     ("everything", EventKind::ALL),
 ];
 
-/// The state of the screen.
+/// The state of the `top` command's screen: the cluster's status, recent events, chart data and the user's selection.
 pub(super) struct Screen {
     pub(super) status: ClusterStatus,
-    /// The position of the chosen node.
+    /// The index of the selected node in the list of nodes.
     chosen: usize,
     /// The latest events for each filter, so that messages do not displace the rare decisions.
     events: [VecDeque<Event>; FILTERS.len()],
@@ -44,9 +44,10 @@ pub(super) struct Screen {
     message: String,
     /// The highest number of commands that any node had executed, and when.
     executed: Option<(u64, Instant)>,
-    /// Commands per second.
+    /// The recent throughput samples to chart, in commands per second.
     rates: VecDeque<u64>,
-    /// The longest of the latest syncs of all nodes, in microseconds.
+    /// The points of the fsync chart, in microseconds. Each is the duration of the latest fsync, on the node where it
+    /// took longest.
     syncs: VecDeque<u64>,
 }
 

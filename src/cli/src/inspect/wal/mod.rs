@@ -106,7 +106,7 @@ fn chosen(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf
     ClusterFiles::chosen(context)?.data_dirs(context)
 }
 
-/// An entry and its directory: what `inspect` prints as JSON.
+/// An entry of the JSON output of `wal inspect`, together with the data directory in which it was found.
 #[derive(Serialize)]
 struct Located<'a> {
     dir: &'a Path,

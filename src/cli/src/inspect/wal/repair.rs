@@ -77,7 +77,9 @@ pub(super) async fn run(context: &mut CliContext<'_>, args: &RepairArgs) -> CliR
     Ok(())
 }
 
-/// The key with which a node signs, if its protocol does.
+/// Returns the public signing key of node `id`, or `None` if the cluster's protocol does not use signatures.
+///
+/// Fails if the configuration file does not have the node's current key.
 async fn signing_key(cluster: &mut Cluster, id: NodeId) -> CliResult<Option<PublicKey>> {
     if !cluster.status(false).await?.entry().signs {
         return Ok(None);

@@ -23,7 +23,7 @@ const DEFAULT_ROUNDS: u32 = 3;
 /// The lowest rate that can be requested, in calls per second.
 const MIN_RATE: f64 = 0.1;
 
-/// The highest rate that can be requested, in calls per second. No machine makes more calls.
+/// The highest call rate that a benchmark accepts as an argument, in calls per second.
 const MAX_RATE: f64 = 1_000_000.0;
 /// The longest measurement window: an hour.
 const MAX_SECONDS: f64 = 3600.0;
@@ -88,7 +88,7 @@ pub(crate) struct LoadArgs {
     history: Option<PathBuf>,
 }
 
-/// Adapts an option to `bench growth`.
+/// Adjusts the default, help text or visibility of a shared benchmark option for the subcommand `bench growth`.
 pub(super) fn of_growth(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "value_size" => arg.default_value("4096"),
@@ -100,7 +100,7 @@ pub(super) fn of_growth(arg: Arg) -> Arg {
     }
 }
 
-/// Adapts an option to `bench kubernetes`.
+/// Adjusts the default value and help text of a shared benchmark option for `bench kubernetes`.
 pub(super) fn of_kubernetes(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "value_size" => {
@@ -140,7 +140,7 @@ enum FaultArg {
 #[derive(Debug)]
 pub(super) struct BenchSettings {
     pub(super) target: Clusters,
-    /// The load. Each measurement replaces the load's numbers of callers and keys.
+    /// The template for the benchmark's load. Each measurement sets its own number of callers and keys.
     pub(super) load: Load,
     pub(super) concurrency: Vec<usize>,
     keys: Vec<u64>,
@@ -154,7 +154,7 @@ pub(super) struct BenchSettings {
 pub(super) enum Clusters {
     /// Temporary clusters.
     Temporary(TemporaryClusters),
-    /// The chosen cluster.
+    /// Benchmark the already running cluster that the user has selected.
     Running,
 }
 
@@ -203,7 +203,7 @@ impl BenchSettings {
         Ok(self)
     }
 
-    /// Measures stores of these sizes, in MiB.
+    /// Sets the store sizes, in MiB, at which the `growth` benchmark takes its measurements.
     pub(super) fn with_sizes(mut self, mut mib: Vec<u32>) -> CliResult<Self> {
         let Clusters::Temporary(clusters) = &self.target else { return Ok(self) };
         if self.concurrency.len() > 1 || clusters.faults.len() > 1 {
@@ -251,7 +251,7 @@ impl BenchSettings {
         Err(CliError::usage(format!("--history: {why}")))
     }
 
-    /// The loads for one cluster, in order.
+    /// Returns the loads to run against each cluster: one for each combination of key count and concurrency.
     pub(super) fn loads(&self) -> Vec<Load> {
         let of = |&keys| {
             self.concurrency.iter().map(move |&concurrency| Load { concurrency, keys, ..self.load.clone() })
@@ -365,7 +365,8 @@ impl LoadArgs {
         Ok(Clusters::Temporary(clusters))
     }
 
-    /// Whether temporary clusters are measured.
+    /// Returns whether `--protocol` or `--compare` was given, in which case the benchmark starts its own temporary
+    /// clusters.
     fn is_comparison(&self) -> bool {
         !self.protocol.is_empty() || !self.compare.is_empty()
     }

@@ -225,7 +225,7 @@ async fn measure_temporary(
     Ok(ended?)
 }
 
-/// Measures a running cluster as it is.
+/// Benchmarks a cluster that is already running, and appends the results to `measured`.
 async fn measure_running(
     context: &mut CliContext<'_>,
     settings: &BenchSettings,

@@ -273,7 +273,7 @@ const COSTS: &[&str] = &[
 ];
 const RATIOS: &[&str] = &["protocols", "down", "callers", "commands/s", "p50", "p99"];
 
-/// One measurement in one line, printed while the others are still running.
+/// Formats a finished measurement as a one-line progress message with its throughput, latency and error count.
 pub(super) fn line(load: &Load, one: &Measurement) -> String {
     let Measurement { protocol, fault, concurrency, round, figures, .. } = one;
     let Latency { p50, p99, .. } = figures.latency_ms;
@@ -299,7 +299,7 @@ fn two_decimals(figure: f64) -> String {
     format!("{figure:.2}")
 }
 
-/// The size of all values.
+/// Formats the total size of `keys` values of this load, rounded up to whole MiB.
 fn stored(load: &Load, keys: u64) -> String {
     format!("{} MiB", (keys * load.value_size as u64).div_ceil(1 << 20))
 }

@@ -10,7 +10,7 @@ use crate::{CliError, CliResult, Output};
 /// How wide the longest bar is.
 const BAR_COLUMNS: u64 = 40;
 
-/// How many events are printed.
+/// The maximum number of trace events that `sim --when` prints as text.
 const MOST_EVENTS: usize = 40;
 
 /// What is printed with `--output json`.
@@ -27,7 +27,9 @@ struct Document<'a> {
     events: &'a [Event],
 }
 
-/// Runs the seed, and prints how likely its failure was from earlier moments on.
+/// Runs `sim --when`, which finds out when the failure of a simulated run became inevitable.
+///
+/// Replays the run up to various times, continues it with different delays, and prints how often it still fails.
 pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) -> CliResult {
     let report = simulator.run(options);
     let Some(failure) = &report.failure else {

@@ -16,7 +16,8 @@ struct Document<'a> {
     cases: &'a [Explored],
 }
 
-/// Searches all cases, and prints their sizes and the first run that fails.
+/// Runs the exhaustive search on all test cases. Prints the number of states explored in each case, and the first
+/// counterexample, if any.
 pub(super) fn run(protocol: &str, simulator: Simulator, deviations: u8, out: &mut Output) -> CliResult {
     let with = |deviations: u8| counted(deviations.into(), "deviation", "deviations");
     let cases = simulator.explore(Bounds { deviations, states: MOST_STATES }, &mut |explored| {

@@ -215,7 +215,7 @@ fn parse_scheme(text: &str) -> Result<Scheme, String> {
     }
 }
 
-/// What is printed with `--output json`.
+/// The results of simulating a range of seeds, as printed with `--output json`.
 #[derive(Debug, Serialize)]
 struct SweepSummary<'a> {
     protocol: &'a str,
@@ -243,11 +243,11 @@ struct Unreached {
     rare: bool,
 }
 
-/// A failure in the summary.
+/// The details of one failed simulation run, as shown in the summary of the `sim` command.
 #[derive(Debug, Serialize)]
 struct FailureReport {
     seed: u64,
-    /// Whether the faults are the steps of a scenario.
+    /// Whether the faults of the failed run came from a scenario's steps instead of a fault schedule.
     #[serde(skip)]
     is_scripted: bool,
     /// The nodes and clients of the run, and which nodes are Byzantine.
@@ -264,7 +264,7 @@ struct FailureReport {
     trace: Vec<String>,
 }
 
-/// Runs the seeds and prints the result.
+/// Runs the simulations that `args` describes and prints the results.
 #[expect(clippy::disallowed_methods, reason = "the duration is only printed")]
 pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResult {
     out.yield_to(args.html.iter().chain(&args.history).chain(&args.save))?;
@@ -510,7 +510,7 @@ fn is_selected(args: &SimArgs, line: &Event) -> bool {
     node && (args.trace_kinds.is_empty() || args.trace_kinds.iter().any(named))
 }
 
-/// The last line of a run's JSON.
+/// The outcome of a simulation run, printed as the last line of its JSON output.
 #[derive(Debug, Serialize)]
 struct RunResult<'a> {
     cast: String,

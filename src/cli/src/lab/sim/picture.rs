@@ -15,7 +15,7 @@ use crate::{CliResult, Output};
 /// How many events a picture shows: the last ones of the run.
 const MAX_EVENTS: usize = 20_000;
 
-/// How much of a run to trace for its picture.
+/// The tracing mode for drawing a simulated run: only the last `MAX_EVENTS` events are kept.
 pub(super) const TRACING: Tracing = Tracing::Last(MAX_EVENTS);
 
 /// Writes an HTML page with a diagram of the simulation that the options reproduce.

@@ -88,7 +88,7 @@ fn parse_setting(text: &str) -> Result<(String, u64), &'static str> {
     parsed.ok_or("expected NAME=N, such as watches=0")
 }
 
-/// The last line with `--output json`.
+/// The totals over all scenarios, which the `test` command prints as its last line with `--output json`.
 #[derive(Debug, Default, Serialize)]
 struct TestTotals {
     passed: usize,
@@ -229,7 +229,9 @@ fn subjects(context: &CliContext<'_>, args: &TestArgs) -> CliResult<Vec<Subject>
     }
 }
 
-/// Pairs the scenarios with the subjects that can run them. There must be at least one pair.
+/// Returns a test case for each scenario and each system under test that can run it.
+///
+/// Fails if none of the scenarios can run.
 fn applicable<'a>(
     context: &mut CliContext<'_>,
     scenarios: &'a [Scenario],

@@ -37,7 +37,7 @@ pub(crate) enum Format {
     Json,
 }
 
-/// How often to check whether the reader of the results is gone.
+/// How often to check whether the process that reads standard output has closed it.
 const CLOSED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often progress is drawn again, so that its times move during a long step.
@@ -125,7 +125,7 @@ impl Output {
         self.format == Format::Json
     }
 
-    /// Prints a line of text, in either format: for commands whose JSON is handled elsewhere.
+    /// Prints a line of plain text, even with `--output json`. The caller must handle JSON output itself.
     pub(crate) fn line(&mut self, text: &str) -> CliResult {
         self.put(&format!("{}\n", visible(text)))
     }
@@ -334,7 +334,7 @@ impl Output {
     }
 }
 
-/// Whether the reader of the results is gone, like a `head` that has printed enough lines.
+/// Returns whether standard output is closed, for example because it was piped to a `head` that has exited.
 fn is_closed() -> bool {
     let stdout = io::stdout();
     let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::empty())];

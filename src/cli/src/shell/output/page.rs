@@ -34,7 +34,7 @@ impl Tone {
     }
 }
 
-/// Text of one tone, without line breaks.
+/// A piece of output text that has a single style and no line breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     text: String,

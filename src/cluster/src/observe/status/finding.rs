@@ -43,7 +43,7 @@ pub enum Finding {
     ForeignData { node: NodeId },
     /// A node provably lies, or runs an injected attack. `accusation` is what other nodes have observed.
     Byzantine { node: NodeId, accusation: Option<String> },
-    /// Enough nodes suspect a node, without enough proof.
+    /// Enough peers suspect `node` of misbehaving for it to be reported, but the misbehavior is not proven.
     Suspected { node: NodeId, accusation: String },
     /// A node answers status requests, but is cut off from all its peers in both directions.
     ///
@@ -198,7 +198,7 @@ impl FindingKind {
         }
     }
 
-    /// Whether the nodes of such a finding cannot count towards a quorum.
+    /// Returns whether a finding of this kind prevents the affected nodes from counting towards a quorum.
     pub(super) fn disables_nodes(self) -> bool {
         (Self::Corrupt..=Self::Partition).contains(&self)
     }
@@ -293,7 +293,7 @@ impl Finding {
         self.kind() == FindingKind::Storage && !matches!(self, Self::UnusableMarker { .. })
     }
 
-    /// Sorts findings by urgency, and equally urgent findings by their place.
+    /// Sorts findings by urgency, and then by the nodes that they concern.
     pub fn sort(findings: &mut [Self]) {
         findings.sort_by_cached_key(|finding| (finding.kind(), finding.nodes()));
     }
@@ -347,7 +347,8 @@ fn without_last<T>(items: &[T]) -> &[T] {
     &items[..items.len().saturating_sub(1)]
 }
 
-/// The ends that all the links have in common, or else all their ends.
+/// Returns the nodes that are an endpoint of every given link. If there is no such node, returns the endpoints of all
+/// the links.
 fn place_of_links(first: &FaultyLink, others: &[FaultyLink]) -> Vec<NodeId> {
     let ends = |link: &FaultyLink| [link.from, link.to];
     let mut common = Vec::from(ends(first));

@@ -50,7 +50,9 @@ pub(super) fn absent_leader(status: &ClusterStatus) -> Option<NodeId> {
     voters().find(is_followed).map(|leader| leader.id).filter(|_| status.leader.is_none())
 }
 
-/// Fills in the findings and the verdict. `no_leader` says why there is no leader.
+/// Assesses the cluster's health, and stores the problems found and the overall verdict in `status`.
+///
+/// If the cluster has no leader, `no_leader` gives the reason.
 pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     let network = Network::of(status);
     let mut found = [node_findings::of(status), network.findings()].concat();

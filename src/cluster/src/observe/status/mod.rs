@@ -91,7 +91,7 @@ impl StatusCollector {
         Self { timeout: REMOTE_TIMEOUT, ..Self::new(access) }
     }
 
-    /// How the collector connects.
+    /// Returns the settings with which the collector connects to nodes.
     pub fn access(&self) -> &Access {
         &self.access
     }
@@ -108,7 +108,8 @@ impl StatusCollector {
         answers.into_iter().map(|(id, answer)| (id, recognized(info, id, answer))).collect()
     }
 
-    /// Gives nodes that are behind a moment to catch up, and assesses the answers.
+    /// Derives the cluster's status from the nodes' `answers`. Lagging nodes are first polled again for a short time,
+    /// so that they can catch up.
     pub(crate) async fn conclude(
         &mut self,
         info: &Roster,
@@ -213,7 +214,8 @@ type StatusReply = Result<NodeStatus, NoAnswer>;
 /// The answers of the nodes that were asked.
 type StatusReplies = BTreeMap<NodeId, StatusReply>;
 
-/// How many nodes may be Byzantine in addition to the injected adversaries.
+/// Returns the number of Byzantine nodes that the cluster tolerates, minus the number of nodes that were deliberately
+/// made malicious.
 fn unknown_adversaries(info: &Roster) -> usize {
     let known = info.nodes.iter().filter(|node| node.malicious.is_some()).count();
     entry_of(&info.protocol).adversaries(info.nodes.len()).saturating_sub(known)

@@ -40,7 +40,7 @@ impl<'a> Network<'a> {
             .is_some_and(|it| !it.packets_arrive || silent((to, from)).is_none_or(|back| back.packets_arrive))
     }
 
-    /// The groups of nodes between which nothing arrives, the largest last.
+    /// Splits the nodes into groups that are completely cut off from each other, sorted from smallest to largest.
     fn groups(&self) -> Vec<BTreeSet<NodeId>> {
         let mut groups: Vec<BTreeSet<NodeId>> = Vec::new();
         for &id in &self.ids {
@@ -53,7 +53,8 @@ impl<'a> Network<'a> {
         groups
     }
 
-    /// Removes nodes from `ids`, those with the most cuts first, until all hear each other.
+    /// Removes nodes from `ids` until no link between the remaining nodes is cut. The node that is cut off from the
+    /// most others is removed first.
     pub(super) fn retain_connected(&self, ids: &mut BTreeSet<NodeId>) {
         loop {
             let cuts = |id: NodeId| {

@@ -13,13 +13,13 @@ pub struct NoAnswer {
 }
 
 impl NoAnswer {
-    /// Something has answered at the node's address, but not with the node's status.
+    /// Creates a `NoAnswer` for a status request that got a response other than the node's status, such as a refusal.
     pub fn denied(message: String) -> Self {
         Self { silence: Silence::Denied, tls: None, message }
     }
 }
 
-/// How a node has failed to answer.
+/// The way in which a node failed to answer a status request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Silence {
     /// The node's host refuses connections to the port.

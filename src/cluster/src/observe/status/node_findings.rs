@@ -13,7 +13,7 @@ use super::no_answer::Silence;
 use super::types::{ClusterStatus, ObservedNode};
 use crate::NodeState;
 
-/// The findings about nodes, the store and the settings.
+/// Returns the problems that `status` reveals in individual nodes, in the store and in the nodes' settings.
 pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
     let silent = status.nodes.iter().filter(|node| !node.reachable && node.is_member());
     let mut findings: Vec<_> =
@@ -40,7 +40,7 @@ pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
     findings
 }
 
-/// Why a node has not told its status.
+/// Determines why `node` did not answer a status request, using what the other nodes report about it.
 fn absence_of(node: &ObservedNode, status: &ClusterStatus) -> Absence {
     let address = node.address.clone();
     let is_heard = status.is_heard(node.id);
@@ -96,7 +96,7 @@ fn of_problem(problem: Problem, report: &NodeStatus) -> Option<Finding> {
     Some(Finding::Reported { node, problem, file })
 }
 
-/// What a node says about itself, and about the whole cluster.
+/// Returns the problems that one node's status report reveals about that node or the whole cluster.
 fn of_report(report: &NodeStatus) -> Vec<Finding> {
     let node = report.id;
     let mut findings: Vec<_> =

@@ -134,7 +134,7 @@ pub struct ConvictedNode {
     pub newest: String,
     /// The largest number of pieces of evidence held by one node.
     pub pieces: u64,
-    /// The honest nodes that hold evidence.
+    /// The honest nodes that hold evidence of this node's misbehaviour.
     pub held_by: Vec<NodeId>,
 }
 
@@ -172,7 +172,7 @@ impl ClusterStatus {
             .filter_map(|node| node.report.as_ref())
     }
 
-    /// Whether the members that have answered hear node `id`.
+    /// Returns whether the heartbeats of node `id` reach the members that reported their status.
     pub(super) fn is_heard(&self, id: NodeId) -> bool {
         self.links_show(id, LinkReport::is_heard)
     }
@@ -242,7 +242,7 @@ impl ClusterStatus {
         voters.iter().filter(follows).count() as u64 >= entry.quorum(voters.len() as u64)
     }
 
-    /// What to do if the voters have no quorum without node `id`.
+    /// Returns a hint for the operator when the cluster would have no quorum without node `id`.
     pub(crate) fn how_to_do_without(&self, id: NodeId) -> String {
         let down: Vec<NodeId> =
             self.nodes.iter().filter(|node| node.id != id && !node.reachable).map(|node| node.id).collect();
@@ -266,7 +266,9 @@ impl ClusterStatus {
         sound as u64 >= self.entry().quorum(voters().count() as u64)
     }
 
-    /// The nodes whose memory may hold the last copy of an acknowledged write.
+    /// Returns the nodes whose memory may hold the last copy of an acknowledged write.
+    ///
+    /// These are the nodes that have lost files, if the voters with intact data no longer form a quorum.
     pub fn last_copies(&self) -> impl Iterator<Item = NodeId> {
         self.nodes
             .iter()
@@ -347,7 +349,7 @@ impl ObservedNode {
         self.report.as_ref()?.digest.as_deref()
     }
 
-    /// The index to which the digest belongs.
+    /// Returns the log index at which the node computed its state digest, if it reported one.
     pub fn digest_at(&self) -> Option<u64> {
         self.report.as_ref()?.digest_at
     }

@@ -61,14 +61,14 @@ impl From<Error> for ExitReason {
 /// A node that was started. Dropping it kills the node.
 #[derive(Debug)]
 pub(crate) struct NodeHandle {
-    /// The node's process. For a task this is the supervisor's own.
+    /// The process in which the node runs. For an in-process node, this is the supervisor's process.
     pub process: ProcessId,
     orders: mpsc::UnboundedSender<Order>,
     state: watch::Receiver<RunState>,
 }
 
 impl NodeHandle {
-    /// A channel that watches the node's state without borrowing the member.
+    /// Returns a receiver for changes of the node's run state. The receiver does not borrow this handle.
     pub(crate) fn watch(&self) -> watch::Receiver<RunState> {
         self.state.clone()
     }

@@ -63,7 +63,8 @@ struct ProcessMonitor {
 }
 
 impl ProcessMonitor {
-    /// Carries out orders until the process exits, and reaps it.
+    /// Monitors a node's process and executes the commands from `inbox`. Returns once the process has exited and been
+    /// reaped.
     async fn watch_over(
         self,
         mut child: Child,

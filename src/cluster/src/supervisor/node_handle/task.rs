@@ -20,7 +20,8 @@ pub(crate) fn spawn(entry: &'static Entry, config: ServerConfig) -> NodeHandle {
     NodeHandle { process: ProcessId::current(), orders, state }
 }
 
-/// Carries out orders until the node exits, and returns the reason.
+/// Applies the supervisor's orders, such as pause or stop, to an in-process node until the node exits. Returns why it
+/// exited.
 async fn watch_over(
     mut server: NodeServer,
     mut inbox: mpsc::UnboundedReceiver<Order>,

@@ -33,7 +33,7 @@ pub struct LaunchOptions {
     pub port: Option<u16>,
     /// A configuration file.
     pub config: Option<PathBuf>,
-    /// The adversaries. Empty if the option was not given.
+    /// The nodes to make Byzantine, as given with `--malicious`. Empty if that option was not used.
     pub malicious: Vec<AdversaryChoice>,
     /// The port on which the supervisor serves its metrics.
     pub metrics_port: Option<u16>,
@@ -300,7 +300,7 @@ pub fn wipe(dir: &ClusterDir) -> Result<()> {
     keys::wipe(dir)
 }
 
-/// Whether there is data of nodes.
+/// Whether any node directory in the cluster directory `dir` contains data.
 pub(crate) fn has_data(dir: &ClusterDir) -> Result<bool> {
     let entries = fs::read_dir(dir.path()).map_err(|error| Error::at("cannot list", dir.path(), &error))?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());

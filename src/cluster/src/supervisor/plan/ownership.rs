@@ -20,7 +20,9 @@ impl ClusterDir {
         self.refuse_files_not_of(self.recorded_cluster_id())
     }
 
-    /// Fails if the directory has data or a rollback marker of any cluster but this one.
+    /// Fails if this directory contains node data or a rollback marker from a cluster other than `cluster_id`.
+    ///
+    /// If `cluster_id` is `None`, the files of any cluster cause an error.
     pub(crate) fn refuse_files_not_of(&self, cluster_id: Option<u64>) -> Result<()> {
         let data = self.entries(is_node).flat_map(|node| file_owners(&RealDisk, &node));
         let mut files = data.chain(self.marker_owners());
@@ -45,7 +47,7 @@ impl ClusterDir {
         id_in(self.config()).or_else(|| id_in(self.restoring())).or_else(id_in_markers)
     }
 
-    /// The rollback markers of supervised nodes.
+    /// Maps each rollback marker file (`*.anchor`) in this directory to the identity of the node that it belongs to.
     fn marker_owners(&self) -> BTreeMap<PathBuf, Identity> {
         let markers = self.entries(|name| name.strip_suffix(".anchor").is_some_and(is_node));
         markers.filter_map(|path| small_file_owner(&RealDisk, &path).map(|owner| (path, owner))).collect()

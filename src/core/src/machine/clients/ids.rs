@@ -41,7 +41,7 @@ impl IdWindow {
         before.is_some_and(|(_, last)| counter <= *last) || too_old(counter, self.newest())
     }
 
-    /// Marks a counter as executed. Returns `false` if it was already, or may have been.
+    /// Marks the request with this counter as executed. Returns `false` if it was, or may have been, executed before.
     fn admit(&mut self, counter: u64) -> bool {
         if self.has(counter) {
             return false;
@@ -72,7 +72,7 @@ impl IdWindow {
     }
 }
 
-/// Whether a counter is below the window that ends at the `newest` counter.
+/// Whether the request number `counter` is at least `REQUEST_WINDOW` behind `newest`, and thus no longer tracked.
 fn too_old(counter: u64, newest: u64) -> bool {
     counter.checked_add(REQUEST_WINDOW).is_some_and(|edge| edge <= newest)
 }
@@ -107,7 +107,7 @@ impl Ids {
     }
 }
 
-/// Sections of a snapshot: one for each origin, numbered in the order of ids.
+/// Snapshot support. A snapshot has one section per proposing node, numbered in the order of node ids.
 impl Ids {
     /// The digest of each snapshot section, by section number. A section holds the request ids of one node.
     pub(super) fn section_digests(&self) -> BTreeMap<u32, Digest> {
@@ -115,7 +115,7 @@ impl Ids {
         (0..).zip(self.origins.iter().map(digest)).collect()
     }
 
-    /// Encodes one section.
+    /// Appends snapshot section `number` to `buf`. Each section holds the executed request ids of one proposing node.
     pub(super) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
         let (id, window) =
             self.origins.iter().nth(number as usize).expect("the layout lists existing origins");
@@ -136,7 +136,7 @@ impl Ids {
         Ok((Self { origins: OrdMap::unit(origin, window) }, digest))
     }
 
-    /// Adds a section whose digest was verified.
+    /// Restores the request ids in one section of a snapshot. The section's digest must already have been verified.
     pub(super) fn restore_section(&mut self, section: Self) {
         self.origins.extend(section.origins);
     }

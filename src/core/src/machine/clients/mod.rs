@@ -131,7 +131,7 @@ enum Part {
 /// Where a [`TablePart`] from a snapshot belongs in the client table.
 #[derive(Clone, Copy, Debug)]
 pub enum TablePlace {
-    /// The part describes the next origin (a node or client that proposes requests).
+    /// The snapshot part adds a new origin to the client table. An origin is a node or client that proposes requests.
     Origin,
     /// The part holds the replies for one incarnation of a client. The fields are the client's id and the incarnation's
     /// number.
@@ -195,7 +195,9 @@ impl ClientTable {
         Ok((TablePart(part), digest))
     }
 
-    /// Adds a part whose digest was verified, and that [fits](TablePart::fits) the place.
+    /// Restores one part of the client table from a snapshot.
+    ///
+    /// The caller must have verified the part's digest, and that the part [fits](TablePart::fits) `place`.
     pub fn restore(&mut self, place: TablePlace, part: TablePart) {
         match (part.0, place, &mut self.0) {
             (Part::Ids(section), _, Table::Ids(ids)) => ids.restore_section(section),
@@ -221,7 +223,8 @@ impl ClientTable {
         }
     }
 
-    /// Adds a whole table, whose bytes were verified, to this empty one.
+    /// Decodes a complete client table from `reader` into `self`, which must be empty. The bytes must already have been
+    /// verified.
     pub(super) fn decode_from(&mut self, reader: &mut Reader) -> Result<(), DecodeError> {
         let mut next = Vec::new();
         for _ in 0..reader.u32()? {

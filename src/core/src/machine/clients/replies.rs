@@ -134,7 +134,8 @@ impl ReplyTable {
         }
     }
 
-    /// Encodes one incarnation of an origin for a snapshot.
+    /// Encodes the saved replies of one client incarnation into `buf`, for a snapshot. `number` identifies the client
+    /// within this table.
     pub(super) fn encode_incarnation(&self, number: u32, incarnation: u64, buf: &mut BytesMut) {
         self.at(number).1.incarnations[&incarnation].encode(buf);
     }
@@ -143,7 +144,9 @@ impl ReplyTable {
         self.origins.iter().nth(number as usize).expect("the layout lists existing origins")
     }
 
-    /// Adds an origin from a snapshot, without its incarnations. Its digest was verified.
+    /// Restores an origin (a node or client that proposes requests) from a snapshot, with no incarnations yet.
+    ///
+    /// The caller must have verified the digest of `header`.
     pub(super) fn restore_origin(&mut self, header: &OriginHeader) {
         let OriginHeader { id, dropped, uses, .. } = *header;
         self.origins.insert(id, Origin { dropped, uses, incarnations: OrdMap::new() });
@@ -174,12 +177,13 @@ pub(super) struct OriginHeader {
     pub(super) id: NodeId,
     dropped: Option<u64>,
     uses: u64,
-    /// The digest of each incarnation.
+    /// The number of each incarnation (process) of the client, paired with the digest of that incarnation's replies.
     pub(super) incarnations: Vec<(u64, Digest)>,
 }
 
 impl OriginHeader {
-    /// The origin's digest, as in [`ReplyTable::section_digests`].
+    /// Computes the digest of this origin (a node or client that proposes requests), matching the one in
+    /// [`ReplyTable::section_digests`].
     pub(super) fn digest(&self) -> Digest {
         let incarnations = self.incarnations.iter().map(|(incarnation, digest)| (*incarnation, digest));
         digest(self.id, self.dropped, self.uses, incarnations)
@@ -206,7 +210,9 @@ impl Decode for OriginHeader {
     }
 }
 
-/// Computes the digest of an origin from the digests of its incarnations.
+/// Computes the digest of the reply table's entry for the client or node `id`.
+///
+/// `incarnations` has a digest for each process that has sent requests under that id.
 fn digest<'a>(
     id: NodeId,
     dropped: Option<u64>,
@@ -275,7 +281,7 @@ impl Origin {
         }
     }
 
-    /// The digests of all incarnations.
+    /// Iterates over this client's incarnation numbers, each paired with the digest of that incarnation's state.
     fn digests(&self) -> impl Iterator<Item = (u64, &Digest)> {
         self.incarnations.iter().map(|(incarnation, state)| {
             (*incarnation, state.digest.as_ref().expect("stale digests are recomputed first"))

@@ -118,7 +118,10 @@ fn put_members(buf: &mut BytesMut, members: &BTreeMap<NodeId, impl Encode>, keys
     }
 }
 
-/// Reads a list of members whose `count` was read already, and the keys that follow it.
+/// Decodes a map of members, followed by the changes to their keys.
+///
+/// `count` is the encoded number of members, which the caller has already read. Key changes are present only if its
+/// `WITH_KEYS` bit is set.
 fn members<T: Decode>(
     reader: &mut Reader,
     count: u32,

@@ -125,7 +125,7 @@ impl MemberRole {
 /// What a leader knows about a member, for [`Configuration::next`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// The data directory that the member has named; `None` if the member was not heard.
+    /// The data directory id that the member reported to the leader; `None` if the leader has not heard from it.
     pub data: Option<DataId>,
     /// Whether the member has received nearly everything, so that it will not delay the others when it votes.
     pub caught_up: bool,
@@ -179,7 +179,8 @@ impl Configuration {
         Self { members: members.into_iter().map(voter).collect(), ..Self::default() }
     }
 
-    /// Like [`bootstrap`](Self::bootstrap), for clusters without real links.
+    /// Creates a [`bootstrap`](Self::bootstrap) configuration whose members have empty addresses, for clusters without
+    /// a real network.
     pub fn without_addresses(members: impl IntoIterator<Item = NodeId>) -> Self {
         Self::bootstrap(members.into_iter().map(|id| (id, String::new())))
     }
@@ -210,7 +211,7 @@ impl Configuration {
         NodeId(highest.map_or(1, |id| id.0.saturating_add(1)))
     }
 
-    /// Whether there is no member at all: a node that has not yet received a configuration.
+    /// Whether this configuration has no members, as on a node that has not received the cluster's configuration yet.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -330,7 +331,8 @@ pub struct MembershipChange {
     pub base: Index,
     /// The complete list of members after the change.
     pub members: BTreeMap<NodeId, MemberSpec>,
-    /// New keys of clients and of the operator, if the protocol signs. All other keys stay.
+    /// Changes to the public keys of clients and the operator, for protocols that use signatures. Keys that are not
+    /// listed stay unchanged.
     pub keys: KeyChanges,
     /// The operator's signature. It is needed under BFT, because any node could request a change.
     pub signature: Option<Signature>,
@@ -358,7 +360,7 @@ impl MembershipChange {
 /// Why a membership change is refused. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// The operator has seen an older configuration.
+    /// The change is based on a configuration that is not the current one.
     #[error("the configuration has changed in the meantime")]
     Outdated,
     /// An earlier change is still in joint consensus.
@@ -481,7 +483,7 @@ impl Configuration {
         next.is_joint().then_some(next)
     }
 
-    /// Leaves joint consensus.
+    /// Ends joint consensus, so that only the incoming voters keep their votes.
     fn dissolve_outgoing(&mut self, observe: impl Fn(NodeId) -> Observed) {
         for (id, member) in &mut self.members {
             if member.outgoing && !member.incoming {

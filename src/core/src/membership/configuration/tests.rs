@@ -25,7 +25,7 @@ fn voters(now: &Configuration, ids: &[u64]) -> Configuration {
     now.towards(&MembershipChange::new(now.index, members)).unwrap()
 }
 
-/// All members in words.
+/// Formats the members as `id:role` pairs, followed by `(joint)` during joint consensus.
 fn describe(configuration: &Configuration) -> String {
     let members = configuration.members().map(|(id, member)| format!("{id}:{}", member.role().name()));
     let joint = if configuration.is_joint() { " (joint)" } else { "" };
@@ -169,7 +169,8 @@ fn the_id_of_a_removed_member_is_never_used_again() {
     }
 }
 
-/// These bytes are signed, and stored in logs and backups.
+/// Checks that the encodings of membership changes, configurations, snapshot metadata and outcomes do not change,
+/// because they are signed, or stored in logs and backups.
 #[test]
 fn the_encoding_is_pinned() {
     let [operator, tag] = [Scheme::Ed25519, Scheme::Tag].map(|scheme| SecretKey::from_seed(scheme, [7; 32]));

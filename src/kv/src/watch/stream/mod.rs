@@ -98,7 +98,7 @@ struct WatchState {
 }
 
 impl WatchState {
-    /// Whether the stream has reached the watch's first revision.
+    /// Returns whether this watch has started, given that its stream has advanced to revision `position`.
     fn has_begun(&self, position: i64) -> bool {
         self.next <= position + 1
     }
@@ -157,7 +157,7 @@ impl Watches {
         self.responses.push_back(WatchResponse { id: ALL_WATCHES, revision: buffer.through(), what });
     }
 
-    /// Checks a request, and returns the id of the watch.
+    /// Validates a request to create a watch, and returns the new watch's id.
     fn admit(&mut self, request: &WatchRequest) -> Result<i64, WatchError> {
         if request.keys.is_empty() {
             return Err(WatchError::EmptyRange);
@@ -262,7 +262,9 @@ impl Watches {
         self.position > buffer.through()
     }
 
-    /// Handles the next changes, up to about the size of a response. Returns whether there are more.
+    /// Passes the next changes in `buffer` to the watches, about one response's worth at a time.
+    ///
+    /// Returns whether `buffer` has more changes to process.
     pub fn advance(&mut self, buffer: &EventBuffer) -> bool {
         if buffer.through() > self.position {
             if buffer.has_all_from(self.position + 1) {
@@ -297,7 +299,10 @@ impl Watches {
         skips
     }
 
-    /// Reports the progress: in one response for all watches, unless some watches have not begun.
+    /// Queues a progress notification with the stream's current revision.
+    ///
+    /// Normally, one response covers all watches. If some watches start at a future revision, each of the other watches
+    /// gets its own response instead.
     fn report_progress(&mut self) {
         let revision = self.position;
         let progress = |id| WatchResponse { id, revision, what: WatchResponseKind::Progress };
@@ -314,7 +319,8 @@ impl Watches {
         self.behind.is_empty() && self.reader.is_none()
     }
 
-    /// Passes on the next changes to the watches that are not behind.
+    /// Distributes the next batch of changes in `buffer` to the matching watches. Skips watches that are still catching
+    /// up on older changes.
     fn pass_on(&mut self, buffer: &EventBuffer) {
         let mut selected: BTreeMap<i64, Vec<Arc<Change>>> = BTreeMap::new();
         let mut bytes = 0;

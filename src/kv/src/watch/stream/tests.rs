@@ -38,7 +38,8 @@ impl Node {
         self.execute(&Op::Compact(CompactionRequest { revision }));
     }
 
-    /// As after the installation of a snapshot: the changes in between are not reported.
+    /// Advances the event buffer to the store's revision without reporting the skipped changes, as installing a
+    /// snapshot does.
     fn jump(&mut self) {
         self.buffer.push(Update::Jump(self.store.revision()));
     }

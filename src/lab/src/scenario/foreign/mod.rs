@@ -28,7 +28,7 @@ use super::{Harness, ScenarioClients, StepResult, step_failed};
 /// How long a node may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What can be done to a node.
+/// An action on a node's process that starts or ends a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NodeFault {
     Kill(KillSignal),
@@ -55,7 +55,7 @@ impl LinkConditions {
     }
 }
 
-/// A way to cause faults.
+/// Injects node and link faults into a cluster of an external system under test.
 trait Control {
     async fn set_node(&mut self, id: NodeId, fault: NodeFault) -> Result<(), Error>;
 
@@ -110,7 +110,9 @@ impl<C: Control> Foreign<C> {
         ScenarioClients::new(run, run.journal(prefix), connector, nodes, true)
     }
 
-    /// Brings a node into the state that `fault` leads to, from whichever state it is in.
+    /// Kills, starts, pauses or resumes node `id`, as `fault` says.
+    ///
+    /// Takes intermediate steps where needed. For example, a running node is stopped before it is started.
     async fn set_node(&mut self, id: NodeId, fault: NodeFault) -> Result<(), Error> {
         use NodeFault::{Kill, Pause, Resume, Start};
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };

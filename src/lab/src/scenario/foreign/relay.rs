@@ -33,16 +33,18 @@ const MAX_CHUNKS: usize = 1024;
 const MAX_DELAY: Duration = Duration::from_hours(24);
 /// How long the nodes may take to connect to each other.
 const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many new connections may wait until their origins are known.
+/// The maximum number of new connections that are queued while the relay looks up which node opened each.
 const MAX_QUESTIONS: usize = 1024;
 
 /// A question about which node owns a socket: the socket's local and remote port, and the channel for the answer.
 type OwnerQuery = ((u16, u16), oneshot::Sender<NodeId>);
 
-/// The relays of all nodes. Dropping this closes their connections.
+/// Forwards the connections between the nodes of an external system under test, so that link faults can be injected.
+///
+/// Dropping it closes the connections.
 pub(super) struct Relay {
     links: watch::Sender<LinkConditions>,
-    /// The node of each process group.
+    /// Maps each process group id to the node that runs in that group.
     groups: watch::Sender<BTreeMap<Pid, NodeId>>,
     /// Whether any node has connected.
     is_used: watch::Sender<bool>,
@@ -189,7 +191,8 @@ async fn until_connected(
     links.clone().wait_for(|links| !links.is_cut(from, to)).await.map(drop).map_err(io::Error::other)
 }
 
-/// Passes on one direction of a connection, in order.
+/// Forwards bytes from `source` to `sink` in order, applying the faults injected on the link from node `from` to node
+/// `to`.
 async fn pass(
     mut source: ReadHalf<'_>,
     mut sink: WriteHalf<'_>,

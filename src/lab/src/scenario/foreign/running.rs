@@ -107,7 +107,7 @@ impl RunningCluster {
 
 struct HookControl<'a> {
     cluster: &'a RunningCluster,
-    /// The links that may be cut.
+    /// The links between nodes that the `cut` hook may have left disconnected.
     cut: BTreeSet<(NodeId, NodeId)>,
     /// The task that runs the current hook, a shell command that injects or removes a fault.
     ///
@@ -117,7 +117,9 @@ struct HookControl<'a> {
 }
 
 impl HookControl<'_> {
-    /// Runs a hook for a node, or for its link to another.
+    /// Runs the shell command `hook`, if given, and waits for it to finish.
+    ///
+    /// The command's placeholders are filled in with `signal` and with the ids and addresses of `node` and `to`.
     async fn run(
         &mut self,
         hook: Option<&Spanned<String>>,

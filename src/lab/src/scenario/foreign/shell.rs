@@ -57,7 +57,8 @@ pub(super) async fn run(command: &str) -> Result<(), Error> {
     }
 }
 
-/// The last line of a file, after a colon; nothing if there is none.
+/// Returns the last line of `file` prefixed with `": "`, for appending to a message. Returns an empty string if the
+/// file is empty or unreadable.
 pub(super) fn last_line(file: &std::path::Path) -> String {
     let lines = crate::scenario::diagnostics::tail(file).unwrap_or_default();
     lines.last().map(|line| format!(": {line}")).unwrap_or_default()

@@ -32,7 +32,7 @@ use crate::scenario::{Diagnostics, POLL_INTERVAL, RunError, STEP_TIMEOUT, StepRe
 /// On SIGTERM, the script waits for the command to exit.
 const WRAPPER: &str = r#"exec 3<&0 </dev/null; (trap "" HUP TERM; read -r _ <&3; kill -KILL 0) & exec sh -c "trap 'exit 143' TERM; $1" 3<&-"#;
 
-/// The placeholders for a node.
+/// The names of the placeholders that are allowed in the per-node shell commands of an external system.
 const OF_NODE: [&str; 6] = ["node", "dir", "client", "peer", "relay", "members"];
 
 /// A program that serves etcd's API, and how to start a cluster of it.
@@ -51,7 +51,7 @@ pub struct System {
 }
 
 impl System {
-    /// The file of the built-in system with this name.
+    /// Returns the bundled TOML definition of the external system `name`, if there is one. Only `etcd` is bundled.
     pub fn built_in(name: &str) -> Option<&'static str> {
         (name == "etcd").then_some(include_str!("../../../systems/etcd.toml"))
     }
@@ -98,7 +98,7 @@ impl System {
     }
 }
 
-/// The nodes of a system. Each is a process group.
+/// The node processes of an external system under test. Each node runs in its own process group.
 struct Processes {
     dir: PathBuf,
     /// The command that starts each node.
@@ -164,7 +164,8 @@ impl Control for Processes {
     }
 }
 
-/// Starts a cluster of a system, runs the scenario on it, and kills it.
+/// Starts a temporary cluster of an external system such as etcd, runs a scenario against it, and then kills the
+/// cluster.
 pub(crate) async fn run_system(system: &System, run: &ScenarioRun<'_>) -> Result<(Ended, Keep), RunError> {
     let temp = tempfile::Builder::new().prefix("consensusctl-test-").tempdir();
     let temp = temp.map_err(|error| Error::io("cannot create a temporary directory", &error))?;

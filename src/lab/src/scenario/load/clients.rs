@@ -33,7 +33,7 @@ const COMPACTION_PAUSE: Duration = Duration::from_millis(400);
 /// The maximum number of revisions that a compaction keeps.
 const KEPT_REVISIONS: i64 = 20;
 
-/// A client of the load.
+/// A test client that keeps sending requests to the cluster during a scenario.
 pub(super) trait LoadClient: Send {
     /// Sends one or two requests. The journal records the results, so an error only ends the step.
     fn step(&mut self, rng: &mut ChaCha8Rng) -> impl Future<Output = Result<(), Error>> + Send;

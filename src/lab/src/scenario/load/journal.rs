@@ -13,7 +13,7 @@ use consensusctl_scenario::{FaultSpan, Writes};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The record of all calls. All clients of a test cluster share it.
+/// A shared record of every call that a scenario's clients make.
 #[derive(Debug)]
 pub(crate) struct Journal {
     recorder: Recorder,
@@ -27,15 +27,15 @@ pub(crate) struct Journal {
 /// What the clients' answers say about the store, for the final audit.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observations {
-    /// The rows of the ledger whose writes were acknowledged.
+    /// The keys and values of the `LedgerWriter` test clients' acknowledged row writes.
     pub(crate) rows: BTreeMap<Bytes, Bytes>,
     /// How many increments of the counter were acknowledged.
     pub(crate) increments: i64,
     /// How many increments of the counter have an unknown outcome.
     pub(crate) unknown_increments: i64,
-    /// The increments that clients made while they had the lock.
+    /// The increments of the counter that the scenario's clients protect with a distributed lock.
     pub(crate) guarded: Increments,
-    /// A lease that ended early, or did not end.
+    /// A description of the first lease that expired too early or failed to expire, if any.
     pub(crate) broken_lease: Option<String>,
     /// The id of a lease whose key was wrongly removed from the lock's wait queue while the lease was still valid, if
     /// that has happened.
@@ -46,7 +46,7 @@ pub(crate) struct Observations {
     pub(crate) last_error: Option<String>,
 }
 
-/// Increments of a number.
+/// Counts the increments that test clients have made to a stored number, by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Increments {
     /// How many increments were acknowledged.
@@ -76,17 +76,19 @@ impl Journal {
         self.elapsed().as_micros() as u64
     }
 
-    /// The key that clients use for this name.
+    /// Returns the store key for `name`, which is `name` with this journal's key prefix in front.
     pub(crate) fn key(&self, name: &str) -> Bytes {
         format!("{}{name}", self.prefix).into()
     }
 
-    /// The keys of all names that begin with `folder`, which is empty or ends with `/`.
+    /// Returns the range of keys that begin with the journal's key prefix followed by `folder`.
+    ///
+    /// `folder` must be empty or end with `/`.
     pub(crate) fn keys(&self, folder: &str) -> KeyRange {
         KeyRange::prefix(self.key(folder))
     }
 
-    /// A read of the keys of all names that begin with `folder`.
+    /// Builds a range request for all test keys whose names begin with `folder`.
     pub(crate) fn range(&self, folder: &str) -> RangeRequest {
         let KeyRange { key, range_end } = self.keys(folder);
         RangeRequest { key, range_end, ..RangeRequest::default() }

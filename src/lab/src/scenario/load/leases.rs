@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The lock's name.
 pub(super) const LOCK: &str = "lock";
-/// A number that only the holder of the lock writes.
+/// The key of a counter that a scenario's clients increment only while they hold the distributed lock.
 pub(super) const GUARDED: &str = "guarded";
 
 /// Takes a lock again and again. While it has the lock, it reads a number and writes the next one. If two clients had
@@ -34,7 +34,9 @@ pub(super) struct LockUser {
     pub(super) caller: RecordingClient,
 }
 
-/// Increments the guarded number. `lock` is the key with which the caller holds the lock.
+/// Increments the shared counter that the test clients protect with a distributed lock.
+///
+/// `lock` is the caller's lock key. The write takes effect only if that key still exists.
 async fn increment(caller: &RecordingClient, lock: Bytes) -> Result<(), Error> {
     let found = caller.get(one(caller.key(GUARDED)), Consistency::Linearizable).await?;
     let next = found.kvs.first().and_then(|kv| number_in(&kv.value)).unwrap_or(0) + 1;

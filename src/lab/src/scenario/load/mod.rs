@@ -76,7 +76,7 @@ const STANDARD: Options = Options { timeout: Duration::from_secs(2), sessions: f
 const BRIEF: Options = Options { timeout: Duration::from_millis(500), ..STANDARD };
 /// The options for calls to a node without a quorum: the timeout is long enough for several elections.
 const NO_QUORUM: Options = Options { timeout: Duration::from_secs(3), ..STANDARD };
-/// How many reads are pending when a paused node resumes.
+/// How many reads are sent to each paused node, so that they are waiting when it resumes.
 const PENDING_READS: usize = 4;
 
 /// The clients of a scenario. Dropping this aborts them immediately.
@@ -91,7 +91,7 @@ pub(crate) struct ScenarioClients {
     untrusted: BTreeSet<NodeId>,
     /// Whether only etcd's standard API may be used.
     is_standard: bool,
-    /// Whether the history stays complete, so that a watch can copy the whole store.
+    /// Whether the store is never compacted during the scenario, so that a watch can replay all of its changes.
     keeps_history: bool,
     seed: u64,
     /// The mean time between the steps of a client that writes or reads.
@@ -230,7 +230,7 @@ impl ScenarioClients {
         Ok(RecordingClient::new(self.new_id(), None, client, &self.journal))
     }
 
-    /// A client of one address.
+    /// Creates a client that connects only to `address`, and records its calls in the journal under `id`.
     pub(crate) async fn caller_at(
         &self,
         id: u64,

@@ -32,7 +32,7 @@ impl RecordingClient {
         Self { id, node, client, journal: Arc::clone(journal) }
     }
 
-    /// The key that clients use for this name.
+    /// Returns the store key for `name`, by prepending the scenario's key prefix.
     pub(crate) fn key(&self, name: &str) -> Bytes {
         self.journal.key(name)
     }
@@ -121,7 +121,7 @@ impl RecordingClient {
         Ok(key)
     }
 
-    /// Asks the `Lock` service of one node for the lock, once. Returns the lock's key.
+    /// Makes one attempt to acquire the lock `name` through the `Lock` service of `node`. Returns the lock's key.
     pub(crate) async fn lock_at(
         &self,
         node: &NodeClient,

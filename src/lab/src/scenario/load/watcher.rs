@@ -19,11 +19,11 @@ use crate::scenario::{Failure, STEP_TIMEOUT, StepResult};
 pub(crate) struct Watcher {
     copy: watch::Receiver<StoreCopy>,
     _task: JoinSet<()>,
-    /// Keeps the watch informed of the members.
+    /// The client that opened the watch. It is kept alive so that the watch continues to learn of membership changes.
     _client: Client,
 }
 
-/// The store, according to a watch.
+/// A copy of the key-value store, rebuilt from the events of a watch.
 #[derive(Debug)]
 struct StoreCopy {
     revision: i64,
@@ -33,7 +33,7 @@ struct StoreCopy {
 }
 
 impl Watcher {
-    /// Starts to watch.
+    /// Spawns a task that watches all keys from revision 1, and builds a copy of the store from the changes.
     pub(crate) fn start(client: &Client) -> Self {
         let mut changes = client.watch(&KeyRange::ALL, 1);
         let (sender, copy) = watch::channel(StoreCopy::new());
@@ -61,7 +61,7 @@ impl Watcher {
 }
 
 impl StoreCopy {
-    /// A new store is at revision 1.
+    /// Creates an empty copy at revision 1, the revision of a new store.
     fn new() -> Self {
         Self { revision: 1, keys: BTreeMap::new(), error: None }
     }

@@ -15,7 +15,7 @@ use super::routines::expect_version;
 use super::{Failure, OwnCluster, STEP_TIMEOUT, StepResult};
 use crate::scenario::load::{Journal, ScenarioClients, one};
 
-/// How many pairs of requests a client that equivocates sends.
+/// The number of pairs of conflicting requests that an equivocating client sends.
 const EQUIVOCATED_PAIRS: u64 = 15;
 /// A client id that is in no scenario's configuration.
 const UNKNOWN_CLIENT: NodeId = NodeId(4711);
@@ -52,7 +52,8 @@ impl OwnCluster {
         expect_version(&clients.caller().await?, key, EQUIVOCATED_PAIRS).await
     }
 
-    /// Connects with a client id other than that of the load.
+    /// Returns a connector for a faulty client that equivocates. Its client id differs from the one that the scenario's
+    /// regular clients use.
     fn equivocating_connector(&self) -> cluster::Result<Connector> {
         let dir = self.cluster.dir();
         let (connector, _claim) =
@@ -79,7 +80,8 @@ impl OwnCluster {
         Ok(())
     }
 
-    /// Waits until the impostors have given up, and checks that none of their writes was executed.
+    /// Waits until the clients that send forged requests have given up, and checks that none of their writes was
+    /// executed.
     pub(super) async fn expect_impostors_ignored(&mut self, clients: &mut ScenarioClients) -> StepResult {
         while let Some(asked) = self.routines.impostors.join_next().await {
             asked.map_err(|error| Failure::new("the impostors give up", error))??;

@@ -24,7 +24,7 @@ pub(super) struct TestGateway {
 }
 
 impl OwnCluster {
-    /// Lets several callers of a gateway write a key. The first time, this starts the gateway.
+    /// Writes `key` from several clients through a gateway. Starts the gateway if it is not running yet.
     pub(super) async fn write_through_gateway(
         &mut self,
         key: &str,

@@ -49,7 +49,7 @@ pub(super) fn copy_data(dir: &ClusterDir, id: NodeId) -> io::Result<()> {
     copy_dir(&dir.node_dir(id), &copy_of(dir, id))
 }
 
-/// Replaces the data of a node that is down by its copy.
+/// Replaces the data directory of node `id` with the copy that was saved earlier. The node must be down.
 pub(super) fn restore_data(dir: &ClusterDir, id: NodeId) -> io::Result<()> {
     fs::remove_dir_all(dir.node_dir(id))?;
     fs::rename(copy_of(dir, id), dir.node_dir(id))

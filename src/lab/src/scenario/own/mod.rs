@@ -135,7 +135,7 @@ async fn drive(
     Ok(Ended { failure, history: RecordedRun::of(journal), diagnostics, outside_the_fault_model })
 }
 
-/// How clients reach the current members: all of them, and each one.
+/// Returns a connector for the whole cluster, and the address of each current member.
 async fn addresses(cluster: &SupervisedCluster) -> Result<(Connector, BTreeMap<NodeId, String>), Error> {
     let nodes = cluster.info().await?.nodes.into_iter().map(|node| (node.id, node.address));
     Ok((Connector::to_local(cluster.dir())?, nodes.collect()))
@@ -145,9 +145,11 @@ struct OwnCluster {
     cluster: SupervisedCluster,
     protocol: &'static Entry,
     adversaries: BTreeSet<NodeId>,
-    /// Whether the status has marked exactly the current adversaries since the last attack began.
+    /// Whether the cluster's status has been checked to list exactly `adversaries` as malicious. Reset whenever an
+    /// attack starts.
     are_adversaries_shown: bool,
-    /// The nodes that have ever run an attack that can leave proof.
+    /// The nodes that the cluster may rightly convict, because they have at some point run an attack that can leave
+    /// evidence.
     may_be_convicted: BTreeSet<NodeId>,
     /// Set once there were more adversaries than the protocol tolerates. Nothing is guaranteed from then on.
     outside_the_fault_model: Option<String>,

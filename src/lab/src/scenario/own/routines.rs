@@ -11,7 +11,7 @@ use super::gateway::TestGateway;
 use super::{OwnCluster, StepResult, members, step_failed};
 use crate::scenario::load::{RecordingClient, ScenarioClients, one, put};
 
-/// How often a client in a new incarnation writes.
+/// The number of writes that a test client makes after it has started a new incarnation.
 const RENEWED_WRITES: u64 = 5;
 
 /// A routine that the step `run` can name. `docs/reference/scenarios.md` describes each routine.

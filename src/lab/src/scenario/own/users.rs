@@ -6,7 +6,7 @@ use consensusctl_kv::{AlarmOp, AuthOp, AuthResult, ROOT, RangeRequest};
 
 use super::{Failure, OwnCluster, STEP_TIMEOUT, ScenarioClients, StepResult};
 
-/// How many slots the adversary gets for its attempts.
+/// The number of log slots for which the auth check waits, so that the adversary has time to try its commands.
 const ATTACKED_SLOTS: u64 = 10;
 
 impl OwnCluster {

@@ -23,7 +23,7 @@ use crate::transport::endpoint::{
 pub struct Acceptor {
     tls: ServerTls,
     roles: Roles,
-    /// The warning that a TLS handshake has failed.
+    /// Limits how often failed TLS handshakes are logged.
     warning: Arc<Mutex<RepeatedWarning>>,
 }
 
@@ -33,7 +33,7 @@ impl Acceptor {
         Self { tls, roles: Roles::All, warning: Arc::default() }
     }
 
-    /// An acceptor that recognises only these roles.
+    /// Restricts the roles that this acceptor recognises in callers to `roles`.
     #[must_use]
     pub fn recognising(self, roles: Roles) -> Self {
         Self { roles, ..self }

@@ -37,7 +37,7 @@ pub struct CoalescingWriter<S: AsyncWrite + Unpin> {
     before: usize,
     /// Whether dropping this writer sends the remaining buffered data, as far as that is possible without waiting.
     flushes_on_drop: bool,
-    /// The guard of the connection's [`SocketStatistics`].
+    /// A file descriptor for the socket, held so that the connection's [`SocketStatistics`] stay readable.
     statistics: Option<Arc<OwnedFd>>,
 }
 
@@ -57,7 +57,7 @@ impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
         buffered
     }
 
-    /// The connection itself.
+    /// Returns a reference to the underlying stream.
     pub fn get_ref(&self) -> &S {
         self.stream.get_ref()
     }

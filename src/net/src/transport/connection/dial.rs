@@ -102,7 +102,9 @@ impl<P: Wire> Dialer<P> {
         Self { client_tls, ..self }
     }
 
-    /// Connects as a replica: with its newest credentials, a handshake, probes and heartbeats.
+    /// Configures this dialer to connect as a replica rather than as a client.
+    ///
+    /// A replica uses its latest credentials, performs the peer handshake, and sends probes and heartbeats.
     pub(crate) fn of_replica(
         self,
         handshake: Arc<SharedHandshake>,

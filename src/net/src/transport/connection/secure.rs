@@ -27,7 +27,7 @@ impl Connector {
         }
     }
 
-    /// A channel that connects at once.
+    /// Connects to `endpoint`, using TLS if `tls` is given, and returns the gRPC channel.
     pub(crate) async fn connect(
         self,
         endpoint: &Endpoint,

@@ -65,7 +65,7 @@ pub(crate) struct Filtered<S, M> {
     paused: Option<Pin<Box<dyn Future<Output = bool> + Send>>>,
 }
 
-/// Messages are never pinned.
+/// `Filtered` is `Unpin` for any message type `M`, because it never pins a message.
 impl<S: Unpin, M> Unpin for Filtered<S, M> {}
 
 impl<S, M> Filtered<S, M> {

@@ -29,7 +29,7 @@ impl Gate {
         *self.0.borrow()
     }
 
-    /// Waits until the gate is open.
+    /// Waits until the gate is no longer paused. Returns immediately if it is not paused.
     pub async fn wait_until_open(&self) {
         if !self.is_paused() {
             return;

@@ -19,7 +19,7 @@ const SIGNATURE: &str = "signature-bin";
 const STREAM: &str = "stream";
 const REMOVED: &str = "removed";
 
-/// Writes the stream's metadata.
+/// Writes the fields of `introduction` into the gRPC metadata of a stream.
 pub(crate) fn write_introduction(introduction: &Introduction, metadata: &mut MetadataMap) {
     metadata.insert(CLUSTER_ID, AsciiMetadataValue::from(introduction.cluster_id));
     metadata.insert(NODE_ID, AsciiMetadataValue::from(introduction.caller.0));

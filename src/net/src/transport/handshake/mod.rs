@@ -23,7 +23,7 @@ const VERSION: &str = "wire-version";
 pub(super) const UNVERSIONED: &str = "it runs a program from before wire versions, which cannot be mixed with this one: move \
                                       the data with `backup save` and `backup restore`";
 
-/// Writes the metadata of a call.
+/// Writes `introduction` and the newest supported wire version into the metadata of a gRPC call.
 pub(super) fn introduce(introduction: &Introduction, metadata: &mut MetadataMap) {
     write_introduction(introduction, metadata);
     metadata.insert(VERSION, AsciiMetadataValue::from(WireVersions::OURS.newest));
@@ -59,7 +59,7 @@ impl SharedHandshake {
         Self { handshake: Mutex::new(handshake), started: Instant::now(), durable, on_outdated }
     }
 
-    /// Calls `work` with the handshake and the time.
+    /// Locks the handshake state, and calls `work` with it and the current time.
     pub fn with<T>(&self, work: impl FnOnce(&mut Handshake, Time) -> T) -> T {
         let mut handshake = self.handshake.lock().unwrap_or_else(PoisonError::into_inner);
         handshake.on_durable((self.durable)());

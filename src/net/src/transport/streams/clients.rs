@@ -49,7 +49,7 @@ pub(crate) struct ClientProcess {
 pub(crate) struct ClientStreams<P: Wire> {
     /// The clients that the cluster started with.
     bootstrap: BTreeSet<NodeId>,
-    /// What the links of all clients share.
+    /// The `LinkContext` that is common to the connections of all clients.
     context: LinkContext,
     checker: P::Checker,
     inbox: InboxSender<P::Message>,
@@ -99,7 +99,7 @@ impl<P: Wire> ClientStreams<P> {
         Self { bootstrap, context, checker, inbox, streams: Mutex::new(streams) }
     }
 
-    /// The keys that have changed since the cluster started.
+    /// Returns the changes made to public keys since the cluster was first started.
     pub(crate) fn key_changes(&self) -> KeyChanges {
         self.lock().key_changes.clone()
     }

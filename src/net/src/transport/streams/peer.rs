@@ -19,7 +19,7 @@ use crate::transport::handshake::refusals::Refusals;
 /// of [`PEER_QUEUE`].
 const SHARED_QUEUE_BYTES: usize = 1 << 20;
 
-/// One peer: its queues, and what its streams share.
+/// The outgoing message queues and the connection state for one peer, shared by all streams to and from that peer.
 pub(crate) struct Peer<P: Wire> {
     pub(crate) receiver: MessageReceiver<P>,
     /// The indices of the RPCs (lanes) for which this side opens a stream.
@@ -118,7 +118,7 @@ impl<P: Wire> Peer<P> {
         self.open_lanes.load(Ordering::Acquire) == self.lanes.len()
     }
 
-    /// Counts a stream as up until the guard is dropped.
+    /// Increments the peer's count of open streams, and returns a guard that decrements it when dropped.
     pub(crate) fn count_open_lane(&self) -> OpenLane<'_> {
         self.open_lanes.fetch_add(1, Ordering::AcqRel);
         OpenLane(&self.open_lanes)

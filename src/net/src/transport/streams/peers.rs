@@ -12,13 +12,14 @@ use super::peer::Peer;
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::handshake::refusals::Refusals;
 
-/// Everyone who is or was a peer since the replica started, and what their links share.
+/// A replica's table of peers, and the state that their links share. Includes peers that have been removed since the
+/// replica started.
 pub(crate) struct Peers<P: Wire> {
     /// The peers by id. Locked only for a look-up, and to add a peer.
     known: RwLock<BTreeMap<NodeId, Arc<Peer<P>>>>,
     /// The former members.
     removed: RwLock<BTreeSet<NodeId>>,
-    /// What the links of all peers share.
+    /// The template from which the `LinkContext` of each peer is cloned.
     pub(crate) context: LinkContext,
     pub(crate) refusals: Arc<Refusals>,
     pub(crate) checker: P::Checker,

@@ -27,9 +27,9 @@ pub(crate) struct MessageReceiver<P: Wire> {
     /// Held while a message is checked. The streams of one sender alternate, so that together they get no more
     /// processor time than a single stream would.
     checking: Mutex<()>,
-    /// What is left of [`ARRIVING_BYTES`].
+    /// Limits the total size of the sender's partly received messages to [`ARRIVING_BYTES`], with one permit per byte.
     budget: Semaphore,
-    /// What is left of [`BACKLOG_BYTES`].
+    /// The free space for buffering this sender's incoming data: one permit per byte, out of [`BACKLOG_BYTES`].
     backlog: Arc<Semaphore>,
 }
 

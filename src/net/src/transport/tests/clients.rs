@@ -6,7 +6,7 @@ use consensusctl_core::testing::{FORBIDDEN, Toy, ToyMessage};
 use super::rig::{CLIENT, TestCluster, until};
 use crate::transport::{ClientLinkSetup, ClientLinks, Inbox};
 
-/// A process with the key of a client of cluster 7.
+/// A client process of the test cluster: its links to the replicas, and its inbox.
 struct Process {
     links: ClientLinks<Toy>,
     inbox: Inbox<ToyMessage>,

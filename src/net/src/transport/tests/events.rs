@@ -40,7 +40,7 @@ async fn both_ends_of_a_link_know_a_message_by_the_same_id() {
     }
 }
 
-/// Faults reorder, repeat and drop messages after their ids are given.
+/// A message has the same trace id at its sender and its receiver, even when injected faults delay or drop messages.
 #[tokio::test]
 async fn faults_do_not_mix_up_the_ids() {
     let (one, mut two, _cluster) = pair().await;

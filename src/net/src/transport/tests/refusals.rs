@@ -135,7 +135,9 @@ async fn no_one_can_connect_under_the_name_of_another() {
     assert_eq!(two.received(), None);
 }
 
-/// Without keys, as in Raft, only the certificate proves who calls.
+/// A caller that claims to be a peer must present that peer's TLS certificate.
+///
+/// In a protocol without signing keys, such as Raft, the certificate is the only proof of identity.
 #[tokio::test]
 async fn no_one_can_connect_without_the_certificate_of_the_peer() {
     let mut cluster = TestCluster::new(3);

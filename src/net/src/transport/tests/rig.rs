@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The members of a cluster, and the ports reserved for them.
 pub(super) struct TestCluster {
     pub(super) members: Vec<(NodeId, SocketAddr)>,
-    /// Whether the members and the client have keys.
+    /// Whether the cluster's members and its test client have signing keys.
     signs: bool,
     authority: CertificateAuthority,
     listeners: Vec<Option<std::net::TcpListener>>,
@@ -48,7 +48,8 @@ impl TestCluster {
         Self { signs: true, ..Self::new(size) }
     }
 
-    /// A member's keys, or the client's.
+    /// Returns the signing keys for the member or client `id`. They are empty if the test cluster does not use
+    /// signatures.
     pub(super) fn keys(&self, id: NodeId) -> Keys {
         if !self.signs {
             return Keys::default();
@@ -78,7 +79,7 @@ impl TestCluster {
         self.members[id as usize - 1].1
     }
 
-    /// Starts a member of cluster 7.
+    /// Starts member `id` with the default cluster id of these tests, which is 7.
     pub(super) async fn start(&mut self, id: u64) -> Replica {
         self.start_as(id, 7).await
     }
@@ -125,7 +126,7 @@ async fn eventually_bind(address: SocketAddr) -> TcpListener {
     bound.await.expect("the port becomes free")
 }
 
-/// Links, and the server that serves them.
+/// A replica in transport tests: its peer links, its inbox, and the server task that accepts connections.
 pub(super) struct Replica {
     pub(super) links: Links<Toy>,
     pub(super) faults: LinkFaults,

@@ -5,7 +5,8 @@ use consensusctl_core::{NodeId, Outgoing, Signature};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::{Message, Signed, Statement};
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The domain separator passed to [`FaultyReplica::choose`] when deciding whether to corrupt all message types in a
+/// view.
 const ALL: u64 = 1;
 const KIND: u64 = 2;
 const BIT: u64 = 3;

@@ -18,7 +18,7 @@ pub(crate) struct FalseMembers {
 }
 
 impl FalseMembers {
-    /// Makes up a configuration in which the replica is the only voter.
+    /// Creates an attack in which the Byzantine replica forges a configuration with itself as the only voter.
     pub(crate) fn forged() -> Self {
         Self { history: forged, answer: Bytes::from_static(b"made up") }
     }

@@ -8,7 +8,7 @@ use consensusctl_core::{NodeId, Outgoing, Time};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{FetchState, Message, Sequence, State};
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The tag passed to [`FaultyReplica::choose`] for the random decision whether to corrupt a piece of a state transfer.
 const IS_CORRUPTED: u64 = 1;
 const REGION: u64 = 2;
 const BIT: u64 = 3;
@@ -93,7 +93,7 @@ impl AttackStrategy for LyingState {
         out.push(Outgoing { to, message, after });
     }
 
-    /// Sends pieces that do not exist. The replica itself would not answer these requests.
+    /// Answers requests for nonexistent pieces of a state with bogus data. An honest replica ignores such requests.
     fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         let Message::FetchState(FetchState { sequence, number, .. }) = *message else { return };
         let beyond = |(at, pieces, _): &&(Sequence, u32, Bytes)| *at == sequence && number >= *pieces;

@@ -11,7 +11,7 @@ use crate::message::{
 /// On average, one in this many messages is changed.
 const ONE_IN: u64 = 3;
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The tag passed to [`FaultyReplica::choose`] for the random decision whether to alter a message.
 const IS_CHANGED: u64 = 1;
 const CHANGE: u64 = 2;
 
@@ -29,7 +29,7 @@ pub(crate) struct Mutate {
     sent: u64,
 }
 
-/// A change to one field.
+/// A change that a Byzantine replica makes to one field of a message.
 #[derive(Clone, Copy)]
 pub(super) enum Mutation {
     View(i64),
@@ -58,7 +58,7 @@ impl AttackStrategy for Mutate {
     }
 }
 
-/// The replica after this one.
+/// Returns the peer with the next higher id after `me`, wrapping around to the first peer.
 fn next(me: &FaultyReplica) -> NodeId {
     let first = me.peers().next().unwrap_or(me.id());
     me.peers().find(|id| *id > me.id()).unwrap_or(first)

@@ -11,12 +11,12 @@ use crate::message::{Message, Prepared, Signed, State, View, ViewChange};
 
 /// The number of votes of other replicas that the adversary remembers.
 const MAX_VOTES: usize = 128;
-/// The number of pieces of states that the adversary remembers.
+/// The maximum number of snapshot pieces that the adversary remembers.
 const MAX_PIECES: usize = 16;
 /// On average, the adversary sends one altered vote for this many incoming votes.
 const ONE_IN: u64 = 4;
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The domain separator passed to [`FaultyReplica::choose`] when deciding whether to send an altered vote.
 const IS_SENT: u64 = 1;
 const VOTE: u64 = 2;
 const CHANGE: u64 = 3;

@@ -6,7 +6,7 @@ use consensusctl_core::{Outcome, Outgoing};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::{Message, ReadReport, Reply, Sequence, Signed};
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The tag passed to [`FaultyReplica::choose`] for the random choice of how to falsify a REPLY.
 const VARIANT: u64 = 1;
 const BIT: u64 = 2;
 
@@ -58,7 +58,7 @@ fn wrong(me: &FaultyReplica, mut body: Reply) -> Signed<Reply> {
     me.sign(body)
 }
 
-/// Returns another result: with one bit flipped, or a made-up one if there is none.
+/// Returns a falsified copy of `result` with one bit flipped, or made-up bytes if `result` is missing or empty.
 fn changed(result: Option<&Bytes>, seed: u64) -> Bytes {
     let mut bytes = BytesMut::from(result.map(AsRef::as_ref).unwrap_or_default());
     if bytes.is_empty() {

@@ -12,7 +12,8 @@ use crate::message::{Batch, Message, PrePrepare, Signed};
 /// This exceeds the largest possible distance between the low and high water marks.
 const MAX_SLOTS: usize = 2048;
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The tag passed to [`FaultyReplica::choose`] when shuffling the replicas. It keeps that random choice independent of
+/// others.
 const ORDER: u64 = 1;
 const CUT: u64 = 2;
 const KIND: u64 = 3;
@@ -80,7 +81,9 @@ impl Equivocate {
         Message::PrePrepare { pre_prepare: me.pre_prepare(slot, *lie), batch: other.clone() }
     }
 
-    /// Creates the second batch of a slot, if this is the first message about the slot.
+    /// Creates and stores a batch that conflicts with `batch`, the genuine proposal for `slot`.
+    ///
+    /// Does nothing if the slot already has a conflicting batch, or if `truth` is not the digest of `batch`.
     fn remember(&mut self, me: &FaultyReplica, slot: SlotId, truth: Digest, batch: &Batch) {
         if self.equivocations.contains_key(&slot) || batch.digest() != truth {
             return;

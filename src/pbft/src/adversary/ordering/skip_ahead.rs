@@ -5,7 +5,8 @@ use consensusctl_core::Outgoing;
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::{Message, Sequence};
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The domain separator for the call of [`FaultyReplica::choose`] that decides whether the primary skips sequence
+/// numbers.
 const IS_SKIPPED: u64 = 1;
 const DISTANCE: u64 = 2;
 

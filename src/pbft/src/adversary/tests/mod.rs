@@ -21,12 +21,12 @@ fn keys(of: u64, n: u64) -> Keys {
     Keys::new(secret(of), (1..=n).map(|id| (NodeId(id), secret(id).public())).collect())
 }
 
-/// Replica 1 of n, with this kind of attack on every occasion.
+/// Creates an adversary for replica 1 in a cluster of `n`. It performs `attack_kind` at every opportunity.
 fn adversary(attack_kind: &str, n: u64) -> Adversary {
     with_attack(&Attack::new(attack_kind, 7), n).unwrap()
 }
 
-/// Replica 1 of n, with this attack.
+/// Creates an adversary that runs `attack` as replica 1 in a cluster of `n` replicas.
 fn with_attack(attack: &Attack, n: u64) -> Result<Adversary, String> {
     let members: Vec<_> = (1..=n).map(NodeId).collect();
     let signer = Signer::new(NodeId(1), 1, &keys(1, n));

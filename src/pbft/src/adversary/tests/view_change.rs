@@ -6,7 +6,7 @@ use super::*;
 use crate::message::Status;
 use crate::testing::Signers;
 
-/// Replica 1 of four, which attacks the view change.
+/// Creates an adversary that runs the `bad-view-change` attack as replica 1 of a four-replica cluster.
 fn byzantine(signers: &Signers) -> Adversary {
     with_attack_kind("bad-view-change", signers)
 }

@@ -30,7 +30,9 @@ enum CensorTarget {
 }
 
 impl Censor {
-    /// Parses `client=ID` or `key=TEXT`. Without an aim, the target is the first client.
+    /// Creates a censorship attack on the target in `aim`, which is `client=ID` or `key=TEXT`.
+    ///
+    /// If `aim` is `None`, the target is the first client that sends a request.
     pub(crate) fn new(aim: Option<&str>) -> Result<Self, String> {
         let target = match aim.map(|aim| aim.split_once('=').unwrap_or((aim, ""))) {
             None => CensorTarget::First,

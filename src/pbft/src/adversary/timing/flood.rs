@@ -13,7 +13,7 @@ const BURSTS_PER_INTERVAL: u32 = 10;
 /// With default settings, the attacker sends 4,800 messages per second. That is many times the normal traffic, but a
 /// machine with two cores can still run the whole cluster.
 const FLOOD_MESSAGES: usize = 48;
-/// Domain separators for [`FaultyReplica::choose`].
+/// The domain separator passed to [`FaultyReplica::choose`] when picking a sequence number.
 const SEQUENCE: u64 = 1;
 /// The client incarnation number in the requests that this attack sends.
 ///

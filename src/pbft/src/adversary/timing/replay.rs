@@ -15,7 +15,7 @@ const MAX_BYTES: usize = 128 << 10;
 /// The rate is low so that two such adversaries cannot trigger each other's replays forever.
 const ONE_IN: u64 = 4;
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The domain separator passed to [`FaultyReplica::choose`] when picking a position in the list of remembered messages.
 const POSITION: u64 = 1;
 const IS_REPLAYED: u64 = 2;
 const MESSAGE: u64 = 3;

@@ -54,9 +54,9 @@ pub struct Client {
     queue: Queue,
     /// The commands that have been sent, by counter.
     commands: BTreeMap<u64, SentCommand>,
-    /// The requests that contain the sent commands, by request number.
+    /// The requests that this client has sent and is still tracking, by request number.
     requests: BTreeMap<u64, SentRequest>,
-    /// When each request is sent again.
+    /// The scheduled retransmissions, as pairs of due time and request number.
     retries: BTreeSet<(Time, u64)>,
     /// When each command times out, whether it was sent or not.
     deadlines: BTreeSet<(Time, u64)>,
@@ -66,7 +66,7 @@ pub struct Client {
     /// For each replica, when the client last reported a wrong reply from it to the other replicas.
     disputed: BTreeMap<NodeId, Time>,
     next_request: u64,
-    /// The highest counter sent so far.
+    /// The highest request counter among the commands that this client has sent.
     newest: u64,
 }
 
@@ -91,7 +91,7 @@ struct SentRequest {
     /// Latency is measured only if the first attempt went to all replicas, because a faulty primary could otherwise
     /// delay the request without the backups noticing.
     timed_in: Option<View>,
-    /// Whether only the primary has got the request.
+    /// Whether the request was sent only to the primary, rather than to all replicas.
     is_private: bool,
     retry_at: Time,
     doublings: u32,
@@ -117,7 +117,7 @@ impl Client {
         Self { contacts, ..Self::start(signer, incarnation, (retry, request_timeout), options, checker) }
     }
 
-    /// Creates an incarnation of the client that has no commands yet.
+    /// Creates a client with the given incarnation number and no pending commands.
     fn start(
         signer: Signer,
         incarnation: u64,

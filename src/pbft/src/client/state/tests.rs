@@ -21,7 +21,8 @@ struct Harness {
     dissenters: Vec<NodeId>,
     /// The newest incarnation of the client whose session the replicas have reported as ended.
     ended: Option<u64>,
-    /// The disputed replies, with their receivers.
+    /// The replies that the client has sent on in `Disputed` messages, each paired with the id of the receiving
+    /// replica.
     disputed: Vec<(u64, Signed<Reply>)>,
 }
 

@@ -31,16 +31,18 @@ const CONFIGURATION_DOMAIN: &[u8] = b"consensusctl pbft configuration 1";
 /// The domain separator for the digest of a chain of configurations.
 const HISTORY_DOMAIN: &[u8] = b"consensusctl pbft history 1";
 
-/// A configuration of the chain, with the quorum and the keys that check its statements.
+/// A verified membership configuration, with the quorum and the public keys needed to check messages signed by its
+/// members.
 #[derive(Debug)]
 pub(crate) struct VerifiedConfiguration {
     /// All members: those that vote, and learners.
     pub(crate) configuration: Arc<Configuration>,
     /// The members that vote.
     pub(crate) quorum: Quorum,
-    /// Knows the keys of the members and of all clients.
+    /// Verifies the signatures of this configuration's members and of all clients.
     pub(crate) verifier: Verifier,
-    /// Names the configuration in CHECKPOINTs. Zero for the bootstrap members.
+    /// The digest that identifies this configuration in CHECKPOINT messages. Zero for the cluster's initial
+    /// configuration.
     pub(crate) digest: Digest,
     /// The proof of the state with which the configuration begins. `None` for the bootstrap members.
     start: Option<Stable>,
@@ -75,7 +77,9 @@ impl VerifiedConfiguration {
         }
     }
 
-    /// Checks that this configuration has named `next` as its successor.
+    /// Verifies that `next` is the successor of this membership configuration.
+    ///
+    /// `next` must carry a stable checkpoint that names it and is signed by a quorum of this configuration.
     pub(crate) fn proves(&self, next: &ConfigurationCertificate) -> Validated {
         let ConfigurationCertificate { configuration, stable } = next;
         require(configuration.index > self.configuration.index, "the configuration is already known")?;
@@ -172,7 +176,8 @@ impl ConfigurationChain {
         *self.trusted.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this configuration may answer for the cluster: see [`TrustedCheckpoint::admits`].
+    /// Whether the configuration `members` is recent enough, and tolerates enough faults, to be trusted. See
+    /// [`TrustedCheckpoint::admits`].
     pub(crate) fn admits(&self, members: &VerifiedConfiguration) -> bool {
         self.trusted().admits(&members.checkpoint()).is_ok()
     }
@@ -220,7 +225,7 @@ impl ConfigurationChain {
         Self { known: Arc::new(RwLock::new(known)), keys: self.keys.clone(), trusted, ..*self }
     }
 
-    /// The configurations that begin after a later slot than `sequence`, with their proofs.
+    /// Returns the certificates of all known configurations whose preceding configuration ends after slot `sequence`.
     pub(crate) fn later_than(&self, sequence: Sequence) -> Vec<ConfigurationCertificate> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let later = known.iter().filter(|verified| verified.after() > sequence);
@@ -263,7 +268,7 @@ impl ConfigurationChain {
         Ok(added)
     }
 
-    /// Adds the next configuration, which must have been checked.
+    /// Appends a configuration to the chain and returns it. The caller must have verified the certificate `next`.
     pub(crate) fn add(&self, next: ConfigurationCertificate) -> Arc<VerifiedConfiguration> {
         let ConfigurationCertificate { configuration, stable } = next;
         let bootstrap = self.find(|verified| verified.after() == Sequence::ZERO);

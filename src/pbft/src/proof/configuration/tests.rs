@@ -6,7 +6,8 @@ use crate::message::Message;
 use crate::options::Options;
 use crate::testing::{CLUSTER, Signers};
 
-/// The configuration chain: node 5 takes the place of node 1, and then node 6 that of node 2.
+/// The ids of the test cluster's initial members. Later configurations replace node 1 with node 5, and then node 2 with
+/// node 6.
 const FIRST: [u64; 4] = [1, 2, 3, 4];
 const SECOND: [u64; 4] = [2, 3, 4, 5];
 const THIRD: [u64; 4] = [3, 4, 5, 6];

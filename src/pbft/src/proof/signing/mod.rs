@@ -84,7 +84,7 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// Signs for `id` with the secret key of `keys`, which must have one.
+    /// Creates a signer for the participant `id`. Panics if `keys` has no secret key.
     pub fn new(id: NodeId, cluster_id: u64, keys: &Keys) -> Self {
         assert!(keys.secret().is_some(), "every participant in PBFT has a secret key");
         Self { id, cluster_id, keys: keys.clone() }

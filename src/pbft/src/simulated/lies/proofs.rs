@@ -35,7 +35,8 @@ impl Forger<'_> {
         lies
     }
 
-    /// A valid certificate.
+    /// Builds a valid prepared certificate for `digest`, signed by the primary of `view` and enough backups for a
+    /// quorum.
     pub(super) fn certificate(&self, view: View, sequence: Sequence, digest: Digest) -> Prepared {
         let quorum = &self.members.quorum;
         let primary = self.members.quorum.primary(view);

@@ -23,7 +23,7 @@ const MAX_CLAIMS: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Disputes(Vec<DisputedResult>);
 
-/// A result, as a replica reported it.
+/// The digest of a result that a client disputes, with the request's id and the replica that reported the result.
 #[derive(Debug)]
 struct DisputedResult {
     replica: NodeId,

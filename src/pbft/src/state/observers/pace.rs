@@ -67,7 +67,7 @@ pub(crate) struct Pace {
     waits: VecDeque<Duration>,
     /// How long the last slots took from their PRE-PREPARE to their decision.
     agreements: VecDeque<Duration>,
-    /// The slots that are not decided yet, and when they were proposed. Bounded by the window.
+    /// The time at which each undecided slot was proposed. The log window limits the number of entries.
     under_way: BTreeMap<Sequence, Time>,
     /// The last slot proposed in this view.
     last: Sequence,
@@ -181,19 +181,25 @@ impl Pace {
         }
     }
 
-    /// How long requests wait for the primary, once enough slots have been measured.
+    /// Returns the median time that requests waited for the primary; `None` until `WINDOW_SLOTS` slots have been
+    /// measured.
     fn measured(&self) -> Option<Duration> {
         (self.waits.len() == WINDOW_SLOTS).then(|| median(&self.waits)).flatten()
     }
 
-    /// How long requests may wait for the primary.
+    /// Returns how long the primary may take to propose a request, which is at least `floor`.
+    ///
+    /// The limit grows with the measured time to decide a slot. Once `primaries` replaced primaries have been measured,
+    /// it also grows with the time that the fastest of them took.
     fn allowed(&self, floor: Duration, primaries: usize) -> Duration {
         let agreement = median(&self.agreements).unwrap_or_default() * AGREEMENT_FACTOR;
         let best = self.replaced.iter().min().filter(|_| self.replaced.len() >= primaries);
         floor.max(agreement).max(best.copied().unwrap_or_default() * PREDECESSOR_FACTOR)
     }
 
-    /// Handles the end of the view, which this replica or the others left.
+    /// Resets the measurements of the primary's speed when a view ends.
+    ///
+    /// The outgoing primary's result is added to a history of at most `primaries` entries.
     pub(crate) fn on_left(&mut self, primaries: usize) {
         if let Some(measured) = self.measured() {
             keep(&mut self.replaced, measured, primaries);

@@ -60,7 +60,7 @@ pub(crate) enum Symptom {
     WrongVote,
     /// The peer's CHECKPOINT differs from the stable one.
     WrongCheckpoint,
-    /// A state that the peer sent does not match the certificate.
+    /// The peer sent a snapshot that does not match the checkpoint's certificate.
     WrongState,
     /// The peer's REPLY differs from those of f + 1 others, or from what was executed here.
     WrongReply,
@@ -120,7 +120,8 @@ pub(crate) struct Suspicions {
     observations: BTreeMap<(NodeId, Symptom), Observation>,
     /// The messages from each peer in this status interval.
     traffic: BTreeMap<NodeId, Traffic>,
-    /// Until when repeated messages are expected, because this replica lacked something.
+    /// The time until which duplicate messages are not suspicious, because peers are resending what this replica
+    /// missed.
     repeats_until: Time,
 }
 
@@ -146,7 +147,7 @@ impl Suspicions {
         }
     }
 
-    /// Notes that the checks refused messages from a peer.
+    /// Records that `times` messages from the peer `from` were rejected as invalid.
     pub(crate) fn note_refused(&mut self, from: NodeId, times: u64, ctx: &ReplicaContext) {
         if ctx.is_peer(from) {
             self.observe(from, Symptom::Invalid, times, ctx.now);
@@ -202,7 +203,7 @@ impl Suspicions {
         self.observations.retain(|_, observation| now.since(observation.last) < OBSERVATION_LIFETIME);
     }
 
-    /// The suspicions, as `status` shows them.
+    /// Lists the peers that this replica suspects of being faulty, with the reasons, for its status report.
     pub(crate) fn describe(&self, peers: &Peers, now: Time) -> Vec<Suspicion> {
         let ago = |time: Time| now.since(time).as_secs_f64();
         let mut suspected: Vec<Suspicion> = Vec::new();

@@ -16,7 +16,7 @@ pub(super) struct Fetches {
 #[derive(Debug)]
 struct PendingFetch {
     digest: Digest,
-    /// The replica that was asked last, and when.
+    /// The replica from which the batch was last requested.
     asked: NodeId,
     at: Time,
 }

@@ -89,7 +89,7 @@ impl Ordering {
         self.slots.get(&sequence)?.accepted_batch()
     }
 
-    /// The store has executed the slots up to `applied`.
+    /// Records that the store has executed all slots up to `applied`.
     pub(crate) fn on_applied(&mut self, applied: Sequence) {
         self.applied = applied;
     }
@@ -119,7 +119,7 @@ impl Ordering {
         self.proposed = last;
     }
 
-    /// The slot, created if necessary; `None` if it is outside the window.
+    /// Returns the slot for `sequence`, creating it if necessary; `None` if `sequence` is outside the water marks.
     pub(super) fn slot_mut(&mut self, sequence: Sequence, at: &Position) -> Option<&mut Slot> {
         at.is_in_window(sequence).then(|| self.slots.entry(sequence).or_default())
     }
@@ -135,7 +135,7 @@ impl Ordering {
         (late || at.is_in_window(sequence)).then(|| self.slots.entry(sequence).or_default())
     }
 
-    /// Whether a slot is one of the next to be executed here.
+    /// Whether `sequence` is ahead of this replica's last executed slot, by at most the width of the water mark window.
     fn is_due_soon(&self, sequence: Sequence, at: &Position) -> bool {
         self.executed < sequence && sequence.0 <= self.executed.0 + at.window()
     }
@@ -157,7 +157,7 @@ impl Ordering {
     }
 }
 
-/// Batches that are missing.
+/// Fetching missing batches from other replicas.
 impl Ordering {
     /// Requests a batch if its slot needs it and lacks it. The peer `source` is asked first.
     pub(super) fn fetch_batch(

@@ -169,7 +169,8 @@ impl Ordering {
         None
     }
 
-    /// A batch arrived that this replica requested.
+    /// Handles a batch fetched from another replica for the slot `sequence`. Fails if this replica is not missing that
+    /// batch.
     pub(crate) fn on_batch(
         &mut self,
         sequence: Sequence,
@@ -185,7 +186,9 @@ impl Ordering {
         Ok(self.keep_wanted_batch((sequence, digest), batch, at, ctx, out))
     }
 
-    /// Keeps a batch if its slot needs it, and continues with what was waiting for it.
+    /// Stores `batch` if slot `sequence` is missing it and it matches `digest`.
+    ///
+    /// If a PRE-PREPARE was waiting for the batch, also tries to accept that PRE-PREPARE.
     fn keep_wanted_batch(
         &mut self,
         (sequence, digest): (Sequence, Digest),
@@ -443,7 +446,7 @@ impl Ordering {
     }
 }
 
-/// Converts a batch for the store.
+/// Converts the batch committed at `sequence` into the protocol-independent form that the state machine executes.
 pub(crate) fn committed(sequence: Sequence, batch: &Batch) -> Committed {
     let proposals = batch.0.iter().flat_map(|request| {
         let body = &request.body;

@@ -34,7 +34,7 @@ pub(crate) struct Slot {
     pub(crate) decided: Option<Digest>,
     /// When this replica learned of the decision, if it has done so since it started.
     pub(super) decided_at: Option<Time>,
-    /// Whether there is a record of the decision.
+    /// Whether a record saying that this slot is decided has been written to the log.
     pub(crate) decision_logged: bool,
     /// The digests of the batches that this replica accepted for this slot in earlier views, oldest first.
     ///
@@ -205,19 +205,22 @@ impl Slot {
         self.batches.insert(digest, Stored { batch, logged: true });
     }
 
-    /// Keeps the null request, which needs no record.
+    /// Stores the null request (an empty batch) in this slot. It counts as logged, because it needs no log record.
     pub(crate) fn keep_null_batch(&mut self) {
         let null = Batch::default();
         self.batches.entry(null.digest()).or_insert(Stored { batch: null, logged: true });
         self.forget_unnamed();
     }
 
-    /// Whether the batch is not the null request, and no record has it yet.
+    /// Whether this slot holds a batch with `digest` that has yet to be written to the log. The null request is never
+    /// logged.
     pub(crate) fn needs_log(&self, digest: &Digest) -> bool {
         self.batches.get(digest).is_some_and(|stored| !stored.logged && !stored.batch.is_null())
     }
 
-    /// Returns the batch for a record that is about to be written, unless an earlier record has it.
+    /// Returns the batch with this digest, and marks it as written to the log.
+    ///
+    /// Returns `None` if the batch is unknown or already marked, so that each batch is logged only once.
     pub(crate) fn take_for_log(&mut self, digest: &Digest) -> Option<Batch> {
         let stored = self.batches.get_mut(digest)?;
         (!std::mem::replace(&mut stored.logged, true)).then(|| stored.batch.clone())

@@ -20,12 +20,12 @@ pub(super) struct ExecutedCommands {
     has_gap: bool,
 }
 
-/// The commands of a client's incarnation whose execution was seen.
+/// The first and the highest command counter that this replica has seen executed for one incarnation of a client.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
-    /// The counter of the first command that was seen.
+    /// The counter of the first command of this client process that the replica saw executed.
     first: u64,
-    /// The highest counter.
+    /// The highest counter among the commands of this client process that the replica saw executed.
     last: u64,
 }
 

@@ -87,7 +87,7 @@ impl Views {
         self.new_view().map_or(self.first.0, |new_view| new_view.body.view)
     }
 
-    /// The record that brought this replica to its view.
+    /// Returns the number of the log record that moved this replica to its current view.
     pub(crate) fn lsn(&self) -> Lsn {
         match (&self.new_view, self.active) {
             (_, false) => self.changes.own_lsn(),
@@ -112,7 +112,7 @@ impl Views {
         self.changes.most_kept()
     }
 
-    /// How many replicas have sent a VIEW-CHANGE for exactly this view.
+    /// The number of replicas that have sent a VIEW-CHANGE for this replica's current view number.
     pub(crate) fn view_changes(&self) -> usize {
         self.changes.for_view(self.view).count()
     }
@@ -132,7 +132,7 @@ impl Views {
         }
     }
 
-    /// Writes the record of the view again, so that truncating the log does not remove it.
+    /// Logs this replica's own VIEW-CHANGE again, or else the current NEW-VIEW, so that it survives log truncation.
     pub(crate) fn write_again(&self, ctx: &mut ReplicaContext, out: &mut Out) {
         if let Some(view_change) = self.own_view_change() {
             ctx.write_again(Record::ViewChange(view_change.clone()), out);
@@ -144,7 +144,7 @@ impl Views {
 
 /// The timers that start a view change.
 impl Views {
-    /// How long a request may wait.
+    /// The replica's current timeout for pending client requests.
     pub(crate) fn request_timeout(&self, options: &Options) -> Duration {
         self.changes.request_timeout(options)
     }
@@ -159,7 +159,8 @@ impl Views {
         self.changes.await_progress(sequence);
     }
 
-    /// Notes since when the oldest request has been waiting.
+    /// Records that the oldest pending request has been waiting since `since`, so that the timeouts can adapt to the
+    /// cluster's speed.
     pub(crate) fn note_wait(&mut self, since: Time, ctx: &ReplicaContext) {
         self.changes.note_wait(since, ctx.now, &ctx.options);
     }
@@ -196,7 +197,7 @@ impl Views {
     }
 }
 
-/// Replicas that left the view on their own.
+/// Handling of peers that have started a view change alone.
 impl Views {
     /// Notes from its STATUS whether a replica is waiting for a later view.
     pub(crate) fn note_status(&mut self, status: &Status, ctx: &ReplicaContext) {
@@ -217,9 +218,10 @@ impl Views {
     }
 }
 
-/// The view change.
+/// Methods that carry out a view change.
 impl Views {
-    /// Leaves the view: sends the VIEW-CHANGE once it is durable.
+    /// Leaves the current view for `body.view`. Logs a signed VIEW-CHANGE, and broadcasts it once the log record is
+    /// durable.
     pub(crate) fn leave(
         &mut self,
         body: ViewChange,
@@ -310,7 +312,9 @@ impl Views {
         Some((new_view, lsn))
     }
 
-    /// V: VIEW-CHANGEs from Q replicas for the view that this replica should lead, including its own.
+    /// Selects a quorum of VIEW-CHANGEs for the current view, including this replica's own (the set V of a NEW-VIEW).
+    ///
+    /// Returns `None` if there are too few, or if the replica's own is missing.
     fn quorum_of_view_changes(&self, ctx: &ReplicaContext) -> Option<Vec<Signed<ViewChange>>> {
         let quorum = ctx.quorum.quorum();
         let own = self.changes.for_view(self.view).find(|signed| signed.body.replica == ctx.id)?;

@@ -22,7 +22,7 @@ const FIRST_WAIT: u32 = 20;
 /// The maximum time that a replica waits before it joins a view change that only one peer has requested.
 const LONGEST_WAIT: Duration = Duration::from_hours(1);
 
-/// How long replicas have been waiting for a view that the others have not joined.
+/// Tracks how long each replica has been requesting a view change that the other replicas have not joined.
 #[derive(Debug, Default)]
 pub(super) struct LoneViewChanges {
     of: BTreeMap<NodeId, LoneViewChange>,
@@ -32,7 +32,7 @@ pub(super) struct LoneViewChanges {
 struct LoneViewChange {
     /// Since when the peer has been waiting for a later view; `None` if the peer is in this replica's view.
     since: Option<Time>,
-    /// The view that the replica waits for.
+    /// The view that the peer is waiting to enter, according to its STATUS message.
     wanted: Option<View>,
     /// How many times this replica has changed views only to join this peer, which was waiting alone for a later view.
     ///

@@ -28,7 +28,7 @@ pub(super) struct ViewChanges {
     /// The latest VIEW-CHANGEs of each replica, for views above the installed one. This replica's own is added once it
     /// is durable.
     of: BTreeMap<NodeId, BTreeMap<View, Signed<ViewChange>>>,
-    /// This replica's own VIEW-CHANGE, and its record.
+    /// This replica's own VIEW-CHANGE, and the number of the log record that stores it.
     own: Option<(Signed<ViewChange>, Lsn)>,
     /// When to move on to the next view if there is no NEW-VIEW by then.
     deadline: Option<Time>,
@@ -40,7 +40,7 @@ pub(super) struct ViewChanges {
     ///
     /// The timeouts do not shrink below the highest value that was needed recently.
     needed: BTreeMap<u32, Time>,
-    /// When this view was installed; `None` for the view in which this replica started.
+    /// When the replica installed its current view; `None` if it has installed no view since it started.
     installed: Option<Time>,
     /// A slot of the current view that was passed to the state machine and has not been applied yet.
     ///
@@ -65,7 +65,9 @@ impl ViewChanges {
         self.own.as_ref().map_or(Lsn::ZERO, |(_, lsn)| *lsn)
     }
 
-    /// Notes that this replica leaves its view.
+    /// Records that this replica has started a view change, and increases the backoff.
+    ///
+    /// `own` is the replica's VIEW-CHANGE, and `lsn` is the number of its log record.
     pub(super) fn leave(&mut self, own: Signed<ViewChange>, lsn: Lsn) {
         self.backoff = self.backoff.saturating_add(1);
         self.progress = None;
@@ -73,7 +75,7 @@ impl ViewChanges {
         self.own = Some((own, lsn));
     }
 
-    /// Starts the timer, if it is not running.
+    /// Starts the view-change timer, unless it is already running.
     pub(super) fn start_timer(&mut self, now: Time, options: &Options) {
         if self.deadline.is_none() {
             self.restart_timer(now, options);
@@ -89,7 +91,9 @@ impl ViewChanges {
         self.deadline
     }
 
-    /// Notes that a slot of the installed view has been handed to the store.
+    /// Remembers `sequence` as the slot whose execution will show that the current view makes progress.
+    ///
+    /// Does nothing if such a slot is already remembered.
     pub(super) fn await_progress(&mut self, sequence: Sequence) {
         self.progress.get_or_insert(sequence);
     }
@@ -132,7 +136,7 @@ impl ViewChanges {
         }
     }
 
-    /// How long a request may wait.
+    /// Returns how long a request may wait before this replica asks for a view change, including exponential backoff.
     pub(super) fn request_timeout(&self, options: &Options) -> Duration {
         with_backoff(options.request_timer(), self.backoff, options)
     }
@@ -176,7 +180,7 @@ impl ViewChanges {
         self.wanted().filter(|(_, wanted)| *wanted >= view).count()
     }
 
-    /// A view is installed: drops the VIEW-CHANGEs for it and for earlier views.
+    /// Records that `view` was installed, and drops the VIEW-CHANGEs for it and for earlier views.
     pub(super) fn installed(&mut self, view: View, now: Time) {
         self.installed = Some(now);
         self.needed.clear();

@@ -52,7 +52,7 @@ struct StoredEntries {
     term: Term,
     /// The range of on-disk records that holds these entries. It may also contain unrelated records.
     records: RangeInclusive<Lsn>,
-    /// The total size of all entries up to the run's last entry, as in [`LogSlot`].
+    /// The cumulative size of the log's entries up to and including index `last`, counted as in [`LogSlot`].
     end: u64,
 }
 

@@ -9,7 +9,8 @@ fn entry(index: u64, term: u64) -> Entry {
     Entry { index: Index(index), term: Epoch(term), payload: Payload::Noop }
 }
 
-/// Entries of these terms after `base`, with record numbers from 10.
+/// Creates a log with one entry for each element of `terms`, starting at index `base + 1`. The entries' log sequence
+/// numbers start at 10.
 fn log(base: u64, terms: &[u64]) -> Log {
     let mut log = Log::new(Index(base), Epoch(u64::from(base > 0)), Lsn(0));
     for (offset, term) in (1..).zip(terms) {

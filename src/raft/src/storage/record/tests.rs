@@ -68,7 +68,7 @@ fn term_and_vote_survive_from_a_log_that_was_written_under_strict_protection() {
     assert_eq!(Record::from_bytes(stored.freeze()), Ok(Record::HardState { term, voted_for }));
 }
 
-/// These bytes are in the logs of existing clusters.
+/// The encoding of log records must not change, because existing clusters have such records on disk.
 #[test]
 fn the_encoding_is_pinned() {
     let id = RequestId { origin: NodeId(1), incarnation: 2, counter: 3 };

@@ -65,13 +65,13 @@ const LONG_FRAME: usize = 128;
 /// How many bytes are read at a time while a header block is incomplete.
 const CHUNK_BYTES: usize = 4096;
 
-/// The incoming bytes of one connection, with every `:authority` replaced.
+/// Replaces every HTTP/2 `:authority` header in the incoming bytes of one connection.
 #[derive(Default)]
 pub(crate) struct AuthorityRewriter {
     position: StreamPosition,
     /// The beginning of a frame that must be complete before it can be examined.
     held: Vec<u8>,
-    /// Bytes that were held and are now complete.
+    /// The bytes of buffered HTTP/2 frames that have fully arrived and can be passed on to the reader.
     ready: Vec<u8>,
     /// How many bytes of `ready` were passed on.
     passed: usize,
@@ -79,7 +79,7 @@ pub(crate) struct AuthorityRewriter {
     frames: Frames,
 }
 
-/// The position in the stream.
+/// How far the parsing of a connection's incoming HTTP/2 bytes has progressed.
 #[derive(Default)]
 enum StreamPosition {
     #[default]
@@ -106,7 +106,7 @@ impl AuthorityRewriter {
         self.passed == self.ready.len()
     }
 
-    /// Reads from `stream`.
+    /// Reads from `stream` into `buf`, rewriting HTTP/2 `:authority` headers on the way.
     pub(crate) fn poll_read<S: AsyncRead + Unpin>(
         &mut self,
         stream: &mut S,
@@ -238,7 +238,7 @@ fn replace_authority(payload: &mut [u8], flags: u8) -> Option<()> {
     }
 }
 
-/// Reads a header block.
+/// A cursor over the bytes of an HTTP/2 header block.
 struct HeaderBlock<'a> {
     bytes: &'a mut [u8],
     at: usize,

@@ -57,7 +57,8 @@ fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
 }
 
-/// A stream with every way to write an authority, and the same stream after the replacement.
+/// Returns HTTP/2 test input that encodes the `:authority` header in every possible way, and the output expected after
+/// that header is rewritten.
 fn stream() -> (Vec<u8>, Vec<u8>) {
     let odd = b"#initially=[http://10.0.0.1:5001]";
     let plain = |value: &[u8]| [&[value.len() as u8], value].concat();

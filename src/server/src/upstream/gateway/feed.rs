@@ -20,7 +20,7 @@ use crate::api::errors::deadline_exceeded;
 use crate::node::fanout::{Fanout, Subscriber};
 use crate::upstream::{PastChanges, Synced};
 
-/// How long a gateway waits to receive what the cluster has executed.
+/// How long a gateway waits for its feed of changes to catch up with the cluster's revision.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many batches of changes may be held back while the gateway checks whether permissions have changed. At this
@@ -65,7 +65,7 @@ impl Feed {
         self.is_running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Publishes changes for as long as anyone follows them.
+    /// Watches the cluster and publishes its changes until no subscribers are left. Restarts the watch after an error.
     async fn run(self) {
         let mut permissions = 0;
         loop {

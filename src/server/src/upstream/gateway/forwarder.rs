@@ -83,7 +83,7 @@ impl Forwarder {
         Self { config, queues, requests: Histogram::default() }
     }
 
-    /// The client that acts for a caller with this identity.
+    /// Returns the client that forwards requests for `identity`: its own client if it has one, or else the gateway's.
     pub(super) fn client_for<'a>(&'a self, identity: &'a UserIdentity) -> &'a Client {
         identity.client.as_deref().unwrap_or(&self.config.client)
     }
@@ -148,7 +148,8 @@ impl Forwarder {
         Header { cluster_id, member_id: id.max(NodeId::FIRST_CLIENT), epoch: 0 }
     }
 
-    /// The members of the cluster, and the gateway, which the caller reached at `local_addr`.
+    /// Builds the gateway's `MemberList` response: `members` without their client URLs, plus an entry for the gateway
+    /// at `local_addr`.
     pub(super) fn members(
         &self,
         mut members: Vec<pb::Member>,

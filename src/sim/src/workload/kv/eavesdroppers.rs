@@ -62,7 +62,7 @@ enum AttemptStage {
 pub(super) struct Sight {
     /// A read request that succeeds only if the eavesdropper may watch the keys.
     question: Read,
-    /// The revision of the last change that was sent.
+    /// The revision of the last change that the eavesdropping client was sent.
     revision: i64,
     /// The start of the range of log indices, ending at `until`, in which the eavesdropper's permission is checked.
     ///
@@ -80,7 +80,7 @@ fn draw_keys(generator: &Generator, rng: &mut Rng) -> KeyRange {
     Some(generator.key_range(rng)).filter(|keys| !keys.is_empty()).unwrap_or(KeyRange::ALL)
 }
 
-/// The request for the last of these watches.
+/// Builds a request to watch the last range in `keys`. The watch id is the length of `keys`.
 fn last_request(keys: &[KeyRange]) -> WatchRequest {
     WatchRequest { id: keys.len() as i64, keys: keys[keys.len() - 1].clone(), ..WatchRequest::default() }
 }
@@ -265,7 +265,10 @@ impl<'a> OpenSights<'a> {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// The node's eavesdropper tries again, unless it is still busy.
+    /// Starts a new attempt by node `n`'s eavesdropper, a client that tries to watch keys for which it may lack
+    /// permission.
+    ///
+    /// Does nothing while an earlier attempt is in progress.
     pub(super) fn eavesdrop(&mut self, n: usize) {
         let programs = &mut self.workload.programs[n];
         let is_idle = programs.eavesdropper.attempt.is_none() && programs.stream.is_some();

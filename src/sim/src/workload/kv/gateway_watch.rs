@@ -33,9 +33,9 @@ pub(super) struct GatewayWatch {
 struct ReplicaWatches {
     members: (Vec<NodeId>, usize),
     agreement: WatchAgreement,
-    /// The first revision of each member's next report.
+    /// For each member, the revision from which it will next report changes to the gateway.
     next: Vec<i64>,
-    /// Whether the watch at an honest member has ended.
+    /// Whether at least one honest replica has ended its part of the gateway's watch.
     has_honest_end: bool,
 }
 
@@ -63,7 +63,7 @@ impl GatewayWatch {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// A node sends the gateway its next reports.
+    /// Sends the pending watch reports of node `n` to the simulated gateway, up to `MOST_REPORTS` of them.
     pub(super) fn report_to_gateway(&mut self, n: usize) {
         for _ in 0..MOST_REPORTS {
             if self.send_report(n) != Some(true) {

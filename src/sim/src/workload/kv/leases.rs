@@ -17,7 +17,7 @@ use super::Kv;
 use crate::world::World;
 use crate::world::node::ReplyTo;
 
-/// The first client id under which the history records the programs that hold leases.
+/// The lowest client id that simulated lease holders use in the recorded history.
 const FIRST_HOLDER_CLIENT: u64 = 1000;
 
 /// After how long a vote to expire a lease must be repeated.
@@ -32,11 +32,11 @@ const KEYS: [&str; 3] = ["#0", "#1", "#2"];
 pub(crate) struct LeaseHolder {
     rng: Rng,
     node: NodeId,
-    /// Whether the program attaches keys to its leases.
+    /// Whether this simulated client attaches keys to its leases.
     attaches: bool,
-    /// How many leases the program has requested.
+    /// The number of leases that this simulated lease holder has requested so far.
     requested: i64,
-    /// Until when the program keeps its lease alive, in microseconds of the run.
+    /// The simulated time until which this client keeps renewing its lease, in microseconds.
     until: u64,
 }
 
@@ -49,7 +49,8 @@ impl LeaseHolder {
         self.node.0 as i64 * 1000 + self.requested
     }
 
-    /// What the program asks for next, if anything.
+    /// Returns this simulated client's next operation, if any. It grants, renews or revokes a lease, or attaches a key
+    /// to it.
     pub(crate) fn next(&mut self, now: u64, leases: &Leases) -> Option<Op> {
         if now < self.until {
             let uses = self.attaches && self.rng.chance(300);
@@ -83,14 +84,15 @@ impl LeaseHolder {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// Notes when the node has executed renewals, or found them in a snapshot.
+    /// Records the current time for the lease renewals that are new in node `n`'s store, whether they were executed or
+    /// came with a snapshot.
     pub(super) fn note_renewals(&mut self, n: usize) {
         let now = self.nodes[n].clock.at(self.now);
         let replica = self.nodes[n].replica.as_ref().expect("steps reach only running nodes");
         self.workload.programs[n].keepers.times.note(now, replica.executor.state().leases());
     }
 
-    /// The program at a node makes its next request, and does not wait for the answer.
+    /// Sends the next request, if any, of the simulated lease holder at node `n`. The reply is discarded.
     pub(super) fn hold_lease(&mut self, n: usize) {
         let leases = self.store(n).leases().clone();
         let Some(op) = self.workload.programs[n].holder.next(self.now, &leases) else { return };
@@ -112,9 +114,9 @@ impl<P: Simulated> World<P, Kv> {
 /// [`LeaseKeeper`].
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimes {
-    /// The node's time without a leader, as of the last check.
+    /// The total time that the node had spent without a leader when `follow` was last called.
     leaderless: Duration,
-    /// Whether the node leaves the expiry votes to its leader, as of the last check.
+    /// Whether, at the last check, the node was leaving it to the leader to vote on expired leases.
     abstains: bool,
     /// When the countdown of every lease was last reset to its full TTL.
     since: Time,
@@ -127,12 +129,12 @@ pub(crate) struct LeaseTimes {
     /// For each lease renewal that the [`LeaseKeeper`] has seen, the time by which the node must vote to expire the
     /// lease.
     deadlines: BTreeMap<ExpiryVote, Time>,
-    /// The number of the latest renewal that the keeper has seen.
+    /// The number of the latest lease renewal that has been observed in the store.
     seen: u64,
 }
 
 impl LeaseTimes {
-    /// Notes the renewals that the node has just executed.
+    /// Records `now` as the execution time of each lease renewal in `leases` that is new since the last call.
     pub(crate) fn note(&mut self, now: Time, leases: &Leases) {
         if leases.latest_renewal() == self.noted {
             return;
@@ -225,7 +227,7 @@ impl LeaseTimes {
     }
 }
 
-/// The vote to expire this renewal.
+/// Builds a vote to expire the lease of `renewal`. The vote counts only if the lease has not been renewed again.
 pub(crate) fn expiry_vote(renewal: Renewal) -> ExpiryVote {
     ExpiryVote { lease: renewal.lease, renewal: renewal.number }
 }
@@ -250,7 +252,8 @@ impl ExpiryVotes {
         }
     }
 
-    /// Notes a node's expiry votes, and checks that adversaries alone have ended no lease.
+    /// Records the votes of node `by` to expire leases, and checks that an honest node has voted for each lease in
+    /// `expired`.
     pub(crate) fn reported(
         &mut self,
         by: NodeId,

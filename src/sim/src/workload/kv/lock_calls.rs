@@ -12,13 +12,15 @@ use super::{Asker, Kv, outcome_of};
 use crate::world::World;
 use crate::world::event::SimEvent;
 
-/// The first client id under which the history records the requests for a lock.
+/// The base of the client ids under which lock requests are recorded in the operation history.
+///
+/// Each simulated lock client takes its ids from a different multiple of this value.
 const FIRST_CLIENT: u64 = 1_000_000;
 
-/// How often a write for a lock is held up on its way, per mille.
+/// The probability that a simulated lock client's write is delayed in transit, in thousandths.
 const LATE_WRITES: u64 = 120;
 
-/// The longest time for which a write for a lock is held up, in microseconds.
+/// The maximum random delay that the simulator adds to a write made by a lock call, in microseconds.
 const MAX_LATENESS: u64 = 1_500_000;
 
 /// The probability, per mille, that a caller cancels a lock call during one of its steps, before the timeout.
@@ -27,42 +29,44 @@ const EARLY_CANCELLATIONS: u64 = 40;
 /// A call of the `Lock` or `Election` service that a node is serving.
 #[derive(Debug)]
 pub(super) struct NodeCall {
-    /// The position of the program that has called.
+    /// The index of the calling client in the workload's `programs`.
     pub(super) program: usize,
-    /// The number of this call among the calls of its program.
+    /// The sequence number of this call among those made by the same simulated lock client.
     pub(super) number: u64,
     /// The position of the node that serves the call.
     pub(super) node: usize,
     pub(super) call: QueueCall,
-    /// The revision of the call's last read.
+    /// The store revision returned by the most recent read that this lock call has made.
     pub(super) read_at: i64,
 }
 
-/// A request that waits for its reply.
+/// A request that was sent for a simulated lock client and has not been answered yet.
 #[derive(Debug)]
 pub(super) struct LockRequest {
-    /// The request's place in the history, if it concerns keys.
+    /// The handle for recording the request's reply in the client history. `None` for lease operations, which are not
+    /// recorded.
     ticket: Option<Ticket>,
     node: usize,
     purpose: Purpose,
 }
 
-/// What the reply to a request is for.
+/// Why a simulated lock client sent a request. This determines how the reply is handled.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    /// The program grants or renews this lease, at this time.
+    /// The request grants or renews the lease `id`, and was sent at the time `sent`.
     Lease {
         id: i64,
         sent: u64,
     },
-    /// The program learns who leads, as with `Observe` of etcd's `Election` service.
+    /// A simulated client reads the current leader of an election, as with `Observe` of etcd's `Election` service.
     Observe,
     Step(Box<NodeCall>),
     Withdraw(Withdrawal),
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// Sends a request to a node on behalf of a program, after `delay` microseconds.
+    /// Sends `op` to `node` on behalf of the simulated lock client `program`. The request arrives after `delay`
+    /// microseconds.
     pub(super) fn request_for_lock(
         &mut self,
         program: usize,
@@ -83,7 +87,7 @@ impl<P: Simulated> World<P, Kv> {
         self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
     }
 
-    /// Takes the next step of a call, or abandons the call if its caller has left.
+    /// Runs the next step of a lock or election call at a node. Abandons the call if its client is no longer waiting.
     pub(super) fn advance_lock_call(&mut self, mut running: NodeCall) -> CheckResult {
         let NodeCall { program, node, number, .. } = running;
         if !self.workload.programs[program].locker.awaits(number) {

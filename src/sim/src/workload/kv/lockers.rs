@@ -22,7 +22,7 @@ use crate::world::World;
 /// The name of the lock. No other client writes keys that sort so early.
 const LOCK: &[u8] = b"!lock";
 
-/// How long a program waits for a lease before it requests another one, in microseconds.
+/// How long a simulated lock client waits for a lease to be granted before it requests another one, in microseconds.
 const GRANT_TIMEOUT_US: u64 = 2_000_000;
 
 /// The longest timeout of a call, in microseconds.
@@ -33,14 +33,14 @@ const MAX_TIMEOUT: u64 = 1_500_000;
 pub(super) struct Locker {
     pub(super) rng: Rng,
     queue: WaitQueue,
-    /// The id of the last lease that the program has requested.
+    /// The id of the lease that this simulated lock client requested most recently.
     lease_id: i64,
-    /// When the program requested its last lease.
+    /// The time at which this simulated lock client last requested a lease, in microseconds.
     requested: u64,
     lease: Option<HeldLease>,
-    /// The number of calls so far, which is also the number of the last call.
+    /// The number of calls that this simulated lock client has started. It also serves as the id of the latest call.
     calls: u64,
-    /// How many times the program has got the lock.
+    /// The number of times that this simulated client has acquired its lock.
     pub(super) taken: u64,
     /// What the replies to this program imply about the lock's wait queue, each with the revision at which it must
     /// hold.
@@ -55,14 +55,14 @@ enum Belief {
     Exists(Bytes, i64, bool),
 }
 
-/// The lease of a program, and what the program does with the lease.
+/// A simulated lock client's lease: its TTL, its last renewal, and whether the client holds the lock.
 #[derive(Debug)]
 struct HeldLease {
     /// The time to live, in microseconds.
     ttl: u64,
     /// When the last answered renewal was sent.
     renewed: u64,
-    /// The revision that created the program's key, while the program has the lock.
+    /// The creation revision of the client's lock key while the client holds the lock; otherwise `None`.
     holding: Option<i64>,
     awaited: Option<AwaitedCall>,
 }
@@ -84,7 +84,7 @@ enum Method {
     Unlock,
 }
 
-/// What a program does at a tick.
+/// The next action of a simulated lock client.
 enum LockerAction {
     Lease(LeaseOp),
     Observe,
@@ -113,7 +113,7 @@ impl Locker {
         Some((lease.renewed, lease.renewed + lease.ttl)).filter(|(_, until)| now < *until)
     }
 
-    /// Whether the program still waits for the reply to the call with this number.
+    /// Returns whether this simulated lock client is still waiting for the reply to call `number`.
     pub(super) fn awaits(&self, number: u64) -> bool {
         number == self.calls && self.lease.as_ref().is_some_and(|lease| lease.awaited.is_some())
     }
@@ -149,7 +149,7 @@ impl Locker {
         })
     }
 
-    /// Begins a call at a node, unless the program has lost its lease.
+    /// Starts a lock or election call at `node`. Returns `None` if this simulated client has no lease.
     fn call(&mut self, method: Method, node: usize, now: u64) -> Option<QueueCall> {
         let lease = self.lease.as_mut()?;
         lease.awaited = Some(AwaitedCall { method, node, deadline: now + self.rng.below(MAX_TIMEOUT) });
@@ -178,7 +178,8 @@ impl Locker {
         }
     }
 
-    /// Handles a read of the oldest key.
+    /// Records which key this client saw at the head of the lock's wait queue. `first` is the response to its read of
+    /// the oldest key.
     pub(super) fn on_observed(&mut self, first: &RangeResponse) {
         let oldest = first.kvs.first().map(|kv| kv.create_revision);
         self.beliefs.push((first.revision, Belief::Oldest(oldest)));

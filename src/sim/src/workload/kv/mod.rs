@@ -55,7 +55,8 @@ pub(crate) struct Kv {
     clients: Vec<KvClient>,
     sessions: BTreeMap<usize, KnownSession>,
     logins: Logins,
-    /// The programs at each node.
+    /// For each node, the simulated clients and tasks that run there, such as its watcher, lease holder and lock
+    /// client.
     programs: Vec<Programs>,
     gateway_watch: GatewayWatch,
     former: FormerCluster,
@@ -72,15 +73,15 @@ struct Programs {
     eavesdropper: Eavesdropper,
     holder: LeaseHolder,
     locker: Locker,
-    /// The calls of any program that wait for a lock at this node.
+    /// The calls that are waiting for a lock at this node, including those of simulated clients at other nodes.
     sleeping: Vec<NodeCall>,
     keepers: Keepers,
     feed: ChangeFeed,
-    /// The watcher's stream, unless the node is Byzantine.
+    /// The watch stream of the simulated client that watches keys at this node; `None` if the node is Byzantine.
     stream: Option<WatchStream>,
     /// Who waits for the answer to each request, by the request's number.
     asked: BTreeMap<u64, Asker>,
-    /// The number of the last request.
+    /// The number assigned to the most recent request of this node's simulated clients and tasks.
     last: u64,
 }
 
@@ -101,13 +102,13 @@ impl Programs {
 }
 
 pub(crate) enum Task {
-    /// The periodic tasks and programs take their next step.
+    /// The recurring timer that drives a simulated node's periodic tasks and client programs.
     Tick,
     /// The lease keeper learns whether its proposal was ordered.
     ExpiryOutcome(bool),
     /// The node's maintenance task gets the reply to its proposal; `None` if there was no reply.
     MaintenanceOutcome(Option<Box<Reply>>),
-    /// The client that watches keys is served.
+    /// The node serves its simulated client's watch stream.
     Watches,
     /// Past changes were read for a watch.
     PastRead(Box<Result<Changes, Compacted>>),
@@ -135,7 +136,8 @@ impl<P: Simulated> World<P, Kv> {
         self.nodes[n].replica.as_ref().expect("the node is running").executor.state()
     }
 
-    /// The credential of a user at a node; with `abuse`, a credential that may be stolen or forged.
+    /// Returns a credential for `user` at node `n`. If `abuse` is set, the credential may randomly be a stolen or
+    /// forged one.
     fn credential(&mut self, n: usize, user: &'static str, abuse: Option<&mut Rng>) -> Credential {
         self.credential_for(self.nodes[n].id, n, user, abuse)
     }
@@ -432,7 +434,9 @@ impl Workload for Kv {
 struct Summaries(BTreeMap<Index, ((i64, u64), NodeId)>);
 
 impl Summaries {
-    /// Compares states at the same index. Unlike a digest, this is cheap enough for every slot.
+    /// Checks that `node` has the same `summary` (revision and memory use) as other nodes had at index `applied`.
+    ///
+    /// Unlike comparing digests, this is cheap enough to do for every slot.
     fn compare(&mut self, node: NodeId, applied: Index, summary: (i64, u64)) -> CheckResult {
         let (known, first) = *self.0.entry(applied).or_insert((summary, node));
         if known == summary {

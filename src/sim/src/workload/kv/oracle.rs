@@ -28,7 +28,7 @@ use crate::world::event::AttemptResult;
 use crate::world::node::ClientRequest;
 use crate::world::{CLUSTER_ID, World};
 
-/// What callers have asked honest nodes, and were told.
+/// A record of the commands and reads that simulated clients sent to honest nodes, with the answers that they got.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     commands: BTreeMap<RequestId, (Bytes, Option<AttemptResult<Reply>>)>,
@@ -134,7 +134,7 @@ fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expect
 struct Oracle<'a> {
     model: Model,
     answers: &'a Answers,
-    /// The cluster whose backup has been restored.
+    /// The earlier cluster from whose backup the simulated cluster was restored, if any.
     former: Option<&'a FormerCluster>,
     executed: BTreeSet<RequestId>,
     expiry_votes: ExpiryVotes,

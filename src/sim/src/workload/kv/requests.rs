@@ -19,7 +19,7 @@ use super::settings::WorkloadSettings;
 /// simulated nodes.
 pub(super) const BULK_KEYS: usize = 50;
 
-/// Draws the requests of one client.
+/// A generator of random requests for one simulated client.
 #[derive(Debug)]
 pub(super) struct Requests {
     client: usize,
@@ -35,7 +35,8 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Creates the requests of one client. The first of the `clients` is the administrator.
+    /// Creates the request generator for the simulated client with index `client`, out of `clients` in total. Client 0
+    /// acts as the administrator.
     pub(super) fn new(client: usize, clients: usize, settings: &WorkloadSettings, rng: &mut Rng) -> Self {
         let generator = Generator {
             keys: Arc::clone(&settings.keys),
@@ -167,7 +168,8 @@ impl Requests {
         }
     }
 
-    /// Remembers what an answer shows, for later requests.
+    /// Records the revision of `response` and the first key-value pair that it read, so that later requests can refer
+    /// to them.
     pub(super) fn learn(&mut self, response: &Response) {
         self.generator.revision = self.generator.revision.max(response.revision());
         let kvs = match response {

@@ -29,11 +29,11 @@ const FORMER_INCARNATION: u64 = 1 << 60;
 /// members.
 #[derive(Debug, Default)]
 pub(super) struct FormerCluster {
-    /// The slots that the backup covers.
+    /// The former cluster's committed slots that are included in its backup, in log order.
     pub(super) order: Vec<Committed>,
     /// The sessions that the former cluster has opened, before and after the backup.
     sessions: BTreeSet<u64>,
-    /// The delegations that the former cluster's users have made.
+    /// The login credentials that users created before this cluster was replaced by a restored one.
     pub(super) logins: Vec<Arc<Delegation>>,
 }
 
@@ -85,7 +85,8 @@ impl<P: Simulated> World<P, Kv> {
         backup.for_new_cluster(CLUSTER_ID, Index(1)).into()
     }
 
-    /// A client makes its next call, and gets the reply at once.
+    /// Executes the next request of client `c` directly on `state`, the state of the former cluster whose backup is
+    /// restored.
     fn call_former(&mut self, state: &mut State<Store>, origin: NodeId, c: usize) {
         let now = self.wall_time(0);
         let Kv { clients, sessions, logins, .. } = &mut self.workload;

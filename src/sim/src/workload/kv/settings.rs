@@ -24,11 +24,11 @@ pub(super) struct MemberLimits {
 pub(super) struct WorkloadSettings {
     pub(super) store: StoreConfig,
     pub(super) watches: WatchLimits,
-    /// How many bytes of changes a node keeps for watches, and the gateway for each replica.
+    /// The size in bytes of a node's buffer of watch events. A gateway buffers the same amount per replica.
     pub(super) buffer_bytes: usize,
     pub(super) max_expiry_votes: usize,
     pub(super) keys: Arc<[Bytes]>,
-    /// Whether programs attach keys to leases, and take locks.
+    /// Whether simulated clients attach keys to leases and take locks.
     pub(super) has_locks: bool,
     /// Whether the first client enables auth, and keeps changing the permissions of the others.
     pub(super) has_users: bool,

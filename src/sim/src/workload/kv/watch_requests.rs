@@ -28,7 +28,7 @@ impl CarelessClient {
         }
     }
 
-    /// Creates or cancels a watch. The id 0 lets the node choose one.
+    /// Makes a random, possibly invalid request to create or cancel a watch, and checks the response.
     pub(super) fn request(&mut self, events: &EventBuffer, rng: &mut Rng) -> CheckResult {
         let id = if rng.chance(300) { 0 } else { self.chosen + rng.below(8) as i64 - 3 };
         let expected = if rng.chance(400) {

@@ -11,7 +11,8 @@ use crate::world::World;
 use crate::world::event::{SimEvent, StageStep};
 
 impl<P: Simulated> World<P, Kv> {
-    /// The client of a node that has just started continues its watches there.
+    /// Opens a watch stream on the newly started node `n`, and resumes its client's watches. Does nothing for a
+    /// Byzantine node.
     pub(crate) fn open_stream(&mut self, n: usize) {
         if self.nodes[n].byzantine {
             return;
@@ -28,7 +29,7 @@ impl<P: Simulated> World<P, Kv> {
         self.wake_stream(n, 0);
     }
 
-    /// Serves the stream soon, if it is not due already.
+    /// Schedules node `n`'s watch stream to be served after `delay`, unless it is already scheduled.
     fn wake_stream(&mut self, n: usize, delay: u64) {
         let Some(stream) = &mut self.workload.programs[n].stream else { return };
         if !std::mem::replace(&mut stream.is_due, true) {
@@ -51,7 +52,7 @@ impl<P: Simulated> World<P, Kv> {
         self.check_sleep(n)
     }
 
-    /// The interval of progress notifications has passed.
+    /// Triggers the periodic progress notifications of the watches on node `n`.
     pub(super) fn notify_progress(&mut self, n: usize) {
         self.workload.programs[n].stream.iter_mut().for_each(|stream| stream.watches.notify_progress());
         self.wake_stream(n, 0);

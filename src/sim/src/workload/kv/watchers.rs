@@ -21,10 +21,10 @@ pub(super) const WATCHES_PER_CLIENT: usize = 4;
 
 /// The maximum number of revisions that a watch goes back when it is created again.
 const GOES_BACK: u64 = 200;
-/// The maximum number of revisions that a watch goes forward when it is created again.
+/// The limit on how many revisions a simulated watcher skips ahead when it recreates its watch.
 const GOES_FORWARD: u64 = 20;
 
-/// The node's side of a client's stream, until the node crashes.
+/// The server side of a simulated client's watch stream. It is lost when the node crashes.
 #[derive(Debug)]
 pub(crate) struct WatchStream {
     pub(crate) buffer: EventBuffer,
@@ -48,7 +48,7 @@ impl WatchStream {
 /// The changes and compactions that the committed commands caused. The output of watches is checked against these.
 #[derive(Debug, Default)]
 pub(crate) struct Expected {
-    /// All changes, in order.
+    /// All key changes that the committed commands made, in order.
     pub(crate) changes: Vec<Change>,
     /// The revisions that were compacted.
     pub(crate) compactions: BTreeSet<i64>,
@@ -60,7 +60,7 @@ pub(crate) struct Watcher {
     pub(super) rng: Rng,
     /// The client's watches. The id of a watch is its position plus one.
     watches: Vec<Watched>,
-    /// The revisions that were compacted, according to the node.
+    /// The compaction revisions that the node has reported to this client's watches.
     compactions: Vec<i64>,
     /// The maximum size in bytes of a response fragment that holds more than one change.
     fragment_bytes: usize,
@@ -70,18 +70,19 @@ pub(crate) struct Watcher {
 struct Watched {
     /// The watch's keys and options.
     request: WatchRequest,
-    /// The fragments of a response so far.
+    /// The changes received so far from a watch response that is split into fragments.
     fragments: Vec<Arc<Change>>,
     /// Whether the node has confirmed the watch. Until then, responses are about an earlier watch with the same id.
     is_created: bool,
-    /// What the watch was sent, in parts without gaps. The last part is still growing.
+    /// The changes that the watch has received, split into spans of consecutive revisions. New changes go into the last
+    /// span.
     parts: Vec<WatchSpan>,
 }
 
 /// The changes that a watch received for one range of consecutive revisions.
 #[derive(Debug, Default)]
 pub(super) struct WatchSpan {
-    /// The first revision; 0 until the node has determined it.
+    /// The revision at which this part of the watch starts; 0 until the serving node has chosen it.
     from: i64,
     /// Everything before this revision was sent.
     pub(super) next: i64,
@@ -99,7 +100,7 @@ impl Watched {
         self.parts.last_mut().expect("there is always a part")
     }
 
-    /// Begins again at another revision, or at the next one if `from` is 0.
+    /// Restarts the watch at revision `from`, or at the store's next revision if `from` is 0.
     fn begin(&mut self, from: i64) {
         self.is_created = false;
         self.parts.push(WatchSpan::at(from));
@@ -140,7 +141,7 @@ impl Watcher {
         if may_be_slow && self.rng.chance(100) { self.rng.below(3_000_000) } else { self.rng.below(1000) }
     }
 
-    /// How long the node takes to read past changes for this client, in microseconds.
+    /// Returns a random time that a node takes to read past changes for this watcher, in microseconds.
     pub(crate) fn reading_time(&mut self) -> u64 {
         self.rng.below(20_000)
     }
@@ -156,7 +157,7 @@ impl Watcher {
         WatchRequest { start_revision: watch.current().next, ..watch.request.clone() }
     }
 
-    /// Whether the client asks now up to which revision it has seen everything.
+    /// Randomly decides whether the simulated client requests a watch progress notification now.
     pub(crate) fn asks_for_progress(&mut self) -> bool {
         self.rng.chance(50)
     }

@@ -12,7 +12,7 @@ use crate::world::event::{AttemptResult, SimEvent, StageStep};
 use crate::world::node::WrongState;
 use crate::world::{ReplyOf, Workload, World};
 
-/// The interval, in slots, at which digests are compared.
+/// The number of log slots between two comparisons of the simulated nodes' state digests.
 const DIGEST_EVERY: u64 = 64;
 
 /// How long the apply thread may delay a slot that is ready to execute before the simulator reports a violation, in
@@ -40,7 +40,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The apply thread begins its next piece of work.
+    /// Runs the next queued work item on the simulated apply thread of node `n`.
     pub(super) fn execute(&mut self, n: usize) -> CheckResult {
         if self.crash_if_due(n) {
             return Ok(());
@@ -172,7 +172,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The query thread serves reads one after the other, each from the state that it was given.
+    /// Simulates a read on the query thread of node `n`.
+    ///
+    /// The reply is computed immediately, but is delayed by the simulated cost of this read and of the reads queued
+    /// before it.
     fn begin_query(&mut self, n: usize, query: &Query<W::Machine>) {
         let reply = query.answer();
         let now = self.now;

@@ -83,7 +83,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         is_ahead && !self.observed.members.rekeyed.is_empty()
     }
 
-    /// Passes a checked message to the core.
+    /// Delivers a validated message from `from` to the protocol of node `n`.
     pub(super) fn arrived(
         &mut self,
         n: usize,
@@ -130,7 +130,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("leaders-have-a-quorum", detail))
     }
 
-    /// Reports a refused message to the core, as the links do.
+    /// Tells the sequencer of node `n` that a message from `from` was rejected as invalid, as the real transport would.
     pub(super) fn note_refused(&mut self, n: usize, from: NodeId) {
         let now = self.nodes[n].clock.at(self.now);
         self.replica(n).sequencer.note_refused(now, from, 1);
@@ -241,7 +241,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The sequencer handles an event, and its effects are carried out.
+    /// Passes `event` to the sequencer of node `n`, checks the invariants, and carries out the resulting effects.
     pub(crate) fn core(&mut self, n: usize, event: impl Into<Event<P::Message>>) -> CheckResult {
         let event = event.into();
         if self.trace.is_on() {

@@ -50,7 +50,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.handover.between(100, 600) + rare + self.nodes[n].storage.slow_sync
     }
 
-    /// The sync returns. Only now is its data durable.
+    /// Completes the pending log sync of node `n`, which makes the written records durable.
+    ///
+    /// If the node's disk is stalled, the sync keeps waiting.
     pub(super) fn log_synced(&mut self, n: usize) -> CheckResult {
         if self.nodes[n].storage.stalled > 0 {
             self.replica(n).log.sync_waits = true;

@@ -35,7 +35,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// An event at a node.
+    /// Creates a trace event which records that `fact` happens now at node `n`.
     fn event_at(&self, n: usize, fact: Fact) -> telemetry::Event {
         let node = &self.nodes[n];
         telemetry::Event { lies: node.is_lying(), ..telemetry::Event::new(self.now, node.place, fact) }

@@ -69,7 +69,7 @@ struct SharedInbox<M> {
 
 #[derive(Debug)]
 struct InboxState<M> {
-    /// One queue for each sender so far. There are few, since all are members or clients with keys.
+    /// The message queue of each sender. The map stays small, because only members and clients with a key can send.
     queues: BTreeMap<NodeId, SenderQueue<M>>,
     /// The senders whose queue is not empty, in round-robin order.
     round_robin: VecDeque<NodeId>,

@@ -42,11 +42,12 @@ pub(crate) struct Queue<M> {
 struct Inner<M> {
     messages: VecDeque<M>,
     bytes: usize,
-    /// The number of the stream that may read the queue. Older streams end.
+    /// Identifies the only stream that may read from the queue. It is incremented for each new stream, which ends all
+    /// older streams.
     generation: u64,
     /// Whether the newest stream is still open.
     has_stream: bool,
-    /// The status with which the newest stream ends once it is closed.
+    /// The gRPC status to report when the stream that reads this queue is closed.
     end_status: Option<Status>,
     waker: Option<Waker>,
 }
@@ -113,7 +114,8 @@ impl<M: Message> Queue<M> {
         self.end(generation, Some(status));
     }
 
-    /// Ends a stream, if it is still the newest.
+    /// Closes the stream that reads this queue, with `status`. Does nothing if stream number `generation` is already
+    /// closed or replaced.
     fn end(&self, generation: u64, status: Option<Status>) {
         let mut inner = self.lock();
         if inner.generation != generation || !inner.has_stream {

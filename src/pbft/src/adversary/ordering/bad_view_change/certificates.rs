@@ -6,7 +6,8 @@ use crate::adversary::attack::FaultyReplica;
 use crate::adversary::forgery::corrupt_signature::corrupt;
 use crate::message::{Batch, Checkpoint, PrePrepare, Prepare, Prepared, Sequence, Signed, View, ViewChange};
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The tag passed to [`FaultyReplica::choose`] when picking a signature to corrupt. It keeps that random choice
+/// independent of others.
 const SIGNATURE: u64 = 11;
 const DUPLICATE: u64 = 12;
 

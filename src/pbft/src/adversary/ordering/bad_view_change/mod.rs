@@ -8,7 +8,7 @@ use consensusctl_core::{NodeId, Outgoing};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Signed, Stable, View, ViewChange};
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The tag passed to [`FaultyReplica::choose`] for the random choice of how to falsify a VIEW-CHANGE.
 const VARIANT: u64 = 1;
 const JUMP: u64 = 2;
 

@@ -7,7 +7,8 @@ use crate::adversary::attack::FaultyReplica;
 use crate::message::{Batch, NewView, PrePrepare, Signed};
 use crate::state::views::Plan;
 
-/// Domain separators for [`FaultyReplica::choose`].
+/// The tag passed to [`FaultyReplica::choose`] when picking how to corrupt a NEW-VIEW. It keeps that random choice
+/// independent of others.
 const VARIANT: u64 = 21;
 
 /// Corrupts a NEW-VIEW and signs the result.

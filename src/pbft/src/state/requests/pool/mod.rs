@@ -69,13 +69,13 @@ pub(crate) struct Pool {
 #[derive(Debug)]
 struct Waiting {
     request: Signed<Request>,
-    /// The commands that have not been executed, as far as known.
+    /// The counters that identify the commands in this request that are not yet known to have been executed.
     open: BTreeSet<u64>,
     /// The commands of this request, identified by their counters, that are still being looked up in the store.
     ///
     /// The lookup tells whether a command was already executed.
     asked: BTreeSet<u64>,
-    /// The store's answers for the commands that it had already executed.
+    /// The stored results of the commands in this request that turned out to have been executed already.
     results: Results,
     /// The request's key in [`Pool::timed`]; `None` while its timer is not running.
     ticket: Option<u64>,
@@ -83,7 +83,8 @@ struct Waiting {
     tag: StartTag,
     /// When the request's timer started in this view.
     since: Time,
-    /// The value of [`Pool::room`] when the request's timer started.
+    /// The total time for which the primary had been free to propose ([`Pool::room`]) when this request's timer
+    /// started.
     room: Duration,
     /// How often the request was relayed to the primary of this view, and when it may be relayed again.
     relayed: (u32, Time),
@@ -91,7 +92,7 @@ struct Waiting {
     certainty: Certainty,
 }
 
-/// How a replica knows that a timed request has not been executed.
+/// How sure a replica is that a request whose timer it runs has not been executed already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Certainty {
     /// The request has definitely not been executed.
@@ -108,13 +109,13 @@ enum Certainty {
     Checking { ticket: u64 },
 }
 
-/// The outcomes of commands, by counter.
+/// The outcomes of a request's commands, keyed by the counter in each command's id.
 pub(crate) type Results = BTreeMap<u64, Outcome>;
 
 /// What happens to a request that arrived.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// The request waits, because it is known to be new or was already waiting.
+    /// The request is in the pool, waiting to be ordered. Either it is known to be new, or it was there already.
     Waits,
     /// Some of the request's commands may have been executed: ask the store about these.
     Ask(Vec<RequestId>),
@@ -128,7 +129,7 @@ pub(crate) struct Settled {
     pub(crate) name: Signature,
     pub(crate) client: NodeId,
     pub(crate) incarnation: u64,
-    /// The outcomes of the commands that had already been executed.
+    /// The outcomes of those commands in the request that the store had already executed.
     pub(crate) results: Results,
     /// Whether some of the request's commands still have to be executed.
     pub(crate) waits: bool,
@@ -319,7 +320,7 @@ impl Pool {
     }
 }
 
-/// The waiting requests.
+/// Methods for the client requests that are waiting to be executed.
 impl Pool {
     /// When the oldest request started to wait.
     pub(crate) fn oldest(&self) -> Option<Time> {
@@ -383,7 +384,7 @@ impl Pool {
         Some(waiting.request.clone())
     }
 
-    /// The signatures of the first requests that no slot of this view holds.
+    /// Returns the signatures that identify the first `count` requests still waiting for a slot in the current view.
     pub(crate) fn first_unordered(&self, count: usize) -> Vec<Signature> {
         self.unordered.values().take(count).copied().collect()
     }

@@ -62,7 +62,8 @@ impl Pool {
         neglected
     }
 
-    /// Whether the next request had to wait because it did not fit into this batch.
+    /// Returns whether `batch` has no room for the next waiting request. Returns `false` if the batch is empty or no
+    /// request is waiting.
     fn is_full(&self, batch: &Batch, options: &Options) -> bool {
         let next = self.unordered.values().find_map(|name| self.waiting.get(name));
         next.is_some_and(|next| {
@@ -72,7 +73,7 @@ impl Pool {
         })
     }
 
-    /// Notes that the store has been handed this slot: its requests are no longer timed.
+    /// Records that `batch` was passed to the store for execution at `sequence`, and stops the timers of its requests.
     pub(crate) fn forget_ordered(&mut self, batch: &Batch, sequence: Sequence) {
         for request in &batch.0 {
             if self.ordered.get(&request.signature).is_some_and(|at| *at <= sequence) {

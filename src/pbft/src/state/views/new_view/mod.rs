@@ -12,7 +12,7 @@ use consensusctl_core::Digest;
 use crate::message::{Batch, NUMBERS_END, NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
 use crate::proof::{Validated, VerifiedConfiguration, are_distinct_members, check_pre_prepare, require};
 
-/// How a new view starts.
+/// The starting point of a new view: a stable checkpoint, and the slots after it that must be proposed again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     /// The latest stable checkpoint that the VIEW-CHANGEs (V) prove. Its sequence number is the paper's min-s.
@@ -23,7 +23,9 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Computes the plan from the VIEW-CHANGEs (V), which must have been checked.
+    /// Computes the stable checkpoint and the PRE-PREPAREs with which a new view starts.
+    ///
+    /// `view_changes` (V in the paper) must already have been validated.
     pub(crate) fn of(view_changes: &[Signed<ViewChange>]) -> Self {
         let stables = view_changes.iter().map(|view_change| &view_change.body.stable);
         // If several are equally late, take the first, so that all replicas choose the same one.

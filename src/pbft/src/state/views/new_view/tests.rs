@@ -11,7 +11,7 @@ fn digest(number: u8) -> Digest {
     Digest([number; 32])
 }
 
-/// P, with a certificate for each (view, sequence, digest).
+/// Builds a prepared certificate for each `(view, sequence, digest)` in `slots`, as for the set P of a VIEW-CHANGE.
 fn prepared(signers: &Signers, slots: &[(u64, u64, u8)]) -> Vec<Prepared> {
     let slot = |&(view, sequence, number)| signers.prepared(View(view), Sequence(sequence), digest(number));
     slots.iter().map(slot).collect()
@@ -110,7 +110,8 @@ fn a_correct_new_view_is_accepted_for_every_number_of_replicas() {
     }
 }
 
-/// Makes a NEW-VIEW for view 2, corrupts it, and has its primary (3 of 4) sign the result.
+/// Builds a NEW-VIEW for view 2 of four replicas, alters it with `corrupt`, signs it, and returns the result of
+/// validating it.
 fn verdict_on(corrupt: impl FnOnce(&Signers, &mut NewView)) -> Result<(), &'static str> {
     let signers = Signers::new(4);
     let mut body = signers.new_view(View(2), view_changes(&signers, &[(0, 1, 1), (1, 3, 3)])).body;
