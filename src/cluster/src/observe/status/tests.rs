@@ -412,3 +412,16 @@ fn a_cluster_serves_if_its_leader_is_only_out_of_reach_or_is_replaced_on_demand(
         assert_eq!(assessed(entry, nodes, Partition::default()).health, health);
     }
 }
+
+#[test]
+fn a_removed_option_on_older_nodes_differs_only_if_its_value_matters() {
+    for (value, differs) in [("\"marker\"", false), ("\"strict\"", true)] {
+        let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(1))).collect();
+        for node in &mut nodes {
+            report(node).settings.insert("name".to_owned(), "lab".to_owned());
+        }
+        report(&mut nodes[1]).settings.insert("raft.rollback_protection".to_owned(), value.to_owned());
+        let findings = status_of(nodes).findings;
+        assert_eq!(findings.iter().any(|it| it.kind() == FindingKind::SettingsDiffer), differs, "{value}");
+    }
+}
