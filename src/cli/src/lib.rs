@@ -157,8 +157,9 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
     raise_descriptor_limit();
     forbid_core_dumps();
     let mut context = CliContext::new(&cli.global, output)?;
-    let (unused, why) = cli.command.unused_options();
-    context.select.refuse(unused, why)?;
+    for refusal in cli.command.refusals() {
+        context.select.refuse(*refusal)?;
+    }
     match cli.command {
         Command::Cluster(command) => cluster::run(&mut context, command).await,
         Command::Member(args) => member::run(&mut context, args).await,

@@ -12,6 +12,7 @@ use crate::inspect::{doctor, evidence, logs, status, top, trace, ui, wal};
 use crate::lab::{bench, check, learn, sim, test};
 use crate::security::{keys, users};
 use crate::shell::context::GlobalArgs;
+use crate::shell::refusal::Refusal;
 use crate::shell::{candidates, complete, parse};
 use crate::{cluster, fault, kv};
 
@@ -156,10 +157,10 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns the cluster selection flags, such as `--endpoints`, that have no effect on this command, and an
-    /// explanation for the user.
-    pub(crate) fn unused_options(&self) -> (&'static [&'static str], &'static str) {
-        use cluster::ClusterCommand::{List, New, Up};
+    /// Returns the reasons for which this command refuses cluster selection flags, such as `--endpoints`.
+    pub(crate) fn refusals(&self) -> &'static [Refusal] {
+        use cluster::ClusterCommand::{List, New, Recover, Up};
+        use keys::KeysCommand::{Certify, Generate, Renew, Revoke, Rotate};
         match self {
             Self::Cluster(List | New(_))
             | Self::Trace(trace::TraceCommand::Export(_))
@@ -168,22 +169,23 @@ impl Command {
             | Self::Check(_)
             | Self::Sim(_)
             | Self::Version
-            | Self::Completions(_) => {
-                (&["--config", "--endpoints", "--cacert", "--cert"], "this command uses no existing cluster")
-            }
-            Self::Test(_) => (&["--config"], "this command uses an existing cluster only with --endpoints"),
+            | Self::Completions(_) => &[Refusal::NoCluster],
+            Self::Test(_) => &[Refusal::OnlyEndpoints],
             Self::Cluster(Up(_))
             | Self::Node(_)
-            | Self::Keys(keys::KeysCommand::Generate(_))
+            | Self::Keys(Generate(_))
             | Self::Backup(backup::BackupCommand::Restore { .. } | backup::BackupCommand::Verify { .. }) => {
-                (&["--endpoints", "--cacert", "--cert"], "this command is no client of a cluster")
+                &[Refusal::NoClient]
             }
-            Self::Etcd(_) => (
-                &["--cluster", "--config", "--endpoints", "--cacert", "--cert"],
-                "etcd's flags must directly follow `consensusctl etcd`",
-            ),
-            Self::Import(_) => (&["--endpoints"], "the data goes to a new cluster"),
-            _ => (&[], ""),
+            Self::Etcd(_) => &[Refusal::EtcdFlags],
+            Self::Import(_) => &[Refusal::NewCluster],
+            Self::Keys(Certify(_) | Renew(_) | Rotate(_) | Revoke { owner: None, .. }) => {
+                &[Refusal::OwnKeys, Refusal::NeedsConfiguration]
+            }
+            Self::Cluster(Recover(_)) | Self::Evidence(evidence::EvidenceCommand::List(_)) => {
+                &[Refusal::NeedsConfiguration]
+            }
+            _ => &[],
         }
     }
 }

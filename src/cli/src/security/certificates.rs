@@ -60,9 +60,6 @@ pub(super) fn client_name(text: &str) -> Result<String, String> {
 impl IssueArgs {
     /// The configuration, and its file.
     fn load(&self, context: &mut CliContext<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
-        context
-            .select
-            .refuse(&["--cacert", "--cert"], "this command uses the keys next to the configuration")?;
         context.adopt_config(self.file.as_deref())?;
         let file = context.config_file()?;
         let config = Draft::load(&file, None)?.into_new();

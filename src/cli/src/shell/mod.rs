@@ -12,5 +12,6 @@ pub(crate) mod man;
 pub(crate) mod output;
 pub(crate) mod parse;
 pub(crate) mod password;
+pub(crate) mod refusal;
 pub(crate) mod select;
 pub(crate) mod signals;

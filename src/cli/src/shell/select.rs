@@ -18,6 +18,7 @@ use consensusctl_cluster::{Access, Cluster, ClusterDir, SupervisedCluster, needs
 use consensusctl_core::{CommandOption, NodeId};
 
 use super::candidates;
+use super::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult};
 
 /// The configuration that is used if it is in the working directory.
@@ -75,6 +76,12 @@ fn at_most_one(choices: [Option<Selection>; 3], names: [&str; 3]) -> CliResult<O
     }
 }
 
+/// The error for a command that needs a configuration file, but was given only endpoints.
+fn needs_configuration() -> CliError {
+    CliError::usage(Refusal::NeedsConfiguration.reason())
+        .hint("name it with --config FILE instead of --endpoints")
+}
+
 impl SelectArgs {
     /// Returns the cluster selected by command-line options, falling back to environment variables. Returns `None` if
     /// neither selects a cluster.
@@ -94,10 +101,8 @@ impl SelectArgs {
         at_most_one(variables, ["CONSENSUSCTL_CLUSTER", "CONSENSUSCTL_CONFIG", "CONSENSUSCTL_ENDPOINTS"])
     }
 
-    /// Returns a usage error if the user passed any of the command-line flags named in `options`.
-    ///
-    /// The error says that the flag has no effect, and gives `why` as the reason.
-    pub(crate) fn refuse(&self, options: &[&str], why: &str) -> CliResult {
+    /// Returns a usage error if the user passed any of the command-line flags that `refusal` covers.
+    pub(crate) fn refuse(&self, refusal: Refusal) -> CliResult {
         let given = [
             ("--cluster", self.cluster.is_some()),
             ("--config", self.config.is_some()),
@@ -105,8 +110,9 @@ impl SelectArgs {
             ("--cacert", self.cacert.is_some()),
             ("--cert", self.cert.is_some()),
         ];
-        match given.into_iter().find(|(name, is_given)| *is_given && options.contains(name)) {
-            Some((name, _)) => Err(CliError::usage(format!("{name} has no effect: {why}"))),
+        match given.into_iter().find(|(name, is_given)| *is_given && refusal.covers(name)) {
+            Some(_) if refusal == Refusal::NeedsConfiguration => Err(needs_configuration()),
+            Some((name, _)) => Err(CliError::usage(format!("{name} has no effect: {}", refusal.reason()))),
             None => Ok(()),
         }
     }
@@ -285,15 +291,14 @@ impl CliContext<'_> {
         match self.selection()? {
             Selection::Local(_) => Ok(self.dir()?.config()),
             Selection::File(file) => Ok(file),
-            Selection::Endpoints(_) => Err(CliError::usage("this needs the configuration of the cluster")
-                .hint("name it with --config FILE instead of --endpoints")),
+            Selection::Endpoints(_) => Err(needs_configuration()),
         }
     }
 
     /// Treats `file`, the value of a legacy argument such as `--keys`, as if it had been given with `--config`.
     pub(crate) fn adopt_config(&mut self, file: Option<&Path>) -> CliResult {
         if let Some(file) = file {
-            self.select.refuse(&["--config"], "another configuration is named, too")?;
+            self.select.refuse(Refusal::SecondConfiguration)?;
             self.select.config = Some(file.to_owned());
         }
         Ok(())

@@ -23,6 +23,7 @@ use site::Site;
 
 use super::status::headline;
 use crate::shell::files::NewFile;
+use crate::shell::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult, Exit, Page, Span, Tone};
 
 /// How many times `doctor` looks at a problem that may be over in a moment, such as an election.
@@ -58,7 +59,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliRe
     let width = context.out.screen().map(|(columns, _)| columns);
     let mut logs = args.log_file;
     let (health, found, details) = if let Some(dir) = &args.data_dir {
-        context.select.refuse(&["--endpoints", "--cacert", "--cert"], "no node is asked")?;
+        context.select.refuse(Refusal::NoNodeAsked)?;
         let (found, report) = directory::examine(dir, context.select.config.as_deref())?;
         page.line(Span::plain(super::wal::describe(&report).lines().next().unwrap_or_default()));
         (None, found, json!(report))

@@ -134,17 +134,18 @@ impl Remedy {
             )
             .then(site.command("config show")),
 
-            Self::RenewCertificates => site.command("keys renew").into(),
-            Self::RenewOwnCertificate => Fix::advise("get a new one from your CA; with the cluster's own")
-                .then(site.command("keys renew")),
+            Self::RenewCertificates => site.renew_keys().into(),
+            Self::RenewOwnCertificate => {
+                Fix::advise("get a new one from your CA; with the cluster's own").then(site.renew_keys())
+            }
             Self::RenewExpiredCertificates => Fix::advise(
                 "check the clocks; or issue new certificates, and copy them to the hosts. With the \
                  cluster's own CA",
             )
-            .then(site.command("keys renew")),
+            .then(site.renew_keys()),
             Self::ReissueCertificates => {
                 Fix::advise("issue new certificates, and copy them to the hosts. With the cluster's own CA")
-                    .then(site.command("keys renew"))
+                    .then(site.renew_keys())
             }
             Self::ReplacePkiFiles => Fix::advise(format!(
                 "replace the files in [pki] on the host of node {id}, which reads them by itself"
@@ -205,7 +206,7 @@ impl Remedy {
             Self::LookForEvidence => Fix::advise(
                 "a slow node can look the same; if it persists, replace the node. Look for proof with",
             )
-            .then(site.command("evidence list")),
+            .then(site.list_evidence()),
             Self::ReadLog => {
                 Fix::advise("if it does not catch up by itself, read its log").then(site.log(id))
             }
@@ -322,8 +323,10 @@ mod tests {
             return;
         }
         let cli = Cli::try_parse_from(&words).unwrap_or_else(|error| panic!("{command}: {error}"));
-        let (refused, reason) = cli.command.unused_options();
-        assert!(!words.iter().any(|word| refused.contains(&word.as_str())), "{command}: {reason}");
+        for refusal in cli.command.refusals() {
+            let mut names = words.iter().filter_map(|word| word.split('=').next());
+            assert!(!names.any(|name| refusal.covers(name)), "{command}: {refusal:?}");
+        }
     }
 
     #[test]
@@ -346,5 +349,21 @@ mod tests {
                 }
             }
         }
+    }
+
+    /// Returns the first command of `remedy` for a user who has passed `options` to `doctor`.
+    fn suggested(remedy: Remedy, options: &[(&'static str, &str)]) -> String {
+        let site = Site::Hosts(options.iter().map(|&(name, value)| (name, value.to_owned())).collect());
+        remedy.fix(&site, &Particulars::default()).commands[0].to_string()
+    }
+
+    #[test]
+    fn refused_options_are_dropped_or_replaced() {
+        let options = [("--endpoints", "a:1"), ("--cert", "own.pem")];
+        assert_eq!(suggested(Remedy::RenewCertificates, &options), "consensusctl keys renew --config FILE");
+        assert_eq!(
+            suggested(Remedy::LookForEvidence, &options),
+            "consensusctl evidence list --config FILE --cert own.pem"
+        );
     }
 }

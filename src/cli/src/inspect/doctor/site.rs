@@ -4,6 +4,7 @@ use consensusctl_cluster::{Cluster, ClusterDir};
 use consensusctl_core::{CommandOption, SuggestedCommand};
 
 use super::fix::Fix;
+use crate::shell::refusal::Refusal;
 
 /// The name of the backup file that `doctor` suggests for saving a node's in-memory state.
 const BACKUP: &str = "rescued.backup";
@@ -44,6 +45,30 @@ impl Site {
             Self::Supervised(dir) | Self::Down(dir) => dir.command(subcommand),
             Self::Hosts(options) => SuggestedCommand::new(subcommand).inherit(options.clone()),
         }
+    }
+
+    /// Builds a suggested command line without the options that `refusals` cover. A placeholder for the configuration
+    /// file replaces refused endpoints.
+    fn command_avoiding(&self, subcommand: &str, refusals: &[Refusal]) -> SuggestedCommand {
+        let Self::Hosts(options) = self else { return self.command(subcommand) };
+        let accepted = options.iter().filter_map(|(name, value)| {
+            if refusals.iter().any(|refusal| refusal.covers(name)) {
+                (*name == "--endpoints").then(|| ("--config", "FILE".to_owned()))
+            } else {
+                Some((*name, value.clone()))
+            }
+        });
+        SuggestedCommand::new(subcommand).inherit(accepted)
+    }
+
+    /// The command that renews the certificates of all nodes.
+    pub(super) fn renew_keys(&self) -> SuggestedCommand {
+        self.command_avoiding("keys renew", &[Refusal::OwnKeys, Refusal::NeedsConfiguration])
+    }
+
+    /// The command that lists the evidence against Byzantine replicas.
+    pub(super) fn list_evidence(&self) -> SuggestedCommand {
+        self.command_avoiding("evidence list", &[Refusal::NeedsConfiguration])
     }
 
     /// How to restart a node.
@@ -96,7 +121,7 @@ impl Site {
 
     /// Returns the `cluster recover` command to suggest for salvaging the data that remains on the nodes' disks.
     pub(super) fn salvage(&self) -> SuggestedCommand {
-        let recover = self.command("cluster recover");
+        let recover = self.command_avoiding("cluster recover", &[Refusal::NeedsConfiguration]);
         if self.dir().is_some() { recover } else { recover.option("--data-dir", "DIR") }
     }
 

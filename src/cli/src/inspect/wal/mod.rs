@@ -13,6 +13,7 @@ use consensusctl_wal::{
 use serde::Serialize;
 
 use crate::shell::cluster_files::ClusterFiles;
+use crate::shell::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult, Output};
 
 mod render;
@@ -97,7 +98,7 @@ fn directories(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<Pa
 
 fn chosen(context: &mut CliContext<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
     if !args.dirs.is_empty() {
-        context.select.refuse(&["--config", "--endpoints"], "the directories are named")?;
+        context.select.refuse(Refusal::NamedDirectories)?;
         if let Some(missing) = args.dirs.iter().find(|dir| !dir.is_dir()) {
             return Err(CliError::usage(format!("{} is not a directory", missing.display())));
         }

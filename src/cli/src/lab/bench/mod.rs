@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 
 use crate::kv::connect::ConnectArgs;
 use crate::shell::files;
+use crate::shell::refusal::Refusal;
 use crate::shell::select::Selection;
 use crate::{CliContext, CliError, CliResult, Interrupt};
 
@@ -146,8 +147,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BenchCommand) -> 
     };
     settings.check_history()?;
     if let Clusters::Temporary(clusters) = &mut settings.target {
-        let options = ["--cluster", "--config", "--endpoints", "--cacert", "--cert"];
-        context.select.refuse(&options, "this benchmark runs on temporary clusters")?;
+        context.select.refuse(Refusal::TemporaryBenchmark)?;
         clusters.systems.retain(|system| {
             let is_installed = system.is_installed();
             if !is_installed {
@@ -317,9 +317,7 @@ async fn target(context: &mut CliContext<'_>, settings: &BenchSettings) -> CliRe
 }
 
 async fn local_target(context: &mut CliContext<'_>) -> CliResult<(BenchTarget, usize)> {
-    context
-        .select
-        .refuse(&["--cacert", "--cert"], "a cluster on this machine is measured as its operator")?;
+    context.select.refuse(Refusal::LocalBenchmark)?;
     let cluster = context.supervised().await.map_err(|error| {
         let compare =
             "or compare protocols on temporary clusters: consensusctl bench put --protocol raft,pbft";

@@ -19,6 +19,7 @@ use consensusctl_server::registry;
 use serde::Serialize;
 
 use crate::shell::files;
+use crate::shell::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult, Exit, Interrupt};
 
 /// The largest file that describes a scenario, a system or hooks.
@@ -208,9 +209,7 @@ fn subjects(context: &CliContext<'_>, args: &TestArgs) -> CliResult<Vec<Subject>
             hooks,
         }))]);
     }
-    context
-        .select
-        .refuse(&["--cacert", "--cert"], "without --endpoints, this command uses no existing cluster")?;
+    context.select.refuse(Refusal::TemporaryTest)?;
     if args.hooks.is_some() {
         return Err(CliError::usage("--hooks needs --endpoints"));
     }
