@@ -124,8 +124,8 @@ pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sock
 pub use os::process::{ProcessId, this_program};
 pub use pki::access::Access;
 pub use pki::certificates::{
-    CA_KEY, CertificateTerms, CredentialSource, Rotation, certificate_file, certify, certify_client,
-    is_rotating, operator_file, refuse_foreign_ca, revoke_client, rotate,
+    CA_KEY, CertificateTerms, CredentialSource, Rotation, ca_certificate_file, certificate_file, certify,
+    certify_client, is_rotating, operator_file, refuse_foreign_ca, revoke_client, rotate,
 };
 pub use pki::gateway::{GatewayTls, GatewayTlsSource};
 pub use pki::keys;

@@ -159,7 +159,10 @@ pub(crate) async fn revoke(context: &mut CliContext<'_>, name: &str) -> CliResul
     cluster::certify(&config, dir, &CertificateTerms::unchanged(&config, dir))?;
     all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)?;
     let text = format!("revoked {} of {name}", counted(count as u64, "certificate", "certificates"));
-    context.out.note(&format!("if {name} is a gateway, also give its clients the new keys/authority.crt"));
+    context.out.note(&format!(
+        "if {name} is a gateway, also give its clients the new {}",
+        cluster::ca_certificate_file(dir).display()
+    ));
     context.out.result(&json!({ "client": name, "revoked": count }), &text)
 }
 

@@ -105,6 +105,11 @@ pub fn operator_file(dir: &Path) -> PathBuf {
     dir.join(KEYS).join("operator.pem")
 }
 
+/// The path of the CA's certificate, for a configuration in `dir`.
+pub fn ca_certificate_file(dir: &Path) -> PathBuf {
+    dir.join(KEYS).join(CA_CERTIFICATE)
+}
+
 /// Issues new certificates for all members and the operator, and writes them next to the configuration in `dir`. The
 /// CA is generated if there is none. Does nothing with an external PKI.
 pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<()> {

@@ -1,5 +1,6 @@
 //! [`Remedy`]: the solutions that `doctor` suggests, each with its advice and commands.
 
+use consensusctl_cluster::{ca_certificate_file, operator_file};
 use consensusctl_core::{NodeId, SuggestedCommand};
 
 use super::fix::Fix;
@@ -107,7 +108,7 @@ impl Remedy {
         let id = &id_or_placeholder(particulars.node);
         let best_memory = &id_or_placeholder(particulars.best_memory);
         let raise_timeouts = format!("raise the timeouts in [{protocol}] to ten times as long");
-        let status_as_operator = site.command("status").option("--cert", "keys/operator.pem");
+        let operator = operator_file(site.config_dir()).display().to_string();
         let disarm = site.command("kv alarm disarm").option("--node", 0);
         match self {
             Self::HealAll => site.command("heal").into(),
@@ -123,11 +124,12 @@ impl Remedy {
             }
             Self::UseOperatorCertificate => {
                 Fix::advise("check the network from here to the nodes, and use the operator's certificate")
-                    .then(status_as_operator)
+                    .then(site.command("status").option("--cert", operator))
             }
             Self::UseClusterCa => {
+                let status = site.command("status").inherit([("--cert", operator)]);
                 Fix::advise("check the addresses, and use the CA certificate of this cluster")
-                    .then(status_as_operator.option("--cacert", "keys/authority.crt"))
+                    .then(status.option("--cacert", ca_certificate_file(site.config_dir()).display()))
             }
             Self::OpenClientPort => Fix::advise(
                 "unless this host is not meant to reach it, check the firewalls, and `client_listen` in",
@@ -364,6 +366,18 @@ mod tests {
         assert_eq!(
             suggested(Remedy::LookForEvidence, &options),
             "consensusctl evidence list --config FILE --cert own.pem"
+        );
+    }
+
+    #[test]
+    fn suggested_keys_are_next_to_the_configuration() {
+        let config = ("--config", "ask/cluster.toml");
+        for remedy in [Remedy::UseOperatorCertificate, Remedy::UseClusterCa] {
+            assert!(suggested(remedy, &[config]).contains("--cert ask/keys/operator.pem"), "{remedy:?}");
+        }
+        assert_eq!(
+            suggested(Remedy::UseClusterCa, &[config, ("--cacert", "other.crt"), ("--cert", "own.pem")]),
+            "consensusctl status --cacert ask/keys/authority.crt --config ask/cluster.toml --cert own.pem"
         );
     }
 }

@@ -1,5 +1,7 @@
 //! [`Site`]: the steps of a fix that depend on who runs the nodes.
 
+use std::path::Path;
+
 use consensusctl_cluster::{Cluster, ClusterDir};
 use consensusctl_core::{CommandOption, SuggestedCommand};
 
@@ -36,6 +38,17 @@ impl Site {
         match self {
             Self::Supervised(dir) | Self::Down(dir) => Some(dir),
             Self::Hosts(_) => None,
+        }
+    }
+
+    /// The directory of the cluster's configuration file. The path is empty if no configuration file is known.
+    pub(super) fn config_dir(&self) -> &Path {
+        match self {
+            Self::Supervised(dir) | Self::Down(dir) => dir.path(),
+            Self::Hosts(options) => {
+                let config = options.iter().find(|(name, _)| *name == "--config");
+                config.and_then(|(_, file)| Path::new(file).parent()).unwrap_or(Path::new(""))
+            }
         }
     }
 
