@@ -130,7 +130,7 @@ pub use pki::certificates::{
 pub use pki::gateway::{GatewayTls, GatewayTlsSource};
 pub use pki::keys;
 pub use pki::renewal::hand_out_certificates;
-pub use roster::{NodeInfo, NodeState, Roster};
+pub use roster::{NodeInfo, NodeState, Roster, WrongNode};
 pub use supervisor::boot::{Boot, run};
 pub use supervisor::plan::ownership::foreign_file;
 pub use supervisor::plan::{LaunchOptions, reap, remove, wipe};

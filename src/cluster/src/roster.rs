@@ -88,16 +88,31 @@ impl Roster {
     }
 
     /// Checks that an answer came from node `id` of this cluster.
-    pub(crate) fn recognize(&self, id: NodeId, report: NodeStatus) -> Result<NodeStatus, String> {
+    pub(crate) fn recognize(&self, id: NodeId, report: NodeStatus) -> Result<NodeStatus, WrongNode> {
         match self.cluster_id {
-            Some(cluster) if report.cluster_id != cluster => Err(format!(
-                "its address is used by another cluster: {} (id {:016x})",
-                report.cluster_name, report.cluster_id
-            )),
-            Some(_) if report.id != id => Err(format!("its address is used by node {}", report.id)),
+            Some(cluster) if report.cluster_id != cluster => {
+                Err(WrongNode::OtherCluster { name: report.cluster_name, id: report.cluster_id })
+            }
+            Some(_) if report.id != id => Err(WrongNode::OtherMember(report.id)),
             _ => Ok(report),
         }
     }
+}
+
+/// The unexpected node that has answered at a member's address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WrongNode {
+    /// A node of another cluster.
+    #[error("its address is used by another cluster: {name} (id {id:016x})")]
+    OtherCluster {
+        /// The other cluster's name.
+        name: String,
+        /// The other cluster's id.
+        id: u64,
+    },
+    /// Another member of the same cluster.
+    #[error("its address is used by node {0}")]
+    OtherMember(NodeId),
 }
 
 /// Looks up a protocol in the registry, and falls back to the default protocol if the name is unknown.

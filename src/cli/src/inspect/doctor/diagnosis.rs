@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use consensusctl_cluster::status::{Absence, Finding, FindingKind, LinkSymptom};
+use consensusctl_cluster::status::{Absence, Finding, FindingKind, LinkSymptom, NoAnswer};
 use consensusctl_cluster::{ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
 use consensusctl_core::NodeId;
 use consensusctl_kv::DiskSpace;
@@ -97,7 +97,7 @@ fn repair(finding: &Finding, status: &ClusterStatus) -> Remedy {
         return rescue(status);
     }
     match finding {
-        Finding::TooFewReports { cause, .. } => for_access(cause.tls.as_ref(), status),
+        Finding::TooFewReports { cause, .. } => for_no_answer(cause, status),
         Finding::NoLeader { .. } | Finding::TooFewWriters { .. } => {
             let is_empty = |node: &ObservedNode| node.replica().is_some_and(|it| it.abstains && it.last == 0);
             if status.nodes.iter().all(is_empty) { Remedy::Initialize } else { Remedy::RegainQuorum }
@@ -142,7 +142,7 @@ fn for_absence(absence: &Absence, status: &ClusterStatus) -> Remedy {
             Remedy::CheckFirewalls
         }
         Absence::Untrusted { problem, .. } => for_tls(problem),
-        Absence::Denied(cause) => for_access(cause.tls.as_ref(), status),
+        Absence::Denied(cause) => for_no_answer(cause, status),
         Absence::OnlyPeersReach { .. } => for_access(None, status),
     }
 }
@@ -169,6 +169,11 @@ fn for_problem(problem: ProblemKind, file: Option<&StorageFault>, status: &Clust
         ProblemKind::OutdatedFile => Remedy::CorrectSetting,
         ProblemKind::OutdatedAddress => Remedy::MoveMember,
     }
+}
+
+/// Chooses the remedy for a status request that has failed because of `cause`.
+fn for_no_answer(cause: &NoAnswer, status: &ClusterStatus) -> Remedy {
+    if cause.is_wrong_node { Remedy::CheckAddresses } else { for_access(cause.tls.as_ref(), status) }
 }
 
 /// Chooses the remedy for a failure to read the status of nodes that may well be healthy. `tls` is the TLS error, if
@@ -270,4 +275,23 @@ fn median_quota(status: &ClusterStatus) -> u64 {
 fn is_short_of_space(report: &NodeStatus) -> bool {
     let space = report.measurements.disk.free_bytes.map(|available| DiskSpace { available, total: u64::MAX });
     space.is_some_and(|space| space.is_tight(report.store_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_cluster::status::samples::{assessed, node};
+    use consensusctl_cluster::{Partition, WrongNode};
+    use consensusctl_protocols::raft;
+
+    use super::*;
+
+    #[test]
+    fn an_answer_from_the_wrong_node_points_to_the_addresses() {
+        let status = assessed(raft(), (1..=3).map(|id| node(id, Some(1))).collect(), Partition::default());
+        let cause = NoAnswer::from(WrongNode::OtherMember(NodeId(3)));
+        let absent = Finding::Absent { node: NodeId(2), absence: Absence::Denied(cause.clone()) };
+        for finding in [absent, Finding::TooFewReports { silent: 2, voters: 3, cause }] {
+            assert_eq!(repair(&finding, &status), Remedy::CheckAddresses);
+        }
+    }
 }

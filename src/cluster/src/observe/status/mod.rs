@@ -200,12 +200,12 @@ async fn ask_node(client: ControlClient, limit: Duration, with_digest: bool) -> 
         Some(Ok(Err(error))) if error.kind() == std::io::ErrorKind::ConnectionRefused => Silence::Closed,
         _ => Silence::Unreachable,
     };
-    Err(NoAnswer { silence, tls: failure.tls, message: failure.error.of_one_node() })
+    Err(NoAnswer { silence, tls: failure.tls, is_wrong_node: false, message: failure.error.of_one_node() })
 }
 
 /// Discards a report unless the report is from node `id` of this cluster.
 fn recognized(info: &Roster, id: NodeId, answer: StatusReply) -> StatusReply {
-    info.recognize(id, answer?).map_err(NoAnswer::denied)
+    info.recognize(id, answer?).map_err(NoAnswer::from)
 }
 
 /// A node's report, or why there is none.

@@ -2,6 +2,8 @@
 
 use consensusctl_telemetry::TlsProblem;
 
+use crate::roster::WrongNode;
+
 /// Why a node that was asked has not told its status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
@@ -9,13 +11,21 @@ pub struct NoAnswer {
     pub(super) silence: Silence,
     /// Why the TLS handshake with the node has failed, if the handshake is the cause.
     pub tls: Option<TlsProblem>,
+    /// Whether another node has answered at the node's address.
+    pub is_wrong_node: bool,
     pub(super) message: String,
 }
 
 impl NoAnswer {
     /// Creates a `NoAnswer` for a status request that got a response other than the node's status, such as a refusal.
     pub fn denied(message: String) -> Self {
-        Self { silence: Silence::Denied, tls: None, message }
+        Self { silence: Silence::Denied, tls: None, is_wrong_node: false, message }
+    }
+}
+
+impl From<WrongNode> for NoAnswer {
+    fn from(node: WrongNode) -> Self {
+        Self { is_wrong_node: true, ..Self::denied(node.to_string()) }
     }
 }
 

@@ -89,12 +89,12 @@ fn answers_from_other_clusters_or_nodes_are_rejected() {
         7,
         [(NodeId(1), info.address.clone()), (NodeId(2), info.address)],
     );
-    let other = roster.recognize(NodeId(1), answer.clone().unwrap().unwrap()).unwrap_err();
+    let other = roster.recognize(NodeId(1), answer.clone().unwrap().unwrap()).unwrap_err().to_string();
     assert!(other.starts_with("its address is used by another cluster"), "{other}");
     roster.cluster_id = Some(0);
     assert!(roster.recognize(NodeId(1), answer.clone().unwrap().unwrap()).is_ok());
     assert_eq!(
-        roster.recognize(NodeId(2), answer.unwrap().unwrap()).unwrap_err(),
+        roster.recognize(NodeId(2), answer.unwrap().unwrap()).unwrap_err().to_string(),
         "its address is used by node 1"
     );
 }
