@@ -473,3 +473,17 @@ fn ctrl_c_stops_a_foreground_cluster_and_leaves_no_process() {
     child.0.wait().unwrap();
     eventually("all processes have ended", || lab.processes().is_empty().then_some(()));
 }
+
+#[test]
+fn the_list_of_clusters_shows_why_a_configuration_is_refused() {
+    let lab = Lab::up(1, Mode::Processes);
+    let file = lab.state_dir().join(&lab.name).join("cluster.toml");
+    let valid = std::fs::read(&file).unwrap();
+    lab.write_config("[raft]\nrollback_protection = \"strict\"\n");
+    std::fs::copy(lab.config(), &file).unwrap();
+    let listed = lab.run(&["cluster", "list", "--output", "json"]);
+    std::fs::write(&file, valid).unwrap();
+    let clusters = listed.ok().json();
+    assert_eq!(clusters[0]["state"], "invalid configuration");
+    assert!(clusters[0]["error"].as_str().unwrap().contains("rollback_protection was removed"), "{clusters}");
+}

@@ -408,6 +408,9 @@ struct ClusterRow {
     malicious: BTreeMap<NodeId, String>,
     supervisor: Option<u32>,
     directory: PathBuf,
+    /// Why the cluster's configuration cannot be loaded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
 }
 
 async fn list(context: &mut CliContext<'_>) -> CliResult {
@@ -424,6 +427,9 @@ async fn list(context: &mut CliContext<'_>) -> CliResult {
         context.out.note(&format!("no clusters in {}{foreign}", context.state()?.path().display()));
         return Ok(());
     }
+    for error in clusters.iter().filter_map(|cluster| cluster.error.as_ref()) {
+        context.out.warn(error);
+    }
     let header = ["name", "state", "protocol", "nodes", "tolerates", "malicious", "supervisor", "directory"];
     let rows = clusters.into_iter().map(|cluster| {
         // In the form that `--malicious` takes.
@@ -432,8 +438,8 @@ async fn list(context: &mut CliContext<'_>) -> CliResult {
             cluster.name,
             cluster.state.to_owned(),
             cluster.protocol,
-            cluster.nodes.to_string(),
-            cluster.tolerates.to_string(),
+            status::or_dash(cluster.error.is_none().then_some(&cluster.nodes)),
+            status::or_dash(cluster.error.is_none().then_some(&cluster.tolerates)),
             if attacks.is_empty() { "-".to_owned() } else { attacks },
             status::or_dash(cluster.supervisor.as_ref()),
             cluster.directory.display().to_string(),
@@ -444,8 +450,11 @@ async fn list(context: &mut CliContext<'_>) -> CliResult {
 
 async fn describe(dir: ClusterDir) -> ClusterRow {
     let holder = Lock::holder(&dir.lock()).unwrap_or_default();
-    let config = ClusterConfig::load(&dir.config()).ok();
+    let config = ClusterConfig::load(&dir.config());
+    let error = config.as_ref().err().map(ToString::to_string);
+    let config = config.ok();
     let state = match &holder {
+        Some(_) if error.is_some() => "invalid configuration",
         Some(_) => match SupervisedCluster::open(dir.clone()).await {
             Ok(cluster) => cluster.info().await.map_or("unknown", |info| info.phase.name()),
             Err(_) => "does not answer",
@@ -462,5 +471,6 @@ async fn describe(dir: ClusterDir) -> ClusterRow {
         malicious: Adversaries::load(&dir).unwrap_or_default().attacks(),
         supervisor: holder.map(|holder| holder.pid),
         directory: dir.path().to_owned(),
+        error,
     }
 }
