@@ -22,6 +22,7 @@
 
 mod catalogue;
 mod diagnostics;
+mod driver;
 mod foreign;
 mod load;
 mod own;
@@ -34,10 +35,11 @@ pub use catalogue::{SCENARIOS, select, suites};
 use consensusctl_scenario::{Action, Engine, Failure, Invalid, Mistake, STEP_TIMEOUT, Scenario, View};
 use consensusctl_server::registry::Entry;
 use diagnostics::Diagnostics;
+pub use driver::{RunError, TestSetup};
 pub use foreign::{Hooks, RunningCluster, System};
 use load::ScenarioClients;
 pub use report::{ScenarioReport, TestResult};
-pub use run::{RunError, TestSetup, run};
+pub use run::run;
 
 /// How often a condition is polled: often enough to see most leaders, but too rarely to be a load.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -2,110 +2,21 @@
 
 use std::fs::File;
 use std::io::BufWriter;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use consensusctl_check::report::{Page, html};
-use consensusctl_check::{Explanation, Header, History, Limits, Verdict, check_all};
-use consensusctl_cluster::{Error, wait_for_interrupt};
-use consensusctl_core::text::shell_word;
-use consensusctl_scenario::{Action, Failure, Next, Scenario, Script, View};
+use consensusctl_check::{Explanation, History, Limits, Verdict, check_all};
+use consensusctl_cluster::Error;
+use consensusctl_scenario::{Failure, Scenario};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
-use super::load::{Journal, ScenarioClients};
-use super::{
-    Diagnostics, Harness, POLL_INTERVAL, STEP_TIMEOUT, ScenarioReport, StepResult, Subject, TestResult,
-    foreign, own,
-};
+use super::driver::{RecordedRun, RunError, ScenarioRun, TestSetup, file_name};
+use super::{ScenarioReport, Subject, TestResult, foreign, own};
 
 /// How long the checker may search for a verdict.
 const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
-/// How often the cluster is looked at while a script only waits for writes.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The time limit for one action of a scenario. It is a multiple of `STEP_TIMEOUT` because some actions wait for
-/// several things in turn.
-const ACTION_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(5);
-
-/// What all scenarios of a test run have in common.
-#[derive(Clone, Debug)]
-pub struct TestSetup {
-    /// Run nodes as tasks instead of processes.
-    pub in_process: bool,
-    /// The binary that runs supervisors and nodes.
-    pub program: PathBuf,
-    /// Keep each cluster's directory, even if the scenario passed.
-    pub keep: bool,
-    /// A directory for the histories of all scenarios, including those that passed.
-    pub histories: Option<PathBuf>,
-    /// The directory for HTML reports.
-    ///
-    /// With `None`, a report goes into the test cluster's own directory, and only if that directory is kept after the
-    /// test.
-    pub reports: Option<PathBuf>,
-    /// Determines the random faults, and which requests the clients send.
-    pub seed: u64,
-    /// Which events are logged, in place of the configuration's setting.
-    pub log: Option<String>,
-}
-
-/// Why a scenario has produced no report.
-#[derive(Debug)]
-pub enum RunError {
-    /// The run was interrupted. Nothing is left behind.
-    Interrupted,
-    /// The scenario could not be carried out, for a reason unrelated to what it tests.
-    Failed(Error),
-}
-
-impl From<Error> for RunError {
-    fn from(error: Error) -> Self {
-        Self::Failed(error)
-    }
-}
-
-/// The context for running one scenario against one system under test.
-pub(super) struct ScenarioRun<'a> {
-    pub(super) scenario: &'a Scenario,
-    pub(super) setup: &'a TestSetup,
-    pub(super) interrupted: watch::Receiver<bool>,
-    subject: &'a Subject,
-    on_progress: &'a dyn Fn(&str),
-}
-
-/// What is known about a scenario's run once its cluster is gone.
-pub(super) struct Ended {
-    pub(super) failure: Option<Failure>,
-    pub(super) history: RecordedRun,
-    pub(super) diagnostics: Option<Diagnostics>,
-    pub(super) outside_the_fault_model: Option<String>,
-}
-
-/// What the clients saw.
-pub(super) struct RecordedRun {
-    pub(super) history: History,
-    /// Why the history cannot be judged.
-    pub(super) flaw: Option<String>,
-}
-
-impl RecordedRun {
-    /// Finishes `journal` and takes its history.
-    ///
-    /// If a client still holds a reference to the journal, the history is empty and `flaw` is set.
-    pub(super) fn of(journal: Arc<Journal>) -> Self {
-        let history = Arc::into_inner(journal).map(Journal::finish);
-        Self {
-            flaw: history.is_none().then(|| "a client did not stop".to_owned()),
-            history: history.unwrap_or_default(),
-        }
-    }
-}
-
-/// A closure that saves a cluster's temporary directory from deletion, and returns its path.
-///
-/// If the closure is dropped without being called, the directory is deleted.
-pub(super) type Keep = Box<dyn FnOnce() -> PathBuf>;
 
 /// Runs a scenario that has passed [`Subject::check`]. `on_progress` is called with a description of each step.
 /// `interrupted` turns true when the run should stop early.
@@ -157,15 +68,6 @@ pub async fn run(
     Ok(report)
 }
 
-/// Returns a name for `scenario` that can be used in file names.
-///
-/// This is `SUITE-NAME` for a built-in scenario, and otherwise the stem of the scenario's file.
-pub(super) fn file_name(scenario: &Scenario) -> String {
-    let is_built_in = super::SCENARIOS.iter().any(|known| known.name == scenario.name);
-    let stem = Path::new(&scenario.name).file_stem().unwrap_or_default().to_string_lossy();
-    if is_built_in { scenario.name.replace('/', "-") } else { stem.into_owned() }
-}
-
 fn save(report: &ScenarioReport, history: &History) -> Result<(), Error> {
     if let Some(path) = &report.history {
         let written = File::create(path).and_then(|file| history.write(BufWriter::new(file)));
@@ -199,96 +101,4 @@ async fn judge(RecordedRun { history, flaw }: RecordedRun) -> (History, Verdict,
     let failed =
         |panic| (History::default(), Verdict::Unknown(format!("the checker panicked: {panic}")), Vec::new());
     judging.await.unwrap_or_else(failed)
-}
-
-impl ScenarioRun<'_> {
-    /// Starts the history of clients whose keys begin with `prefix`.
-    pub(super) fn journal(&self, prefix: String) -> Arc<Journal> {
-        let name = self.subject.name();
-        let scenario = shell_word(&self.scenario.name);
-        let seed = self.setup.seed;
-        let subject = match self.subject {
-            Subject::Protocol(_) => format!("--protocol {name}"),
-            Subject::System(system) => format!("--system {}", shell_word(&system.source)),
-            Subject::Running(cluster) => format!("--endpoints {}", cluster.endpoints.join(",")),
-        };
-        let source = format!("consensusctl test {scenario} {subject} --seed {seed}");
-        let header = Header {
-            protocol: name.to_owned(),
-            source,
-            about: self.scenario.shows.clone(),
-            ..Header::default()
-        };
-        Arc::new(Journal::new(header, prefix))
-    }
-
-    pub(super) async fn until_interrupted<T>(&self, work: impl Future<Output = T>) -> Result<T, RunError> {
-        let mut interrupted = self.interrupted.clone();
-        tokio::select! {
-            done = work => Ok(done),
-            () = wait_for_interrupt(&mut interrupted) => Err(RunError::Interrupted),
-        }
-    }
-
-    /// Starts the workload, runs the steps, and stops the clients. Returns the expectation that was not met, if any.
-    pub(super) async fn drive(
-        &self,
-        harness: &mut impl Harness,
-        clients: &mut ScenarioClients,
-    ) -> Result<Option<Failure>, RunError> {
-        let mut script = Script::new(self.scenario, self.subject.engine(), self.setup.seed);
-        let result = self.until_interrupted(Box::pin(self.follow(&mut script, harness, clients))).await;
-        let step = script.step();
-        script.into_spans(clients.journal.elapsed()).into_iter().for_each(|span| clients.journal.fault(span));
-        clients.abort().await;
-        Ok(result?.err().map(|failure| Failure { step, ..failure }))
-    }
-
-    async fn follow(
-        &self,
-        script: &mut Script,
-        harness: &mut impl Harness,
-        clients: &mut ScenarioClients,
-    ) -> StepResult {
-        for (kind, count) in &self.scenario.workload.clients {
-            clients.start(*kind, *count).await?;
-        }
-        let journal = Arc::clone(&clients.journal);
-        loop {
-            let view = harness.view().await?;
-            let locks = journal.observations().guarded.increments as u64;
-            let next =
-                script.next(&View { now: journal.elapsed(), writes: journal.writes(), locks, ..view })?;
-            (self.on_progress)(&script.step().unwrap_or_else(|| "finishing".to_owned()));
-            match (next, script.awaited_writes()) {
-                // The final state of such a store need not be right.
-                (Next::Done, _) if !self.scenario.expect.linearizable => return Ok(()),
-                (Next::Done, _) => return harness.finish(clients).await,
-                (Next::Wait, None) => sleep(POLL_INTERVAL).await,
-                (Next::Wait, Some(total)) => {
-                    drop(timeout(IDLE_POLL_INTERVAL, journal.wait_for_writes(total)).await);
-                }
-                (Next::Do(action), _) => {
-                    let done = timeout(ACTION_TIMEOUT, perform(action, harness, clients)).await;
-                    done.map_err(|_| {
-                        Failure::new("the step ends", format!("not within {ACTION_TIMEOUT:?}"))
-                    })??;
-                }
-            }
-        }
-    }
-}
-
-async fn perform(action: Action, harness: &mut impl Harness, clients: &mut ScenarioClients) -> StepResult {
-    match &action {
-        Action::Start(kind, count) => return clients.start(*kind, *count).await,
-        Action::ExpectServed(ids) => return clients.expect_served(ids).await,
-        Action::ExpectRefused(ids) => return clients.expect_refused(ids).await,
-        Action::Fault(consensusctl_scenario::Fault::Resume { ids }) => clients.send_reads(ids).await?,
-        Action::Fault(_) => {}
-        Action::Scale(nodes) => clients.journal.fact(format!("cluster scale {nodes}")),
-        Action::Replace(id) => clients.journal.fact(format!("member replace {id}")),
-        Action::Run(words) => clients.journal.fact(words.join(" ")),
-    }
-    harness.perform(action, clients).await
 }

@@ -104,10 +104,15 @@ impl<C: Control> Foreign<C> {
         Ok(Self { control, nodes, links: LinkConditions::default() })
     }
 
-    fn clients(&self, run: &super::run::ScenarioRun<'_>, prefix: String, access: Access) -> ScenarioClients {
+    fn clients(
+        &self,
+        run: &super::driver::ScenarioRun<'_>,
+        prefix: String,
+        access: Access,
+    ) -> ScenarioClients {
         let nodes: BTreeMap<_, _> = self.nodes.iter().map(|(id, node)| (*id, node.address.clone())).collect();
         let connector = Connector::to_any_node(nodes.values().cloned().collect(), access);
-        ScenarioClients::new(run, run.journal(prefix), connector, nodes, true)
+        ScenarioClients::new(run.scenario, run.setup.seed, run.journal(prefix), connector, nodes, true)
     }
 
     /// Kills, starts, pauses or resumes node `id`, as `fault` says.

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use toml::Spanned;
 
 use super::{Control, Foreign, LinkConditions, NodeFault, System, shell};
-use crate::scenario::run::{Ended, Keep, RecordedRun, ScenarioRun};
+use crate::scenario::driver::{Ended, Keep, RecordedRun, ScenarioRun};
 use crate::scenario::{Diagnostics, POLL_INTERVAL, RunError, STEP_TIMEOUT};
 
 /// The endpoints of a cluster, and how to cause faults in it.

@@ -21,7 +21,7 @@ use toml::Spanned;
 
 use super::relay::Relay;
 use super::{Control, Foreign, LinkConditions, NodeFault, shell};
-use crate::scenario::run::{Ended, Keep, RecordedRun, ScenarioRun};
+use crate::scenario::driver::{Ended, Keep, RecordedRun, ScenarioRun};
 use crate::scenario::{Diagnostics, POLL_INTERVAL, RunError, STEP_TIMEOUT, StepResult};
 
 /// A shell script that runs the node command in `$1`, and ensures that the node does not outlive this program.

@@ -41,7 +41,7 @@ pub(crate) use clients::{one, put};
 use consensusctl_client::{Consistency, Error, NodeClient, Options};
 use consensusctl_cluster::Connector;
 use consensusctl_core::NodeId;
-use consensusctl_scenario::{ClientKind, Failure, MAX_CLIENTS};
+use consensusctl_scenario::{ClientKind, Failure, MAX_CLIENTS, Scenario};
 use futures_util::future::join_all;
 pub(crate) use journal::Journal;
 use leases::{ImpatientLockUser, LOCK, LeaseHolder, LockUser};
@@ -54,7 +54,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use watcher::Watcher;
 
-use super::run::ScenarioRun;
 use super::{STEP_TIMEOUT, StepResult};
 
 /// The options for clients that keep retrying during a fault.
@@ -108,23 +107,24 @@ fn cannot_connect(error: Error) -> Failure {
 }
 
 impl ScenarioClients {
-    /// Creates an empty set of clients. The run's seed determines the clients' requests, not their timing.
+    /// Creates an empty set of clients. `seed` determines the clients' requests, not their timing.
     pub(super) fn new(
-        run: &ScenarioRun<'_>,
+        scenario: &Scenario,
+        seed: u64,
         journal: Arc<Journal>,
         connector: Connector,
         nodes: BTreeMap<NodeId, String>,
         is_standard: bool,
     ) -> Self {
-        let workload = &run.scenario.workload;
+        let workload = &scenario.workload;
         Self {
             journal,
             connector,
             nodes,
-            untrusted: run.scenario.cluster.malicious.keys().copied().collect(),
+            untrusted: scenario.cluster.malicious.keys().copied().collect(),
             is_standard,
-            keeps_history: !is_standard && !run.scenario.may_start(ClientKind::Compactions),
-            seed: run.setup.seed,
+            keeps_history: !is_standard && !scenario.may_start(ClientKind::Compactions),
+            seed,
             interval: workload
                 .rate
                 .map(|rate| Duration::from_secs(workload.key_value_clients().max(1)) / rate as u32),

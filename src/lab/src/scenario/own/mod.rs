@@ -23,7 +23,7 @@ use consensusctl_server::registry::Entry;
 use routines::{Routine, RoutineState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::run::{Ended, Keep, RecordedRun, ScenarioRun};
+use super::driver::{Ended, Keep, RecordedRun, ScenarioRun};
 use super::{
     Diagnostics, Harness, POLL_INTERVAL, RunError, STEP_TIMEOUT, ScenarioClients, StepResult, step_failed,
 };
@@ -72,7 +72,7 @@ pub(super) async fn run(protocol: &'static Entry, run: &ScenarioRun<'_>) -> Resu
     let spec = &run.scenario.cluster;
     let setup = run.setup;
     let mut config = ClusterConfig::defaults(protocol);
-    config.name = Some(super::run::file_name(run.scenario))
+    config.name = Some(super::driver::file_name(run.scenario))
         .filter(|name| is_valid_name(name))
         .unwrap_or("scenario".to_owned());
     config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
@@ -120,7 +120,17 @@ async fn drive(
         own.note_attack(&[*id].into(), Some(attack), nodes.len());
     }
     let failure = run
-        .drive(&mut own, &mut ScenarioClients::new(run, Arc::clone(&journal), connector, nodes, false))
+        .drive(
+            &mut own,
+            &mut ScenarioClients::new(
+                run.scenario,
+                run.setup.seed,
+                Arc::clone(&journal),
+                connector,
+                nodes,
+                false,
+            ),
+        )
         .await?;
     own.routines.end().await;
     let mut diagnostics = None;
