@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{ClusterDir, Lock};
-use consensusctl_core::NodeId;
+use consensusctl_core::{NodeId, SuggestedCommand};
 use consensusctl_wal::{RealDisk, directory_owner, holds_data};
 
 use super::select::default_data_dir;
@@ -101,13 +101,12 @@ impl ClusterFiles {
         if let Some(dir) = &self.dir {
             return Ok(format!("start it empty: {}", dir.command("member recover").arg(id)));
         }
+        let recover = SuggestedCommand::new("member recover").arg(id).option("--config", "FILE");
         let Ok(file) = &context.config_file() else {
-            return Ok(format!("start it empty: consensusctl member recover {id} --config FILE"));
+            return Ok(format!("start it empty: {recover}"));
         };
         if ClusterConfig::load(file)?.entry().signs {
-            return Ok(format!(
-                "give it a new key, where the operator's key is: consensusctl member recover {id} --config FILE"
-            ));
+            return Ok(format!("give it a new key, where the operator's key is: {recover}"));
         }
         Ok("move its data aside, and start it with --join; a service needs only a restart".to_owned())
     }

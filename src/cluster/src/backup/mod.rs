@@ -11,8 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use bump::RevisionBump;
-use consensusctl_core::text::shell_path;
-use consensusctl_core::{BootstrapMember, Index, Keys, NodeId};
+use consensusctl_core::{BootstrapMember, Index, Keys, NodeId, SuggestedCommand};
 use consensusctl_engine::{Backup, BackupError, BackupOrigin, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_node::wall_time;
@@ -40,14 +39,16 @@ pub fn refuse_etcd_snapshot(file: &Path) -> Result<()> {
     {
         return Ok(());
     }
+    let restore = SuggestedCommand::external("etcdutl snapshot restore")
+        .arg(file.display())
+        .option("--data-dir", "served.etcd");
     Err(Error::usage(format!("{} is a snapshot of etcd, which only etcd can read", file.display())).hint(
         format!(
             "serve it with etcd, and import that (before etcd 3.5, use etcdctl for etcdutl):\n  \
-         etcdutl snapshot restore {} --data-dir served.etcd\n  \
+         {restore}\n  \
          etcd --data-dir served.etcd &\n  \
          consensusctl import --from-etcd 127.0.0.1:2379 --out etcd.backup\n  \
-         consensusctl backup restore etcd.backup",
-            shell_path(file)
+         consensusctl backup restore etcd.backup"
         ),
     ))
 }

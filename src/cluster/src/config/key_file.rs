@@ -16,8 +16,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use consensusctl_core::text::shell_path;
-use consensusctl_core::{Digest, Scheme, SecretKey, unhex};
+use consensusctl_core::{Digest, Scheme, SecretKey, SuggestedCommand, unhex};
 use zeroize::Zeroizing;
 
 /// The start of the line with the key.
@@ -91,7 +90,8 @@ pub fn read_private(path: &Path) -> Result<Zeroizing<String>, KeyFileError> {
     if mode & NON_OWNER_BITS & !allowed != 0 {
         let error =
             KeyFileError::new(path, format!("others can access it (its mode is {:03o})", mode & 0o777));
-        return Err(KeyFileError { hint: Some(format!("run: chmod 600 {}", shell_path(path))), ..error });
+        let chmod = SuggestedCommand::external("chmod 600").arg(path.display());
+        return Err(KeyFileError { hint: Some(format!("run: {chmod}")), ..error });
     }
     if metadata.len() > MAX_BYTES {
         return Err(KeyFileError::new(path, "is too large for a key".to_owned()));
@@ -145,7 +145,7 @@ mod tests {
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
             let error = read(&path).unwrap_err();
             assert!(error.to_string().contains(&format!("its mode is {mode:o}")), "{error}");
-            assert_eq!(error.hint.unwrap(), format!("run: chmod 600 {}", path.display()));
+            assert_eq!(error.hint.unwrap(), format!("run: {chmod}", path.display()));
         }
     }
 

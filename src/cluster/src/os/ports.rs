@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{NodeId, SuggestedCommand};
 use procfs_core::net::{TcpNetEntries, TcpNetEntry, TcpState};
 use procfs_core::{ExplicitSystemInfo, FromReadSI};
 
@@ -31,8 +31,8 @@ pub(crate) fn next_free<'a>(host: &str, taken: impl Iterator<Item = &'a str>) ->
 
 /// Checks that a node can listen on its address. If not, the error names the process that uses the address.
 pub(crate) fn check_free(id: NodeId, address: &str) -> Result<()> {
-    let elsewhere =
-        format!("run this on the host with that address: consensusctl node --id {id} --config FILE");
+    let start = SuggestedCommand::new("node").option("--id", id).option("--config", "FILE");
+    let elsewhere = format!("run this on the host with that address: {start}");
     bind(&format!("node {id}"), address, "other ports with --port BASE", &elsewhere).map(drop)
 }
 

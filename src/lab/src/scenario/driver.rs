@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use consensusctl_check::{Header, History};
 use consensusctl_cluster::{Error, wait_for_interrupt};
-use consensusctl_core::text::shell_word;
+use consensusctl_core::SuggestedCommand;
 use consensusctl_scenario::{Action, Failure, Next, Scenario, Script, View};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -112,14 +112,13 @@ impl ScenarioRun<'_> {
     /// Starts the history of clients whose keys begin with `prefix`.
     pub(super) fn journal(&self, prefix: String) -> Arc<Journal> {
         let name = self.subject.name();
-        let scenario = shell_word(&self.scenario.name);
-        let seed = self.setup.seed;
-        let subject = match self.subject {
-            Subject::Protocol(_) => format!("--protocol {name}"),
-            Subject::System(system) => format!("--system {}", shell_word(&system.source)),
-            Subject::Running(cluster) => format!("--endpoints {}", cluster.endpoints.join(",")),
+        let test = SuggestedCommand::new("test").arg(&self.scenario.name);
+        let test = match self.subject {
+            Subject::Protocol(_) => test.option("--protocol", name),
+            Subject::System(system) => test.option("--system", &system.source),
+            Subject::Running(cluster) => test.option("--endpoints", cluster.endpoints.join(",")),
         };
-        let source = format!("consensusctl test {scenario} {subject} --seed {seed}");
+        let source = test.option("--seed", self.setup.seed).to_string();
         let header = Header {
             protocol: name.to_owned(),
             source,

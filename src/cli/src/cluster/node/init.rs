@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::{ArgGroup, Args};
 use consensusctl_cluster::config::{ClusterConfig, key_file};
 use consensusctl_cluster::{CredentialSource, FirstStarts, RestoreTarget, RevisionBump, restore};
-use consensusctl_core::DataId;
+use consensusctl_core::{DataId, SuggestedCommand};
 use consensusctl_node::{new_data_id, wall_time};
 use consensusctl_wal::{DataDir, RealDisk, WalOptions, file_owners, mark_spent, read_identity};
 use serde_json::json;
@@ -67,12 +67,11 @@ impl Origin {
         }
         let key = config.member(id).and_then(|member| member.public_key);
         if self.join && key.is_some() && config.bootstrap_keys().get(&id) == key.as_ref() {
+            let recover = SuggestedCommand::new("member recover").arg(id).option("--config", "FILE");
             return Err(CliError::usage(format!(
-            "node {id} cannot join with its old key, because it has forgotten what it signed with it"
-        ))
-        .hint(format!(
-            "give it a new one, where the operator's key is: consensusctl member recover {id} --config FILE"
-        )));
+                "node {id} cannot join with its old key, because it has forgotten what it signed with it"
+            ))
+            .hint(format!("give it a new one, where the operator's key is: {recover}")));
         }
         Ok(self.join.then(new_data_id).or(create.then_some(DataId::BOOTSTRAP)))
     }

@@ -13,9 +13,9 @@ use std::process::Command;
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{CredentialSource, certificate_file, host_files};
-use consensusctl_core::NodeId;
 use consensusctl_core::machine::Hasher;
 use consensusctl_core::text::error_message;
+use consensusctl_core::{NodeId, SuggestedCommand};
 use consensusctl_net::tls::keeping_revocations;
 use consensusctl_wal::{RealDisk, directory_owner, small_file_owner};
 use nix::sys::stat::{Mode, umask};
@@ -112,8 +112,9 @@ pub(super) fn run(
     execute(Command::new("systemctl").args(["enable", &unit]))?;
     // This fails if the unit is not loaded. Otherwise, one that has failed too often would not start.
     let _ = execute(Command::new("systemctl").args(["reset-failed", &unit]));
+    let show_log = SuggestedCommand::external("journalctl").option("-u", &unit);
     execute(Command::new("systemctl").args(["restart", &unit]))
-        .map_err(|error| error.hint(format!("see why with: journalctl -u {unit}")))?;
+        .map_err(|error| error.hint(format!("see why with: {show_log}")))?;
     let text = format!("node {id} runs as the service {unit}; its data is in {}", data_dir.display());
     context.out.result(&json!({ "id": id, "unit": unit, "data_dir": data_dir }), &text)
 }
