@@ -12,7 +12,7 @@ use consensusctl_telemetry::{
 use serde::Serialize;
 
 use super::remedy::{Particulars, Remedy};
-use super::site::{Shape, Site};
+use super::site::{ClusterLayout, Site};
 
 /// A problem that `doctor` has found, and what to do about it.
 #[derive(Serialize)]
@@ -37,9 +37,9 @@ impl Diagnosis {
         let has_failing_disk = roster.nodes.iter().any(|node| node.disk == DiskFault::Fail);
         let has_lost_data = !status.has_quorum_of_files() && !has_failing_disk;
         let remedy = if finding.kind() == FindingKind::NoQuorum && has_lost_data {
-            rescue(status)
+            for_lost_data(status)
         } else {
-            undo(finding, roster).unwrap_or_else(|| repair(finding, status))
+            for_injected_fault(finding, roster).unwrap_or_else(|| for_real_fault(finding, status))
         };
         let nodes = finding.nodes();
         let first_address = status.nodes.first().map_or("", |node| &node.address);
@@ -49,23 +49,23 @@ impl Diagnosis {
             path: finding.file().map(|fault| fault.file.as_str()),
             protocol: &status.protocol,
             quota_bytes: median_quota(status),
-            shape: Shape { nodes: status.nodes.len(), first_address },
+            layout: ClusterLayout { nodes: status.nodes.len(), first_address },
             longest_log: status.reports().max_by_key(|report| report.replica.last).map(|report| report.id),
-            best_memory: best_memory(status),
+            node_to_back_up: node_to_back_up(status),
         };
         Self::new(finding, remedy, site, &particulars)
     }
 }
 
 /// The remedy that ends an injected fault which can explain the finding.
-fn undo(finding: &Finding, roster: &Roster) -> Option<Remedy> {
+fn for_injected_fault(finding: &Finding, roster: &Roster) -> Option<Remedy> {
     use FindingKind as Kind;
     let kind = finding.kind();
     let Some(node) = roster.nodes.iter().find(|node| finding.nodes().contains(&node.id)) else {
         return (kind == Kind::NoQuorum && !roster.healing().is_empty()).then_some(Remedy::HealAll);
     };
     let has_disk_fault = node.disk != DiskFault::Ok;
-    let is_of_links = matches!(
+    let may_be_network_fault = matches!(
         kind,
         Kind::NodeIsolated
             | Kind::Partition
@@ -83,18 +83,18 @@ fn undo(finding: &Finding, roster: &Roster) -> Option<Remedy> {
         Kind::Storage if node.disk == DiskFault::Fail => Remedy::HealAll,
         Kind::NodeFrozen if node.state == NodeState::Paused => Remedy::Resume,
         Kind::Byzantine if node.attack.is_some() => Remedy::EndAttack,
-        _ if is_of_links && !roster.partition.is_healed() => Remedy::HealPartition,
-        _ if is_of_links && !roster.links.is_empty() => Remedy::HealLinks,
+        _ if may_be_network_fault && !roster.partition.is_healed() => Remedy::HealPartition,
+        _ if may_be_network_fault && !roster.links.is_empty() => Remedy::HealLinks,
         _ => return None,
     })
 }
 
 /// The remedy for a finding that no injected fault explains.
-fn repair(finding: &Finding, status: &ClusterStatus) -> Remedy {
+fn for_real_fault(finding: &Finding, status: &ClusterStatus) -> Remedy {
     // Files in another format are intact, however many nodes have them.
     let is_intact = finding.file().is_some_and(|file| file.kind == StorageFaultKind::OtherFormat);
     if finding.is_fault_of_data() && !is_intact && !status.has_quorum_of_files() {
-        return rescue(status);
+        return for_lost_data(status);
     }
     match finding {
         Finding::TooFewReports { cause, .. } => for_no_answer(cause, status),
@@ -123,7 +123,7 @@ fn repair(finding: &Finding, status: &ClusterStatus) -> Remedy {
             Remedy::Recover
         }
         Finding::Unwell { .. } => Remedy::ReadLog,
-        Finding::MissedRevocation { .. } => renewal(status),
+        Finding::MissedRevocation { .. } => for_outdated_certificates(status),
         Finding::OwnCertificateDue { .. } => Remedy::RenewOwnCertificate,
         Finding::QuotaNear { .. } => Remedy::RaiseQuota,
         Finding::LowSpace { .. } | Finding::NoRoomForCopy { .. } => Remedy::FreeSpace,
@@ -165,7 +165,7 @@ fn for_problem(problem: ProblemKind, file: Option<&StorageFault>, status: &Clust
         ProblemKind::QuotaReached => Remedy::Disarm,
         ProblemKind::DataDiffers => Remedy::CompareData,
         ProblemKind::Corrupt => Remedy::RecoverAndDisarm,
-        ProblemKind::CertificateDue | ProblemKind::UnusableFiles => renewal(status),
+        ProblemKind::CertificateDue | ProblemKind::UnusableFiles => for_outdated_certificates(status),
         ProblemKind::OutdatedFile => Remedy::CorrectSetting,
         ProblemKind::OutdatedAddress => Remedy::MoveMember,
     }
@@ -235,9 +235,9 @@ pub(super) fn for_marker(fault: &StorageFault) -> Remedy {
 /// Chooses a remedy for a cluster in which too few nodes have intact files.
 ///
 /// The data is rescued from a node's memory if possible, and otherwise from the disks.
-fn rescue(status: &ClusterStatus) -> Remedy {
+fn for_lost_data(status: &ClusterStatus) -> Remedy {
     let mut faults = status.findings.iter().filter_map(Finding::file);
-    match best_memory(status) {
+    match node_to_back_up(status) {
         None => Remedy::RescueDisks,
         Some(_) if faults.all(|fault| fault.kind == StorageFaultKind::Io) => Remedy::SaveMemoryAndRepairDisks,
         Some(_) => Remedy::RescueMemory,
@@ -245,7 +245,7 @@ fn rescue(status: &ClusterStatus) -> Remedy {
 }
 
 /// The remedy that gives a running node new certificates and revocations.
-fn renewal(status: &ClusterStatus) -> Remedy {
+fn for_outdated_certificates(status: &ClusterStatus) -> Remedy {
     if has_external_ca(status) { Remedy::ReplacePkiFiles } else { Remedy::RenewCertificates }
 }
 
@@ -255,7 +255,7 @@ fn has_external_ca(status: &ClusterStatus) -> bool {
 
 /// The node whose in-memory state should be saved as a backup, if any. A node that is quarantined after a storage fault
 /// may hold writes in memory that are no longer on any disk.
-fn best_memory(status: &ClusterStatus) -> Option<NodeId> {
+fn node_to_back_up(status: &ClusterStatus) -> Option<NodeId> {
     status.reports().find(|report| report.quarantine.is_some())?;
     let mut reports: Vec<_> = status.reports().collect();
     reports.sort_by_key(|report| Reverse(report.replica.applied));
@@ -291,7 +291,7 @@ mod tests {
         let cause = NoAnswer::from(WrongNode::OtherMember(NodeId(3)));
         let absent = Finding::Absent { node: NodeId(2), absence: Absence::Denied(cause.clone()) };
         for finding in [absent, Finding::TooFewReports { silent: 2, voters: 3, cause }] {
-            assert_eq!(repair(&finding, &status), Remedy::CheckAddresses);
+            assert_eq!(for_real_fault(&finding, &status), Remedy::CheckAddresses);
         }
     }
 }

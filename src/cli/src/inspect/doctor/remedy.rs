@@ -4,7 +4,7 @@ use consensusctl_cluster::{ca_certificate_file, operator_file};
 use consensusctl_core::{NodeId, SuggestedCommand};
 
 use super::fix::Fix;
-use super::site::{Shape, Site};
+use super::site::{ClusterLayout, Site};
 
 /// A way to solve a problem that `doctor` has found. Every command that `doctor` suggests belongs to a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,20 +93,20 @@ pub(super) struct Particulars<'a> {
     pub(super) protocol: &'a str,
     /// The current quota of the store.
     pub(super) quota_bytes: u64,
-    pub(super) shape: Shape<'a>,
+    pub(super) layout: ClusterLayout<'a>,
     /// The node with the longest log, among the nodes that answer.
     pub(super) longest_log: Option<NodeId>,
     /// The node whose in-memory state should be saved as a backup, because it may be newer than the data on any disk.
-    pub(super) best_memory: Option<NodeId>,
+    pub(super) node_to_back_up: Option<NodeId>,
 }
 
 impl Remedy {
     /// Turns the remedy into concrete advice and commands. `site` says how the cluster is deployed.
     #[expect(clippy::too_many_lines, reason = "one arm for each remedy")]
     pub(super) fn fix(self, site: &Site, particulars: &Particulars<'_>) -> Fix {
-        let Particulars { address, path, protocol, quota_bytes, shape, longest_log, .. } = particulars;
+        let Particulars { address, path, protocol, quota_bytes, layout, longest_log, .. } = particulars;
         let id = &id_or_placeholder(particulars.node);
-        let best_memory = &id_or_placeholder(particulars.best_memory);
+        let node_to_back_up = &id_or_placeholder(particulars.node_to_back_up);
         let raise_timeouts = format!("raise the timeouts in [{protocol}] to ten times as long");
         let operator = operator_file(site.config_dir()).display().to_string();
         let disarm = site.command("kv alarm disarm").option("--node", 0);
@@ -170,10 +170,10 @@ impl Remedy {
             }
             Self::SaveMemoryAndRepairDisks => {
                 Fix::advise("repair the disks and restart the nodes, but first save the data in memory")
-                    .then(site.save_memory(best_memory))
+                    .then(site.save_memory(node_to_back_up))
             }
-            Self::RescueMemory => site.rescue_memory(best_memory, shape),
-            Self::RescueDisks => site.rescue_disks(shape),
+            Self::RescueMemory => site.rescue_memory(node_to_back_up, layout),
+            Self::RescueDisks => site.rescue_disks(layout),
 
             Self::CompareData => Fix::advise(
                 "compare the nodes' data, run `member recover` for those that are wrong, and then",
@@ -340,9 +340,9 @@ mod tests {
             path: Some("/srv/my data"),
             protocol: "raft",
             quota_bytes: 1 << 30,
-            shape: Shape { nodes: 3, first_address: "[::1]:5001" },
+            layout: ClusterLayout { nodes: 3, first_address: "[::1]:5001" },
             longest_log: Some(NodeId(1)),
-            best_memory: Some(NodeId(3)),
+            node_to_back_up: Some(NodeId(3)),
         };
         for site in sites() {
             for remedy in Remedy::iter() {

@@ -145,22 +145,22 @@ impl Site {
 
     /// Returns instructions for starting a new cluster from the data that is left on the nodes' disks.
     ///
-    /// `shape` describes the new cluster. It is used only if the nodes run on this machine.
-    pub(super) fn rescue_disks(&self, shape: &Shape<'_>) -> Fix {
+    /// `layout` describes the new cluster. It is used only if the nodes run on this machine.
+    pub(super) fn rescue_disks(&self, layout: &ClusterLayout<'_>) -> Fix {
         let fix = Fix::advise("restore a backup, or use what is left");
         match self {
             Self::Supervised(dir) => {
-                fix.then(dir.command("cluster down --yes")).then(shape.add_to(self.salvage()))
+                fix.then(dir.command("cluster down --yes")).then(layout.add_to(self.salvage()))
             }
-            Self::Down(_) => fix.then(shape.add_to(self.salvage())),
+            Self::Down(_) => fix.then(layout.add_to(self.salvage())),
             Self::Hosts(_) => restore_on_hosts(self.salvage()),
         }
     }
 
     /// Suggests the commands that back up the in-memory state of node `id` and restore it as a new cluster.
     ///
-    /// If the cluster runs on this machine, `shape` supplies the options for the new cluster.
-    pub(super) fn rescue_memory(&self, id: &str, shape: &Shape<'_>) -> Fix {
+    /// If the cluster runs on this machine, `layout` supplies the options for the new cluster.
+    pub(super) fn rescue_memory(&self, id: &str, layout: &ClusterLayout<'_>) -> Fix {
         let save = self.save_memory(id);
         let Some(dir) = self.dir() else { return restore_on_hosts(save) };
         let name = format!("{}-recovered", dir.name());
@@ -168,19 +168,19 @@ impl Site {
         Fix::advise("start a new cluster with the data in memory")
             .then(save)
             .then(dir.command("cluster down --yes"))
-            .then(shape.add_to(restore))
+            .then(layout.add_to(restore))
     }
 }
 
 /// The layout of a local cluster. When `doctor` suggests rebuilding the cluster, the new cluster gets the same layout.
 #[derive(Debug, Default)]
-pub(super) struct Shape<'a> {
+pub(super) struct ClusterLayout<'a> {
     pub(super) nodes: usize,
     /// The address of the first node, as `host:port`.
     pub(super) first_address: &'a str,
 }
 
-impl Shape<'_> {
+impl ClusterLayout<'_> {
     fn add_to(&self, command: SuggestedCommand) -> SuggestedCommand {
         let (_, port) = self.first_address.rsplit_once(':').unwrap_or_default();
         command.option("--nodes", self.nodes).option("--port", port)

@@ -10,7 +10,7 @@ use consensusctl_wal::{RealDisk, RollbackMarker, WalError, holds_data, in_use, v
 
 use super::diagnosis::{Diagnosis, for_data_file, for_marker};
 use super::remedy::{Particulars, Remedy};
-use super::site::{Shape, Site};
+use super::site::{ClusterLayout, Site};
 
 /// The first fault in the files of a node that does not run.
 fn examine(dir: &ClusterDir, config: &ClusterConfig, id: NodeId) -> Option<Finding> {
@@ -77,7 +77,7 @@ pub(super) fn examine_stopped_cluster(dir: &ClusterDir) -> Vec<Diagnosis> {
         let particulars = Particulars {
             node: finding.nodes().first().copied(),
             path: finding.file().map(|fault| fault.file.as_str()),
-            shape: Shape { nodes, first_address: &config.members[0].address },
+            layout: ClusterLayout { nodes, first_address: &config.members[0].address },
             ..Particulars::default()
         };
         Diagnosis::new(finding, remedy, &site, &particulars)
