@@ -75,8 +75,11 @@ pub trait FailureDetection: Protocol {
         Duration::from_secs(1)
     }
 
-    /// The minimum duration of a lease. It should be 1.5 times the longest time that a replica takes to notice the loss
-    /// of its quorum.
+    /// The minimum duration of a lease. It should be at least 1.5 times the longest time that a replica takes to notice
+    /// the loss of its quorum.
+    ///
+    /// Noticing that loss can take longer than one [`leader_timeout`](Self::leader_timeout). The default grace period
+    /// is four leader timeouts.
     fn grace_period(options: &Self::Options) -> Duration {
         4 * Self::leader_timeout(options)
     }
