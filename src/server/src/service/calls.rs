@@ -94,7 +94,7 @@ impl SharedService {
         let Some(time_left) = Deadline::of(metadata).time_left() else { return answer.await };
         match timeout(time_left, answer).await {
             Ok(answer) => answer,
-            Err(_) => Err(deadline_exceeded(self.upstream.is_known_leaderless().await, writes)),
+            Err(_) => Err(deadline_exceeded(self.upstream.blames_timeout_on_leader().await, writes)),
         }
     }
 

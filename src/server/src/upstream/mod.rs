@@ -128,8 +128,11 @@ pub(crate) trait Upstream: Send + Sync {
 
     /// Gives the backend the chance to serve a linearizable read with its own admission control.
     ///
-    /// This is for reads that must pass the server's admission queues more than once. The returned future calls
-    /// [`CallerAccess::admit`] itself. Returns `None` if the request should go through [`read`](Self::read) as usual.
+    /// A gateway takes over each range read that may return several keys, because it must reserve memory for the
+    /// result. A node takes over no read, because its results share their memory with the store.
+    ///
+    /// The returned future calls [`CallerAccess::admit`] itself, possibly twice. Returns `None` if the request should
+    /// go through [`read`](Self::read) as usual.
     fn take_over_read<'a>(
         &'a self,
         caller: &'a dyn CallerAccess,
@@ -218,7 +221,10 @@ pub(crate) trait Upstream: Send + Sync {
     async fn has_leader(&self) -> bool;
 
     /// Whether a timeout can be blamed on a missing leader.
-    async fn is_known_leaderless(&self) -> bool;
+    ///
+    /// A node blames the timeout on a missing leader if its replica knows no leader. A gateway never does, because it
+    /// would have to trust the claim of a single replica.
+    async fn blames_timeout_on_leader(&self) -> bool;
 
     /// Starts to observe whether this server keeps up with the cluster. Must be called within a tokio runtime.
     fn observe_availability(self: Arc<Self>) -> Sampler<Availability>;

@@ -269,7 +269,7 @@ impl Upstream for GatewayUpstream {
         }
     }
 
-    async fn is_known_leaderless(&self) -> bool {
+    async fn blames_timeout_on_leader(&self) -> bool {
         // That there is no leader would only be one replica's claim.
         false
     }

@@ -254,7 +254,7 @@ impl Upstream for NodeUpstream {
                 || self.node.hears_quorum().await.unwrap_or(false))
     }
 
-    async fn is_known_leaderless(&self) -> bool {
+    async fn blames_timeout_on_leader(&self) -> bool {
         self.node.status(false).await.is_ok_and(|status| status.replica.leader.is_none())
     }
 
