@@ -133,7 +133,7 @@ impl LargeRead {
 
     /// Reads all remaining pages of the range, and returns the result as a single response.
     pub(crate) async fn whole(mut self) -> Result<pb::RangeResponse, Status> {
-        let mut held = self.caller.hold_nothing()?;
+        let mut held = self.caller.begin_large_result()?;
         self.collect(&mut held).await?;
         let (range, header) = self.finish();
         Ok(header.range(range))
@@ -182,7 +182,7 @@ impl LargeRead {
         // The first page is always kept, because it determines the revision.
         while self.advance().await? {
             let bytes = encoded(part(self.pages.take()));
-            let mut held = self.caller.hold_nothing()?;
+            let mut held = self.caller.begin_large_result()?;
             length += bytes.len();
             held.set(bytes.len());
             let has_room = held.is_plentiful();
@@ -227,7 +227,7 @@ pub(crate) async fn read_txn(
             (other, _) => return Err(mismatch(&other)),
         };
     let revision = response.revision;
-    let mut held = caller.hold_nothing()?;
+    let mut held = caller.begin_large_result()?;
     let mut scanned = 0;
     for (mut request, counted) in ranges(txn, &mut response) {
         let is_current = request.revision <= 0;

@@ -67,7 +67,10 @@ impl Caller {
     /// Call this before the request waits for anything. The request's encoded bytes are not included, because they have
     /// been charged already.
     pub(super) fn hold_decoded(&self, op: &Op) -> Option<HeldMemory> {
-        let bytes = Some(op.list_bytes()).filter(|bytes| *bytes > 0)?;
+        let bytes = op.list_bytes();
+        if bytes == 0 {
+            return None;
+        }
         self.hold(bytes)
     }
 
@@ -87,8 +90,9 @@ impl Caller {
     /// Returns an empty memory reservation on the caller's connection. The reservation can be grown later to cover a
     /// large result.
     ///
-    /// Fails for calls from within this process, because they have no connection.
-    pub(crate) fn hold_nothing(&self) -> Result<HeldMemory, Status> {
+    /// Fails with `ResultTooLarge` for a call from within this process. Such a call has no connection to which a large
+    /// result could be charged.
+    pub(crate) fn begin_large_result(&self) -> Result<HeldMemory, Status> {
         self.hold(0).ok_or_else(|| store_error(KvError::ResultTooLarge))
     }
 }
