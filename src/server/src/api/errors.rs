@@ -126,10 +126,19 @@ pub(crate) fn with_unknown_outcome(mut status: Status) -> Status {
     status
 }
 
+/// Whether a call may change the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallKind {
+    /// The call has no effect.
+    Read,
+    /// The call may have an effect, even after its deadline.
+    Write,
+}
+
 /// The status for a call that reached the caller's deadline before the cluster answered. A write may still be executed.
-pub(crate) fn deadline_exceeded(leaderless: bool, writes: bool) -> Status {
+pub(crate) fn deadline_exceeded(leaderless: bool, kind: CallKind) -> Status {
     let reason = if leaderless { RejectReason::NoLeader } else { RejectReason::TimedOut };
-    rejected(&Rejection { reason, never_executed: !writes, leader: None })
+    rejected(&Rejection { reason, never_executed: kind == CallKind::Read, leader: None })
 }
 
 /// The status for a stream that requires a leader, while there is none.

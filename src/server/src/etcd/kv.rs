@@ -25,7 +25,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::large_reads::{LargeRead, needs_pages, read_txn};
-use crate::api::errors::{ExecuteResult, deadline_exceeded, malformed, mismatch};
+use crate::api::errors::{CallKind, ExecuteResult, deadline_exceeded, malformed, mismatch};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 
@@ -194,7 +194,7 @@ impl Kv for KvService {
         let mut answer = self.service.propose(&caller, Op::Compact(message.into()), bytes, &metadata).await?;
         if physical {
             let complete = pin!(complete(&self.service, &caller, answer));
-            answer = self.service.until_deadline(&metadata, true, complete).await?;
+            answer = self.service.until_deadline(&metadata, CallKind::Write, complete).await?;
         }
         match answer {
             (kv::Response::Compact(compaction), header) => Ok(Response::new(header.compact(compaction))),
@@ -221,7 +221,8 @@ async fn complete(
     while let (kv::Response::Compact(CompactionResponse { pending: true, .. }), _) = answer {
         let next = Command { session: None, op: Op::ContinueCompaction };
         // The compaction has already taken effect.
-        answer = service.execute(caller, next, 0).await.map_err(|_| deadline_exceeded(false, true))?;
+        answer =
+            service.execute(caller, next, 0).await.map_err(|_| deadline_exceeded(false, CallKind::Write))?;
     }
     Ok(answer)
 }

@@ -10,6 +10,7 @@ use consensusctl_coordination::QueueCall;
 use tonic::{Request, Response, Status};
 
 use super::wait_queue::{acquire, lease_for, run};
+use crate::api::errors::CallKind;
 use crate::service::SharedService;
 
 /// Serves etcd's `Lock`.
@@ -32,7 +33,7 @@ impl Lock for LockService {
         let caller = self.service.caller_of(&request);
         let (metadata, _, UnlockRequest { key }) = request.into_parts();
         let unlock = pin!(run(&self.service, &caller, QueueCall::unlock(key)));
-        let (_, header) = self.service.until_deadline(&metadata, true, unlock).await?;
+        let (_, header) = self.service.until_deadline(&metadata, CallKind::Write, unlock).await?;
         Ok(Response::new(UnlockResponse { header: Some(header) }))
     }
 }

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::cpu_offload::DIGESTS;
 use crate::admission::memory::hold_for_batch;
-use crate::api::errors::{malformed, stopped, store_error, store_error_of, too_large};
+use crate::api::errors::{CallKind, malformed, stopped, store_error, store_error_of, too_large};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 
@@ -41,7 +41,7 @@ impl SessionService for SessionHandler {
         let command = Command { session: None, op: Op::OpenSession };
         let caller = self.service.caller_of(&request);
         let answer = pin!(self.service.execute(&caller, command, 0));
-        match self.service.until_deadline(request.metadata(), true, answer).await? {
+        match self.service.until_deadline(request.metadata(), CallKind::Write, answer).await? {
             (kv::Response::OpenSession(opened), _) => {
                 Ok(Response::new(OpenResponse { session: opened.session }))
             }

@@ -24,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Handle;
 use crate::admission::queues::LEASE_QUESTIONS_PER_ROUND;
-use crate::api::errors::{deadline_exceeded, node_error, stopped};
+use crate::api::errors::{CallKind, deadline_exceeded, node_error, stopped};
 
 /// When asking peers for a lease's remaining time, how long to wait for more answers after enough have arrived.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
@@ -67,7 +67,7 @@ impl LeaseClocks {
     pub(super) async fn remaining_time(&self, node: &Handle, renewal: Renewal) -> Result<Duration, Status> {
         let (reply, remaining) = oneshot::channel();
         self.questions.send(Question { node: node.clone(), renewal, reply }).await.map_err(|_| stopped())?;
-        remaining.await.map_err(|_| deadline_exceeded(false, false))
+        remaining.await.map_err(|_| deadline_exceeded(false, CallKind::Read))
     }
 }
 

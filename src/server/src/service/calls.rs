@@ -15,7 +15,7 @@ use tonic::metadata::MetadataMap;
 use super::SharedService;
 use super::caller::Caller;
 use crate::api::deadline::Deadline;
-use crate::api::errors::{ExecuteResult, deadline_exceeded, malformed, store_error, too_large};
+use crate::api::errors::{CallKind, ExecuteResult, deadline_exceeded, malformed, store_error, too_large};
 use crate::observe::operation_name;
 
 impl SharedService {
@@ -49,8 +49,9 @@ impl SharedService {
         }
         let _call = CallInProgress::begin(self, caller, &command.op);
         let span = self.span(&command.op, metadata);
+        // Passing pinned references keeps this future small: a future passed by value would be stored twice.
         let answer = pin!(self.execute(caller, command, bytes));
-        within(span, pin!(self.until_deadline(metadata, true, answer))).await
+        within(span, pin!(self.until_deadline(metadata, CallKind::Write, answer))).await
     }
 
     /// Checks a read and serves it, linearizably or from state that may be old.
@@ -71,7 +72,7 @@ impl SharedService {
                 self.read(caller, op, bytes).await
             }
         });
-        let answer = within(span, pin!(self.until_deadline(metadata, false, answer))).await?;
+        let answer = within(span, pin!(self.until_deadline(metadata, CallKind::Read, answer))).await?;
         if let (Response::Range(range), _) = &answer
             && range.kvs.iter().map(kv::KeyValue::bytes).sum::<usize>() >= LARGE_RESULT
             && metadata.contains_key(ONLY_SMALL)
@@ -83,18 +84,17 @@ impl SharedService {
 
     /// Awaits `answer`, but fails if the caller's deadline in `metadata` passes first.
     ///
-    /// `writes` is whether the call is a write, which may still be executed after the deadline. It is used to choose
-    /// the error.
+    /// `kind` chooses the error, because a write may still be executed after the deadline.
     pub(crate) async fn until_deadline<T>(
         &self,
         metadata: &MetadataMap,
-        writes: bool,
+        kind: CallKind,
         answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
     ) -> Result<T, Status> {
         let Some(time_left) = Deadline::of(metadata).time_left() else { return answer.await };
         match timeout(time_left, answer).await {
             Ok(answer) => answer,
-            Err(_) => Err(deadline_exceeded(self.upstream.blames_timeout_on_leader().await, writes)),
+            Err(_) => Err(deadline_exceeded(self.upstream.blames_timeout_on_leader().await, kind)),
         }
     }
 

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::admission::past_reads::PastReads;
-use crate::api::errors::deadline_exceeded;
+use crate::api::errors::{CallKind, deadline_exceeded};
 use crate::node::fanout::{Fanout, Subscriber};
 use crate::upstream::{PastChanges, Synced};
 
@@ -126,7 +126,7 @@ impl Feed {
         let client = self.client.clone();
         let past_reads = self.past_reads.clone();
         Box::pin(async move {
-            let _permit = past_reads.acquire().await.map_err(|_| deadline_exceeded(false, false))?;
+            let _permit = past_reads.acquire().await.map_err(|_| deadline_exceeded(false, CallKind::Read))?;
             Ok(read_past(&client, &keys, from, until).await)
         })
     }
@@ -136,11 +136,11 @@ impl Feed {
         let client = self.client.clone();
         Box::pin(async move {
             // Clients do not continue after an error that says that the gateway is busy.
-            let revision = client.revision().await.map_err(|_| deadline_exceeded(false, false))?;
+            let revision = client.revision().await.map_err(|_| deadline_exceeded(false, CallKind::Read))?;
             let reached = timeout(SYNC_TIMEOUT, events.wait_for(|events| events.through() >= revision)).await;
             match reached {
                 Ok(Ok(_)) => Ok(()),
-                Ok(Err(_)) | Err(_) => Err(deadline_exceeded(false, false)),
+                Ok(Err(_)) | Err(_) => Err(deadline_exceeded(false, CallKind::Read)),
             }
         })
     }
