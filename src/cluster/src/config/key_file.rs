@@ -145,7 +145,7 @@ mod tests {
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
             let error = read(&path).unwrap_err();
             assert!(error.to_string().contains(&format!("its mode is {mode:o}")), "{error}");
-            assert_eq!(error.hint.unwrap(), format!("run: {chmod}", path.display()));
+            assert_eq!(error.hint.unwrap(), format!("run: chmod 600 {}", path.display()));
         }
     }
 
