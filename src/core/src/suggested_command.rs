@@ -27,6 +27,7 @@ pub struct SuggestedCommand {
     arguments: Vec<String>,
     options: Vec<CommandOption>,
     inherited: Vec<CommandOption>,
+    flags: Vec<&'static str>,
 }
 
 impl SuggestedCommand {
@@ -38,7 +39,7 @@ impl SuggestedCommand {
     /// A command of another program. `words` has plain words with spaces between them, such as `systemctl restart`.
     pub fn external(words: &str) -> Self {
         let head = words.split_whitespace().map(str::to_owned).collect();
-        Self { head, arguments: Vec::new(), options: Vec::new(), inherited: Vec::new() }
+        Self { head, arguments: Vec::new(), options: Vec::new(), inherited: Vec::new(), flags: Vec::new() }
     }
 
     /// Adds a positional argument, which may contain any characters.
@@ -67,6 +68,12 @@ impl SuggestedCommand {
     pub fn option_for_each(mut self, name: &'static str, values: impl IntoIterator<Item: Display>) -> Self {
         self.options.retain(|(other, _)| *other != name);
         self.options.extend(values.into_iter().map(|value| (name, value.to_string())));
+        self
+    }
+
+    /// Adds an option without a value, which is printed after all other options.
+    pub fn flag(mut self, name: &'static str) -> Self {
+        self.flags.push(name);
         self
     }
 
@@ -110,6 +117,7 @@ impl SuggestedCommand {
                 words.extend([name.to_owned(), value]);
             }
         }
+        words.extend(self.flags.iter().copied().map(str::to_owned));
         words
     }
 }

@@ -9,8 +9,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use consensusctl_core::NodeId;
-use consensusctl_core::text::shell_path;
+use consensusctl_core::{NodeId, SuggestedCommand};
 use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterConfig;
@@ -133,13 +132,13 @@ impl FirstStarts {
         let files: Vec<_> = entries
             .map(|entry| entry.path())
             .filter(|file| read(file).is_some_and(|record| conflicts(&record)))
-            .map(|file| shell_path(&file))
             .collect();
         if files.is_empty() {
             return Ok(());
         }
+        let remove = SuggestedCommand::external("rm -f").args(files.iter().map(|file| file.display()));
         Err(Error::usage(format!("{problem}; nothing was changed"))
-            .hint(format!("{remedy}; only if the earlier data was never in use: rm -f {}", files.join(" "))))
+            .hint(format!("{remedy}; only if the earlier data was never in use: {remove}")))
     }
 
     /// Writes `record` to each of the `folders`.

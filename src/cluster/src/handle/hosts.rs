@@ -8,8 +8,9 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use consensusctl_core::text::shell_path;
-use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipRequest, NodeId};
+use consensusctl_core::{
+    DesiredMember, InvalidMembershipRequest, MembershipRequest, NodeId, SuggestedCommand,
+};
 use consensusctl_telemetry::ConfigurationReport;
 
 use super::progress::{ChangeProgress, OnProgress};
@@ -69,12 +70,17 @@ pub fn host_files(config: &ClusterConfig, file: &Path, id: NodeId) -> Vec<PathBu
     names
 }
 
+/// The command that starts node `id` as a new member, with the configuration file `config`.
+fn join_command(config: &Path, id: NodeId) -> SuggestedCommand {
+    SuggestedCommand::new("node").option("--id", id).option("--config", config.display()).flag("--join")
+}
+
 /// What an operator has to do to start a node that joins.
 pub(crate) fn how_to_join(config: &Path, id: NodeId) -> String {
     format!(
-        "copy {} to the host of node {id} with `scp -r`, and run in it `node install --join`, or: consensusctl node --id {id} --config {} --join",
+        "copy {} to the host of node {id} with `scp -r`, and run in it `node install --join`, or: {}",
         host_folder(config, id).display(),
-        shell_path(Path::new(config.file_name().unwrap_or_default()))
+        join_command(Path::new(config.file_name().unwrap_or_default()), id)
     )
 }
 
@@ -96,7 +102,8 @@ impl UnsupervisedCluster {
             progress(ChangeProgress::Instruction(match &self.file {
                 Some(file) => how_to_join(file, id),
                 None => format!(
-                    "start node {id} on its host, with a configuration that names it: consensusctl node --id {id} --config FILE --join"
+                    "start node {id} on its host, with a configuration that names it: {}",
+                    join_command(Path::new("FILE"), id)
                 ),
             }));
         }
