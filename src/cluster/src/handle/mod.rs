@@ -99,7 +99,7 @@ impl Cluster {
     /// The cluster's id, which the data directories of its nodes also contain.
     pub fn id(&self) -> Result<u64> {
         match &self.0 {
-            Supervised(_) => Ok(self.config()?.0.cluster_id),
+            Supervised(_) => Ok(self.config()?.cluster_id),
             Unsupervised(cluster) => Ok(cluster.id()),
         }
     }
@@ -131,10 +131,15 @@ impl Cluster {
         }
     }
 
-    /// The cluster's configuration, and the directory of the file.
-    pub(crate) fn config(&self) -> Result<(ClusterConfig, PathBuf)> {
+    /// Loads the cluster's configuration.
+    pub(crate) fn config(&self) -> Result<ClusterConfig> {
+        Ok(ClusterConfig::load(&self.required_file()?)?)
+    }
+
+    /// The directory that contains the cluster's configuration file.
+    pub(crate) fn config_dir(&self) -> Result<PathBuf> {
         let file = self.required_file()?;
-        Ok((ClusterConfig::load(&file)?, file.parent().unwrap_or(Path::new("")).to_owned()))
+        Ok(file.parent().unwrap_or(Path::new("")).to_owned())
     }
 
     /// Writes changed members and keys into the cluster's configuration file.

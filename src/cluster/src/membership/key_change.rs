@@ -81,7 +81,8 @@ impl Cluster {
     }
 
     fn signing_config(&self) -> Result<(ClusterConfig, PathBuf)> {
-        let (config, dir) = self.config()?;
+        let config = self.config()?;
+        let dir = self.config_dir()?;
         if config.entry().signs {
             return Ok((config, dir));
         }

@@ -176,9 +176,9 @@ impl Cluster {
 
     /// Waits until a node that was restarted without its data counts towards quorums again.
     async fn await_recovered(&mut self, id: NodeId, progress: OnProgress<'_>) -> Result<()> {
-        if self.config()?.0.entry().signs {
+        if self.config()?.entry().signs {
             // The node has forgotten what it signed, so the supervisor has given it a new key.
-            let key = self.config()?.0.member(id).and_then(|member| member.public_key);
+            let key = self.config()?.member(id).and_then(|member| member.public_key);
             self.order_key(id, key).await?;
             return self.await_caught_up(id, progress).await;
         }
@@ -215,7 +215,7 @@ impl Cluster {
             self.issue_key(id).await?;
             progress(ChangeProgress::Done(format!("node {id} has a new key, and its old one is void")));
         }
-        link_host_folders(&self.config()?.0, &file)?;
+        link_host_folders(&self.config()?, &file)?;
         let data = if status.node(id).is_some_and(ObservedNode::needs_key) {
             "which can keep its data"
         } else {

@@ -32,7 +32,7 @@ impl Cluster {
         let limit = Instant::now() + EFFECT_TIMEOUT;
         loop {
             let status = self.status(false).await?;
-            let why = match proven_members(&self.config()?.0, self.access(), &status).await {
+            let why = match proven_members(&self.config()?, self.access(), &status).await {
                 Ok(proven) if proven.configuration.index >= from => return Ok(proven),
                 Ok(_) => status.headline,
                 Err(why) => why,
@@ -49,7 +49,7 @@ impl Cluster {
     ///
     /// Leaves the file unchanged if it already has a later checkpoint.
     fn record(&self, now: CurrentMembers) -> Result<CurrentMembers> {
-        if let Some(checkpoint) = now.new_checkpoint(self.config()?.0.trusted()) {
+        if let Some(checkpoint) = now.new_checkpoint(self.config()?.trusted()) {
             write_checkpoint(&self.required_file()?, Some(&checkpoint))?;
         }
         Ok(now)
@@ -67,7 +67,7 @@ impl Cluster {
         let mut waiting_since = None;
         loop {
             let status = self.status(false).await?;
-            let now = match proven_members(&self.config()?.0, self.access(), &status).await {
+            let now = match proven_members(&self.config()?, self.access(), &status).await {
                 Ok(proven) => self.record(proven)?,
                 Err(why) => {
                     progress(ChangeProgress::Waits(why));
@@ -130,7 +130,7 @@ impl Cluster {
         let mut catch_up = CatchUpEstimator::default();
         loop {
             let status = self.status(false).await?;
-            match proven_members(&self.config()?.0, self.access(), &status).await {
+            match proven_members(&self.config()?, self.access(), &status).await {
                 Ok(now) if now.is_caught_up(id) => return Ok(()),
                 Ok(_) => progress(ChangeProgress::Waits(lag_of(&status, &mut catch_up, id))),
                 Err(why) => progress(ChangeProgress::Waits(why)),
@@ -151,7 +151,7 @@ impl Cluster {
     /// Signs a membership change with the operator's key, submits it, and waits until the cluster proves a newer
     /// configuration.
     async fn order(&mut self, change: MembershipChange) -> Result<()> {
-        let config = self.config()?.0;
+        let config = self.config()?;
         let secret = self.operator()?.1;
         if let Some(lower) = CurrentMembers::checkpoint_before(&change, config.trusted()) {
             write_checkpoint(&self.required_file()?, Some(&lower))?;
@@ -180,7 +180,7 @@ impl Cluster {
     }
 
     fn listed(&self) -> Result<ListedNodes> {
-        let nodes = self.config()?.0.members.into_iter();
+        let nodes = self.config()?.members.into_iter();
         Ok(nodes.map(|node| (node.id, (node.address, node.public_key))).collect())
     }
 
@@ -189,7 +189,8 @@ impl Cluster {
     /// Changes are not submitted as an ordinary client, because someone who has stolen that client's key could then
     /// block the change that replaces the key.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
-        let (config, dir) = self.config()?;
+        let config = self.config()?;
+        let dir = self.config_dir()?;
         let id = NodeId::OPERATOR;
         if config.operator_key.is_none() {
             return Err(Error::failed("the configuration has no operator_key, so nobody can sign a change")
