@@ -119,19 +119,11 @@ async fn drive(
     for (id, attack) in &run.scenario.cluster.malicious {
         own.note_attack(&[*id].into(), Some(attack), nodes.len());
     }
-    let failure = run
-        .drive(
-            &mut own,
-            &mut ScenarioClients::new(
-                run.scenario,
-                run.setup.seed,
-                Arc::clone(&journal),
-                connector,
-                nodes,
-                false,
-            ),
-        )
-        .await?;
+    let mut clients =
+        ScenarioClients::new(run.scenario, run.setup.seed, Arc::clone(&journal), connector, nodes, false);
+    let failure = run.drive(&mut own, &mut clients).await?;
+    // The journal can only be finished once the clients no longer refer to it.
+    drop(clients);
     own.routines.end().await;
     let mut diagnostics = None;
     if let Some(failure) = &failure {
