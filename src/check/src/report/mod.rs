@@ -112,7 +112,7 @@ fn overview(out: &mut String, History { header, operations, watches, facts }: &H
         ("errors", count(Kind::Error)),
         ("unknown outcomes", count(Kind::Unknown)),
         ("watches", watches.len()),
-        ("faults", facts.iter().filter(|fact| fact.until.is_some()).count()),
+        ("faults and events", facts.len()),
     ] {
         let _ = writeln!(out, "<div><dt>{name}</dt><dd>{number}</dd></div>");
     }
