@@ -110,7 +110,7 @@ fn overview(out: &mut String, History { header, operations, watches, facts }: &H
     for (name, number) in [
         ("operations", operations.len()),
         ("errors", count(Kind::Error)),
-        ("unknown outcomes", count(Kind::Unknown)),
+        ("unknown outcomes, including reads", count(Kind::Unknown)),
         ("watches", watches.len()),
         ("faults and events", facts.len()),
     ] {

@@ -145,7 +145,7 @@ fn print(
             "{name}: passed: {} up to revision {}, {} of unknown outcome, {} of them executed",
             counted(summary.operations as u64, "operation", "operations"),
             summary.revision,
-            summary.unknown,
+            counted(summary.unknown as u64, "write", "writes"),
             summary.unknown_executed
         )),
         Verdict::Violated(explanation) => [explanation]
