@@ -77,17 +77,19 @@ impl Chart {
         self.legend.push((class.to_owned(), name.to_owned()));
     }
 
-    /// Draws a line through points. A missing point leaves a gap.
+    /// Draws a line through points. A missing point leaves a gap. A point without neighbours is drawn as a dot.
     pub fn line(&mut self, class: &str, points: impl IntoIterator<Item = Option<(f64, f64)>>) {
         let mut path = String::new();
-        let mut is_connected = false;
-        for point in points {
-            if let Some((x, y)) = point {
-                let command = if is_connected { 'L' } else { 'M' };
-                // The segment without a length makes a single point visible.
-                let _ = write!(path, "{command}{:.1} {:.1}h0", self.x(x), self.y(y));
+        let points: Vec<_> = points.into_iter().collect();
+        for stretch in points.split(Option::is_none) {
+            if let [Some((x, y))] = *stretch {
+                self.dot(class, x, y);
+                continue;
             }
-            is_connected = point.is_some();
+            for (index, &(x, y)) in stretch.iter().flatten().enumerate() {
+                let command = if index == 0 { 'M' } else { 'L' };
+                let _ = write!(path, "{command}{:.1} {:.1}", self.x(x), self.y(y));
+            }
         }
         let _ = writeln!(self.marks, "<path class='curve {class}' d='{path}'/>");
     }
@@ -225,7 +227,8 @@ mod tests {
         let mut chart = chart();
         chart.line("a", [Some((0.0, 0.0)), Some((5.0, 10.0)), None, Some((10.0, 1e9))]);
         let markup = chart.finish().markup;
-        assert!(markup.contains("d='M70.0 100.0h0L120.0 50.0h0M170.0 0.0h0'"), "{markup}");
+        assert!(markup.contains("d='M70.0 100.0L120.0 50.0'"), "{markup}");
+        assert!(markup.contains("<circle class='a' cx='170.0' cy='0.0'"), "{markup}");
     }
 
     #[test]

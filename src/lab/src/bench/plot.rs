@@ -96,7 +96,10 @@ fn panel(quantity: &str, over: Over, summaries: &[&BenchSummary], values: Values
         chart.name_series(&class, &label);
         let series = summaries.iter().filter(|one| one.protocol == name && one.fault == fault);
         let points = series.map(|one| (over.of(one), values(one)));
-        chart.line(&class, points.clone().map(|(x, spread)| Some((x, spread.median))));
+        // A single point would be drawn twice, which would darken a pale dot.
+        if points.clone().count() > 1 {
+            chart.line(&class, points.clone().map(|(x, spread)| Some((x, spread.median))));
+        }
         for (x, spread) in points {
             chart.dot(&class, x, spread.median);
             chart.line(&format!("{class} spread"), [Some((x, spread.min)), Some((x, spread.max))]);
