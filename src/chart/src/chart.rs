@@ -132,7 +132,10 @@ impl Chart {
             let width = (until - from).max(1.5);
             write!(out, "<rect class='fault' x='{from:.1}' y='{top}' width='{width:.1}' height='{height}'/>")
         } else {
-            write!(out, "<path class='moment' d='M{from:.1} {top}v{height}'/>")
+            // The line skips the rows between its label and the plot, which contain other labels.
+            let beside_label = if row.is_some() { ROW_HEIGHT } else { 0.0 };
+            let bottom = self.plot_height;
+            write!(out, "<path class='moment' d='M{from:.1} {top}v{beside_label}M{from:.1} 0V{bottom}'/>")
         };
         if row.is_some() {
             write_text(out, "fact", left + 4.0, top + 13.0, annotation.label);
@@ -229,6 +232,16 @@ mod tests {
         let markup = chart.finish().markup;
         assert!(markup.contains("d='M70.0 100.0L120.0 50.0'"), "{markup}");
         assert!(markup.contains("<circle class='a' cx='170.0' cy='0.0'"), "{markup}");
+    }
+
+    #[test]
+    fn the_line_of_a_moment_skips_lower_labels() {
+        let mut chart = chart();
+        for from in [1.0, 2.0] {
+            chart.annotate(&Annotation { from, until: None, label: "short", tooltip: "long" });
+        }
+        let markup = chart.finish().markup;
+        assert!(markup.contains("d='M90.0 -38v17M90.0 0V100'"), "{markup}");
     }
 
     #[test]
