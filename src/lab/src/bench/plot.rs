@@ -15,6 +15,8 @@ const PLOT_HEIGHT: f64 = 270.0;
 const HEADER_HEIGHT: f64 = 64.0;
 /// The number of colours that `plot.css` has for protocols.
 const COLOURS: usize = 4;
+/// The minimum number of ticks on a vertical axis. Fewer ticks would not show that the scale is logarithmic.
+const MIN_TICKS: usize = 3;
 
 /// A function that extracts the quantity to plot from a benchmark summary.
 type Values = fn(&BenchSummary) -> Spread;
@@ -107,8 +109,10 @@ fn panel(quantity: &str, over: Over, summaries: &[&BenchSummary], values: Values
     }
     let Drawing { markup, height } = chart.finish();
     let middle = PANEL_WIDTH / 2.0;
-    let heading =
-        format!("<text class='heading middle' x='{middle}' y='-6'>{quantity}, by {}</text>\n", over.name());
+    let heading = format!(
+        "<text class='heading middle' x='{middle}' y='-6'>{quantity}, by {} (log scales)</text>\n",
+        over.name()
+    );
     Drawing { markup: heading + &markup, height }
 }
 
@@ -124,7 +128,10 @@ fn horizontal_axis(over: Over, summaries: &[&BenchSummary]) -> Axis {
 /// Creates a logarithmic y-axis that covers the smallest and the largest of `values` across `summaries`.
 fn vertical_axis(summaries: &[&BenchSummary], values: Values) -> Axis {
     let spreads = summaries.iter().copied().map(values);
-    let range = span(spreads.flat_map(|spread| [spread.min, spread.max]));
+    let mut range = span(spreads.flat_map(|spread| [spread.min, spread.max]));
+    if ticks(range.start, range.end).len() < MIN_TICKS {
+        range = span([range.start, range.end].into_iter());
+    }
     let ticks = ticks(range.start, range.end).into_iter().map(|value| Tick { value, label: plain(value) });
     Axis::logarithmic(range, ticks.collect())
 }
@@ -172,7 +179,7 @@ fn ticks(least: f64, greatest: f64) -> Vec<f64> {
         all.filter(|tick| (least..=greatest).contains(tick)).collect()
     };
     let round = among(&[1.0, 2.0, 5.0]);
-    if round.len() > 2 { round } else { among(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0, 9.0]) }
+    if round.len() >= MIN_TICKS { round } else { among(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0, 9.0]) }
 }
 
 /// Formats a tick with as many decimals as it needs.
@@ -217,6 +224,14 @@ mod tests {
             assert_eq!(labels.iter().filter(|label| **label == callers).count(), 2, "{callers} in {svg}");
         }
         assert!(!labels.contains(&"10"), "{svg}");
+    }
+
+    #[test]
+    fn a_single_measurement_has_a_readable_scale() {
+        let svg = figure("put", Over::Callers, &summarize(&[measurement("a", 1, 1800.0, 1.0)])).unwrap();
+        for text in [">1000<", ">2000<", ">3000<", "log scales"] {
+            assert!(svg.contains(text), "{text} is missing");
+        }
     }
 
     #[test]
