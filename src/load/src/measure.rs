@@ -409,8 +409,9 @@ async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> 
         shared.next.store(growth::existing_keys(&callers[0], shared.load.keys).await?, Relaxed);
     }
     let mut filling = JoinSet::new();
-    for caller in callers.iter().cycle().take(FILL_CALLERS.min(shared.load.concurrency)) {
-        let caller = caller.clone();
+    for first in (0..callers.len()).cycle().take(FILL_CALLERS.min(shared.load.concurrency)) {
+        let mut callers = callers.to_vec();
+        callers.rotate_left(first);
         let shared = Arc::clone(shared);
         filling.spawn(async move {
             loop {
@@ -418,23 +419,30 @@ async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> 
                 if key >= shared.load.keys {
                     return Ok(());
                 }
-                fill_one(&caller, key, &shared).await?;
+                fill_one(&mut callers, key, &shared).await?;
             }
         });
     }
     filling.join_all().await.into_iter().collect()
 }
 
-/// Writes a key, and retries if that fails. Writing it twice does no harm.
-async fn fill_one(caller: &Caller, number: u64, shared: &LoadState) -> Result<(), Error> {
-    let write = async || match shared.load.operation {
-        Operation::Kubernetes => shared.call(caller, number).await,
-        _ => shared.execute(caller, Op::Put(shared.put(number, shared.value()))).await,
-    };
+/// Writes a key through the first of `callers`, and retries if that fails. Writing the key twice does no harm.
+///
+/// A caller that fails moves to the end of `callers`, because its node may be down.
+async fn fill_one(callers: &mut [Caller], number: u64, shared: &LoadState) -> Result<(), Error> {
     for _ in 1..FILL_ATTEMPTS {
-        let Err(error) = write().await else { return Ok(()) };
+        let Err(error) = write_key(&callers[0], number, shared).await else { return Ok(()) };
         shared.record_error(Err(error));
+        callers.rotate_left(1);
         sleep(ERROR_PAUSE).await;
     }
-    write().await
+    write_key(&callers[0], number, shared).await
+}
+
+/// Makes one attempt to write the key with the given number.
+async fn write_key(caller: &Caller, number: u64, shared: &LoadState) -> Result<(), Error> {
+    match shared.load.operation {
+        Operation::Kubernetes => shared.call(caller, number).await,
+        _ => shared.execute(caller, Op::Put(shared.put(number, shared.value()))).await,
+    }
 }
