@@ -410,7 +410,10 @@ function callFacts({ from, to, sent }) {
 /** @param {Arrow} call */
 function callText({ from, to, sent }) {
   const event = required(sent);
-  if (from === CLIENT) return `a client asks node ${to}: ${event.operation?.text ?? event.text}`;
+  if (from === CLIENT) {
+    // An event without an operation may concern a command that the node has issued itself.
+    return event.operation ? `a client asks node ${to}: ${event.operation.text}` : `node ${to} ${event.text}`;
+  }
   if (event.type !== "rejected") return `node ${from} answers the client`;
   const caveat = event.request?.is_read ? "" : "; if it is in a log, it may still be executed";
   return `node ${from} gives up on the request${caveat}`;
