@@ -375,8 +375,9 @@ impl fmt::Display for Finding {
             Self::Absent { node, absence } => write!(f, "node {node} {absence}"),
             Self::Reported { node: Some(node), problem, .. } => write!(f, "node {node}: {}", problem.text),
             Self::Reported { node: None, problem, .. } => f.write_str(&problem.text),
-            Self::UnusableFile { node: Some(node), file } | Self::UnusableMarker { node, file } => {
-                write!(f, "node {node}: {file}")
+            Self::UnusableFile { node: Some(node), file } => write!(f, "node {node}: {file}"),
+            Self::UnusableMarker { node, file } => {
+                write!(f, "node {node} cannot use its rollback marker: {file}")
             }
             Self::UnusableFile { node: None, file } => write!(f, "{file}"),
             Self::ForeignData { .. } => f.write_str("the data belongs to a cluster with another id"),
