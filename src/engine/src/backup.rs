@@ -33,8 +33,9 @@ const SECTOR_BYTES: usize = 512;
 /// The size of a backup's header up to the name of the protocol, in bytes.
 const FIXED_BYTES: u64 = 64;
 
-/// How many bytes of a backup to read at once. A damaged length must not reserve much memory.
-const READ_BYTES: u64 = 1 << 20;
+/// The maximum number of bytes that are reserved before a part of a backup is read. The buffer grows further only as
+/// data arrives, so a damaged length cannot reserve much memory.
+const MAX_RESERVED_BYTES: u64 = 1 << 20;
 
 /// The maximum size in bytes of the signatures and membership proofs after a backup: enough for thousands of membership
 /// changes.
@@ -252,7 +253,7 @@ struct BackupReader<R> {
 
 impl<R: Read> BackupReader<R> {
     fn take(&mut self, count: u64) -> Result<Bytes, BackupError> {
-        let mut bytes = Vec::with_capacity(count.min(READ_BYTES) as usize);
+        let mut bytes = Vec::with_capacity(count.min(MAX_RESERVED_BYTES) as usize);
         self.file.by_ref().take(count).read_to_end(&mut bytes)?;
         if (bytes.len() as u64) < count {
             return Err(BackupError::Incomplete);

@@ -66,7 +66,8 @@ impl StoreConfig {
         self.compaction_step.div_ceil(100)
     }
 
-    /// Returns the maximum number of tombstones that a delete command writes immediately.
+    /// Returns about how many tombstones a delete command writes immediately. Tombstones are written for a whole bucket
+    /// at a time, so a command can exceed this number.
     ///
     /// If the command deletes more keys, their tombstones are written in the background, or when the keys are read.
     pub(crate) fn settled_at_once(&self) -> usize {

@@ -7,7 +7,8 @@ use consensusctl_core::probe;
 /// How many of the low bits of an incarnation's number contain the process id: enough for the largest process id.
 const PROCESS_BITS: u32 = 22;
 
-/// How many incarnation numbers one process can take in an hour.
+/// One hour in ticks. A tick is the unit of the time in the high bits of an incarnation number: about four
+/// milliseconds.
 const TICKS_IN_AN_HOUR: u64 = 3_600_000_000_000 >> PROCESS_BITS;
 
 /// Generates incarnation numbers for the clients in a process. These numbers distinguish client instances that share a

@@ -84,7 +84,11 @@ fn describe(name: &str, lesson: &Lesson) -> Value {
     })
 }
 
-/// Begins a lesson. The first line of the response names the run and its clusters, or else an error.
+/// Handles the HTTP request to begin the lesson `name`, by starting a [`LessonRun`] with its own clusters.
+///
+/// The response is a stream of lines that owns the run, so that the run ends when the browser disconnects. The first
+/// line is JSON, with either an error, or the run's clusters and the id by which later requests identify the run. The
+/// remaining lines are empty keep-alives.
 pub(super) async fn begin(
     State(state): State<StateDir>,
     Extension(runs): Extension<Runs>,

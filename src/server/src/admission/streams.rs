@@ -13,7 +13,8 @@ use crate::api::is_for_peers;
 /// The maximum number of watch streams on a server.
 ///
 /// Each stream can hold one unsent response in memory if its client stops reading. With this limit, those responses
-/// take at most 512 MiB in total.
+/// normally take up to 512 MiB in total, at 128 KiB each. That total is not a hard bound, because the changes of a
+/// single revision can exceed 128 KiB.
 const MAX_WATCH_STREAMS: usize = 4096;
 
 /// The maximum number of streams of keep-alives on a server.

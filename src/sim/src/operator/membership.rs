@@ -171,6 +171,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Returns a violation if a membership change is unfinished although all desired voters are among `nodes`.
+    ///
+    /// Under BFT, `nodes` is ignored, and [`Self::unfinished_command`] decides.
     pub(crate) fn unfinished_change(&self, nodes: &[usize]) -> Option<Violation> {
         if P::FAULT_MODEL == FaultModel::Byzantine {
             return self.unfinished_command();
