@@ -262,13 +262,12 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
     if status.nodes.iter().any(|node| node.name.is_some()) {
         columns.insert(1, column("name", 5, |node| or_dash(node.name.as_ref())));
     }
-    let is_supervised = status.nodes.iter().any(|node| node.log.is_some());
-    if !status.entry().attacks.is_empty()
-        && (is_supervised || status.reports().any(|report| report.laboratory))
-    {
+    let may_have_attacks = status.reports().any(|report| report.laboratory)
+        || status.nodes.iter().any(|node| node.attack.is_some());
+    if may_have_attacks && !status.entry().attacks.is_empty() {
         columns.push(column("malicious", 6, |node| or_dash(node.attack.as_ref())));
     }
-    if !is_supervised {
+    if status.nodes.iter().all(|node| node.pid.is_none()) {
         columns.retain(|column| column.title != "pid");
     }
     columns

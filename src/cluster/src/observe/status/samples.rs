@@ -35,6 +35,7 @@ pub fn node(id: u64, leader: Option<u64>) -> SampleNode {
         },
         digest: Some("ab".to_owned()),
         digest_at: Some(10),
+        laboratory: true,
         ..NodeStatus::default()
     };
     (info, Some(Ok(report)))
