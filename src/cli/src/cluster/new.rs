@@ -132,7 +132,7 @@ fn identify(context: &CliContext<'_>, args: &NewArgs) -> CliResult<Written> {
             return Err(CliError::failed(format!(
                 "{shown} already has the id {id:016x}; nothing was changed"
             ))
-            .hint(format!("to start over without that cluster's data, run: {new} --replace-id")));
+            .hint(format!("to start over without that cluster's data, run: {}", new.flag("--replace-id"))));
         }
         (Some(id), true) => Some(id),
         (None, false) => None,
