@@ -225,6 +225,12 @@ fn a_lane_without_responses_refuses_them() {
     assert_eq!(error.to_string(), "field rpc carries no messages in this direction");
 }
 
+#[test]
+fn a_peer_with_strict_rollback_protection_is_told_to_delete_the_setting() {
+    let refusal = refused(Lane::Request(RECOVERY), &pb::RecoveryRequest {});
+    assert!(refusal.contains("delete `rollback_protection`"), "{refusal}");
+}
+
 /// Disk and network share one encoding: the message contains the log's bytes unchanged, and decoding does not copy
 /// them.
 #[test]
@@ -252,6 +258,14 @@ fn entries_are_sent_in_their_on_disk_encoding_and_not_copied() {
 }
 
 /// `Raft::SERVICE` and `Raft::LANES` match the service and the streaming RPCs in `raft.proto`.
+/// A node drops a link that lacks one of its lanes. So a change of the lanes breaks rolling upgrades, and needs a new
+/// wire version.
+#[test]
+fn the_lanes_are_pinned() {
+    let pinned = "RequestVote AppendEntries InstallSnapshot TimeoutNow Forward ReadIndex Recovery";
+    assert_eq!(Raft::LANES.join(" "), pinned);
+}
+
 #[test]
 fn the_lanes_are_the_rpcs_of_the_proto_file() {
     let proto = include_str!("../../../../protos/raft.proto");
