@@ -71,10 +71,17 @@ fn silence_the_leader(lab: &Lab, leader_word: &str) {
     assert_eq!(shown["links"][0]["effect"]["lose"], 1000, "{shown}");
     // The old leader receives messages from the new one, but cannot lead itself.
     lab.put("a", "3");
-    eventually("the old leader follows another node", || {
+    eventually("the old leader has stepped down", || {
         let status = lab.status();
-        let follows = status["nodes"][old as usize - 1]["leader"].as_u64();
-        (follows.is_some_and(|id| id != old) && follows == status["leader"].as_u64()).then_some(())
+        let new = status["leader"].as_u64().filter(|id| *id != old)?;
+        let old_node = &status["nodes"][old as usize - 1];
+        let new_node = &status["nodes"][new as usize - 1];
+        let follows = old_node["leader"] == new;
+        // A PBFT replica soon asks for a later view, because its own requests do not reach the primary.
+        let has_moved_on = lab.protocol == Some("pbft")
+            && old_node["role"] == "candidate"
+            && old_node["epoch"].as_u64() > new_node["epoch"].as_u64();
+        (follows || has_moved_on).then_some(())
     });
     assert_eq!(lab.run(&["link", "heal"]).ok().stdout, "links: no faults\n");
     lab.wait_until("converged");
