@@ -113,12 +113,12 @@ pub(crate) struct ServerParts {
 ///
 /// Neither generic nor `async`, so that the HTTP/2 server is compiled once, and with this crate's optimisation level.
 pub(crate) fn serve_ports(
-    server: ServerParts,
+    shared: ServerParts,
     ports: Vec<Port>,
     shutdown: BoxFuture<'static, ()>,
     grace: Duration,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
-    let ServerParts { service, routes, replica, tasks, stop } = server;
+    let ServerParts { service, routes, replica, tasks, stop } = shared;
     Box::pin(async move {
         let cluster_id = service.upstream.cluster_id();
         let policy = PortPolicy { cluster_id, clients: ports[0].clients, offers: Offers::All };
