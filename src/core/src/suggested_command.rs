@@ -73,6 +73,7 @@ impl SuggestedCommand {
 
     /// Adds an option without a value, which is printed after all other options.
     pub fn flag(mut self, name: &'static str) -> Self {
+        self.flags.retain(|other| *other != name);
         self.flags.push(name);
         self
     }
