@@ -97,7 +97,7 @@ pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
 pub use logger::{LogWork, Logged, Logger, RecordReader};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
-pub use sequencer::{Effects, Event, Sequencer};
+pub use sequencer::{Effects, Event, Sequencer, StepObserver};
 pub use snapshot_store::{KeptState, SnapshotResult, SnapshotStore, SnapshotWork};
 pub use unknown_commands::{UndecodableSlot, check_slot};
 

@@ -38,6 +38,17 @@ impl<T> From<Input<T>> for Event<T> {
     }
 }
 
+/// Sees each call of [`Protocol::handle`] that a [`Sequencer`] makes. `()` observes nothing, and costs nothing.
+pub trait StepObserver<P: Protocol> {
+    /// The protocol is about to handle `input` at the time `now`.
+    fn before(&mut self, _now: Time, _input: &Input<P::Message>) {}
+
+    /// The protocol has handled the input. `out` holds the actions that this one input has caused.
+    fn after(&mut self, _protocol: &P, _out: &Output<P::Message, P::Record>) {}
+}
+
+impl<P: Protocol> StepObserver<P> for () {}
+
 /// The actions that the sequencer requests. The caller empties the lists, and each list is in order.
 #[derive(Debug)]
 pub struct Effects<P: Protocol, M: StateMachine> {
@@ -167,15 +178,31 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
 
     /// Handles one event and appends the results to `effects`.
     pub fn handle(&mut self, now: Time, event: impl Into<Event<P::Message>>, effects: &mut Effects<P, M>) {
+        self.handle_observed(now, event.into(), effects, &mut ());
+    }
+
+    /// Handles one event like [`handle`](Self::handle), and shows `observer` each step that the protocol takes.
+    pub fn handle_observed(
+        &mut self,
+        now: Time,
+        event: Event<P::Message>,
+        effects: &mut Effects<P, M>,
+        observer: &mut impl StepObserver<P>,
+    ) {
         self.now = self.now.max(now);
-        let input = match event.into() {
+        let input = match event {
             Event::Input(Input::Durable(lsn)) => self.on_durable(lsn, effects),
             Event::Input(Input::Storage(disk)) => {
                 self.disk = disk;
                 if disk == Pressure::Full(Shortage::Disk) {
-                    self.handle(now, Input::SnapshotSize(SnapshotSize::NO_ROOM), effects);
+                    self.handle_observed(
+                        now,
+                        Input::SnapshotSize(SnapshotSize::NO_ROOM).into(),
+                        effects,
+                        observer,
+                    );
                 }
-                return self.update_pressure(effects);
+                return self.update_pressure(effects, observer);
             }
             Event::Input(input) => {
                 match input {
@@ -187,8 +214,8 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
             }
             Event::Installed(installed) => self.on_installed(installed),
         };
-        self.feed(input, effects);
-        self.update_pressure(effects);
+        self.feed(input, effects, observer);
+        self.update_pressure(effects, observer);
     }
 
     /// Stores linearizable reads until the protocol says at which index they may be served. Returns the input that asks
@@ -231,10 +258,17 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         Input::Install(InstallProgress::Done(meta))
     }
 
-    fn feed(&mut self, input: Input<P::Message>, effects: &mut Effects<P, M>) {
+    fn feed(
+        &mut self,
+        input: Input<P::Message>,
+        effects: &mut Effects<P, M>,
+        observer: &mut impl StepObserver<P>,
+    ) {
         let sender = if let Input::Message { from, .. } = input { Some(from) } else { None };
         self.leaderless.wake(self.now, || self.protocol.deadline());
+        observer.before(self.now, &input);
         self.protocol.handle(self.now, input, &mut self.out);
+        observer.after(&self.protocol, &self.out);
         self.leaderless.observe(self.now, self.protocol.working_leader(), sender);
         self.take_records(effects);
         self.take_messages(effects);
@@ -350,7 +384,7 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
     }
 
     /// Reports to the protocol when the state of the disk has changed.
-    fn update_pressure(&mut self, effects: &mut Effects<P, M>) {
+    fn update_pressure(&mut self, effects: &mut Effects<P, M>, observer: &mut impl StepObserver<P>) {
         let behind =
             self.undurable.bytes > MAX_UNDURABLE_BYTES || self.unexecuted.bytes > MAX_UNEXECUTED_BYTES;
         let pressure = match self.disk {
@@ -359,7 +393,7 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         };
         if pressure != self.pressure {
             self.pressure = pressure;
-            self.feed(Input::Storage(pressure), effects);
+            self.feed(Input::Storage(pressure), effects, observer);
         }
     }
 }

@@ -6,8 +6,8 @@ use super::lie::{Lie, LieSetup};
 use super::rng::Rng;
 use crate::transport::Wire;
 use crate::{
-    ClientSetup, Committed, DataId, FaultModel, Index, Lsn, NodeId, Outcome, Proposal, Protocol, ReadId,
-    RequestId, Role, SnapshotMeta, VotingClient,
+    ClientSetup, Committed, DataId, FaultModel, Index, Input, Lsn, NodeId, Outcome, Output, Proposal,
+    Protocol, ReadId, RequestId, Role, SnapshotMeta, Time, VotingClient,
 };
 
 /// A violated invariant.
@@ -243,6 +243,16 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// The first `bootstrap` nodes are the cluster's initial members. `adversaries` are the Byzantine nodes. The
     /// checker is not told of most of their events, because no invariant applies to them.
     fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self;
+
+    /// The node's protocol is about to handle `input`. `now` is the node's own clock, and `options` are its settings.
+    fn handling(&mut self, _node: NodeId, _now: Time, _options: &P::Options, _input: &Input<P::Message>) {}
+
+    /// The node's protocol has answered the input of the last [`handling`](Self::handling) with `out`.
+    ///
+    /// The engine has not acted on `out` yet. So the calls for the records, messages and slots in `out` come later.
+    fn handled(&mut self, _node: NodeId, _replica: &P, _out: &Output<P::Message, P::Record>) -> CheckResult {
+        Ok(())
+    }
 
     /// The node's protocol wrote a record, which is not durable yet.
     fn wrote(&mut self, _node: NodeId, _lsn: Lsn, _record: P::Record) -> CheckResult {

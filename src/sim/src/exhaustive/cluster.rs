@@ -17,6 +17,7 @@ use consensusctl_engine::{
 use consensusctl_wal::{Crash, FaultyDisk, WalError, WalOptions};
 
 use crate::invariants::agreement::fingerprint;
+use crate::invariants::steps::StepCheck;
 use crate::world::participants::keys;
 use crate::world::{CLUSTER_ID, DATA_DIR};
 
@@ -324,7 +325,10 @@ impl<P: Simulated> NodeStep<'_, P> {
 
     fn handle(&mut self, input: Event<P::Message>) -> CheckResult {
         let mut effects = Effects::default();
-        self.host.stages.sequencer.handle(self.host.now, input, &mut effects);
+        let mut check =
+            StepCheck::<P>::new(self.host.id, &self.setup.options, self.invariants.as_deref_mut());
+        self.host.stages.sequencer.handle_observed(self.host.now, input, &mut effects, &mut check);
+        let checked = check.finish();
         for (lsn, bytes) in &effects.log.records {
             self.host.history.bytes(bytes);
             let record = P::Record::from_bytes(bytes.clone())
@@ -336,6 +340,7 @@ impl<P: Simulated> NodeStep<'_, P> {
         if let Some(invariants) = &mut self.invariants {
             invariants.stepped(self.host.id, protocol)?;
         }
+        checked?;
         if let Some(epoch) = protocol.leads().then(|| protocol.status().epoch)
             && self.host.led.replace(epoch) != Some(epoch)
         {

@@ -15,6 +15,7 @@ use consensusctl_telemetry::{DecisionCause, DiskFact, EventKind};
 use super::traces::is_traced;
 use crate::coverage;
 use crate::invariants::agreement::Agreement;
+use crate::invariants::steps::StepCheck;
 use crate::world::event::{AttemptResult, Sent, SimEvent, StageStep};
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::voting_clients::CLIENT;
@@ -251,10 +252,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let now = node.clock.at(self.now);
         let id = node.id;
         let incarnation = node.incarnation;
+        let invariants = (!node.byzantine).then_some(&mut self.observed.invariants);
+        let mut check = StepCheck::<P>::new(id, &self.plan.settings, invariants);
         let replica = self.nodes[n].replica.as_mut().expect("steps reach only running nodes");
         let mut effects = std::mem::take(&mut replica.core.effects);
         let cause = coverage::cause(&event);
-        replica.sequencer.handle(now, event, &mut effects);
+        replica.sequencer.handle_observed(now, event, &mut effects, &mut check);
+        let checked = check.finish();
         // Before any check, so that the trace of a failure has the decision that violates an invariant.
         effects.trace.iter().for_each(|decision| self.trace_decision(n, decision));
         let logs = !effects.log.is_empty();
@@ -263,6 +267,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !self.nodes[n].byzantine {
             self.observed.invariants.stepped(id, replica.sequencer.protocol())?;
         }
+        checked?;
         if self.plan.options.coverage && !self.nodes[n].byzantine {
             let before = self.observed.reported.entry(n).or_default();
             // Quorums are so common that they would hide which rare event follows which.

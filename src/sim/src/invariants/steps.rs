@@ -1,0 +1,45 @@
+//! [`StepCheck`]: shows each input and each output of a node's protocol to the protocol's invariant checker.
+
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
+use consensusctl_core::{Input, NodeId, Output, Time};
+use consensusctl_engine::StepObserver;
+
+/// Observes the steps that one event causes in a node's protocol, and keeps the first violation.
+pub(crate) struct StepCheck<'a, P: Simulated> {
+    node: NodeId,
+    options: &'a P::Options,
+    invariants: Option<&'a mut P::InvariantChecker>,
+    result: CheckResult,
+}
+
+impl<'a, P: Simulated> StepCheck<'a, P> {
+    /// Creates the observer for `node`. `invariants` is `None` if the node is Byzantine.
+    pub(crate) fn new(
+        node: NodeId,
+        options: &'a P::Options,
+        invariants: Option<&'a mut P::InvariantChecker>,
+    ) -> Self {
+        Self { node, options, invariants, result: Ok(()) }
+    }
+
+    /// Returns the first violation in the observed steps.
+    pub(crate) fn finish(self) -> CheckResult {
+        self.result
+    }
+}
+
+impl<P: Simulated> StepObserver<P> for StepCheck<'_, P> {
+    fn before(&mut self, now: Time, input: &Input<P::Message>) {
+        if let Some(invariants) = &mut self.invariants {
+            invariants.handling(self.node, now, self.options, input);
+        }
+    }
+
+    fn after(&mut self, protocol: &P, out: &Output<P::Message, P::Record>) {
+        if let Some(invariants) = &mut self.invariants
+            && self.result.is_ok()
+        {
+            self.result = invariants.handled(self.node, protocol, out);
+        }
+    }
+}
