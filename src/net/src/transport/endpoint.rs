@@ -4,10 +4,6 @@ use std::time::Duration;
 
 use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 
-/// The largest message that is accepted, in bytes. This is far above what protocols send in one message, and limits how
-/// much memory a forged length can make a replica reserve.
-pub const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
-
 /// How many calls a member may have in progress on a connection. A link needs one call for each of the protocol's
 /// streaming RPCs, one for handshakes, and one for heartbeats.
 pub const MAX_MEMBER_CALLS: u32 = 128;

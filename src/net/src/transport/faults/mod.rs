@@ -11,6 +11,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
+use consensusctl_core::transport::throttle_time;
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
@@ -214,7 +215,7 @@ impl Delivery {
                 }
             }
             Effect::Throttle { bytes_per_second } => {
-                let takes = Duration::from_secs_f64(size as f64 / bytes_per_second.max(1) as f64);
+                let takes = throttle_time(size, bytes_per_second);
                 let free_at = state.free_at.map_or(self.at, |free_at| free_at.max(self.at)) + takes;
                 state.free_at = Some(free_at);
                 self.at = free_at;

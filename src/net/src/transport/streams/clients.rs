@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use consensusctl_core::transport::{Lane, Wire};
+use consensusctl_core::transport::{Lane, QueueLimits, Wire};
 use consensusctl_core::{KeyChanges, NodeId};
 use tokio::task::AbortHandle;
 use tonic::{Extensions, Status};
 
 use super::inbox::InboxSender;
 use super::peer::OutgoingStream;
-use super::queue::{Queue, QueueLimits};
+use super::queue::Queue;
 use super::receiver::MessageReceiver;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::faults::{Direction, LinkFaults};

@@ -4,20 +4,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use consensusctl_core::Message as _;
-use consensusctl_core::transport::{Lane, Wire};
+use consensusctl_core::transport::{Lane, PEER_QUEUE, Wire, fits_peer_budget};
 use tokio::sync::Notify;
 
 use super::inbox::InboxSender;
-use super::queue::{Drain, PEER_QUEUE, Queue, StreamGuard};
+use super::queue::{Drain, Queue, StreamGuard};
 use super::receiver::MessageReceiver;
 use crate::transport::faults::Direction;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::handshake::heartbeats::Heartbeats;
 use crate::transport::handshake::refusals::Refusals;
-
-/// The reduced byte limit for each stream's queue. It applies while the queues of a peer together exceed the byte limit
-/// of [`PEER_QUEUE`].
-const SHARED_QUEUE_BYTES: usize = 1 << 20;
 
 /// The outgoing message queues and the connection state for one peer, shared by all streams to and from that peer.
 pub(crate) struct Peer<P: Wire> {
@@ -87,9 +83,7 @@ impl<P: Wire> Peer<P> {
     pub(crate) fn send(&self, message: P::Message) {
         let queue = self.queue(P::lane(&message));
         let all_queues = self.requests.iter().chain(&self.responses);
-        if queue.bytes() + message.size() > SHARED_QUEUE_BYTES
-            && all_queues.map(Queue::bytes).sum::<usize>() >= PEER_QUEUE.bytes
-        {
+        if !fits_peer_budget(message.size(), queue.bytes(), || all_queues.map(Queue::bytes).sum()) {
             return self.context().counters.dropped_by_full_queue();
         }
         queue.push(message);

@@ -11,7 +11,7 @@ use consensusctl_core::{Checked, Message, NodeId};
 use consensusctl_telemetry::MessageId;
 use tokio::sync::Notify;
 
-use crate::transport::endpoint::MAX_MESSAGE_BYTES;
+use crate::transport::MAX_MESSAGE_BYTES;
 
 /// The maximum number of bytes that may wait in the inbox from one sender. A single message may exceed this limit.
 ///

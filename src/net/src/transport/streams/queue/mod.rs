@@ -6,24 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use consensusctl_core::Message;
+use consensusctl_core::transport::QueueLimits;
 use tokio_stream::Stream;
 use tonic::Status;
 
 use crate::transport::counters::TransportCounters;
-use crate::transport::endpoint::MAX_MESSAGE_BYTES;
-
-/// The limits of an outgoing queue while its receiver is connected. A single message may exceed the byte limit, up to
-/// the maximum message size.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct QueueLimits {
-    pub(crate) messages: usize,
-    pub(crate) bytes: usize,
-}
-
-/// The limits of a queue of messages to a peer.
-///
-/// They are higher than what a protocol keeps in flight, so the queue fills up only if the peer stops reading.
-pub(crate) const PEER_QUEUE: QueueLimits = QueueLimits { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
 
 /// How many messages each outgoing queue keeps for a disconnected peer: enough for the vote requests of a cluster that
 /// is starting.
@@ -73,9 +60,7 @@ impl<M: Message> Queue<M> {
     pub(crate) fn push(&self, message: M) {
         let mut inner = self.lock();
         let size = message.size();
-        let full = inner.messages.len() >= self.bounds.messages
-            || (inner.bytes + size > self.bounds.bytes && !inner.messages.is_empty());
-        if full || size > MAX_MESSAGE_BYTES {
+        if !self.bounds.admits(inner.messages.len(), inner.bytes, size) {
             self.counters.dropped_by_full_queue();
             return;
         }

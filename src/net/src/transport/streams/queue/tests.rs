@@ -2,10 +2,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::testing::ToyMessage;
+use consensusctl_core::transport::PEER_QUEUE;
 use tokio_stream::StreamExt;
 use tonic::{Code, Status};
 
-use super::{PEER_QUEUE, Queue};
+use super::Queue;
 use crate::transport::MAX_MESSAGE_BYTES;
 use crate::transport::counters::TransportCounters;
 
