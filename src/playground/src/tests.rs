@@ -152,10 +152,6 @@ fn a_mistake_is_explained_and_changes_nothing() {
         (act(json!({"do": "put", "node": 1, "key": "a", "value": "b".repeat(70_000)})), "65536 bytes"),
         (act(json!({"do": "pause", "ids": [0]})), "there is no node 0"),
         (act(json!({"do": "lie", "ids": [1], "lie": null})), "cannot be made to lie"),
-        (
-            act(json!({"do": "link", "from": [1], "to": [2], "kinds": [], "effect": {"throttle": 9}})),
-            "bandwidth",
-        ),
         (act(json!({"do": "add-member", "learner": true})), "cannot do this"),
         (json!({"call": "keys", "query": {"node": 4}}), "there is no node 4"),
     ] {

@@ -9,6 +9,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use toml::Spanned;
 
+use crate::hosts::HostLimits;
 use crate::step::{ScriptStep, duration};
 use crate::{Invalid, Mistake, Result, line_at};
 
@@ -29,6 +30,8 @@ pub struct Scenario {
     pub shows: String,
     /// The cluster that the scenario needs.
     pub cluster: ClusterSpec,
+    /// The limits of the hosts on which the nodes run.
+    pub hosts: HostLimits,
     /// The clients that run from the start.
     pub workload: Workload,
     /// The conditions that a run must meet in addition to passing each step.
@@ -46,6 +49,8 @@ struct File {
     steps: Spanned<String>,
     #[serde(default)]
     cluster: ClusterSpec,
+    #[serde(default)]
+    hosts: HostLimits,
     #[serde(default)]
     workload: BTreeMap<Spanned<String>, u64>,
     #[serde(default)]
@@ -283,12 +288,13 @@ impl Scenario {
         let is_below = text.get(start + 3..).is_some_and(|rest| rest.starts_with(['\r', '\n']));
         let steps =
             ScriptStep::parse_all(file.steps.get_ref(), line_at(text, start) + usize::from(is_below))?;
-        let File { shows, cluster, expect, replay, .. } = file;
+        let File { shows, cluster, hosts, expect, replay, .. } = file;
         let scenario = Self {
             name: name.to_owned(),
             text: text.to_owned(),
             shows,
             cluster,
+            hosts,
             workload,
             expect,
             replay,

@@ -27,6 +27,7 @@
 mod active;
 mod faults;
 mod file;
+mod hosts;
 mod random;
 mod script;
 mod step;
@@ -50,6 +51,7 @@ pub use faults::{Fault, KillSignal, args};
 pub use file::{
     ClientKind, ClusterSpec, Expectations, MAX_CLIENTS, ReplaySection, ReplayedFault, Scenario, Workload,
 };
+pub use hosts::HostLimits;
 pub use script::{Engine, Next, Script};
 use serde::Serialize;
 pub use step::Action;

@@ -27,7 +27,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `simulator`, `run`, `stats`, `trace`, `coverage` | a single run, from its options to its report |
-//! | `world` | the event loop, the nodes and their stages and links, the network, the clients with a key, the phases, the limits on overhead, and the scene for the web UI |
+//! | `world` | the event loop, the nodes and their stages and links, the network, the resources of hosts, the clients with a key, the phases, the limits on overhead, and the scene for the web UI |
 //! | `faults`, `nemesis` | the kinds of faults, a run's schedule or a scenario's steps, and their effects |
 //! | `operator` | membership changes, new keys, backups and recovery |
 //! | `workload` | the state machine, its clients and its invariants: `kv` for the store, `simple` for any other |

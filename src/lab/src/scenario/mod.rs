@@ -78,6 +78,11 @@ impl Subject {
 
     /// Finds the first mistake in a scenario, or the first thing in it that cannot be done to this subject.
     pub fn check(&self, scenario: &Scenario) -> Result<(), Mistake> {
+        if let Some(key) = scenario.hosts.first_key() {
+            let why =
+                Invalid::new("only the simulator can limit hosts").hint("run the file with `sim --scenario`");
+            return Err(scenario.at(key, why));
+        }
         let mut scenario = scenario.clone();
         let engine = self.engine();
         scenario.cluster.set_nodes(self.nodes(&scenario));

@@ -339,7 +339,7 @@ mod tests {
         let command = DiskFaultArgs::augment_args(command);
         let options = command.get_arguments().filter_map(clap::Arg::get_long);
         let unlisted: Vec<_> = options.filter(|option| FaultName::parse(option).is_none()).collect();
-        // Neither the simulator nor `random` throttles links, and healing is no fault.
+        // No random fault throttles single streams, and healing is no fault.
         assert_eq!(unlisted, ["throttle", "heal"]);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The options of `link`, `partition` and `disk` have their names from this list, too.
 
-use FaultGroup::{Crashes, Disks, Links, Nodes, Partitions};
+use FaultGroup::{Crashes, Disks, Links, Nodes, Partitions, Resources};
 
 /// A kind of fault, without its nodes and parameters. The simulator can inject every kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,6 +76,14 @@ pub enum FaultKind {
     Backup,
     /// The operator recovers the data from copies of the disks, as after a blackout that some disks did not survive.
     Recover,
+    /// A host can send only few bytes per second, to all of its peers together.
+    NarrowUplink,
+    /// A disk reads and writes only few bytes per second.
+    NarrowDisk,
+    /// All work of a node takes many times as long.
+    SlowProcessor,
+    /// A node runs only now and then, because other processes compete for its processor.
+    StarvedProcessor,
 }
 
 /// Related kinds of faults, which a user can select with one name.
@@ -91,6 +99,8 @@ pub enum FaultGroup {
     Nodes,
     /// Faults of a node's disk or data.
     Disks,
+    /// Faults that leave a host little bandwidth or processor time.
+    Resources,
 }
 
 /// What a name in a list of faults stands for.
@@ -140,6 +150,10 @@ const KINDS: [(FaultKind, &str, FaultGroup); FaultKind::COUNT] = [
     (FaultKind::StolenKey, "stolen-key", Nodes),
     (FaultKind::Backup, "backup", Nodes),
     (FaultKind::Recover, "recover", Nodes),
+    (FaultKind::NarrowUplink, "narrow-uplink", Resources),
+    (FaultKind::NarrowDisk, "narrow-disk", Resources),
+    (FaultKind::SlowProcessor, "slow-processor", Resources),
+    (FaultKind::StarvedProcessor, "starved-processor", Resources),
 ];
 
 /// Alternative names for faults and groups of faults.
@@ -159,7 +173,7 @@ const SYNONYMS: [(&str, FaultName); 9] = [
 
 impl FaultKind {
     /// The number of kinds of faults.
-    pub const COUNT: usize = 34;
+    pub const COUNT: usize = 38;
 
     /// All kinds of faults, in the order of the variants.
     pub fn all() -> [Self; Self::COUNT] {
@@ -176,14 +190,15 @@ impl FaultKind {
         Self::all().into_iter().find(|kind| kind.name() == name)
     }
 
-    const fn group(self) -> FaultGroup {
+    /// The group that the fault belongs to.
+    pub const fn group(self) -> FaultGroup {
         KINDS[self as usize].2
     }
 }
 
 impl FaultGroup {
     /// All groups of faults.
-    pub const ALL: [Self; 5] = [Links, Partitions, Crashes, Nodes, Disks];
+    pub const ALL: [Self; 6] = [Links, Partitions, Crashes, Nodes, Disks, Resources];
 
     /// The group's name on the command line.
     pub const fn name(self) -> &'static str {
@@ -193,6 +208,7 @@ impl FaultGroup {
             Crashes => "crashes",
             Nodes => "nodes",
             Disks => "disks",
+            Resources => "resources",
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated};
 use consensusctl_core::{FaultModel, Input, NodeId};
-use consensusctl_scenario::FaultKind;
+use consensusctl_scenario::{FaultGroup, FaultKind};
 use consensusctl_telemetry::{FaultFact, HealFact, Place};
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, InspectOptions};
@@ -126,6 +126,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     }
                 }
             }
+            fault if fault.group() == FaultGroup::Resources => self.limit_resource(n, injection, rng),
             FaultKind::Pause => self.nodes[n].pause.faults += 1,
             FaultKind::ClockRate | FaultKind::ClockJump => self.turn_clock(n, injection.fault, rng),
             FaultKind::WallClock => {
@@ -393,6 +394,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.nodes[n].disk.refuse_opens(false);
             self.nodes[n].storage.full = false;
             self.nodes[n].storage.slow_sync = 0;
+            self.nodes[n].host.lift_limits();
             self.nodes[n].storage.stalled = 1;
             self.release_sync(n);
             self.nodes[n].clock.set(self.now, 1000, 0);

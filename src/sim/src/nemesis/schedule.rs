@@ -3,7 +3,7 @@
 use std::fmt;
 
 use consensusctl_core::simulation::Rng;
-use consensusctl_scenario::FaultKind;
+use consensusctl_scenario::{FaultGroup, FaultKind};
 
 /// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,6 +148,8 @@ fn duration(rng: &mut Rng, fault: FaultKind) -> u64 {
         | FaultKind::FailWrite
         | FaultKind::Rot
         | FaultKind::WrongState => (100, 2000),
+        // Queues need time to grow.
+        _ if fault.group() == FaultGroup::Resources => (1000, 12_000),
         _ if long => (1500, 6000),
         _ => (100, 1500),
     };

@@ -10,8 +10,8 @@ use consensusctl_core::text::joined;
 use consensusctl_core::{Attack, Message as _, NodeId};
 use consensusctl_scenario as scenario;
 use consensusctl_scenario::{
-    Action, DiskFault, Engine, Failure, FaultKind, Invalid, KillSignal, LinkEffect, LinkFault, Mistake, Next,
-    NodeView, Partition, Process, STEP_TIMEOUT, Scenario, Script, View, Writes,
+    Action, DiskFault, Engine, Failure, FaultKind, Invalid, KillSignal, LinkFault, Mistake, Next, NodeView,
+    Partition, Process, STEP_TIMEOUT, Scenario, Script, View, Writes,
 };
 use consensusctl_telemetry::{FaultFact, Place};
 
@@ -82,14 +82,6 @@ pub(crate) fn engine<P: Simulated>() -> Engine {
     }
 }
 
-/// Refuses a fault that the simulator cannot cause.
-pub(crate) fn check_fault(fault: &scenario::Fault) -> Result<(), Invalid> {
-    if let scenario::Fault::Link(LinkFault { effect: LinkEffect::Throttle(_), .. }) = fault {
-        return Err(Invalid::new("the simulator's links have no bandwidth to throttle"));
-    }
-    Ok(())
-}
-
 /// The options that run the steps of a scenario.
 pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOptions, Mistake> {
     let engine = engine::<P>();
@@ -99,7 +91,6 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
                 .hint("that is `sim --faults members`, without a scenario"))
         }
         Action::Run(_) => Err(Invalid::new("routines need a real cluster")),
-        Action::Fault(fault) => check_fault(fault),
         _ => Ok(()),
     })?;
     let later = scenario.later_adversaries(&engine).ok_or_else(|| {

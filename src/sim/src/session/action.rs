@@ -12,7 +12,7 @@ use consensusctl_telemetry::{Fact, FaultFact, HealFact, LifecycleFact, Place, Pr
 
 use super::link::{encode, number};
 use super::user::{UserAnswer, UserWorkload};
-use crate::nemesis::script::{check_fault, engine, positions};
+use crate::nemesis::script::{engine, positions};
 use crate::world::World;
 use crate::world::node::SimNode;
 
@@ -102,7 +102,7 @@ fn check<P: Simulated>(fault: &Fault) -> Result<(), Invalid> {
         Fault::SetAttack { attack: Some(attack), .. } => {
             P::check_attack(&attack.complete(P::ATTACKS[0].name, 0)).map_err(Invalid::new)
         }
-        _ => check_fault(fault),
+        _ => Ok(()),
     }
 }
 

@@ -33,6 +33,11 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
         caller: ReplyTo,
         request: ClientRequest<W::Machine>,
     },
+    /// A node's uplink can send more of its queued bytes. `at` is the time for which the event was scheduled.
+    Uplink {
+        node: usize,
+        at: u64,
+    },
     /// An answer reaches a client.
     AttemptResult {
         caller: ReplyTo,

@@ -221,6 +221,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.stats.crashes += 1;
         self.trace_at(n, || LifecycleFact::Crashed { reason: crash.why.to_owned() });
         self.crash_gateway(n);
+        self.break_connections(n);
         let node = &mut self.nodes[n];
         let unsynced = node.replica.as_ref().is_some_and(|replica| replica.log.syncing);
         let callers: Vec<ReplyTo> = node.replica.take().map_or_else(Vec::new, |replica| {

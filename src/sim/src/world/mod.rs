@@ -12,6 +12,7 @@ pub(crate) mod node;
 mod overhead;
 pub(crate) mod participants;
 pub(crate) mod phases;
+mod resources;
 mod scene;
 pub(crate) mod stages;
 pub(crate) mod voting_clients;
@@ -285,6 +286,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Runs until the end, or until an invariant is violated.
     pub(crate) fn run(&mut self) -> CheckResult {
         self.restore_backup()?;
+        self.limit_hosts();
         // These join later, if at all.
         for n in self.plan.participants.bootstrap().len()..self.plan.participants.nodes {
             self.empty_disk(n, false);
@@ -358,6 +360,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SimEvent::Node { node, .. }
             | SimEvent::Deliver { to: node, .. }
             | SimEvent::Request { node, .. }
+            | SimEvent::Uplink { node, .. }
                 if self.nodes[node].pause.faults > 0 =>
             {
                 self.nodes[node].pause.events.push(what);
@@ -379,6 +382,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.on_served_script(node, since)?;
             }
             SimEvent::AttemptResult { caller, node, answer } => W::on_answer(self, caller, node, answer)?,
+            SimEvent::Uplink { node, at } => self.on_uplink(node, at),
             SimEvent::GiveUp { client, attempt } => W::on_give_up(self, client, attempt),
             SimEvent::Client(client) => W::on_client(self, client),
             SimEvent::Restart { node, incarnation } => {
@@ -418,23 +422,29 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.digest.mix(value ^ self.now << 1);
     }
 
-    /// Passes a message to the network.
+    /// Counts a message, and sends it if there is a connection.
     pub(crate) fn transmit(&mut self, from: usize, to: usize, message: P::Message) {
         *self.observed.traffic.entry((from, to, message.kind())).or_default() += 1;
         if !self.nodes[from].byzantine {
             self.observed.bytes += message.size() as u64;
         }
-        let delivery = if self.has_link(from, to, &message) {
-            self.network.route(self.now, from, to, message.kind())
-        } else {
-            Delivery::Unconnected
-        };
         self.replica(from).totals.links.messages_sent += 1;
+        if self.has_link(from, to, &message) {
+            self.send_over_uplink(from, to, message);
+        } else {
+            self.schedule_delivery(from, to, message, Delivery::Unconnected);
+        }
+    }
+
+    /// Traces a message whose fate is known, and schedules its arrivals.
+    fn schedule_delivery(&mut self, from: usize, to: usize, message: P::Message, delivery: Delivery) {
         self.network.sent += 1;
         let id = MessageId(self.network.sent);
         self.trace_sent(from, to, id, &message, delivery);
         match delivery {
-            Delivery::Lost(_) | Delivery::Unconnected => self.observed.stats.messages_lost += 1,
+            Delivery::Lost(_) | Delivery::Unconnected | Delivery::QueueFull => {
+                self.observed.stats.messages_lost += 1;
+            }
             Delivery::At(at) => self.queue.at(at, SimEvent::Deliver { from, to, id, message }),
             Delivery::Twice(at, again) => {
                 self.observed.stats.messages_duplicated += 1;

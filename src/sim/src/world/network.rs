@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
+use consensusctl_core::transport::throttle_time;
 use consensusctl_scenario::{self as scenario, FaultKind, LinkEffect, Partition};
 
 use crate::nemesis::schedule::Injection;
@@ -15,6 +16,8 @@ pub(crate) enum Delivery {
     Lost(FaultKind),
     /// The message is dropped, because there is no connection.
     Unconnected,
+    /// The message is dropped, because its sender's queue is full.
+    QueueFull,
     /// The message arrives at this time, in microseconds of the run.
     At(u64),
     /// The message arrives twice, at these times.
@@ -33,6 +36,8 @@ pub(crate) struct Network {
     /// When the last message of each link arrives. A healthy link keeps the order.
     last: Vec<u64>,
     link_faults: Vec<LinkFault>,
+    /// The faults that throttle streams, each with its rate in bytes per second.
+    throttles: Vec<(scenario::LinkFault, u64)>,
     /// The number of messages so far.
     pub(crate) sent: u64,
     /// The number of delayed messages.
@@ -67,6 +72,7 @@ impl Network {
             cut: vec![0; nodes * nodes],
             last: vec![0; nodes * nodes],
             link_faults: Vec::new(),
+            throttles: Vec::new(),
             sent: 0,
             delayed: 0,
             reordered: 0,
@@ -87,6 +93,16 @@ impl Network {
     /// Whether messages from one node can reach another.
     pub(crate) fn connects(&self, from: usize, to: usize) -> bool {
         self.cut[from * self.nodes + to] == 0
+    }
+
+    /// How long a message of `size` bytes occupies the throttle of its stream, in microseconds. As on a real link, the
+    /// times of several throttles add up.
+    pub(crate) fn throttle_us(&self, from: usize, to: usize, kind: &str, size: usize) -> u64 {
+        let applying = self.throttles.iter().filter(|(fault, _)| {
+            fault.affects(NodeId::from_position(from), NodeId::from_position(to))
+                && (fault.kinds.is_empty() || fault.kinds.contains(kind))
+        });
+        applying.map(|(_, rate)| throttle_time(size, *rate).as_nanos().div_ceil(1000) as u64).sum()
     }
 
     /// Determines what happens to a message.
@@ -201,6 +217,11 @@ impl Network {
             })
         };
         self.link_faults = faults.iter().filter_map(link_fault).collect();
+        let throttle = |fault: &scenario::LinkFault| match fault.effect {
+            LinkEffect::Throttle(rate) => Some((fault.clone(), rate)),
+            _ => None,
+        };
+        self.throttles = faults.iter().filter_map(throttle).collect();
     }
 
     /// Ends the fault with this number.
@@ -218,6 +239,7 @@ impl Network {
     /// Ends all faults.
     pub(crate) fn heal(&mut self) {
         self.link_faults.clear();
+        self.throttles.clear();
         self.cut.fill(0);
     }
 

@@ -18,6 +18,7 @@ use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
 use super::Workload;
 use super::event::SimEvent;
 use super::links::NodeLinks;
+use super::resources::Host;
 
 /// A node's clock. It has its own rate and can jump forward.
 #[derive(Clone, Copy, Debug)]
@@ -169,6 +170,7 @@ pub(crate) struct SimNode<P: Simulated, W: Workload> {
     pub(crate) attack: Option<Attack>,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
+    pub(crate) host: Host<P::Message>,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
     /// How far the node's wall clock is ahead, in milliseconds; `None` if it has always been right.
@@ -264,6 +266,7 @@ impl<P: Simulated, W: Workload> SimNode<P, W> {
             attack: None,
             disk: FaultyDisk::new(),
             storage: Storage::default(),
+            host: Host::default(),
             key: KeyState::Valid,
             clock: SimClock::new(shows),
             wall_clock_error: None,

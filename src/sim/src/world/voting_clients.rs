@@ -314,7 +314,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The times at which a message arrives: none if it is lost, and two if it is duplicated.
     fn arrivals(&mut self, from: usize, to: usize, message: &P::Message) -> Vec<u64> {
         match self.network.route(self.now, from, to, message.kind()) {
-            Delivery::Lost(_) | Delivery::Unconnected => Vec::new(),
+            Delivery::Lost(_) | Delivery::Unconnected | Delivery::QueueFull => Vec::new(),
             Delivery::At(at) => vec![at],
             Delivery::Twice(at, again) => vec![at, again],
         }

@@ -63,6 +63,8 @@ pub enum Loss {
     CutLink,
     /// The sender has no connection to the receiver.
     NoConnection,
+    /// The sender's queue for the receiver is full.
+    FullQueue,
     /// The fault with this name has dropped the message.
     #[serde(untagged)]
     Fault(String),
@@ -107,6 +109,7 @@ impl fmt::Display for TracedMessage {
         f.write_str(match self.lost {
             Some(Loss::CutLink) => ", lost: the link is cut",
             Some(Loss::NoConnection) => ", lost: there is no connection",
+            Some(Loss::FullQueue) => ", lost: the queue is full",
             Some(Loss::Fault(_)) => ", lost",
             None if self.duplicated => ", twice",
             None => "",

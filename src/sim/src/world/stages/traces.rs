@@ -66,6 +66,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Delivery::Lost(FaultKind::Isolate) => traced.lost = Some(Loss::CutLink),
             Delivery::Lost(fault) => traced.lost = Some(Loss::Fault(fault.name().to_owned())),
             Delivery::Unconnected => traced.lost = Some(Loss::NoConnection),
+            Delivery::QueueFull => traced.lost = Some(Loss::FullQueue),
             Delivery::At(_) => {}
             Delivery::Twice(..) => traced.duplicated = true,
         }

@@ -1,0 +1,107 @@
+//! The limited resources of each host: an uplink, a processor, and the throughput of a disk.
+//!
+//! A resource computes when a piece of work will be done, so ample resources need no events of their own. A limit knows
+//! when it ends, so work that began under a fault continues at the usual speed afterwards.
+
+mod pipe;
+mod processor;
+mod sending;
+mod uplink;
+
+use consensusctl_core::simulation::{Rng, Simulated};
+use consensusctl_scenario::FaultKind;
+use pipe::Pipe;
+use processor::Processor;
+use uplink::Uplink;
+
+use super::{Workload, World};
+use crate::nemesis::schedule::Injection;
+
+/// The bandwidth of a healthy uplink, in bytes per second: 1 Gbit/s.
+const UPLINK_RATE: u64 = 125_000_000;
+
+/// The throughput of a healthy disk, in bytes per second.
+const DISK_RATE: u64 = 500_000_000;
+
+/// The bandwidths of the fault `narrow-uplink`, in bytes per second. The rates are low because simulated values are small.
+const NARROW_UPLINK_RATES: [u64; 4] = [10_000, 50_000, 250_000, 2_500_000];
+
+/// The throughputs of the fault `narrow-disk`, in bytes per second.
+const NARROW_DISK_RATES: [u64; 3] = [50_000, 500_000, 5_000_000];
+
+/// How many times as long work takes under the fault `slow-processor`.
+const SLOWDOWNS: [u64; 3] = [10, 30, 100];
+
+/// How many processes compete with a node under the fault `starved-processor`.
+const BUSY_PROCESSES: [u64; 4] = [5, 20, 60, 200];
+
+/// How many faults of resources in a thousand affect all hosts, instead of one.
+const ALL_HOSTS_PER_MILLE: u64 = 300;
+
+/// The resources of the machine on which a node runs.
+pub(crate) struct Host<M> {
+    uplink: Uplink<M>,
+    /// The time of the event that lets the uplink continue, if such an event is scheduled.
+    uplink_wakes_at: Option<u64>,
+    pub(crate) processor: Processor,
+    pub(crate) disk: Pipe,
+}
+
+impl<M> Default for Host<M> {
+    fn default() -> Self {
+        Self {
+            uplink: Uplink::new(UPLINK_RATE),
+            uplink_wakes_at: None,
+            processor: Processor::default(),
+            disk: Pipe::new(DISK_RATE),
+        }
+    }
+}
+
+impl<M> Host<M> {
+    /// Gives the host its ample resources back.
+    pub(crate) fn lift_limits(&mut self) {
+        self.uplink.interface.widen();
+        self.processor = Processor::default();
+        self.disk.widen();
+    }
+}
+
+impl<P: Simulated, W: Workload> World<P, W> {
+    /// Starts a fault of the group `resources`, at node `n` or at all nodes. The fault replaces any earlier limit of the
+    /// same resource, and ends by itself.
+    pub(crate) fn limit_resource(&mut self, n: usize, injection: &Injection, rng: &mut Rng) {
+        let until = (self.now + injection.lasts).min(self.plan.options.calm_at());
+        let affected =
+            if rng.chance(ALL_HOSTS_PER_MILLE) { &mut self.nodes[..] } else { &mut self.nodes[n..=n] };
+        for host in affected.iter_mut().map(|node| &mut node.host) {
+            match injection.fault {
+                FaultKind::NarrowUplink => {
+                    host.uplink.interface.narrow(*rng.pick(&NARROW_UPLINK_RATES), until)
+                }
+                FaultKind::NarrowDisk => host.disk.narrow(*rng.pick(&NARROW_DISK_RATES), until),
+                FaultKind::SlowProcessor => host.processor = Processor::slow(*rng.pick(&SLOWDOWNS), until),
+                FaultKind::StarvedProcessor => {
+                    host.processor = Processor::starved(*rng.pick(&BUSY_PROCESSES), rng.any(), until);
+                }
+                other => unreachable!("{other:?} limits no resource"),
+            }
+        }
+    }
+
+    /// Applies the section `[hosts]` of the run's scenario, if there is one.
+    pub(super) fn limit_hosts(&mut self) {
+        let Some(limits) = self.plan.options.script().map(|scenario| scenario.hosts) else { return };
+        for host in self.nodes.iter_mut().map(|node| &mut node.host) {
+            if let Some(rate) = limits.uplink {
+                host.uplink.interface.narrow(rate.get(), u64::MAX);
+            }
+            if let Some(rate) = limits.disk {
+                host.disk.narrow(rate.get(), u64::MAX);
+            }
+            if let Some(count) = limits.busy_processes {
+                host.processor = Processor::starved(count.get().into(), self.handover.any(), u64::MAX);
+            }
+        }
+    }
+}
