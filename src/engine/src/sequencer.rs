@@ -41,7 +41,7 @@ impl<T> From<Input<T>> for Event<T> {
 /// Sees each call of [`Protocol::handle`] that a [`Sequencer`] makes. `()` observes nothing, and costs nothing.
 pub trait StepObserver<P: Protocol> {
     /// The protocol is about to handle `input` at the time `now`.
-    fn before(&mut self, _now: Time, _input: &Input<P::Message>) {}
+    fn before(&mut self, _protocol: &P, _now: Time, _input: &Input<P::Message>) {}
 
     /// The protocol has handled the input. `out` holds the actions that this one input has caused.
     fn after(&mut self, _protocol: &P, _out: &Output<P::Message, P::Record>) {}
@@ -266,7 +266,7 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
     ) {
         let sender = if let Input::Message { from, .. } = input { Some(from) } else { None };
         self.leaderless.wake(self.now, || self.protocol.deadline());
-        observer.before(self.now, &input);
+        observer.before(&self.protocol, self.now, &input);
         self.protocol.handle(self.now, input, &mut self.out);
         observer.after(&self.protocol, &self.out);
         self.leaderless.observe(self.now, self.protocol.working_leader(), sender);

@@ -102,6 +102,10 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
     /// Whether a leader must resign if it does not hear from a quorum.
     const RESIGNS_WITHOUT_QUORUM: bool = false;
 
+    /// Whether a node that hears no peer must stop naming a [working leader](crate::FailureDetection::working_leader)
+    /// within the [grace period](crate::FailureDetection::grace_period).
+    const NOTICES_ISOLATION: bool = false;
+
     // Optional: traces.
 
     /// Describes a message, for traces.

@@ -176,6 +176,8 @@ impl Simulated for Pbft {
     // The backups replace such a primary.
     const RESIGNS_WITHOUT_QUORUM: bool = false;
 
+    const NOTICES_ISOLATION: bool = true;
+
     fn small_options(rng: &mut Rng) -> Options {
         const KIB: usize = 1024;
         let checkpoint_interval = *rng.pick(&[2, 4, 8]);

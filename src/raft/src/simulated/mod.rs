@@ -75,6 +75,8 @@ impl Simulated for Raft {
     // Check-quorum (Diss. §6.2).
     const RESIGNS_WITHOUT_QUORUM: bool = true;
 
+    const NOTICES_ISOLATION: bool = true;
+
     // A follower takes one window of entries per sync. If that is less than the clients write, it never catches up.
     fn slowest_sync(options: &Options) -> u64 {
         5_000 * (options.max_inflight_messages * options.max_append_entries) as u64

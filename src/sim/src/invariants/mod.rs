@@ -2,4 +2,5 @@
 
 pub(crate) mod agreement;
 pub(crate) mod difference;
+pub(crate) mod outages;
 pub(crate) mod steps;

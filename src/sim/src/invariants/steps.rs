@@ -4,11 +4,14 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulate
 use consensusctl_core::{Input, NodeId, Output, Time};
 use consensusctl_engine::StepObserver;
 
+use super::outages::Outages;
+
 /// Observes the steps that one event causes in a node's protocol, and keeps the first violation.
 pub(crate) struct StepCheck<'a, P: Simulated> {
     node: NodeId,
     options: &'a P::Options,
     invariants: Option<&'a mut P::InvariantChecker>,
+    outages: Option<&'a mut Outages>,
     result: CheckResult,
 }
 
@@ -19,7 +22,12 @@ impl<'a, P: Simulated> StepCheck<'a, P> {
         options: &'a P::Options,
         invariants: Option<&'a mut P::InvariantChecker>,
     ) -> Self {
-        Self { node, options, invariants, result: Ok(()) }
+        Self { node, options, invariants, outages: None, result: Ok(()) }
+    }
+
+    /// Also shows the steps to the measure of the node's `outages`.
+    pub(crate) fn measuring(self, outages: &'a mut Outages) -> Self {
+        Self { outages: Some(outages), ..self }
     }
 
     /// Returns the first violation in the observed steps.
@@ -29,13 +37,19 @@ impl<'a, P: Simulated> StepCheck<'a, P> {
 }
 
 impl<P: Simulated> StepObserver<P> for StepCheck<'_, P> {
-    fn before(&mut self, now: Time, input: &Input<P::Message>) {
+    fn before(&mut self, protocol: &P, now: Time, input: &Input<P::Message>) {
+        if let Some(outages) = &mut self.outages {
+            outages.before(protocol, now, input);
+        }
         if let Some(invariants) = &mut self.invariants {
             invariants.handling(self.node, now, self.options, input);
         }
     }
 
     fn after(&mut self, protocol: &P, out: &Output<P::Message, P::Record>) {
+        if let Some(outages) = &mut self.outages {
+            outages.after(protocol, out);
+        }
         if let Some(invariants) = &mut self.invariants
             && self.result.is_ok()
         {

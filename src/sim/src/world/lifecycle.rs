@@ -17,6 +17,7 @@ use super::links::NodeLinks;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, Workload, World};
+use crate::invariants::outages::Outages;
 
 /// How far a node's incarnation number may be ahead of a correct wall clock, in milliseconds.
 ///
@@ -94,6 +95,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let expected = std::mem::replace(&mut node.storage.data, opened.data_dir.data_id());
         let first = !std::mem::replace(&mut node.storage.initialised, true);
         node.storage.rotten = false;
+        node.outages = Outages::new(node.id, node.clock.at(self.now), P::grace_period(&self.plan.settings));
         let recovery = opened.recovery.clone();
         let snapshot = opened.snapshot_store.newest();
         let last_lsn = recovery.last_lsn;

@@ -19,6 +19,7 @@ use super::Workload;
 use super::event::SimEvent;
 use super::links::NodeLinks;
 use super::resources::Host;
+use crate::invariants::outages::Outages;
 
 /// A node's clock. It has its own rate and can jump forward.
 #[derive(Clone, Copy, Debug)]
@@ -173,6 +174,7 @@ pub(crate) struct SimNode<P: Simulated, W: Workload> {
     pub(crate) host: Host<P::Message>,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
+    pub(crate) outages: Outages,
     /// How far the node's wall clock is ahead, in milliseconds; `None` if it has always been right.
     pub(crate) wall_clock_error: Option<i64>,
     /// The number of the node's crashes. Events of an earlier incarnation are dropped.
@@ -269,6 +271,7 @@ impl<P: Simulated, W: Workload> SimNode<P, W> {
             host: Host::default(),
             key: KeyState::Valid,
             clock: SimClock::new(shows),
+            outages: Outages::default(),
             wall_clock_error: None,
             incarnation: 0,
             replica: None,

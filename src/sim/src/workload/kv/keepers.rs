@@ -145,7 +145,10 @@ impl<P: Simulated> World<P, Kv> {
         let leadership = self.leadership(n);
         let leases = self.store(n).leases().clone();
         let keepers = &mut self.workload.programs[n].keepers;
-        keepers.times.follow(leadership.leaderless, P::FAULT_MODEL == FaultModel::Crash && !leadership.leads);
+        self.nodes[n].outages.check(leadership.leaderless)?;
+        keepers
+            .times
+            .follow(self.nodes[n].outages.total(), P::FAULT_MODEL == FaultModel::Crash && !leadership.leads);
         let votes = keepers.leases.check(now, &leases, leadership);
         if !keepers.is_expiring {
             keepers.times.check_deadlines(now, votes.as_ref(), &leases, &keepers.leases)?;

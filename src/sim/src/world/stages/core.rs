@@ -253,8 +253,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let id = node.id;
         let incarnation = node.incarnation;
         let invariants = (!node.byzantine).then_some(&mut self.observed.invariants);
-        let mut check = StepCheck::<P>::new(id, &self.plan.settings, invariants);
-        let replica = self.nodes[n].replica.as_mut().expect("steps reach only running nodes");
+        let mut check = StepCheck::<P>::new(id, &self.plan.settings, invariants).measuring(&mut node.outages);
+        let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let mut effects = std::mem::take(&mut replica.core.effects);
         let cause = coverage::cause(&event);
         replica.sequencer.handle_observed(now, event, &mut effects, &mut check);
