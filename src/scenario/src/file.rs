@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use toml::Spanned;
 
 use crate::hosts::HostLimits;
+use crate::performance::{Goodput, LatencyLimits, Targets};
 use crate::step::{ScriptStep, duration};
 use crate::{Invalid, Mistake, Result, line_at};
 
@@ -208,11 +209,33 @@ pub struct Expectations {
     pub(crate) available_within: Option<Duration>,
     /// The nodes against which there must be evidence after the steps.
     pub(crate) convicted: Vec<NodeId>,
+    min_goodput: Option<Goodput>,
+    max_latency: LatencyLimits,
+    #[serde(deserialize_with = "some_count")]
+    max_leader_changes: Option<u64>,
+}
+
+impl Expectations {
+    /// The performance that is expected in each measuring window.
+    pub(crate) fn targets(&self) -> Targets {
+        Targets {
+            min_goodput: self.min_goodput,
+            max_latency: self.max_latency.clone(),
+            max_leader_changes: self.max_leader_changes,
+        }
+    }
 }
 
 impl Default for Expectations {
     fn default() -> Self {
-        Self { linearizable: true, available_within: None, convicted: Vec::new() }
+        Self {
+            linearizable: true,
+            available_within: None,
+            convicted: Vec::new(),
+            min_goodput: None,
+            max_latency: LatencyLimits::default(),
+            max_leader_changes: None,
+        }
     }
 }
 
@@ -268,6 +291,12 @@ fn some_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Durati
     time(deserializer).map(Some)
 }
 
+fn some_count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    u64::deserialize(deserializer)
+        .map(Some)
+        .map_err(|_| D::Error::custom("expected a whole number, 0 or more"))
+}
+
 impl Scenario {
     /// Reads a file. Its steps are only checked by [`check`](Self::check), because their meaning depends on the engine.
     pub fn parse(name: &str, text: &str) -> Result<Self, Mistake> {
@@ -316,6 +345,17 @@ impl Scenario {
             name.is_some_and(|name| ClientKind::parse(name, 0) == Ok(kind))
         };
         self.workload.clients.get(&kind) > Some(&0) || self.steps.iter().any(starts)
+    }
+
+    /// Whether the scenario has a [`Writer`](crate::Writer), or expects a goodput, a latency or a number of leader
+    /// changes. An engine runs such a scenario with the default sizes and timeouts of real nodes.
+    pub fn is_about_performance(&self) -> bool {
+        !self.expect.targets().is_empty() || self.has_step(&["start", "writer"])
+    }
+
+    /// Whether any step begins with these words.
+    pub(crate) fn has_step(&self, words: &[&str]) -> bool {
+        self.steps.iter().any(|step| step.text.split_whitespace().take(words.len()).eq(words.iter().copied()))
     }
 
     /// Creates an error that points to the first line of the scenario file that sets `key`.

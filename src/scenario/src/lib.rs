@@ -28,12 +28,14 @@ mod active;
 mod faults;
 mod file;
 mod hosts;
+mod performance;
 mod random;
 mod script;
 mod step;
 #[cfg(test)]
 mod tests;
 mod view;
+mod writer;
 
 use std::fmt;
 use std::time::Duration;
@@ -55,10 +57,18 @@ pub use hosts::HostLimits;
 pub use script::{Engine, Next, Script};
 use serde::Serialize;
 pub use step::Action;
-pub use view::{NodeView, Process, View, Writes};
+pub use view::{NodeView, Process, View, WriteEvent, WriteId, Writes};
+pub use writer::Writer;
 
 /// The longest that a step may take, unless it has a `--timeout`: about ten times what a small, busy machine needs.
 pub const STEP_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// How long a client of `[workload]` keeps repeating a call on our own protocols. This outlasts a fault and the
+/// following election, so that few calls end with an unknown outcome.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a client of `[workload]` waits for the first attempt of a call, before the client tries another node.
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Why a fault or a step makes no sense.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

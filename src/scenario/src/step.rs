@@ -11,7 +11,9 @@ use consensusctl_core::{NodeId, Role};
 use crate::args::{self, AttackArgs, DiskArgs, KillArgs, LinkArgs, PartitionArgs, RestartArgs, TargetArgs};
 use crate::faults::list;
 use crate::random::RandomArgs;
-use crate::{ClientKind, Engine, Fault, Invalid, Mistake, Process, Result, STEP_TIMEOUT, Target, View};
+use crate::{
+    ClientKind, Engine, Fault, Invalid, Mistake, Process, Result, STEP_TIMEOUT, Target, View, Writer,
+};
 
 /// The longest duration allowed in a scenario file. It is limited because the history of all client calls must fit into
 /// memory.
@@ -23,7 +25,7 @@ const KEPT_ENTRIES: u64 = 100;
 
 /// The first words of all steps, for hints.
 const STEPS: &str = "the steps are kill, pause, resume, partition, link, disk, byzantine, heal, cluster restart, cluster \
-                     scale, member replace, wait, at, random, let, repeat, for, end, start, expect and run";
+                     scale, member replace, wait, at, random, let, repeat, for, measure, end, start, expect and run";
 const CONDITIONS: &str = "wait for a time such as `2s`, or for `N writes`, `N locks`, `leader`, `new leader`, `leader except \
                           NODES`, `candidate`, `agreement`, `healthy`, `snapshot`, `caught-up NODES`, `failed NODES` or \
                           `convicted NODES`";
@@ -38,25 +40,28 @@ pub(crate) struct ScriptStep {
 }
 
 impl ScriptStep {
-    /// Parses a script into steps, one per line, and checks that each loop has a matching `end`.
+    /// Parses a script into steps, one per line, and checks that each block has a matching `end`.
     ///
     /// `first` is the line number of the script's first line.
     pub(crate) fn parse_all(script: &str, first: usize) -> Result<Vec<Self>, Mistake> {
         let mut steps = Vec::new();
-        let mut loops = Vec::new();
+        let mut blocks = Vec::new();
         for (text, line) in script.lines().zip(first..) {
             let text = text.split('#').next().unwrap_or_default().trim();
             match text.split_whitespace().next() {
                 None => continue,
-                Some("repeat" | "for") => loops.push(line),
+                Some("repeat" | "for") => blocks.push((line, "this loop has no `end`")),
+                Some("measure") => blocks.push((line, "this `measure` has no `end`")),
                 Some("end") => {
-                    loops.pop().ok_or(Invalid::new("this `end` has no `repeat` or `for`").at(line))?;
+                    blocks
+                        .pop()
+                        .ok_or(Invalid::new("this `end` has no `repeat`, `for` or `measure`").at(line))?;
                 }
                 Some(_) => {}
             }
             steps.push(Self { line, text: text.to_owned() });
         }
-        loops.pop().map_or(Ok(steps), |line| Err(Invalid::new("this loop has no `end`").at(line)))
+        blocks.pop().map_or(Ok(steps), |(line, why)| Err(Invalid::new(why).at(line)))
     }
 }
 
@@ -71,6 +76,8 @@ pub enum Action {
     Replace(NodeId),
     /// Starts the given number of additional clients of one kind.
     Start(ClientKind, u64),
+    /// Starts a writer that calls this node.
+    StartWriter(NodeId, Writer),
     /// Checks that each of these nodes serves a client.
     ExpectServed(Vec<NodeId>),
     /// Checks that none of these nodes acknowledges a write.
@@ -88,6 +95,8 @@ pub(crate) enum Instruction {
     Let(String, String),
     /// Runs the steps up to the `end` once for each value of a variable.
     Loop(String, Vec<String>),
+    /// Measures the performance during the steps up to the `end`.
+    Measure,
     End,
     Random(RandomArgs),
 }
@@ -117,11 +126,29 @@ enum StepCommand {
     Heal,
     Random(RandomArgs),
     #[command(subcommand, arg_required_else_help = false)]
+    Start(StartCommand),
+    #[command(subcommand, arg_required_else_help = false)]
     Link(LinkCommand),
     #[command(subcommand, arg_required_else_help = false)]
     Byzantine(ByzantineCommand),
     #[command(subcommand, arg_required_else_help = false)]
     Cluster(ClusterCommand),
+}
+
+impl StepCommand {
+    fn of(words: &[&str]) -> Result<Self> {
+        Self::try_parse_from(words).map_err(|error| of_clap(&error, words))
+    }
+}
+
+#[derive(Subcommand)]
+enum StartCommand {
+    Writer {
+        #[arg(long, value_name = "NODE", default_value = "leader")]
+        at: String,
+        #[command(flatten)]
+        writer: Writer,
+    },
 }
 
 #[derive(Subcommand)]
@@ -159,7 +186,7 @@ impl Engine {
     pub fn parse_faults(&self, words: &[&str], nodes: u64) -> Result<Vec<Fault>> {
         let view = View { leader: None, ..View::of_idle(nodes, NodeId(1)) };
         let mut context = StepContext { view: &view, engine: self, last_leader: &mut None };
-        let command = StepCommand::try_parse_from(words).map_err(|error| of_clap(&error, words))?;
+        let command = StepCommand::of(words)?;
         let no_fault = || Invalid::new(format!("`{}` is not a fault", words.join(" ")));
         let fault = |action| if let Action::Fault(fault) = action { Ok(fault) } else { Err(no_fault()) };
         match context.command(command) {
@@ -209,12 +236,15 @@ impl StepContext<'_> {
                 Instruction::Loop(variable(name)?, texts(self.nodes(nodes)?))
             }
             ["for", ..] => return usage("for NAME in NODES"),
+            ["measure"] => Instruction::Measure,
+            ["measure", ..] => return usage("measure"),
             ["end"] => Instruction::End,
             ["end", ..] => return usage("end"),
+            ["start", "writer", ..] => self.command(StepCommand::of(&words)?)?,
             ["start", count, kind] => {
                 act(Action::Start(ClientKind::parse(kind, number(count)?)?, number(count)?))
             }
-            ["start", ..] => return usage("start N KIND"),
+            ["start", ..] => return usage("start N KIND` or `start writer"),
             ["expect", "served", ref nodes @ ..] => act(Action::ExpectServed(self.nodes(nodes)?)),
             ["expect", "refused", ref nodes @ ..] => act(Action::ExpectRefused(self.nodes(nodes)?)),
             ["expect", ..] => return usage("expect served NODES` or `expect refused NODES"),
@@ -226,9 +256,7 @@ impl StepContext<'_> {
             ["run", ref routine @ ..] => {
                 act(Action::Run(routine.iter().map(|word| (*word).to_owned()).collect()))
             }
-            _ => {
-                self.command(StepCommand::try_parse_from(&words).map_err(|error| of_clap(&error, &words))?)?
-            }
+            _ => self.command(StepCommand::of(&words)?)?,
         })
     }
 
@@ -239,6 +267,7 @@ impl StepContext<'_> {
                 return Err(too_long().into());
             }
             StepCommand::Random(args) => return Ok(Instruction::Random(args)),
+            StepCommand::Start(StartCommand::Writer { at, writer }) => return self.start_writer(&at, writer),
             StepCommand::Cluster(ClusterCommand::Scale { nodes }) => {
                 return Ok(Instruction::Do(vec![Action::Scale(nodes)]));
             }
@@ -280,6 +309,17 @@ impl StepContext<'_> {
             }
         };
         Ok(Instruction::Do(vec![Action::Fault(fault)]))
+    }
+
+    fn start_writer(&mut self, node: &str, writer: Writer) -> Result<Instruction, Unclear> {
+        writer.check()?;
+        if writer.pause > MAX_TIME {
+            return Err(too_long().into());
+        }
+        match self.nodes(&[node])?[..] {
+            [id] => Ok(Instruction::Do(vec![Action::StartWriter(id, writer)])),
+            _ => Err(Invalid::new("a writer calls only one node").into()),
+        }
     }
 
     fn condition(&mut self, words: &[&str]) -> Result<WaitCondition, Unclear> {
@@ -371,6 +411,9 @@ fn of_clap(error: &clap::Error, words: &[&str]) -> Invalid {
     let why = Invalid::new(paragraph.split_whitespace().collect::<Vec<_>>().join(" "));
     match first {
         "random" => why.hint("for example `random 30s --faults kill,partition --every 2s`"),
+        "start" => {
+            why.hint("for example `start writer --at leader --bytes 1000 --pause 2s --keys 5 --count 10`")
+        }
         "cluster" => why.hint("a scenario can use `cluster restart NODES` and `cluster scale N`"),
         _ => why.hint(format!("it is written as on the command line: see `consensusctl {first} --help`")),
     }

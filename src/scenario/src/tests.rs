@@ -144,6 +144,22 @@ fn mistakes_are_reported_with_their_lines() {
         ("", "[workload]\nreads = 1\nwrite = 3", "line 6: there are no clients for `write`"),
         ("", "[expect]\n\nconvicted = [1]", "line 6: the nodes of toy cannot be made to lie"),
         ("", "[expect]\navailable_within = '3'", "line 5: `3` is no time"),
+        ("", "[expect]\nmin_goodput = 0", "line 5: expected a number of writes per second"),
+        ("", "[expect]\nmin_goodput = nan", "line 5: expected a number of writes per second"),
+        ("", "[expect]\nmax_latency = '1s'", "line 5: expected percentiles with times"),
+        ("", "[expect]\nmax_latency = { p999 = '1s' }", "line 5: `p999` is no percentile"),
+        ("", "[expect]\nmax_leader_changes = -1", "line 5: expected a whole number"),
+        (
+            "",
+            "[expect]\nmin_goodput = 1\n[workload]\nwrites = 0\ntransactions = 0",
+            "line 5: there are no clients",
+        ),
+        ("measure", "", "line 2: this `measure` has no `end`"),
+        ("measure\nend", "", "line 2: there is nothing to measure"),
+        ("measure\nmeasure\nend\nend", "[expect]\nmin_goodput = 1", "line 3: this `measure` is inside"),
+        ("start writer --at all", "", "line 2: a writer calls only one node"),
+        ("start writer --bytes 2000000", "", "line 2: invalid value '2000000' for '--bytes <N>'"),
+        ("start writer --bytes 1000000 --keys 17", "", "line 2: a writer can store at most"),
     ] {
         let mistake = scenario(steps, sections).unwrap_err().to_string();
         assert!(mistake.starts_with(expected), "{mistake}");

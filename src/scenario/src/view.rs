@@ -22,6 +22,8 @@ pub struct View {
     pub convicted: BTreeSet<NodeId>,
     /// The acknowledged writes.
     pub writes: Writes,
+    /// What has happened to the clients' writes since the script's previous view, in order.
+    pub write_events: Vec<WriteEvent>,
     /// How many times the scenario's clients have acquired the distributed lock that they compete for.
     pub locks: u64,
 }
@@ -48,6 +50,33 @@ pub enum Process {
     Stopped,
     /// The process has exited by itself.
     Failed,
+}
+
+/// Identifies a client's write, including all retries of that write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WriteId {
+    /// The client's id in the history.
+    pub client: u64,
+    /// When the write began, measured from the start of the script.
+    pub began: Duration,
+}
+
+impl WriteId {
+    /// The event for the end of this write at `now`, measured from the start of the script.
+    pub const fn ended(self, now: Duration, is_acknowledged: bool) -> WriteEvent {
+        if is_acknowledged { WriteEvent::Acknowledged(self, now) } else { WriteEvent::Failed(self) }
+    }
+}
+
+/// The start or the end of a client's write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteEvent {
+    /// The client has begun the write.
+    Began(WriteId),
+    /// The write was acknowledged at this time, measured from the start of the script.
+    Acknowledged(WriteId, Duration),
+    /// The write was refused, or the client has given up.
+    Failed(WriteId),
 }
 
 /// Counts acknowledged writes, and measures the gaps between them.

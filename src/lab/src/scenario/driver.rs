@@ -163,8 +163,9 @@ impl ScenarioRun<'_> {
         loop {
             let view = harness.view().await?;
             let locks = journal.observations().guarded.increments as u64;
-            let next =
-                script.next(&View { now: journal.elapsed(), writes: journal.writes(), locks, ..view })?;
+            let now = journal.elapsed();
+            let write_events = journal.take_write_events();
+            let next = script.next(&View { now, writes: journal.writes(), write_events, locks, ..view })?;
             (self.on_progress)(&script.step().unwrap_or_else(|| "finishing".to_owned()));
             match (next, script.awaited_writes()) {
                 // The final state of such a store need not be right.
@@ -188,6 +189,7 @@ impl ScenarioRun<'_> {
 async fn perform(action: Action, harness: &mut impl Harness, clients: &mut ScenarioClients) -> StepResult {
     match &action {
         Action::Start(kind, count) => return clients.start(*kind, *count).await,
+        Action::StartWriter(node, writer) => return clients.start_writer(*node, *writer).await,
         Action::ExpectServed(ids) => return clients.expect_served(ids).await,
         Action::ExpectRefused(ids) => return clients.expect_refused(ids).await,
         Action::Fault(consensusctl_scenario::Fault::Resume { ids }) => clients.send_reads(ids).await?,

@@ -7,10 +7,11 @@ use consensusctl_client::{Consistency, Error};
 use consensusctl_kv::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
+use consensusctl_scenario::Writer;
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::RecordingClient;
 
@@ -61,6 +62,19 @@ pub(super) async fn run_client(
         let _ = timeout_at(from + longest.mul_f64(rng.random()), stopped.changed()).await;
         // A step that fails at once, and is late already, would never let other tasks run.
         tokio::task::yield_now().await;
+    }
+}
+
+/// Makes the puts of `writer`, until the writer is done or `stopped` is set.
+pub(super) async fn run_writer(writer: Writer, caller: RecordingClient, mut stopped: watch::Receiver<bool>) {
+    let mut attempted = 0;
+    let mut acknowledged = 0;
+    while !writer.is_done(acknowledged) && !*stopped.borrow() {
+        let (key, value) = writer.put(caller.id(), attempted);
+        let answer = caller.put(put(caller.key(&key), value.into())).await;
+        attempted += 1;
+        acknowledged += u64::from(answer.is_ok());
+        let _ = timeout(writer.pause, stopped.changed()).await;
     }
 }
 

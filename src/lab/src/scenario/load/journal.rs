@@ -9,7 +9,7 @@ use consensusctl_check::{CallOutcome, Header, History, Invocation, Recorder, Tic
 use consensusctl_client::Error;
 use consensusctl_core::NodeId;
 use consensusctl_kv::{KeyRange, RangeRequest, Response};
-use consensusctl_scenario::{FaultSpan, Writes};
+use consensusctl_scenario::{FaultSpan, WriteEvent, WriteId, Writes};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -20,6 +20,8 @@ pub(crate) struct Journal {
     started: Instant,
     observations: Mutex<Observations>,
     writes: watch::Sender<Writes>,
+    /// The events that the script has not seen yet: at most two for each call in the history.
+    write_events: Mutex<Vec<WriteEvent>>,
     /// What all keys begin with: nothing, or a text that ends with `/`.
     prefix: String,
 }
@@ -63,6 +65,7 @@ impl Journal {
             started: Instant::now(),
             observations: Mutex::default(),
             writes: watch::Sender::default(),
+            write_events: Mutex::default(),
             prefix,
         }
     }
@@ -116,6 +119,29 @@ impl Journal {
             Err(error) => self.observations().last_error = Some(error.to_string()),
         }
         answer
+    }
+
+    /// Makes a write of `client`, and reports the write's start and end to the script.
+    pub(crate) async fn measure<T>(
+        &self,
+        client: u64,
+        answer: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let write = WriteId { client, began: self.elapsed() };
+        self.write_events().push(WriteEvent::Began(write));
+        let answer = answer.await;
+        self.write_events().push(write.ended(self.elapsed(), answer.is_ok()));
+        answer
+    }
+
+    /// Takes the events of the [measured](Self::measure) writes since the last call of this method.
+    pub(crate) fn take_write_events(&self) -> Vec<WriteEvent> {
+        std::mem::take(&mut *self.write_events())
+    }
+
+    fn write_events(&self) -> MutexGuard<'_, Vec<WriteEvent>> {
+        // A panic elsewhere cannot leave a list inconsistent.
+        self.write_events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a call for which no response will be recorded.

@@ -3,6 +3,7 @@
 //! | client | what it does | what it would detect |
 //! |---|---|---|
 //! | writer | puts, deletes, compare-and-swaps and reads on a few keys | lost, reordered or duplicated writes |
+//! | paced writer | puts values of a chosen size at one node, for the step `start writer` | low goodput, high latency |
 //! | ledger writer | adds a row to a ledger and updates a tally in one transaction | a lost row, half a transaction |
 //! | counter | increments a shared counter by compare-and-swap | a write executed twice |
 //! | linearizable reader | reads all keys of the writers | a stale read |
@@ -35,13 +36,15 @@ use std::time::Duration;
 use audit::audit;
 use clients::{
     Compactor, CounterClient, LedgerWriter, LinearizableReader, LoadClient, SerializableReader,
-    SharedKeyWriter, run_client,
+    SharedKeyWriter, run_client, run_writer,
 };
 pub(crate) use clients::{one, put};
 use consensusctl_client::{Consistency, Error, NodeClient, Options};
 use consensusctl_cluster::Connector;
 use consensusctl_core::NodeId;
-use consensusctl_scenario::{ClientKind, Failure, MAX_CLIENTS, Scenario};
+use consensusctl_scenario::{
+    ATTEMPT_TIMEOUT, CALL_TIMEOUT, ClientKind, Failure, MAX_CLIENTS, Scenario, Writer,
+};
 use futures_util::future::join_all;
 pub(crate) use journal::Journal;
 use leases::{ImpatientLockUser, LOCK, LeaseHolder, LockUser};
@@ -58,13 +61,9 @@ use super::{STEP_TIMEOUT, StepResult};
 
 /// The options for clients that keep retrying during a fault.
 ///
-/// The timeout outlasts a fault and the following election, so that few calls end with an unknown outcome. Sessions are
-/// enabled, so that writes can be retried safely.
-pub(crate) const PATIENT: Options = Options {
-    timeout: Duration::from_secs(20),
-    attempt_timeout: Duration::from_millis(500),
-    ..Options::DEFAULT
-};
+/// Sessions are enabled, so that writes can be retried safely.
+pub(crate) const PATIENT: Options =
+    Options { timeout: CALL_TIMEOUT, attempt_timeout: ATTEMPT_TIMEOUT, ..Options::DEFAULT };
 /// The options of clients that use only etcd's standard API.
 ///
 /// These clients have no sessions, which make it safe to retry a write. Their timeout is short because they must give
@@ -142,13 +141,7 @@ impl ScenarioClients {
     /// `Reads` makes serializable reads.
     pub(crate) async fn start(&mut self, kind: ClientKind, count: u64) -> StepResult {
         for _ in 0..count {
-            let number = *self.started.entry(kind).and_modify(|number| *number += 1).or_default();
-            if number >= MAX_CLIENTS {
-                return Err(Failure::new(
-                    format!("there are at most {MAX_CLIENTS} clients of a kind"),
-                    "there would be more",
-                ));
-            }
+            let number = self.next_number(kind)?;
             let paced = self.interval;
             match kind {
                 ClientKind::Reads if number % 2 == 1 => {
@@ -171,12 +164,16 @@ impl ScenarioClients {
                 _ => {
                     let caller = self.connect(if self.is_standard { STANDARD } else { PATIENT }).await?;
                     match kind {
-                        ClientKind::Writes => self.spawn(SharedKeyWriter::new(caller, self.seed), paced),
+                        ClientKind::Writes => {
+                            self.spawn(SharedKeyWriter::new(caller.measured(), self.seed), paced)
+                        }
                         ClientKind::Reads => self.spawn(LinearizableReader { caller }, paced),
                         ClientKind::Transactions if number.is_multiple_of(3) => {
-                            self.spawn(LedgerWriter { caller, rows: 0 }, paced);
+                            self.spawn(LedgerWriter { caller: caller.measured(), rows: 0 }, paced);
                         }
-                        ClientKind::Transactions => self.spawn(CounterClient { caller }, paced),
+                        ClientKind::Transactions => {
+                            self.spawn(CounterClient { caller: caller.measured() }, paced)
+                        }
                         ClientKind::Watches => self.watchers.push(caller.watch()),
                         ClientKind::Leases => self.spawn(LeaseHolder { caller }, None),
                         // The checker needs the history of the queue to judge calls that were cancelled.
@@ -191,6 +188,29 @@ impl ScenarioClients {
             }
         }
         Ok(())
+    }
+
+    /// Starts a writer that calls only `node`.
+    pub(crate) async fn start_writer(&mut self, node: NodeId, writer: Writer) -> StepResult {
+        if self.untrusted.contains(&node) {
+            return Err(Failure::new("a writer calls an honest node", format!("node {node} lies")));
+        }
+        self.next_number(ClientKind::Writes)?;
+        let caller = self.caller_of(node, Options { timeout: Writer::TIMEOUT, ..STANDARD }).await?;
+        self.tasks.spawn(run_writer(writer, caller.measured(), self.stop.subscribe()));
+        Ok(())
+    }
+
+    /// Counts a new client, and returns the client's number among the clients of its kind, from 0.
+    fn next_number(&mut self, kind: ClientKind) -> Result<u64, Failure> {
+        let number = *self.started.entry(kind).and_modify(|number| *number += 1).or_default();
+        if number >= MAX_CLIENTS {
+            return Err(Failure::new(
+                format!("there are at most {MAX_CLIENTS} clients of a kind"),
+                "there would be more",
+            ));
+        }
+        Ok(number)
     }
 
     /// A client with a short timeout for each trusted node, paired with the node's id.

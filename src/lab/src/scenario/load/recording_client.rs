@@ -24,12 +24,19 @@ pub(crate) struct RecordingClient {
     node: Option<NodeId>,
     client: Client,
     journal: Arc<Journal>,
+    /// Whether the client's writes count towards the scenario's goodput and latency.
+    is_measured: bool,
 }
 
 impl RecordingClient {
     /// Records the calls of `client`, which uses only `node` if that is set.
     pub(super) fn new(id: u64, node: Option<NodeId>, client: Client, journal: &Arc<Journal>) -> Self {
-        Self { id, node, client, journal: Arc::clone(journal) }
+        Self { id, node, client, journal: Arc::clone(journal), is_measured: false }
+    }
+
+    /// Makes the client's writes count towards the scenario's goodput and latency.
+    pub(super) fn measured(self) -> Self {
+        Self { is_measured: true, ..self }
     }
 
     /// Returns the store key for `name`, by prepending the scenario's key prefix.
@@ -183,11 +190,13 @@ impl RecordingClient {
         response: impl Future<Output = Result<T, Error>>,
         to_recorded: impl FnOnce(T) -> Response,
     ) -> Result<T, Error> {
+        let is_measured = self.is_measured && !op.is_read_only();
         // The history needs no session: to it, all attempts of a call are one call.
         let call = Invocation { client: self.id, session: None, op, consistency };
         let mut answer = None;
         let recorded = async {
-            let response = response.await?;
+            let response =
+                if is_measured { self.journal.measure(self.id, response).await? } else { response.await? };
             answer = Some(response.clone());
             Ok(to_recorded(response))
         };

@@ -75,7 +75,9 @@ pub(super) async fn run(protocol: &'static Entry, run: &ScenarioRun<'_>) -> Resu
     config.name = Some(super::driver::file_name(run.scenario))
         .filter(|name| is_valid_name(name))
         .unwrap_or("scenario".to_owned());
-    config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
+    if !run.scenario.is_about_performance() {
+        config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
+    }
     config.options.extend(spec.settings.clone());
     let temporary = TemporaryCluster::new("consensusctl-test-", config, spec.nodes(protocol.fault_model))?;
     let mut boot = Boot { log: setup.log.clone(), ..temporary.boot(&setup.program, setup.in_process) };
@@ -211,7 +213,10 @@ impl Harness for OwnCluster {
             Action::Run(words) => {
                 self.run_routine(Routine::parse(&words).map_err(step_failed)?, clients).await?;
             }
-            Action::Start(..) | Action::ExpectServed(_) | Action::ExpectRefused(_) => {}
+            Action::Start(..)
+            | Action::StartWriter(..)
+            | Action::ExpectServed(_)
+            | Action::ExpectRefused(_) => {}
         }
         (clients.connector, clients.nodes) = addresses(&self.cluster).await.map_err(step_failed)?;
         self.adversaries.retain(|id| clients.nodes.contains_key(id));

@@ -1,0 +1,129 @@
+//! [`Meter`]: collects the observations of a measuring window.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::task::Poll;
+use std::time::Duration;
+
+use consensusctl_core::{FaultModel, NodeId};
+
+use super::targets::{Measurement, Targets};
+use crate::{Failure, View, WriteEvent, WriteId};
+
+/// Follows the writes and the leaders throughout a script, and judges each measuring window.
+#[derive(Debug)]
+pub(crate) struct Meter {
+    targets: Targets,
+    fault_model: FaultModel,
+    /// The writes in progress.
+    pending: BTreeSet<WriteId>,
+    /// The highest epoch in which each node has reported a leader.
+    reported_epochs: BTreeMap<NodeId, u64>,
+    /// The highest epoch in `reported_epochs` that more nodes have reached than may be faulty.
+    ///
+    /// Leader changes are counted as the growth of this epoch. Unlike a node's counters, epochs survive restarts. Unlike
+    /// the leader's id, epochs also show the changes between two views.
+    epoch: Option<u64>,
+    window: Option<Window>,
+}
+
+#[derive(Debug)]
+struct Window {
+    opened: Duration,
+    /// The cluster's epoch when the window opened, or else the first epoch that became known.
+    first_epoch: Option<u64>,
+    /// Whether new writes no longer belong to the window.
+    is_closed: bool,
+    /// The window's writes that are still in progress.
+    pending: BTreeSet<WriteId>,
+    measured: Measurement,
+}
+
+impl Meter {
+    pub(crate) const fn new(targets: Targets, fault_model: FaultModel) -> Self {
+        Self {
+            targets,
+            fault_model,
+            pending: BTreeSet::new(),
+            reported_epochs: BTreeMap::new(),
+            epoch: None,
+            window: None,
+        }
+    }
+
+    /// Takes note of a view. Each view must be observed exactly once, even while no window is open.
+    pub(crate) fn observe(&mut self, view: &View) {
+        self.observe_epochs(view);
+        for event in &view.write_events {
+            match event {
+                WriteEvent::Began(write) => self.pending.insert(*write),
+                WriteEvent::Acknowledged(write, _) | WriteEvent::Failed(write) => self.pending.remove(write),
+            };
+        }
+        if let Some(window) = &mut self.window {
+            window.first_epoch = window.first_epoch.or(self.epoch);
+            for event in &view.write_events {
+                window.observe(*event);
+            }
+        }
+    }
+
+    fn observe_epochs(&mut self, view: &View) {
+        for node in &view.nodes {
+            if let Some(status) = node.status.as_ref().filter(|status| status.leader.is_some()) {
+                let highest = self.reported_epochs.entry(node.id).or_default();
+                *highest = status.epoch.max(*highest);
+            }
+        }
+        let mut epochs: Vec<u64> = self.reported_epochs.values().copied().collect();
+        epochs.sort_unstable();
+        let confirmed = epochs.into_iter().nth_back(self.fault_model.max_faulty(view.nodes.len()));
+        self.epoch = self.epoch.max(confirmed);
+    }
+
+    /// Opens a window. The writes in progress belong to the window, so that a client that is stuck throughout counts.
+    pub(crate) fn open(&mut self, now: Duration) {
+        self.window = Some(Window {
+            opened: now,
+            first_epoch: self.epoch,
+            is_closed: false,
+            pending: self.pending.clone(),
+            measured: Measurement { attempted: self.pending.len(), ..Measurement::default() },
+        });
+    }
+
+    /// Closes the window. [`poll_verdict`](Self::poll_verdict) then judges the window.
+    pub(crate) fn close(&mut self, now: Duration) {
+        let Some(window) = &mut self.window else { return };
+        window.is_closed = true;
+        window.measured.length = now.saturating_sub(window.opened);
+        window.measured.leader_changes = self.epoch.zip(window.first_epoch).map(|(last, first)| last - first);
+    }
+
+    /// Judges a window that has closed. Succeeds at once if there is no such window.
+    ///
+    /// The verdict is pending until each of the window's writes has ended, or has exceeded every limit on latency.
+    pub(crate) fn poll_verdict(&mut self, now: Duration) -> Poll<Result<(), Failure>> {
+        let Some(window) = self.window.take_if(|window| window.is_closed) else { return Poll::Ready(Ok(())) };
+        let longest = self.targets.longest_latency();
+        if longest.is_some_and(|longest| window.pending.iter().any(|write| now <= write.began + longest)) {
+            self.window = Some(window);
+            return Poll::Pending;
+        }
+        Poll::Ready(self.targets.judge(window.measured))
+    }
+}
+
+impl Window {
+    fn observe(&mut self, event: WriteEvent) {
+        match event {
+            WriteEvent::Began(_) if self.is_closed => {}
+            WriteEvent::Began(write) => self.measured.attempted += usize::from(self.pending.insert(write)),
+            WriteEvent::Acknowledged(write, at) => {
+                self.measured.acknowledged += u64::from(!self.is_closed);
+                let latency = self.pending.take(&write).map(|write| at.saturating_sub(write.began));
+                self.measured.latencies.extend(latency);
+            }
+            WriteEvent::Failed(write) => drop(self.pending.remove(&write)),
+        }
+    }
+}

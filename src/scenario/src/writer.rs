@@ -1,0 +1,58 @@
+//! [`Writer`]: a client that puts values of a chosen size, at a chosen pace.
+
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+
+use crate::{Invalid, Result, args};
+
+/// The size of a writer's largest value, in bytes. The request still fits into etcd's default limit of 1.5 MiB.
+const MAX_VALUE_BYTES: u64 = 1_500_000;
+
+/// The most bytes of values that one writer may leave in the store. A scenario reads the whole store back in one call.
+const MAX_STORED_BYTES: u64 = 16_000_000;
+
+/// The client that the step `start writer` describes. The client calls a single node, without a session, and makes one
+/// put at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Args)]
+#[group(skip)]
+pub struct Writer {
+    /// The size of each value.
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u64).range(1..=MAX_VALUE_BYTES))]
+    pub bytes: u64,
+    /// The time from the end of one put to the start of the next put.
+    #[arg(long, value_name = "TIME", default_value = "100ms", value_parser = args::positive_duration)]
+    pub pause: Duration,
+    /// How many keys the writer overwrites in turn.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u64).range(1..))]
+    keys: u64,
+    /// The number of acknowledged puts after which the writer stops.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
+    count: Option<u64>,
+}
+
+impl Writer {
+    /// How long a writer waits for an answer: longer than a node needs to report that a request has timed out.
+    pub const TIMEOUT: Duration = Duration::from_secs(10);
+
+    pub(crate) fn check(&self) -> Result<()> {
+        if self.keys.saturating_mul(self.bytes) > MAX_STORED_BYTES {
+            let why = Invalid::new(format!("a writer can store at most {MAX_STORED_BYTES} bytes"));
+            return Err(why.hint("lower --keys or --bytes"));
+        }
+        Ok(())
+    }
+
+    /// Whether the writer stops after this number of acknowledged puts.
+    pub fn is_done(&self, acknowledged: u64) -> bool {
+        self.count.is_some_and(|count| acknowledged >= count)
+    }
+
+    /// The key and the value of the put with this `number`. `client` is the writer's id in the history.
+    pub fn put(&self, client: u64, number: u64) -> (String, Vec<u8>) {
+        let key = format!("writer/{client}/{}", number % self.keys);
+        let mut value = number.to_string().into_bytes();
+        value.resize(self.bytes as usize, b'.');
+        (key, value)
+    }
+}
