@@ -94,6 +94,12 @@ impl RunOptions {
         self.scenario.as_deref().filter(|_| self.schedule.is_none())
     }
 
+    /// Whether the run follows a scenario about performance. The nodes then have the sizes and timeouts of real nodes,
+    /// on fast machines.
+    pub(crate) fn is_realistic(&self) -> bool {
+        self.script().is_some_and(Scenario::is_about_performance)
+    }
+
     /// When the faults end.
     pub(crate) fn calm_at(&self) -> u64 {
         self.time_us / 3 * 2

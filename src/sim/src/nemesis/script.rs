@@ -10,8 +10,9 @@ use consensusctl_core::text::joined;
 use consensusctl_core::{Attack, Message as _, NodeId};
 use consensusctl_scenario as scenario;
 use consensusctl_scenario::{
-    Action, DiskFault, Engine, Failure, FaultKind, Invalid, KillSignal, LinkFault, Mistake, Next, NodeView,
-    Partition, Process, STEP_TIMEOUT, Scenario, Script, View, Writes,
+    Action, ClientKind, DiskFault, Engine, Failure, FaultKind, Invalid, KillSignal, LinkFault, MAX_CLIENTS,
+    Mistake, Next, NodeView, Partition, Process, STEP_TIMEOUT, Scenario, Script, View, WriteEvent, WriteId,
+    Writer, Writes,
 };
 use consensusctl_telemetry::{FaultFact, Place};
 
@@ -44,6 +45,10 @@ pub(crate) struct Scripted {
     /// When the script began. As on real clusters, a script begins once there is a leader.
     began: Option<u64>,
     writes: Writes,
+    /// The events that the script has not seen yet.
+    write_events: Vec<WriteEvent>,
+    /// How many writers the script has started.
+    writers: u64,
     asking: Option<Asking>,
 }
 
@@ -86,6 +91,12 @@ pub(crate) fn engine<P: Simulated>() -> Engine {
 pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOptions, Mistake> {
     let engine = engine::<P>();
     scenario.check(&engine, &|action| match action {
+        Action::Start(ClientKind::Writes | ClientKind::Reads | ClientKind::Transactions, _)
+            if scenario.is_about_performance() =>
+        {
+            let why = Invalid::new("the simulator cannot measure such clients if they start later");
+            Err(why.hint("use `start writer`, or set the number of clients in [workload]"))
+        }
         Action::Scale(_) | Action::Replace(_) => {
             Err(Invalid::new("the simulator changes members only at random")
                 .hint("that is `sim --faults members`, without a scenario"))
@@ -110,7 +121,8 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
     if malicious.len() == nodes {
         return Err(scenario.at("steps", Invalid::new("in the simulator, at least one node must never lie")));
     }
-    let clients = scenario.workload.key_value_clients().max(1);
+    let min_clients = u64::from(!scenario.is_about_performance());
+    let clients = scenario.workload.key_value_clients().max(min_clients);
     Ok(RunOptions {
         nodes: Some(nodes),
         malicious: Some(malicious.into_iter().collect()),
@@ -125,10 +137,11 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
 
 /// Generates random, valid options for protocol `P`, with the settings of `scenario` applied on top.
 ///
-/// Starts from the default options instead if no random choice is valid.
+/// Starts from the default options instead if the scenario is about performance, or if no random choice is valid.
 pub(crate) fn protocol_options<P: Simulated>(scenario: &Scenario, rng: &mut Rng) -> P::Options {
     let fits = |options: &P::Options| P::check_options(options).is_ok();
-    let drawn = (0..MAX_DRAWS).filter_map(|_| scenario.cluster.configure(P::small_options(rng))).find(fits);
+    let attempts = if scenario.is_about_performance() { 0 } else { MAX_DRAWS };
+    let drawn = (0..attempts).filter_map(|_| scenario.cluster.configure(P::small_options(rng))).find(fits);
     drawn.or_else(|| scenario.cluster.configure(P::Options::default())).unwrap_or_default()
 }
 
@@ -138,8 +151,15 @@ impl Scripted {
             script: Script::new(scenario, engine::<P>(), seed),
             began: None,
             writes: Writes::default(),
+            write_events: Vec::new(),
+            writers: 0,
             asking: None,
         }
+    }
+
+    /// Converts a time of the run to the time since the script began; `None` if the script had not begun by then.
+    fn elapsed(&self, time: u64) -> Option<Duration> {
+        time.checked_sub(self.began?).map(Duration::from_micros)
     }
 
     fn violation(&self, failure: Failure) -> Violation {
@@ -148,12 +168,25 @@ impl Scripted {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// Counts a write that was acknowledged to a client, and resumes the scenario's script if it was waiting for that
+    /// Reports to the scenario's script that a client begins a write.
+    pub(crate) fn on_write_began(&mut self, client: usize) {
+        let Some(scripted) = &mut self.scripted else { return };
+        let Some(began) = scripted.elapsed(self.now) else { return };
+        scripted.write_events.push(WriteEvent::Began(WriteId { client: client as u64, began }));
+    }
+
+    /// Reports to the scenario's script that a client's write has ended. Resumes the script if it was waiting for that
     /// write.
-    pub(crate) fn on_write(&mut self) {
-        if let Some(Scripted { began: Some(began), writes, script, .. }) = &mut self.scripted {
-            writes.acknowledge(Duration::from_micros(self.now - *began));
-            if script.awaited_writes() == Some(writes.count) {
+    pub(crate) fn on_write_ended(&mut self, client: usize, began: u64, is_acknowledged: bool) {
+        let Some(scripted) = &mut self.scripted else { return };
+        let Some(now) = scripted.elapsed(self.now) else { return };
+        if let Some(began) = scripted.elapsed(began) {
+            let write = WriteId { client: client as u64, began };
+            scripted.write_events.push(write.ended(now, is_acknowledged));
+        }
+        if is_acknowledged {
+            scripted.writes.acknowledge(now);
+            if scripted.script.awaited_writes() == Some(scripted.writes.count) {
                 self.queue.immediately(SimEvent::Script { polls: false });
             }
         }
@@ -182,6 +215,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         loop {
             match self.next_of(&mut scripted).map_err(|failure| scripted.violation(failure))? {
                 Next::Do(Action::Fault(fault)) => self.cause_for_script(&scripted, &fault)?,
+                Next::Do(Action::StartWriter(id, writer)) => {
+                    self.add_writer(&mut scripted, id, writer)
+                        .map_err(|failure| scripted.violation(failure))?;
+                }
                 Next::Do(action) => {
                     let must_serve = matches!(action, Action::ExpectServed(_));
                     // The other clients of the simulator are there from the start.
@@ -203,6 +240,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.queue.at(self.now + POLL_US, SimEvent::Script { polls });
         }
         Ok(())
+    }
+
+    fn add_writer(&mut self, scripted: &mut Scripted, id: NodeId, writer: Writer) -> Result<(), Failure> {
+        if self.nodes[id.position()].byzantine {
+            return Err(Failure::new("a writer calls an honest node", format!("node {id} lies")));
+        }
+        scripted.writers += 1;
+        if scripted.writers > MAX_CLIENTS {
+            return Err(Failure::new(
+                format!("there are at most {MAX_CLIENTS} writers"),
+                "there would be more",
+            ));
+        }
+        W::start_writer(self, id.position(), writer)
     }
 
     fn next_of(&mut self, scripted: &mut Scripted) -> Result<Next, Failure> {
@@ -234,12 +285,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
             };
         }
         scripted.began.get_or_insert(self.now);
-        scripted.script.next(&view)
+        let write_events = std::mem::take(&mut scripted.write_events);
+        scripted.script.next(&View { write_events, ..view })
     }
 
     fn view(&self, scripted: &Scripted) -> View {
         let mut view = View {
-            now: Duration::from_micros(scripted.began.map_or(0, |began| self.now - began)),
+            now: scripted.elapsed(self.now).unwrap_or_default(),
             writes: scripted.writes,
             locks: self.workload.locks_taken(),
             ..View::default()

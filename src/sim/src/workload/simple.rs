@@ -95,6 +95,8 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
             .queue
             .at(now + rng.between(150_000, LONGEST_CALL), SimEvent::GiveUp { client, attempt: *attempt });
         world.observed.stats.operations += 1;
+        // Only the machine knows which of its calls are writes, so all calls count.
+        world.on_write_began(client);
     }
 
     fn on_give_up<P: Simulated>(world: &mut World<P, Self>, client: usize, attempt: u64) {
@@ -108,10 +110,6 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         answer: AttemptResult<<M as StateMachine>::Reply>,
     ) -> CheckResult {
         if let ReplyTo::Client { client, attempt } = caller {
-            // Only the machine knows which of its calls are writes.
-            if matches!(answer, AttemptResult::Reply(_)) {
-                world.on_write();
-            }
             world.end_call(
                 client,
                 attempt,
@@ -190,11 +188,12 @@ impl<P: Simulated, M: SimulatedMachine> World<P, Simple<M>> {
         let Some(call) = client.call.take_if(|_| client.attempt == attempt) else { return };
         client.attempt += 1;
         self.queue.at(self.now + client.rng.below(2 * self.workload.pause + 1) + 1, SimEvent::Client(number));
+        self.on_write_ended(number, call.began, reply.is_some());
         let Some(reply) = reply else {
             self.observed.stats.unknown += 1;
             return;
         };
-        client.served |= self.progress.calm.is_some_and(|calm| calm <= call.began);
+        self.workload.clients[number].served |= self.progress.calm.is_some_and(|calm| calm <= call.began);
         self.observed.stats.answered += 1;
         self.observed.digest.bytes(&reply);
         self.workload.answered.push((call, self.observed.agreement.last(), reply));

@@ -80,7 +80,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             started: self.wall_time(n),
             seed: salt.value(),
             now: node.clock.at(self.now),
-            request_timeout: if W::IS_INTERACTIVE { REAL_REQUEST_TIMEOUT } else { REQUEST_TIMEOUT },
+            request_timeout: if W::IS_INTERACTIVE || self.plan.options.is_realistic() {
+                REAL_REQUEST_TIMEOUT
+            } else {
+                REQUEST_TIMEOUT
+            },
             wal: WalOptions { salt: salt.value(), ..self.plan.wal },
             piece_bytes: self.plan.piece_bytes,
             options: self.plan.settings.clone(),

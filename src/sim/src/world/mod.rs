@@ -185,11 +185,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         nodes.extend(participants.twins().map(|id| SimNode::twin(id, clocks.below(1 << 40))));
         let wal = WalOptions::with_segment_bytes(if W::IS_INTERACTIVE {
             INTERACTIVE_SEGMENT_BYTES
+        } else if options.is_realistic() {
+            WalOptions::default().segment_bytes
         } else {
             *settings.pick(P::segments_kib(participants.nodes)) << 10
         });
-        let rate = P::rate(options.rate, participants.nodes).max(1);
-        let pause = (1_000_000 * options.clients as u64 / rate).max(1);
+        let rate =
+            if options.is_realistic() { options.rate } else { P::rate(options.rate, participants.nodes) };
+        let pause = (1_000_000 * options.clients as u64 / rate.max(1)).max(1);
         let workload = W::new(&WorkloadSetup {
             options: &options,
             protocol: P::NAME,
@@ -217,13 +220,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
             executed: 0,
             syncs: 0,
         };
+        let (piece_delay, piece_bytes) = Self::draw_pieces(&options, &workload, &mut settings);
         let plan = RunPlan {
             schedule,
             settings: protocol,
-            // If snapshots are slow, the log grows by whole segments in the meantime.
-            piece_delay: *settings
-                .pick(&[P::SLOW_PIECE_US, 3_000, 3_000][usize::from(workload.is_large())..]),
-            piece_bytes: *settings.pick(&[512, 4096, PIECE_BYTES][usize::from(workload.is_large())..]),
+            piece_delay,
+            piece_bytes,
             wal,
             keys: participants::keys(seed, options.signatures, &members, participants.bootstrap().len()),
             participants,
@@ -238,7 +240,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let min_faults = P::FAULT_MODEL.max_byzantine(plan.participants.bootstrap().len());
         let network = if W::IS_INTERACTIVE { Network::calm } else { Network::new };
-        let costs = if W::IS_INTERACTIVE { Costs::lowest } else { Costs::new };
+        let costs = if W::IS_INTERACTIVE || plan.options.is_realistic() { Costs::lowest } else { Costs::new };
         Self {
             operator: Operator::new(min_faults, varied(RngStream::Commands)),
             clients: VotingClients::new(varied(RngStream::Processes)),
@@ -258,6 +260,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
             unauthenticated: varied(RngStream::Unauthenticated),
             costs: costs(varied(RngStream::Execution)),
         }
+    }
+
+    /// Draws the longest time for a piece of a snapshot in microseconds, and the size of a piece in bytes.
+    fn draw_pieces(options: &RunOptions, workload: &W, rng: &mut Rng) -> (u64, usize) {
+        const USUAL_PIECE_US: u64 = 3_000;
+        if options.is_realistic() {
+            return (USUAL_PIECE_US, PIECE_BYTES);
+        }
+        let first = usize::from(workload.is_large());
+        // If snapshots are slow, the log grows by whole segments in the meantime.
+        let delay = *rng.pick(&[P::SLOW_PIECE_US, USUAL_PIECE_US, USUAL_PIECE_US][first..]);
+        (delay, *rng.pick(&[512, 4096, PIECE_BYTES][first..]))
     }
 
     /// The faults of a run.

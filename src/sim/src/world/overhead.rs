@@ -14,6 +14,10 @@ const MESSAGES_TO_CATCH_UP: u64 = 350;
 /// The number of extra bytes that each link may carry, for the states and logs of nodes that catch up.
 const BYTES_TO_CATCH_UP: u64 = 500_000;
 
+/// How often a link may carry each value of a scenario's writers: on the way to the leader, in the log, in a snapshot,
+/// and in one repetition. Values from before the calm phase count too, because a node may have missed all of them.
+const COPIES_OF_WRITER_VALUES: u64 = 4;
+
 /// The traffic allowance for heartbeats and status messages on each link, in bytes per second.
 const IDLE_BYTES: u64 = 5_000;
 
@@ -84,6 +88,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                         * (per_call * calls.max(slots)
                             + IDLE_BYTES * (now.at - before.at) / 1_000_000
                             + (now.elections - before.elections) * election_bytes
+                            + COPIES_OF_WRITER_VALUES * self.workload.writer_bytes()
                             + BYTES_TO_CATCH_UP)
                 }),
             ),

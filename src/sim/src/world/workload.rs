@@ -3,6 +3,7 @@
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Index, Proposal, ReadId, State, StateMachine, Ticket};
+use consensusctl_scenario::{Failure, Writer};
 
 use super::World;
 use super::event::AttemptResult;
@@ -55,6 +56,20 @@ pub(crate) trait Workload: Sized {
 
     /// Called when a client should start its next call, or retry the current one.
     fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize);
+
+    /// Starts a scenario's writer, which calls only `node`.
+    fn start_writer<P: Simulated>(
+        _world: &mut World<P, Self>,
+        _node: usize,
+        _writer: Writer,
+    ) -> Result<(), Failure> {
+        Err(Failure::new("the step is possible", "a writer needs the key-value store"))
+    }
+
+    /// The total size of the values that a scenario's writers have sent so far.
+    fn writer_bytes(&self) -> u64 {
+        0
+    }
 
     /// Called when a client's attempt times out.
     fn on_give_up<P: Simulated>(world: &mut World<P, Self>, client: usize, attempt: u64);

@@ -12,27 +12,18 @@ use consensusctl_core::{Encode as _, NodeId, Rejection, Time};
 use consensusctl_kv::{
     Command, Generator, KvError, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
 };
+use consensusctl_scenario::Writer;
 use consensusctl_telemetry::{ClientFact, Place};
 
 use super::Kv;
+use super::behaviour::Behaviour;
 use super::gateway_reads::GatewayRead;
 use super::requests::Requests;
 use super::settings::WorkloadSettings;
-use crate::world::World;
 use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::ReplyTo;
 use crate::world::voting_clients::{CLIENT, ProcessKind};
-
-/// The minimum and the maximum time that a client waits for the first attempt of a call, in microseconds.
-const FIRST_ATTEMPT: (u64, u64) = (150_000, 1_500_000);
-
-/// The minimum and the maximum time that a client waits for a whole call, in microseconds.
-const CALL_TIMEOUT_US: (u64, u64) = (500_000, 4_000_000);
-
-/// The maximum timeout of a client's attempt when disks remain slow after fault injection has ended, in microseconds.
-///
-/// It is longer than usual because such a cluster still answers every request, only slowly.
-const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
+use crate::world::{RngStream, World};
 
 /// A client session: its id, and the sequence numbers of its commands.
 pub(super) type KnownSession = (u64, SequenceNumbers);
@@ -41,6 +32,7 @@ pub(super) type KnownSession = (u64, SequenceNumbers);
 pub(super) struct KvClient {
     pub(super) rng: Rng,
     pub(super) requests: Requests,
+    pub(super) behaviour: Behaviour,
     pub(super) user: &'static str,
     /// Which of the sessions the client uses, if any.
     pub(super) session: Option<usize>,
@@ -78,6 +70,11 @@ pub(super) fn is_recorded(op: &Op) -> bool {
     !matches!(op, Op::Lease(_) | Op::Alarm(_) | Op::Auth(_) | Op::Configure(_) | Op::PinSnapshot)
 }
 
+/// Whether this operation may change keys, and so counts as a write in a scenario.
+fn is_write(op: &Op) -> bool {
+    matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) && !op.is_read_only()
+}
+
 fn time(micros: u64) -> Time {
     Time::from_origin(Duration::from_micros(micros))
 }
@@ -104,16 +101,15 @@ impl KvClient {
             Some(ProcessKind::Gateway),
             Some(ProcessKind::Command),
         ];
-        let process = rng.pick(&processes).filter(|_| is_bft);
+        let is_steady = settings.steady_mix.is_some();
+        let process = rng.pick(&processes).filter(|_| is_bft && !is_steady);
+        let has_session = is_steady || rng.chance(600) && process.is_none();
         Self {
             process,
+            behaviour: if is_steady { Behaviour::Steady } else { Behaviour::Erratic },
             requests: Requests::new(number, clients, settings, &mut rng),
             user: user.checked_sub(1).map_or(ROOT, |user| Generator::USERS[user]),
-            session: (rng.chance(600) && process.is_none()).then_some(if settings.shares_sessions {
-                user
-            } else {
-                number
-            }),
+            session: has_session.then_some(if settings.shares_sessions { user } else { number }),
             pause,
             follows_hints: rng.chance(500),
             node: *rng.pick(endpoints),
@@ -132,6 +128,9 @@ impl KvClient {
         if self.session.is_some_and(|session| !open.contains_key(&session)) {
             return (Op::OpenSession, Consistency::Linearizable);
         }
+        if let Some(put) = self.behaviour.next_put() {
+            return (put, Consistency::Linearizable);
+        }
         self.requests.next(&mut self.rng)
     }
 
@@ -142,6 +141,16 @@ impl KvClient {
 }
 
 impl<P: Simulated> World<P, Kv> {
+    /// Starts a scenario's writer, which calls only the node at position `node`.
+    pub(super) fn start_writer(&mut self, node: usize, writer: Writer) {
+        let c = self.workload.clients.len();
+        let rng = Rng::new(self.plan.options.variant_seed(), RngStream::Clients as u64 + c as u64);
+        let behaviour = Behaviour::Writer { writer, client: c as u64, attempted: 0, acknowledged: 0 };
+        let ordinary = KvClient::new((c, c + 1), rng, 1, (&[node], false), &self.workload.settings);
+        self.workload.clients.push(KvClient { behaviour, session: None, ..ordinary });
+        self.queue.immediately(SimEvent::Client(c));
+    }
+
     /// Starts the client's next call, or the next attempt of the current one.
     pub(super) fn on_client(&mut self, c: usize) {
         if self.workload.clients[c].current.is_some() {
@@ -166,15 +175,17 @@ impl<P: Simulated> World<P, Kv> {
             tag = Some(SessionTag { session: *session, sequence: numbers.start });
         }
         let retry = Retry::of(&op, tag.is_some());
-        let first =
-            client.rng.between(FIRST_ATTEMPT.0, if is_slow { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 });
-        let deadline = self.now + client.rng.between(CALL_TIMEOUT_US.0, CALL_TIMEOUT_US.1).max(first);
-        let attempts = Attempts::new(retry, time(deadline), Duration::from_micros(first));
+        let (first, whole) = client.behaviour.timeouts(is_slow, &mut client.rng);
+        let attempts = Attempts::new(retry, time(self.now + whole), Duration::from_micros(first));
         let call = || Invocation { client: c as u64, session: tag, op: op.clone(), consistency };
         let ticket = is_recorded(&op).then(|| self.workload.recorder.invoke(self.now, call()));
+        let is_measured = is_write(&op);
         let command = Command { session: tag, op };
         client.current = Some(PendingCall { ticket, command, consistency, began: self.now, attempts });
         self.observed.stats.operations += 1;
+        if is_measured {
+            self.on_write_began(c);
+        }
     }
 
     fn attempt(&mut self, c: usize) {
@@ -227,13 +238,18 @@ impl<P: Simulated> World<P, Kv> {
     /// Handles an answer, or `None` if there was none in time. Answers to earlier attempts are ignored.
     pub(super) fn on_answer(&mut self, c: usize, attempt: u64, answer: Option<AttemptResult<Reply>>) {
         let now = self.now;
-        let endpoints = self.endpoints();
+        let endpoints = match &self.workload.clients[c] {
+            KvClient { behaviour: Behaviour::Writer { .. }, node, .. } => vec![*node],
+            _ => self.endpoints(),
+        };
         let client = &mut self.workload.clients[c];
         let Some(current) = client.current.as_mut().filter(|_| client.attempt == attempt) else { return };
         client.attempt += 1;
-        let is_command = !current.command.op.is_read_only();
+        // A scenario may ask for clients that rarely write, or never.
+        let shows_progress =
+            !current.command.op.is_read_only() || matches!(client.behaviour, Behaviour::Steady);
         let is_calm = self.progress.calm.is_some_and(|calm| calm <= current.began);
-        client.served |= is_command && is_calm && matches!(answer, Some(AttemptResult::Reply(_)));
+        client.served |= shows_progress && is_calm && matches!(answer, Some(AttemptResult::Reply(_)));
         let (failure, why, leader) = match answer {
             Some(AttemptResult::Reply(Ok(response))) => return self.end(c, CallOutcome::Ok(response)),
             Some(AttemptResult::Reply(Err(error))) => {
@@ -285,16 +301,14 @@ impl<P: Simulated> World<P, Kv> {
         if let CallOutcome::Ok(response) = &outcome {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
             self.workload.clients[c].requests.learn(response);
-            let op = self.workload.clients[c].current.as_ref().map(|current| &current.command.op);
-            if op.is_some_and(|op| {
-                matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) && !op.is_read_only()
-            }) {
-                self.on_write();
-            }
+        }
+        let Some(current) = self.workload.clients[c].current.take() else { return };
+        let has_succeeded = matches!(outcome, CallOutcome::Ok(_));
+        if is_write(&current.command.op) {
+            self.on_write_ended(c, current.began, has_succeeded);
         }
         let Kv { clients, sessions, settings, recorder, .. } = &mut self.workload;
         let client = &mut clients[c];
-        let Some(current) = client.current.take() else { return };
         if let (CallOutcome::Ok(Response::OpenSession(opened)), Some(session)) = (&outcome, client.session) {
             sessions
                 .entry(session)
@@ -313,11 +327,13 @@ impl<P: Simulated> World<P, Kv> {
                 outcome,
             );
         }
-        let pause = if settings.is_bursty {
+        let drawn = if settings.is_bursty {
             client.pause - self.now % client.pause
         } else {
             client.rng.below(2 * client.pause) + 1
         };
-        self.queue.at(self.now + pause, SimEvent::Client(c));
+        if let Some(pause) = client.behaviour.end_call(has_succeeded, self.now - current.began, drawn) {
+            self.queue.at(self.now + pause, SimEvent::Client(c));
+        }
     }
 }

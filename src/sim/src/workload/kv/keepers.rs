@@ -127,7 +127,9 @@ impl<P: Simulated> World<P, Kv> {
         self.check_leases(n)?;
         self.check_maintenance(n)?;
         if self.progress.quiet.is_none() {
-            self.hold_lease(n);
+            if self.workload.settings.has_leases {
+                self.hold_lease(n);
+            }
             self.compete_for_lock(n)?;
             self.eavesdrop(n);
             self.notify_progress(n);

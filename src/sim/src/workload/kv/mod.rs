@@ -1,5 +1,6 @@
 //! [`Kv`]: the key-value store as a workload, with clients, users, watches, leases, locks and maintenance.
 
+mod behaviour;
 mod client;
 mod eavesdroppers;
 mod gateway_reads;
@@ -30,6 +31,7 @@ use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId
 use consensusctl_kv::{
     ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
 };
+use consensusctl_scenario::{Failure, Writer};
 use eavesdroppers::Eavesdropper;
 use gateway_watch::GatewayWatch;
 use keepers::Keepers;
@@ -250,6 +252,19 @@ impl Workload for Kv {
 
     fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize) {
         world.on_client(client);
+    }
+
+    fn start_writer<P: Simulated>(
+        world: &mut World<P, Self>,
+        node: usize,
+        writer: Writer,
+    ) -> Result<(), Failure> {
+        world.start_writer(node, writer);
+        Ok(())
+    }
+
+    fn writer_bytes(&self) -> u64 {
+        self.clients.iter().map(|client| client.behaviour.writer_bytes()).sum()
     }
 
     fn on_give_up<P: Simulated>(world: &mut World<P, Self>, client: usize, attempt: u64) {

@@ -13,7 +13,7 @@ use consensusctl_kv::{
     TxnRequest,
 };
 
-use super::settings::WorkloadSettings;
+use super::settings::{SteadyMix, WorkloadSettings};
 
 /// How many keys a transaction writes to fill the store. So many keys still fit within the small request size limit of
 /// simulated nodes.
@@ -50,8 +50,12 @@ impl Requests {
         let is_large = settings.keys.len() > BULK_KEYS;
         let users = of_admin(settings.has_users, 80, 8);
         let alarms = of_admin(settings.has_alarms, 6, 0);
-        let weights =
-            [44, 20, 10, 16, 90, 3 * u32::from(is_large), 1, 6, users, alarms, of_admin(true, 8, 0), 1];
+        let weights = match settings.steady_mix {
+            Some(SteadyMix { puts, reads, swaps }) => [puts, reads, 0, swaps, 0, 0, 0, 0, 0, 0, 0, 0],
+            None => {
+                [44, 20, 10, 16, 90, 3 * u32::from(is_large), 1, 6, users, alarms, of_admin(true, 8, 0), 1]
+            }
+        };
         let mut requests = Self { client, generator, weights, planned: Vec::new(), written: 0, seen: None };
         let share =
             (client * BULK_KEYS..settings.keys.len()).step_by(clients * BULK_KEYS).filter(|_| is_large);

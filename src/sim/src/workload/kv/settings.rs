@@ -19,6 +19,15 @@ pub(super) struct MemberLimits {
     pub(super) quota: u64,
 }
 
+/// How often the clients of a scenario about performance send each kind of request, as weights. None of these requests
+/// is invalid, so each failure is the cluster's.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SteadyMix {
+    pub(super) puts: u32,
+    pub(super) reads: u32,
+    pub(super) swaps: u32,
+}
+
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct WorkloadSettings {
@@ -28,6 +37,10 @@ pub(super) struct WorkloadSettings {
     pub(super) buffer_bytes: usize,
     pub(super) max_expiry_votes: usize,
     pub(super) keys: Arc<[Bytes]>,
+    /// The only requests of the clients; `None` if the clients send requests of every kind.
+    pub(super) steady_mix: Option<SteadyMix>,
+    /// Whether a program at each node keeps leases alive.
+    pub(super) has_leases: bool,
     /// Whether simulated clients attach keys to leases and take locks.
     pub(super) has_locks: bool,
     /// Whether the first client enables auth, and keeps changing the permissions of the others.
@@ -86,6 +99,8 @@ impl WorkloadSettings {
             },
             buffer_bytes: *rng.pick(&[1 << 10, 16 << 10, 8 << 20]),
             max_expiry_votes: *rng.pick(&[1, 1000]),
+            steady_mix: None,
+            has_leases: true,
             has_locks: rng.chance(400),
             has_users: rng.chance(350),
             has_alarms: rng.chance(150),
@@ -109,6 +124,27 @@ impl WorkloadSettings {
         self.usual.quota = u64::MAX;
         self.store.max_leases = StoreConfig::default().max_leases;
         self.has_locks |= scenario.may_start(ClientKind::Locks) || scenario.may_start(ClientKind::Leases);
+        if scenario.is_about_performance() {
+            self.make_realistic(scenario);
+        }
+    }
+
+    /// Gives the store its default limits, and leaves out all load that `scenario` does not ask for.
+    fn make_realistic(&mut self, scenario: &Scenario) {
+        let clients = |kind| scenario.workload.clients.get(&kind).map_or(0, |count| *count as u32);
+        self.steady_mix = Some(SteadyMix {
+            puts: clients(ClientKind::Writes),
+            reads: clients(ClientKind::Reads),
+            swaps: clients(ClientKind::Transactions),
+        });
+        self.store = StoreConfig::default();
+        self.watches = WatchLimits::default();
+        self.usual = StoreLimits::default();
+        self.keys = Generator::keys_with([]);
+        self.has_leases = scenario.may_start(ClientKind::Leases);
+        self.has_locks = scenario.may_start(ClientKind::Locks);
+        self.shares_sessions = false;
+        self.is_bursty = false;
     }
 
     pub(super) fn limits_of(&self, member: NodeId) -> MemberLimits {
