@@ -151,6 +151,7 @@ mod keys;
 pub mod machine;
 mod membership;
 mod protocol;
+mod sha256;
 pub mod simulation;
 mod suggested_command;
 pub mod testing;
@@ -192,6 +193,7 @@ pub use protocol::status::{
 };
 pub use protocol::vocabulary::Vocabulary;
 pub use protocol::*;
+pub use sha256::Sha256;
 pub use suggested_command::{CommandOption, SuggestedCommand};
 pub use trust::{Distrust, TrustedCheckpoint};
 pub use types::*;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Once};
 
 use consensusctl_check::History;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Probe, ProbeKind, Simulated, Violation};
-use consensusctl_core::{FaultModel, Index, NodeId, Scheme, SuggestedCommand};
+use consensusctl_core::{FaultModel, Index, NodeId, Scheme, Sha256, SuggestedCommand};
 use consensusctl_scenario::Scenario;
 use consensusctl_telemetry::Event;
 use consensusctl_telemetry::scene::{Charge, Scene};
@@ -237,13 +237,15 @@ pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
 
 /// Runs one seed.
 pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> RunReport {
-    let mut world = World::<P, W>::new(options.clone(), Trace::new(options.tracing));
-    let planned = world.plan.schedule.clone();
-    Probe::set_recording(true);
-    let ended = catching(|| world.run());
-    Probe::set_recording(false);
-    world.count_probes();
-    report(world, planned, ended)
+    Sha256::memoized(|| {
+        let mut world = World::<P, W>::new(options.clone(), Trace::new(options.tracing));
+        let planned = world.plan.schedule.clone();
+        Probe::set_recording(true);
+        let ended = catching(|| world.run());
+        Probe::set_recording(false);
+        world.count_probes();
+        report(world, planned, ended)
+    })
 }
 
 /// Builds the report of a finished simulation. `planned` is the fault schedule with which the simulation began.

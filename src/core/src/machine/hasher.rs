@@ -1,8 +1,6 @@
 //! [`Hasher`]: SHA-256 with domain separation.
 
-use sha2::{Digest as _, Sha256};
-
-use crate::Digest;
+use crate::{Digest, Sha256};
 
 /// A domain separation tag for each kind of data that this module hashes.
 ///
@@ -40,11 +38,13 @@ pub struct Hasher(Sha256);
 
 impl Hasher {
     /// Begins a hash. Each kind of data has its own `domain`, so that no hash of one kind is also that of another.
+    #[inline]
     pub fn new(domain: impl Into<u8>) -> Self {
-        Self(Sha256::new_with_prefix([domain.into()]))
+        Self(Sha256::new().chain_update([domain.into()]))
     }
 
     /// Adds bytes, without their length.
+    #[inline]
     #[must_use]
     pub fn bytes(mut self, bytes: &[u8]) -> Self {
         self.0.update(bytes);
@@ -52,12 +52,14 @@ impl Hasher {
     }
 
     /// Feeds `value` into the hash as eight little-endian bytes.
+    #[inline]
     #[must_use]
     pub fn u64(self, value: u64) -> Self {
         self.bytes(&value.to_le_bytes())
     }
 
     /// Feeds the 32 bytes of `digest` into the hash.
+    #[inline]
     #[must_use]
     pub fn digest(self, digest: &Digest) -> Self {
         self.bytes(&digest.0)
@@ -69,7 +71,8 @@ impl Hasher {
     }
 
     /// The hash of all that was added.
+    #[inline]
     pub fn finish(self) -> Digest {
-        Digest(self.0.finalize().into())
+        self.0.finalize()
     }
 }

@@ -2,8 +2,7 @@
 
 use std::fmt::Debug;
 
-use consensusctl_core::{Digest, Lsn, NodeId, Outgoing, Time};
-use sha2::{Digest as _, Sha256};
+use consensusctl_core::{Digest, Lsn, NodeId, Outgoing, Sha256, Time};
 
 use crate::message::{
     Checkpoint, Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, Statement,
@@ -94,9 +93,9 @@ impl FaultyReplica {
     pub(super) fn choose(&self, bound: u64, about: &[u64]) -> u64 {
         let mut hash = Sha256::new().chain_update(self.seed.to_le_bytes());
         for word in about {
-            hash.update(word.to_le_bytes());
+            hash.update(&word.to_le_bytes());
         }
-        let digest: [u8; 32] = hash.finalize().into();
+        let Digest(digest) = hash.finalize();
         let word = digest.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         word % bound
     }
@@ -104,7 +103,7 @@ impl FaultyReplica {
     /// Derives a bogus digest from `digest`. The result is not the digest of any batch or state.
     pub(super) fn other(&self, digest: Digest) -> Digest {
         let hash = Sha256::new().chain_update(b"another").chain_update(digest.0);
-        Digest(hash.chain_update(self.id().0.to_le_bytes()).finalize().into())
+        hash.chain_update(self.id().0.to_le_bytes()).finalize()
     }
 
     pub(super) fn pre_prepare(&self, (view, sequence): SlotId, digest: Digest) -> Signed<PrePrepare> {

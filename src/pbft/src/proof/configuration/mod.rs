@@ -15,9 +15,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{
     Configuration, Decode as _, Digest, Distrust, Encode as _, Index, Keys, MembershipChange, NodeId, Reader,
-    TrustedCheckpoint, TrustedCluster,
+    Sha256, TrustedCheckpoint, TrustedCluster,
 };
-use sha2::{Digest as _, Sha256};
 
 use super::certificate::{Validated, require};
 use super::quorum::Quorum;
@@ -118,8 +117,7 @@ pub(crate) fn digest_of(configuration: &Configuration) -> Digest {
     if configuration.index == Index::ZERO {
         return Digest::default();
     }
-    let hash = Sha256::new().chain_update(CONFIGURATION_DOMAIN).chain_update(configuration.to_bytes());
-    Digest(hash.finalize().into())
+    Sha256::new().chain_update(CONFIGURATION_DOMAIN).chain_update(configuration.to_bytes()).finalize()
 }
 
 /// All configurations that a replica or client knows, in order. Cheap to clone. All clones know the same ones.
@@ -341,10 +339,7 @@ pub(crate) fn encode_chain(chain: &[ConfigurationCertificate]) -> Bytes {
 /// Signatures are not hashed, because replicas may hold signatures from different quorums for the same configuration.
 pub(crate) fn extend_history(earlier: Digest, configuration: &Configuration, start: &Stable) -> Digest {
     start.digest().map_or(earlier, |state| {
-        Digest(
-            Sha256::digest([HISTORY_DOMAIN, &earlier.0, &digest_of(configuration).0, &state.0].concat())
-                .into(),
-        )
+        Sha256::digest(&[HISTORY_DOMAIN, &earlier.0, &digest_of(configuration).0, &state.0].concat())
     })
 }
 

@@ -5,8 +5,7 @@
 //! statement that differs in a single bit.
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey};
-use sha2::{Digest as _, Sha256};
+use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey, Sha256};
 
 use super::verified::Verified;
 use crate::message::{
@@ -69,7 +68,7 @@ fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
         let hash = Sha256::digest(&bytes[kind..]);
         bytes.truncate(kind);
         bytes.put_u8(T::KIND | HASHED_FLAG);
-        bytes.put_slice(&hash);
+        bytes.put_slice(&hash.0);
     }
     bytes
 }
@@ -145,7 +144,7 @@ impl Verifier {
             .chain_update(signed.signature.0)
             .chain_update(&bytes)
             .finalize()
-            .into();
+            .0;
         self.verified.contains(&name)
             || self.keys.verify(id, &bytes, &signed.signature) && self.verified.insert(name)
     }
@@ -160,7 +159,7 @@ impl Verifier {
 impl Signed<Request> {
     /// Identifies the request, including its signature: the same content with another signature is another request.
     pub(crate) fn digest(&self) -> Digest {
-        Digest(Sha256::new().chain_update(REQUEST_DOMAIN).chain_update(self.to_bytes()).finalize().into())
+        Sha256::new().chain_update(REQUEST_DOMAIN).chain_update(self.to_bytes()).finalize()
     }
 }
 
@@ -170,9 +169,9 @@ impl Batch {
     pub fn digest(&self) -> Digest {
         let mut hash = Sha256::new().chain_update(BATCH_DOMAIN);
         for request in &self.0 {
-            hash.update(request.digest().0);
+            hash.update(&request.digest().0);
         }
-        Digest(hash.finalize().into())
+        hash.finalize()
     }
 
     /// Whether the batch contains no requests: the null request.

@@ -7,8 +7,7 @@
 //! The result is a suspicion, not evidence: a replica with faulty memory can compute wrong results without lying.
 
 use bytes::Bytes;
-use consensusctl_core::{Digest, NodeId, RequestId};
-use sha2::{Digest as _, Sha256};
+use consensusctl_core::{Digest, NodeId, RequestId, Sha256};
 
 use crate::message::Reply;
 
@@ -61,5 +60,5 @@ impl Disputes {
 
 /// The digest that identifies a result.
 pub(crate) fn result_digest(result: &Bytes) -> Digest {
-    Digest(Sha256::digest(result).into())
+    Sha256::digest(result)
 }
