@@ -172,6 +172,7 @@ impl Time {
 
     /// The duration since `earlier`; zero if `earlier` is not earlier.
     #[must_use]
+    #[inline]
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -180,6 +181,7 @@ impl Time {
 impl std::ops::Add<Duration> for Time {
     type Output = Self;
 
+    #[inline]
     fn add(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(duration))
     }

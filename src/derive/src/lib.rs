@@ -46,13 +46,20 @@ fn encode(input: DeriveInput) -> syn::Result<TokenStream> {
     let (generics, arguments, bounds) = input.generics.split_for_impl();
     let tagged = matches!(input.data, Data::Enum(_))
         .then(|| quote!(impl #generics ::consensusctl_core::Tagged for #name #arguments #bounds {}));
+    let inline = inline_if_newtype(&cases);
     let method = quote! {
+        #inline
         fn encode(&self, buf: &mut ::consensusctl_core::bytes::BytesMut) {
             match #value { #(#arms)* }
         }
     };
     let implementation = implement(input, &quote!(::consensusctl_core::Encode), &method);
     Ok(quote!(#implementation #tagged))
+}
+
+/// `#[inline]` for a type with a single field, whose methods only pass the call on.
+fn inline_if_newtype(cases: &[Case]) -> Option<TokenStream> {
+    matches!(cases, [case] if case.bindings.len() == 1).then(|| quote!(#[inline]))
 }
 
 fn decode(input: DeriveInput) -> syn::Result<TokenStream> {
@@ -75,7 +82,9 @@ fn decode(input: DeriveInput) -> syn::Result<TokenStream> {
     } else {
         quote!(#(#blocks)*)
     };
+    let inline = inline_if_newtype(&cases);
     let method = quote! {
+        #inline
         fn decode(
             reader: &mut ::consensusctl_core::Reader,
         ) -> ::core::result::Result<Self, ::consensusctl_core::DecodeError> {

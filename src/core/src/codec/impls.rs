@@ -85,6 +85,7 @@ impl Decode for u8 {
 
 /// An array is encoded as its bytes, without a length.
 impl<const N: usize> Encode for [u8; N] {
+    #[inline]
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_slice(self);
     }

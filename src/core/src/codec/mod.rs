@@ -168,6 +168,7 @@ impl Reader {
         Ok(())
     }
 
+    #[inline]
     fn need(&self, count: usize) -> Result<(), DecodeError> {
         if self.rest.len() < count { Err(DecodeError::Truncated(self.total)) } else { Ok(()) }
     }
@@ -184,24 +185,28 @@ impl Reader {
     }
 
     /// Takes one byte.
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         self.need(1)?;
         Ok(self.rest.get_u8())
     }
 
     /// Takes a `u32`.
+    #[inline]
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
         self.need(4)?;
         Ok(self.rest.get_u32_le())
     }
 
     /// Takes a `u64`.
+    #[inline]
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         self.need(8)?;
         Ok(self.rest.get_u64_le())
     }
 
     /// Takes a byte that must be 0 or 1.
+    #[inline]
     pub fn bool(&mut self) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
@@ -211,6 +216,7 @@ impl Reader {
     }
 
     /// Takes a byte string, without copying it.
+    #[inline]
     pub fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
         self.need(length)?;
@@ -304,6 +310,7 @@ impl Reader {
 }
 
 /// Appends a byte string with its length.
+#[inline]
 pub fn put_bytes(buf: &mut BytesMut, bytes: &[u8]) {
     buf.put_u32_le(bytes.len() as u32);
     buf.put_slice(bytes);

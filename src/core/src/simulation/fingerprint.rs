@@ -1,5 +1,7 @@
 //! [`Fingerprint`]: a cheap hash for comparing what nodes have done.
 
+use twox_hash::XxHash3_128;
+
 use crate::Proposal;
 
 /// A hash: different contents almost certainly have different values. It is the same on every machine.
@@ -36,6 +38,7 @@ impl Fingerprint {
     }
 
     /// Adds a number.
+    #[inline]
     pub fn mix(&mut self, value: u64) {
         // The finalizer of SplitMix64.
         let mut z = self.0.rotate_left(5) ^ value.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -46,11 +49,6 @@ impl Fingerprint {
 
     /// Mixes the length and the contents of `bytes` into the fingerprint.
     pub fn bytes(&mut self, bytes: &[u8]) {
-        self.mix(bytes.len() as u64);
-        for chunk in bytes.chunks(8) {
-            let mut word = [0; 8];
-            word[..chunk.len()].copy_from_slice(chunk);
-            self.mix(u64::from_le_bytes(word));
-        }
+        self.mix(XxHash3_128::oneshot(bytes) as u64);
     }
 }

@@ -165,14 +165,11 @@ impl Group {
     }
 }
 
-fn group_digest(buckets: impl Iterator<Item = Digest>) -> Digest {
-    let mut hasher = Hasher::new(Domain::Group);
-    let mut empty = true;
-    for digest in buckets {
-        empty &= digest == EMPTY;
-        hasher = hasher.digest(&digest);
+fn group_digest(buckets: impl Iterator<Item = Digest> + Clone) -> Digest {
+    if buckets.clone().all(|digest| digest == EMPTY) {
+        return EMPTY;
     }
-    if empty { EMPTY } else { hasher.finish() }
+    buckets.fold(Hasher::new(Domain::Group), |hasher, bucket| hasher.digest(&bucket)).finish()
 }
 
 fn root_digest(groups: impl Iterator<Item = Digest>) -> Digest {

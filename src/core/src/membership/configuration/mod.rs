@@ -144,6 +144,14 @@ pub struct Tally {
 }
 
 impl Tally {
+    const NO_VOTERS: Self = Self { agree: 0, needed: 1, voters: 0 };
+
+    fn add_voter(&mut self, agrees: bool) {
+        self.agree += usize::from(agrees);
+        self.voters += 1;
+        self.needed = self.voters / 2 + 1;
+    }
+
     /// Whether enough voters agree.
     pub const fn is_quorum(self) -> bool {
         self.voters > 0 && self.agree >= self.needed
@@ -275,12 +283,17 @@ impl Configuration {
     /// Counts the voters for which `agrees` holds. During joint consensus, returns the count of the group (old or new
     /// voters) that is further from a quorum.
     pub fn tally(&self, agrees: impl Fn(NodeId) -> bool) -> Tally {
-        let count = |group: Vec<NodeId>| Tally {
-            agree: group.iter().filter(|id| agrees(**id)).count(),
-            needed: group.len() / 2 + 1,
-            voters: group.len(),
-        };
-        let [outgoing, incoming] = self.groups().map(count);
+        let mut outgoing = Tally::NO_VOTERS;
+        let mut incoming = Tally::NO_VOTERS;
+        for (id, member) in self.members().filter(|(_, member)| member.votes()) {
+            let agrees = agrees(id);
+            if member.outgoing {
+                outgoing.add_voter(agrees);
+            }
+            if member.incoming {
+                incoming.add_voter(agrees);
+            }
+        }
         let lacks = |tally: Tally| tally.needed.saturating_sub(tally.agree);
         if lacks(incoming) > lacks(outgoing) { incoming } else { outgoing }
     }
@@ -288,13 +301,15 @@ impl Configuration {
     /// The highest index that a majority of the voters has reached. Joint consensus needs a majority of both the old
     /// and the new voters.
     pub fn quorum_index(&self, reached: impl Fn(NodeId) -> Index) -> Index {
-        let of_group = |group: Vec<NodeId>| {
-            let mut indices: Vec<Index> = group.into_iter().map(&reached).collect();
+        let of_group = |votes: fn(&Member) -> bool| {
+            let voters = self.members().filter(|(_, member)| votes(member));
+            let mut indices = Vec::with_capacity(self.members.len());
+            indices.extend(voters.map(|(id, _)| reached(id)));
             indices.sort_unstable_by(|a, b| b.cmp(a));
             indices.get(indices.len() / 2).copied().unwrap_or_default()
         };
-        let [outgoing, incoming] = self.groups().map(of_group);
-        outgoing.min(incoming)
+        let outgoing = of_group(|member| member.outgoing);
+        if self.is_joint() { outgoing.min(of_group(|member| member.incoming)) } else { outgoing }
     }
 
     /// Whether every quorum of this configuration has a member in common with every quorum of `other`, because they
