@@ -232,6 +232,8 @@ pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
     let of_others = if P::FAULT_MODEL == FaultModel::Crash { ProbeKind::Bft } else { ProbeKind::Cft };
     let mut probes: Vec<_> = Probe::all().filter(is_run).filter(|probe| probe.kind != of_others).collect();
     probes.sort();
+    // A build with planted bugs has several copies of some functions.
+    probes.dedup();
     probes
 }
 
