@@ -40,9 +40,10 @@
 //! | [`Maintainer`] | when a member votes on compactions, the quota and the time |
 //! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
 //! | [`ReadAgreement`], [`WatchAgreement`] | which ranges and changes such a client accepts |
-//! | [`AddressBook`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
+//! | [`AssembledNode`] | how a node starts, from its disk and its settings |
+//! | [`AddressBook`], [`MemberTracker`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
 //! | [`LinkMonitor`] | how well a node hears a peer; it only reports, and the simulator does not run it |
-//! | [`Handshake`], [`Markers`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
+//! | [`Handshake`], [`Markers`], [`MarkerKeeper`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
 //! | [`DesiredMembers`], [`RequestedChange`] | under crash faults, which membership change the operator requests, and when it is complete |
 //! | [`MemberSearch`], [`CurrentMembers`] | under BFT, whom the operator takes for the members, and which change to sign |
 
@@ -63,8 +64,11 @@ pub use availability::{Availability, AvailabilityJudge, CallKind, CallNeeds, Gat
 pub use keepers::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer};
 pub use lease_time::LeaseTimePoll;
 pub use links::address_book::AddressBook;
+pub use links::assembly::{AssembledNode, HostSetup, Peering, assemble};
 pub use links::handshake::{Greeting, Handshake, HandshakeError, HandshakeSetup};
+pub use links::marker_keeper::MarkerKeeper;
 pub use links::markers::{Commits, Markers};
+pub use links::member_tracker::{LinkChanges, MemberTracker};
 pub use links::monitor::{Heartbeat, LinkMonitor};
 pub use links::removals::Removals;
 pub use locks::queue_call::{QueueCall, QueueReply, QueueStep, Withdrawal};

@@ -1,9 +1,10 @@
 //! One synchronous replica: a protocol, its log, a state machine, its snapshots, and the requests in progress.
 //!
 //! The engine consists of four **stages**. Each is a plain struct that takes work and returns results. None owns a
-//! thread, a clock or a socket, and none calls another. The caller passes the results on: the real node
-//! (`consensusctl-node`) uses a task or thread for each stage, the simulator (`consensusctl-sim`) one thread and a
-//! virtual clock. So the simulator runs the same code as production.
+//! thread, a clock or a socket, and none calls another. A **loop** around each stage decides which input comes next,
+//! and where each result goes: [`CoreLoop`], [`LogLoop`] with [`SegmentLoop`], [`ApplyLoop`] and [`SnapshotLoop`]. The
+//! real node (`consensusctl-node`) drives each loop from a task or thread, the simulator (`consensusctl-sim`) from one
+//! thread with a virtual clock. So the simulator runs the same code as production.
 //!
 //! Every stage can be driven by hand. At the centre of the executor is [`apply_slot`], which applies a request once,
 //! however often it was ordered:
@@ -84,6 +85,7 @@ mod dedup;
 mod executor;
 mod leaderless;
 mod logger;
+mod loops;
 mod recovery;
 mod salvage;
 mod sequencer;
@@ -95,6 +97,11 @@ pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_attestat
 pub use dedup::{ApplyResult, apply_slot};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
 pub use logger::{LogWork, Logged, Logger, RecordReader};
+pub use loops::apply::{ApplyLoop, ApplyOutput};
+pub use loops::calls::{ClientCall, ReplyChannel, RequestIds};
+pub use loops::core::{CoreInput, CoreLoop, CoreOutput};
+pub use loops::log::{LogJob, LogLoop, SegmentJob, SegmentLoop};
+pub use loops::snapshots::{SnapshotLoop, SnapshotOutput};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use sequencer::{Effects, Event, Sequencer, StepObserver};

@@ -8,11 +8,12 @@ use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
     Checked, Committed, Configuration, DataId, Decode, Encode, Index, Input, Keys, MembershipRequest, NodeId,
-    Proposal, ReadId, RequestId, Scheme, SimpleStateMachine, StateMachine, Time, WallTime,
+    Proposal, ReadId, RequestId, Scheme, SimpleStateMachine, StateMachine, Ticket, Time, WallTime,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::{
-    Effects, EngineConfig, Event, Executed, ExecutorWork, Logged, Opened, SnapshotResult,
+    ApplyLoop, ApplyOutput, Effects, EngineConfig, Event, Executed, ExecutorWork, Logged, Opened,
+    SnapshotLoop, SnapshotOutput, SnapshotResult,
 };
 use consensusctl_wal::{Crash, FaultyDisk, WalError, WalOptions};
 
@@ -374,22 +375,23 @@ impl<P: Simulated> NodeStep<'_, P> {
             }
             _ => {}
         }
-        let Opened { executor, snapshot_store, .. } = &mut self.host.stages;
+        let executor = &mut self.host.stages.executor;
         let mut done = Executed::default();
         executor.handle(work, &mut (), &mut done);
         while std::mem::take(&mut done.unfinished) {
             executor.handle(ExecutorWork::Continue, &mut (), &mut done);
         }
-        done.snapshot_store.into_iter().for_each(|work| snapshot_store.push(work));
         self.check(|invariants, id| invariants.executed(id, &done.outcomes))?;
-        let statuses = Some(done.request_statuses).filter(|statuses| !statuses.is_empty());
-        let reports = [
-            done.applied.map(|index| Input::Applied { index, outcomes: done.outcomes }),
-            statuses.map(Input::RequestStatuses),
-            done.checkpointed.map(|(index, digest)| Input::Checkpointed { index, digest }),
-        ];
-        self.inputs.extend(done.installed.map(Event::Installed));
-        self.inputs.extend(reports.into_iter().flatten().map(Event::from));
+        let Opened { executor, snapshot_store, .. } = &mut self.host.stages;
+        ApplyLoop::<P, Ticket>::default().finish_round(executor, &mut (), &mut done, |output| match output {
+            ApplyOutput::QuietProgress(index) => {
+                self.inputs.push_back(Input::Applied { index, outcomes: Vec::new() }.into());
+            }
+            ApplyOutput::Snapshot(work) => snapshot_store.push(work),
+            ApplyOutput::Report(report) => self.inputs.push_back(report),
+            // No client waits for a reply.
+            _ => {}
+        });
         Ok(())
     }
 
@@ -398,19 +400,14 @@ impl<P: Simulated> NodeStep<'_, P> {
             let result = self.host.stages.snapshot_store.step().map_err(|error| disk_error(&error))?;
             if let Some(SnapshotResult::Saved(meta) | SnapshotResult::Received { meta, .. }) = &result {
                 self.host.history.mix(meta.index.0);
-                self.inputs.push_back(Input::SnapshotSize(self.host.stages.snapshot_store.size()).into());
                 self.invariants.iter_mut().for_each(|invariants| invariants.snapshot(self.host.id, meta));
             }
-            match result {
-                Some(SnapshotResult::Saved(meta)) => self.inputs.push_back(Input::Saved(meta).into()),
-                Some(SnapshotResult::Piece(piece)) => self.inputs.push_back(Input::Piece(piece).into()),
-                Some(SnapshotResult::Progress(progress)) => {
-                    self.inputs.push_back(Input::Install(progress).into());
+            let Some(result) = result else { continue };
+            for output in SnapshotLoop::route(result, &self.host.stages.snapshot_store) {
+                match output {
+                    SnapshotOutput::Report(report) => self.inputs.push_back(Event::Input(report)),
+                    SnapshotOutput::Apply(work) => self.execute(work)?,
                 }
-                Some(SnapshotResult::Received { meta, state, repair }) => {
-                    self.execute(ExecutorWork::Replace { meta, state, repair })?;
-                }
-                Some(SnapshotResult::Full | SnapshotResult::Shrunk) | None => {}
             }
         }
         Ok(())

@@ -203,8 +203,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         let to = NodeId(rng.between(0, self.plan.participants.nodes as u64));
         let to = Some(to).filter(|to| *to != NodeId::ZERO);
-        self.observed.invariants.dismissed(self.nodes[leader].id);
-        self.core(leader, Input::TransferLeadership(to))?;
+        self.instruct(leader, Input::TransferLeadership(to))?;
         Ok(true)
     }
 

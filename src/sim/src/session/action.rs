@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
+use consensusctl_core::simulation::{CheckResult, Simulated};
 use consensusctl_core::text::shell_word;
 use consensusctl_core::{Input, NodeId};
 use consensusctl_kv::{DeleteRangeRequest, Op, PutRequest, RangeRequest};
@@ -196,7 +196,6 @@ impl<P: Simulated> World<P, UserWorkload> {
             return Ok(());
         };
         self.trace_at(leader, || ProtocolFact::AskedToHandOver { to: id });
-        self.observed.invariants.dismissed(self.nodes[leader].id);
-        self.core(leader, Input::TransferLeadership(Some(id)))
+        self.instruct(leader, Input::TransferLeadership(Some(id)))
     }
 }

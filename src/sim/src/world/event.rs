@@ -4,10 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{Checked, NodeId, RecordRequest, Rejection, Ticket};
+use consensusctl_core::{Checked, NodeId, Rejection, Ticket};
 use consensusctl_engine as engine;
 use consensusctl_telemetry::MessageId;
-use consensusctl_wal::{Preparation, Prepared};
 
 use super::node::{ClientRequest, ReplyTo};
 use super::voting_clients::ProcessStep;
@@ -95,24 +94,20 @@ pub(crate) enum StageStep<P: Simulated, W: Workload> {
     Links,
     /// The node tries to connect to each peer to which it has no connection.
     Dial,
-    /// The node's core task, which runs the consensus protocol, handles the given event.
-    Core(engine::Event<P::Message>),
+    /// A delayed report of another thread reaches the node's core, which runs the consensus protocol.
+    Report(engine::Event<P::Message>),
     /// The protocol timer of a simulated node fires. The value is the time for which the timer was set.
     Timer(u64),
-    /// The node's core, which runs the protocol, wakes up to handle its queued requests.
+    /// The node's core, which runs the protocol, wakes up to handle its queued inputs.
     Wake,
     /// The log thread writes everything that is waiting.
     LogWrite,
     /// The log thread's sync returns.
     LogSynced,
-    /// The node creates the next segment file of its write-ahead log.
-    Prepare(Box<Preparation>),
-    /// The next segment is ready.
-    Prepared(Box<Prepared>),
-    /// Operations that failed because the disk was full are tried again.
-    Retry,
-    /// The node reads the requested records from its log on disk.
-    ReadRecords(RecordRequest),
+    /// The segment thread does its next job, such as creating a segment or reading records.
+    Segments,
+    /// The timer of the idle snapshot thread fires.
+    SnapshotTimer,
     /// The apply thread begins its next piece of work.
     Execute,
     /// The apply thread has finished its current piece of work.

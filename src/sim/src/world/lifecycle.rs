@@ -1,19 +1,18 @@
 //! How nodes start, with what is on their disks, and how they stop.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use consensusctl_coordination::Markers;
-use consensusctl_core::Configuration;
-use consensusctl_core::FaultModel;
+use consensusctl_coordination::{AssembledNode, HostSetup, assemble};
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
-use consensusctl_engine as engine;
-use consensusctl_engine::{EngineConfig, OpenError, Opened};
+use consensusctl_core::{Configuration, FaultModel, NodeId};
+use consensusctl_engine::{EngineConfig, OpenError};
 use consensusctl_telemetry::{FoundOnDisk, LifecycleFact};
-use consensusctl_wal::{Crash, Disk as _, PeerMarkers, RollbackMarker, WalError, WalOptions};
+use consensusctl_wal::{Crash, Disk as _, RollbackMarker, WalError, WalOptions};
 
 use super::event::{AttemptResult, SimEvent, StageStep};
-use super::links::NodeLinks;
+use super::links::address_of;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, Workload, World};
@@ -35,25 +34,35 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let witness = self.witness_against(n).filter(|_| self.handover.chance(500));
         self.nodes[n].storage.marker.take_if(|_| witness.is_some());
         let node = &self.nodes[n];
-        let of_peers = PeerMarkers::read(&node.disk, Path::new(DATA_DIR)).unwrap_or_default();
-        let markers = Markers { own: node.storage.known(), of_peers };
         let new_id = if node.storage.rolled_back.is_some() { node.storage.data } else { self.new_data_id(n) };
-        let mut config = markers.inform(self.engine_config(n), new_id);
+        let listed: BTreeSet<NodeId> = self.listed().into_iter().chain([node.id]).collect();
+        let host = HostSetup {
+            disk: Arc::new(node.disk.clone()),
+            marker_disk: Arc::new(node.disk.clone()),
+            has_marker_file: true,
+            own_marker: node.storage.known(),
+            new_data_id: new_id,
+            listed: listed.clone(),
+            is_static: false,
+            address: address_of(node.id),
+            instance: node.incarnation.into(),
+            process_id: node.incarnation,
+        };
+        let mut config = self.engine_config(n);
         config.keys = config.keys.trusting(self.operator.checkpoint);
-        let opened = match engine::open(Arc::new(node.disk.clone()), config, self.workload.machine()) {
-            Ok(opened) => opened,
+        let assembled = match assemble(host, config, self.workload.machine()) {
+            Ok(assembled) => assembled,
             Err(error) => return self.did_not_start(n, &error),
         };
-        let ahead = opened.recovery.incarnation.saturating_sub(self.wall_time(n).0);
+        let ahead = assembled.opened.recovery.incarnation.saturating_sub(self.wall_time(n).0);
         // A user can restart a node any number of times while the clock stands still.
         if ahead > MAX_AHEAD_MS && node.wall_clock_error.is_none() && !node.byzantine && !W::IS_INTERACTIVE {
             let detail =
                 format!("node {} starts {ahead} ms ahead of its clock, which was always right", node.id);
             return Err(Violation::new("incarnations-follow-the-clock", detail));
         }
-        let links = self.new_links(n, markers, &opened);
-        let Some(witness) = witness else { return self.started(n, opened, links) };
-        self.nodes[n].replica = Some(Box::new(Replica::new(opened, links, 0)));
+        let Some(witness) = witness else { return self.started(n, assembled, listed) };
+        self.nodes[n].replica = Some(Box::new(Replica::new(assembled, listed, 0)));
         self.expose(n, witness)
     }
 
@@ -92,7 +101,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    fn started(&mut self, n: usize, opened: Opened<P, W::Machine>, links: NodeLinks) -> CheckResult {
+    fn started(
+        &mut self,
+        n: usize,
+        assembled: AssembledNode<P, W::Machine>,
+        listed: BTreeSet<NodeId>,
+    ) -> CheckResult {
+        let opened = &assembled.opened;
         let node = &mut self.nodes[n];
         self.observed.stats.restarts += u64::from(node.incarnation > 0);
         self.observed.stats.torn_writes += u64::from(opened.recovery.torn.is_some());
@@ -142,7 +157,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.storage.forgotten.take_if(|last| last.incarnation < incarnation && last.data_id < data_id);
         node.storage.marker = Some(RollbackMarker { data_id, incarnation, last_lsn });
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
-        node.replica = Some(Box::new(Replica::new(opened, links, old_segments)));
+        node.replica = Some(Box::new(Replica::new(assembled, listed, old_segments)));
         let incarnation = node.incarnation;
         let index = recovery.snapshot.unwrap_or_default();
         let is_torn = recovery.torn.is_some();
@@ -150,7 +165,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             n,
             FoundOnDisk { snapshot: index, records: recovery.records as u64, last: last_lsn, is_torn },
         );
-        if let Err(error) = self.write_markers(n, None) {
+        if let Err(error) = self.replica(n).links.markers.save_start() {
             if !self.nodes[n].storage.full {
                 return self.disk_failed(n, &error);
             }

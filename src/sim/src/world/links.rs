@@ -8,29 +8,26 @@
 //! remember markers that the caller never had.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::sync::Arc;
 
 use consensusctl_coordination::{
-    AddressBook, Commits, Greeting, Handshake, HandshakeSetup, Markers, Removals,
+    AddressBook, Commits, Greeting, Handshake, MarkerKeeper, Markers, MemberTracker, Peering,
 };
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{Configuration, FaultModel, Lsn, NodeId};
-use consensusctl_engine::Opened;
-use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMarker, WalError};
+use consensusctl_wal::{RollbackMarker, SignedMarker};
 
 use super::event::{SimEvent, StageStep};
 use super::node::{Availability, NodeCrash};
-use super::{CLUSTER_ID, DATA_DIR, Workload, World};
+use super::{Workload, World};
 
 /// How often a node calls the peers to which it has no connection, in microseconds.
 const TICK_US: u64 = 250_000;
 
-/// The number of ticks between a simulated node's writes of its rollback markers, chosen to match a real node.
+/// The number of ticks between a simulated node's writes of its rollback markers.
 ///
 /// A rollback marker lets a node detect that its disk was replaced by an older copy.
-const WRITE_TICKS: u64 = 2;
+const WRITE_TICKS: u64 = MarkerKeeper::INTERVAL.as_micros() as u64 / TICK_US;
 
 /// After how many ticks a node probes its connections: as often as a real node.
 const PROBE_TICKS: u64 = 4;
@@ -39,15 +36,13 @@ const PROBE_TICKS: u64 = 4;
 pub(crate) struct NodeLinks {
     /// The node's stored rollback markers. They record how far its log and its peers' logs had got, which reveals a
     /// disk that was replaced by an older copy.
-    markers: Markers,
+    pub(super) markers: MarkerKeeper,
     handshake: Handshake,
     pub(crate) commits: Commits,
     addresses: AddressBook,
-    /// The configuration from which the peers' addresses were last updated.
-    configuration: Arc<Configuration>,
     /// The members that are listed in the node's configuration file.
     listed: BTreeSet<NodeId>,
-    removals: Removals,
+    members: MemberTracker,
     cut_off: BTreeSet<NodeId>,
     /// The peers that have said that this node was removed.
     reporting: BTreeSet<NodeId>,
@@ -64,13 +59,40 @@ pub(crate) struct NodeLinks {
 }
 
 impl NodeLinks {
+    /// The links of node `me`, which has just recovered `replica`. The node's cluster file lists the members `listed`.
+    pub(super) fn new<P: Simulated>(
+        me: NodeId,
+        peering: Peering,
+        listed: BTreeSet<NodeId>,
+        replica: &P,
+    ) -> Self {
+        let Peering { handshake, commits, markers, members } = peering;
+        let cut_off = replica.decided_configuration().removed().clone();
+        let mut addresses = AddressBook::new(me, listed.iter().map(|id| (*id, address_of(*id))).collect());
+        addresses.follow(members.configuration());
+        addresses.cut_off(&cut_off);
+        Self {
+            markers,
+            handshake,
+            commits,
+            addresses,
+            listed,
+            members,
+            cut_off,
+            reporting: BTreeSet::new(),
+            connections: BTreeMap::new(),
+            named: BTreeMap::new(),
+            told: BTreeMap::new(),
+            ticks: 0,
+        }
+    }
+
     /// Checks that node `me` would connect to each other member at the address that the cluster's configuration lists
     /// for that member.
     ///
     /// Members that `me` knows to have been removed are skipped.
-    fn check_addresses(&self, me: NodeId) -> CheckResult {
-        let mut others =
-            self.configuration.members().filter(|(id, _)| *id != me && !self.cut_off.contains(id));
+    fn check_addresses(&self, me: NodeId, configuration: &Configuration) -> CheckResult {
+        let mut others = configuration.members().filter(|(id, _)| *id != me && !self.cut_off.contains(id));
         let has = |id, address| self.addresses.peers().get(&id).is_some_and(|known| known.contains(address));
         let Some((id, member)) = others.find(|(id, member)| !has(*id, &member.address)) else {
             return Ok(());
@@ -86,66 +108,14 @@ pub(crate) fn address_of(id: NodeId) -> String {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// The links of a node that has just opened its data directory.
-    pub(super) fn new_links(
-        &self,
-        n: usize,
-        mut markers: Markers,
-        opened: &Opened<P, W::Machine>,
-    ) -> NodeLinks {
-        let node = &self.nodes[n];
-        let replica = opened.sequencer.protocol();
-        let setup = HandshakeSetup {
-            cluster_id: CLUSTER_ID,
-            key: self.plan.keys[&node.id]
-                .secret()
-                .filter(|_| P::FAULT_MODEL == FaultModel::Byzantine)
-                .cloned(),
-            key_is_spent: opened.recovery.key_is_spent,
-            run: IncarnationStart::new(&opened.data_dir, opened.recovery.last_lsn),
-            first_state: None,
-            instance: node.incarnation.into(),
-            process_id: node.incarnation,
-            address: address_of(node.id),
-            ..HandshakeSetup::default()
-        };
-        let (handshake, commits) = markers.begin(setup, replica.commit_point());
-        let listed: BTreeSet<NodeId> = self.listed().into_iter().chain([node.id]).collect();
-        let mut addresses =
-            AddressBook::new(node.id, listed.iter().map(|id| (*id, address_of(*id))).collect());
-        let decided = replica.decided_configuration();
-        addresses.follow(replica.configuration());
-        addresses.cut_off(decided.removed());
-        NodeLinks {
-            markers,
-            handshake,
-            commits,
-            addresses,
-            configuration: Arc::clone(replica.configuration()),
-            removals: Removals::new(node.id, P::FAULT_MODEL, listed.clone(), decided),
-            listed,
-            cut_off: decided.removed().clone(),
-            reporting: BTreeSet::new(),
-            connections: BTreeMap::new(),
-            named: BTreeMap::new(),
-            told: BTreeMap::new(),
-            ticks: 0,
-        }
-    }
-
-    /// Writes what node `n` knows of its peers' durable positions (their rollback markers) to its disk, if that has
-    /// changed.
-    ///
-    /// If `floor` is given, also records that the node's next incarnation number must exceed it.
-    pub(super) fn write_markers(&mut self, n: usize, floor: Option<u64>) -> Result<(), WalError> {
-        let node = &mut self.nodes[n];
-        let replica = node.replica.as_mut().expect("only running nodes have links");
-        let NodeLinks { markers, handshake, commits, ticks, .. } = &mut replica.links;
-        let known = commits.add_to(handshake.remembered().clone(), replica.core.incarnation);
-        let known = PeerMarkers { floor: floor.or(known.floor), ..known };
-        if known != markers.of_peers || *ticks == 0 {
-            known.write(&node.disk, Path::new(DATA_DIR), replica.data_dir.owner())?;
-            markers.of_peers = known;
+    /// Runs a round of the task that saves the rollback markers of node `n`. If the disk fails, the node is down
+    /// afterwards.
+    pub(super) fn write_markers(&mut self, n: usize) -> CheckResult {
+        let NodeLinks { markers, handshake, commits, .. } = &mut self.replica(n).links;
+        let current = markers.current(handshake, *commits);
+        match markers.save_round(current) {
+            Ok(saved) => handshake.on_stored(saved),
+            Err(error) => return self.disk_failed(n, &error),
         }
         Ok(())
     }
@@ -176,49 +146,49 @@ impl<P: Simulated, W: Workload> World<P, W> {
         opened.is_some_and(|incarnation| self.nodes[target].runs(*incarnation))
     }
 
-    /// Adjusts a node's links if its configuration has changed.
-    pub(super) fn follow_configuration(&mut self, n: usize) {
+    /// Adjusts the links of node `n` after a batch of its core. Returns whether the node must end as a former member.
+    pub(super) fn follow_members(&mut self, n: usize) -> bool {
+        let now = self.nodes[n].clock.at(self.now);
         let replica = self.replica(n);
         let links = &mut replica.links;
-        let configuration = replica.sequencer.protocol().configuration();
-        if !Arc::ptr_eq(&links.configuration, configuration) {
-            links.configuration = Arc::clone(configuration);
+        let changes = links.members.follow(now, replica.sequencer.protocol(), || links.reporting.clone());
+        if let Some(configuration) = &changes.configuration {
             links.addresses.follow(configuration);
             links
                 .connections
                 .retain(|peer, _| links.addresses.peers().contains_key(&NodeId::from_position(*peer)));
             self.later(n, 0, StageStep::Dial);
         }
-    }
-
-    /// Runs the periodic work of node `n`'s peer links: cuts off removed members, writes rollback markers and dials
-    /// peers.
-    pub(super) fn on_links_tick(&mut self, n: usize) -> CheckResult {
-        self.later(n, TICK_US, StageStep::Links);
-        let id = self.nodes[n].id;
-        let now = self.nodes[n].clock.at(self.now);
-        let replica = self.replica(n);
-        let links = &mut replica.links;
-        links.ticks += 1;
-        let ticks = links.ticks;
-        let decided = replica.sequencer.protocol().decided_configuration();
-        if let Some(removed) = links.removals.poll(now, decided, || links.reporting.clone()) {
+        if let Some(removed) = changes.cut_off {
+            let links = &mut self.replica(n).links;
             links.addresses.cut_off(&removed);
             links.cut_off = removed;
         }
-        let is_removed = links.cut_off.contains(&id);
-        links.check_addresses(id)?;
+        changes.is_removed && !self.nodes[n].byzantine
+    }
+
+    /// Runs the periodic work of node `n`: wakes its idle threads, writes rollback markers and dials peers.
+    pub(super) fn on_links_tick(&mut self, n: usize) -> CheckResult {
+        self.later(n, TICK_US, StageStep::Links);
+        // The tasks of a real node wake the core regularly, by asking for its status.
+        self.run_batch(n)?;
+        let id = self.nodes[n].id;
+        let now = self.nodes[n].clock.at(self.now);
+        let Some(replica) = self.nodes[n].replica.as_mut() else { return Ok(()) };
+        replica.links.ticks += 1;
+        let ticks = replica.links.ticks;
+        replica.links.check_addresses(id, replica.sequencer.protocol().configuration())?;
         let floor = Markers::superseded(&replica.executor.state().clients, (id, replica.core.incarnation));
+        if replica.loops.log.deadline() <= now {
+            self.wake_log(n);
+        }
         if self.nodes[n].byzantine {
             return Ok(());
-        } else if is_removed {
-            return self.end_removed(n);
         } else if floor.is_some() {
             return self.start_again(n, floor);
         }
-        if ticks.is_multiple_of(WRITE_TICKS) {
-            // A real node logs a failure, and tries again.
-            let _ = self.write_markers(n, None);
+        if (ticks - 1).is_multiple_of(WRITE_TICKS) {
+            self.write_markers(n)?;
         }
         self.dial_all(n, ticks.is_multiple_of(PROBE_TICKS))
     }
@@ -373,8 +343,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 format!("{} believes that it has forgotten something, but it has not", self.nodes[n].name());
             return Err(Violation::new("restarts-have-causes", detail));
         }
+        let NodeLinks { markers, handshake, commits, .. } = &mut self.replica(n).links;
+        let current = markers.current(handshake, *commits);
         // If this fails, it learns it again.
-        self.nodes[n].storage.is_exposed |= self.write_markers(n, floor).is_ok() && is_old_copy;
+        let is_saved = markers.save_for_restart(current, floor).is_ok();
+        self.nodes[n].storage.is_exposed |= is_saved && is_old_copy;
         let why = if is_old_copy {
             "a peer shows that it has an older copy"
         } else {
@@ -384,7 +357,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    fn end_removed(&mut self, n: usize) -> CheckResult {
+    pub(super) fn end_removed(&mut self, n: usize) -> CheckResult {
         if !self.observed.members.committed.removed().contains(&self.nodes[n].id) {
             let detail = format!("{} ends as a former member, but it was not removed", self.nodes[n].name());
             return Err(Violation::new("removals-are-real", detail));

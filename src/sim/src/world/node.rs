@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use consensusctl_coordination::AssembledNode;
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{
-    Attack, DataId, Epoch, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Ticket, Time,
-};
+use consensusctl_core::{Attack, DataId, Index, Lsn, NodeId, ReadId, RequestId, StateMachine, Ticket, Time};
 use consensusctl_engine::{
-    Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, SnapshotStore,
+    ApplyLoop, ApplyOutput, CoreLoop, CoreOutput, Effects, Executed, Executor, ExecutorWork, LogJob, LogLoop,
+    Logger, Opened, RequestIds, SegmentLoop, Sequencer, SnapshotLoop, SnapshotStore,
 };
 use consensusctl_scenario::DiskFault;
 use consensusctl_telemetry::{Place, Totals};
-use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
+use consensusctl_wal::{DataDir, FaultyDisk, RollbackMarker};
 
 use super::Workload;
-use super::event::SimEvent;
+use super::event::{Sent, SimEvent};
 use super::links::NodeLinks;
 use super::resources::Host;
 use crate::invariants::outages::Outages;
@@ -330,6 +330,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) executor: Executor<W::Machine>,
     pub(crate) snapshot_store: SnapshotStore<W::Machine>,
     pub(crate) checker: P::Checker,
+    pub(crate) loops: EngineLoops<P, W::Machine>,
     pub(crate) links: NodeLinks,
     pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
@@ -337,12 +338,18 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     /// What the node has done since it started, for charts.
     pub(crate) totals: Totals,
     /// Keeps the directory locked.
-    pub(crate) data_dir: DataDir,
+    _data_dir: DataDir,
 }
 
 impl<P: Simulated, W: Workload> Replica<P, W> {
-    /// A node that has just started. Its log has `old_segments` segments.
-    pub(crate) fn new(opened: Opened<P, W::Machine>, links: NodeLinks, old_segments: usize) -> Self {
+    /// A node that has just started. Its cluster file lists the members `listed`, and its log has `old_segments` segments.
+    pub(crate) fn new(
+        assembled: AssembledNode<P, W::Machine>,
+        listed: BTreeSet<NodeId>,
+        old_segments: usize,
+    ) -> Self {
+        let AssembledNode { opened, ids, log_loop, peering } = assembled;
+        let links = NodeLinks::new(ids.node, peering, listed, opened.sequencer.protocol());
         let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
         Self {
             sequencer,
@@ -350,13 +357,42 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             executor,
             snapshot_store,
             checker,
+            loops: EngineLoops::new(ids, log_loop),
             links,
             core: CoreThread::new(recovery.incarnation),
             // It is busy at first, because it prepares the next segment.
             log: LogThread { last_lsn: recovery.last_lsn, old_segments, busy: true, ..LogThread::default() },
             apply: ApplyThread::default(),
             totals: Totals::default(),
-            data_dir,
+            _data_dir: data_dir,
+        }
+    }
+}
+
+/// The loops that a real node runs on its threads. A request's ticket serves as its reply channel.
+pub(crate) struct EngineLoops<P: Simulated, M: StateMachine> {
+    /// The core loop. The messages of clients have no tag.
+    pub(crate) core: CoreLoop<P, M, Ticket, Option<Sent>>,
+    pub(crate) log: LogLoop,
+    pub(crate) segments: SegmentLoop,
+    pub(crate) apply: ApplyLoop<P, Ticket>,
+    pub(crate) snapshots: SnapshotLoop,
+    /// A buffer for the outputs of the core loop, which is reused to save allocations.
+    pub(crate) core_outputs: Vec<CoreOutput<P, M, Ticket>>,
+    /// A buffer for the outputs of the apply loop, which is reused to save allocations.
+    pub(crate) apply_outputs: Vec<ApplyOutput<P, M, Ticket>>,
+}
+
+impl<P: Simulated, M: StateMachine> EngineLoops<P, M> {
+    fn new(ids: RequestIds, log: LogLoop) -> Self {
+        Self {
+            core: CoreLoop::new(ids),
+            log,
+            segments: SegmentLoop::default(),
+            apply: ApplyLoop::default(),
+            snapshots: SnapshotLoop::default(),
+            core_outputs: Vec::new(),
+            apply_outputs: Vec::new(),
         }
     }
 }
@@ -371,20 +407,19 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     ///
     /// New events are scheduled no earlier than this, so that events arrive in order.
     pub(crate) reports_at: u64,
+    /// How many reports of other threads are still on their way to this thread.
+    pub(crate) delayed_reports: usize,
     /// The requests that wait until the core wakes up.
     pub(crate) requests: Vec<(ReplyTo, ClientRequest<W::Machine>)>,
     pub(crate) waking: bool,
+    /// The open calls: the client at the other end of each reply channel.
     pub(crate) waiting: BTreeMap<Ticket, ReplyTo>,
     /// The commands of this node's clients that are neither rejected nor handed to the apply thread.
     pub(crate) pending: BTreeSet<RequestId>,
-    pub(crate) commands: u64,
-    pub(crate) reads: u64,
     /// For each read that waits for its read point: the last index that was committed on any node when it was
     /// requested.
     pub(crate) asked_at: BTreeMap<ReadId, Index>,
     pub(crate) contact: Contact,
-    /// The last leader that the node has seen, and its epoch.
-    pub(crate) leader: Option<(NodeId, Epoch)>,
 }
 
 /// Tracks when a simulated node last heard from each peer, and for how long it has led without a quorum.
@@ -405,15 +440,13 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
             effects: Effects::default(),
             timer_at: None,
             reports_at: 0,
+            delayed_reports: 0,
             requests: Vec::new(),
             waking: false,
             waiting: BTreeMap::new(),
             pending: BTreeSet::new(),
-            commands: 0,
-            reads: 0,
             asked_at: BTreeMap::new(),
             contact: Contact::default(),
-            leader: None,
         }
     }
 }
@@ -442,8 +475,12 @@ pub(crate) struct LogThread {
     pub(crate) busy: bool,
     /// Whether a segment is being prepared, and old ones deleted.
     pub(crate) preparing: bool,
-    pub(crate) prepared: Option<Prepared>,
-    pub(crate) pressure: Pressure,
+    /// The jobs that wait for the thread's next round.
+    pub(crate) jobs: Vec<LogJob>,
+    /// When the last sync began, by the node's clock.
+    pub(crate) sync_began: Time,
+    /// How many steps of the segment thread are scheduled.
+    pub(crate) segment_steps: usize,
     /// Whether a batch is written but not synced.
     pub(crate) syncing: bool,
     /// Whether a sync is waiting for a stalled disk.
@@ -466,6 +503,10 @@ pub(crate) struct ApplyThread<M: StateMachine> {
     /// When the query thread will be done with all its reads.
     pub(crate) queries_busy_until: u64,
     pub(crate) snapshotting: bool,
+    /// For how long the snapshot thread works in its current step.
+    pub(crate) snapshot_work: Duration,
+    /// Whether the timer of the snapshot thread is set.
+    pub(crate) has_snapshot_timer: bool,
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use consensusctl_coordination::{ClientHost, Incarnations, QuorumCalls, QuorumErr
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{
-    Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Input, Keys, Message as _, NodeId,
-    Proposal, RejectReason, Rejection, RequestId, Ticket, Time, TrustedCheckpoint, WallTime,
+    Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Keys, Message as _, NodeId, Proposal,
+    RejectReason, Rejection, RequestId, Ticket, Time, TrustedCheckpoint, WallTime,
 };
 use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::{ClientFact, Place};
@@ -338,10 +338,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn on_client_message(&mut self, n: usize, message: P::Message) -> CheckResult {
         match Checked::new::<P>(&self.replica(n).checker, CLIENT, message) {
             Ok(message) => {
-                if !self.nodes[n].byzantine {
-                    self.observed.invariants.arrived(self.nodes[n].id, CLIENT, message.get());
-                }
-                self.core(n, Input::Message { from: CLIENT, message })
+                self.replica(n).loops.core.push_message(CLIENT, message, None);
+                self.on_message_queued(n)
             }
             Err(_) if self.observed.members.rekeyed.contains(&CLIENT) => Ok(()),
             Err(refused) => {

@@ -4,11 +4,11 @@
 //! and everything behind it waits. Reads that may take a long time are served by the query thread.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::{Digest, Index, Input, RejectReason, Rejection, StateMachine as _, Ticket};
-use consensusctl_engine::{Event, Executed, ExecutorWork, Query};
+use consensusctl_core::{Digest, Index, Input, StateMachine as _, Ticket};
+use consensusctl_engine::{ApplyOutput, Event, Executed, ExecutorWork, Query};
 use consensusctl_telemetry::FaultFact;
 
-use crate::world::event::{AttemptResult, SimEvent, StageStep};
+use crate::world::event::{AttemptResult, StageStep};
 use crate::world::node::WrongState;
 use crate::world::{ReplyOf, Workload, World};
 
@@ -37,6 +37,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.apply.work.push_back((now, work));
         if !std::mem::replace(&mut replica.apply.busy, true) {
             self.hand_over(n, StageStep::Execute);
+        }
+    }
+
+    /// Passes a read and its reply channel to the apply thread of node `n`.
+    pub(super) fn give_read(&mut self, n: usize, read: ExecutorWork<W::Machine>, channel: Ticket) {
+        if let Some(read) = self.replica(n).loops.apply.accept_read(read, channel) {
+            self.give_executor(n, read);
         }
     }
 
@@ -74,7 +81,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             replica.apply.busy_until = earliest + cost;
         }
         let mut done = std::mem::take(&mut replica.apply.done);
-        replica.executor.handle(work, self.workload.observer(n).unwrap_or(&mut ()), &mut done);
+        let mut no_observer = ();
+        let observer = self.workload.observer(n).unwrap_or(&mut no_observer);
+        let executed = replica.loops.apply.execute(work, &mut replica.executor, observer, &mut done);
+        executed.map_err(|error| Violation::new("commands-decode", format!("node {}: {error}", node.id)))?;
         let applied = replica.executor.state().applied;
         done.queries.iter().try_for_each(|query| self.workload.on_served(n, query.id, applied))?;
         for (ticket, reply) in &done.answers {
@@ -120,55 +130,54 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Completes the apply thread's current piece of work: delivers its results, and begins the next piece.
     pub(super) fn executed(&mut self, n: usize) -> CheckResult {
-        let mut done = std::mem::take(&mut self.replica(n).apply.done);
-        for (ticket, reply) in done.answers.drain(..) {
-            self.reply(n, ticket, AttemptResult::Reply(reply));
+        let replica = self.nodes[n].replica.as_mut().expect("steps reach only running nodes");
+        let mut outputs = std::mem::take(&mut replica.loops.apply_outputs);
+        let mut no_observer = ();
+        let observer = self.workload.observer(n).unwrap_or(&mut no_observer);
+        let done = &mut replica.apply.done;
+        replica.loops.apply.finish_round(&replica.executor, observer, done, |output| outputs.push(output));
+        for output in outputs.drain(..) {
+            match output {
+                ApplyOutput::Continue => self.give_executor(n, ExecutorWork::Continue),
+                ApplyOutput::Publish => W::on_results(self, n)?,
+                ApplyOutput::Query(query, channel) => self.begin_query(n, &query, channel),
+                ApplyOutput::QuietProgress(index) => {
+                    self.replica(n).loops.core.push_applied(index);
+                    // A user sees the node's status all the time, and a request for the status wakes the core.
+                    if W::IS_INTERACTIVE {
+                        self.wake_core(n);
+                    }
+                }
+                ApplyOutput::Answers(answers) => self.reply_to_all(n, answers),
+                ApplyOutput::Reject(ticket, rejection) => {
+                    self.reply(n, ticket, AttemptResult::Rejected(rejection))
+                }
+                ApplyOutput::Snapshot(work) => self.give_snapshot_store(n, work),
+                ApplyOutput::Report(report) => self.report_executed(n, report)?,
+            }
         }
-        for query in done.queries.drain(..) {
-            self.begin_query(n, &query);
-        }
-        for ticket in done.unanswered.drain(..) {
-            let unknown = Rejection { reason: RejectReason::TimedOut, never_executed: false, leader: None };
-            self.reply(n, ticket, AttemptResult::Rejected(unknown));
-        }
-        for work in done.snapshot_store.drain(..) {
-            self.give_snapshot_store(n, work);
-        }
-        if std::mem::take(&mut done.unfinished) {
-            self.give_executor(n, ExecutorWork::Continue);
-        }
-        W::on_results(self, n)?;
-        self.report_executed(n, &mut done)?;
-        self.replica(n).apply.done = done;
+        self.replica(n).loops.apply_outputs = outputs;
         self.execute(n)
     }
 
-    /// Reports the results of execution to the core (the thread that runs the protocol), in the same order as a real
-    /// node.
-    fn report_executed(&mut self, n: usize, done: &mut Executed<W::Machine>) -> CheckResult {
+    /// Checks a report of the apply thread of node `n`, and sends the report to the core.
+    fn report_executed(&mut self, n: usize, mut report: Event<P::Message>) -> CheckResult {
         let id = self.nodes[n].id;
         let byzantine = self.nodes[n].byzantine;
-        if let Some(installed) = done.installed.take() {
-            self.observed.stats.installs += 1;
-            self.report(n, Event::Installed(installed));
-        }
-        if let Some(index) = done.applied.take() {
-            let outcomes = std::mem::take(&mut done.outcomes);
-            if !byzantine {
-                self.observed.invariants.executed(id, &outcomes)?;
+        match &mut report {
+            Event::Installed(_) => self.observed.stats.installs += 1,
+            Event::Input(Input::Applied { outcomes, .. }) if !byzantine => {
+                self.observed.invariants.executed(id, outcomes)?;
             }
-            self.report(n, Input::Applied { index, outcomes });
-        }
-        if !done.request_statuses.is_empty() {
-            self.report(n, Input::RequestStatuses(std::mem::take(&mut done.request_statuses)));
-        }
-        if let Some((index, digest)) = done.checkpointed.take() {
-            if !byzantine {
-                self.observed.agreement.digest(id, index, digest)?;
+            Event::Input(Input::Checkpointed { index, digest }) => {
+                if !byzantine {
+                    self.observed.agreement.digest(id, *index, *digest)?;
+                }
+                *digest = self.damaged(n, *index, *digest);
             }
-            let digest = self.damaged(n, index, digest);
-            self.report(n, Input::Checkpointed { index, digest });
+            Event::Input(_) => {}
         }
+        self.report(n, report);
         Ok(())
     }
 
@@ -176,7 +185,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     ///
     /// The reply is computed immediately, but is delayed by the simulated cost of this read and of the reads queued
     /// before it.
-    fn begin_query(&mut self, n: usize, query: &Query<W::Machine>) {
+    fn begin_query(&mut self, n: usize, query: &Query<W::Machine>, channel: Ticket) {
         let reply = query.answer();
         let now = self.now;
         let cost = self.costs.of_read(W::work_of_read(&reply), true);
@@ -184,7 +193,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.apply.listings.remove(&query.id);
         replica.apply.queries_busy_until = replica.apply.queries_busy_until.max(now) + cost;
         let delay = replica.apply.queries_busy_until - now;
-        self.later(n, delay, StageStep::Reply(Ticket::Read(query.id), reply));
+        self.later(n, delay, StageStep::Reply(channel, reply));
+    }
+
+    pub(super) fn reply_to_all(&mut self, n: usize, answers: Vec<(Ticket, ReplyOf<W>)>) {
+        for (ticket, reply) in answers {
+            self.reply(n, ticket, AttemptResult::Reply(reply));
+        }
     }
 
     /// Answers the caller that waits for this ticket, if there still is one.
@@ -208,23 +223,5 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.trace_at(n, || FaultFact::StateDamaged { index });
         }
         digest
-    }
-
-    /// Delivers `event` to the protocol core of node `n`, either immediately or after a short random delay.
-    ///
-    /// Events arrive in the order in which they were sent, as they would through a channel.
-    pub(super) fn report(&mut self, n: usize, event: impl Into<Event<P::Message>>) {
-        let delay = if self.handover.chance(700) { 0 } else { self.handover.between(1, 300) };
-        let now = self.now;
-        let incarnation = self.nodes[n].incarnation;
-        let replica = self.replica(n);
-        let event = SimEvent::Node { node: n, incarnation, step: StageStep::Core(event.into()) };
-        if delay == 0 && replica.core.reports_at < now {
-            self.queue.immediately(event);
-        } else {
-            replica.core.reports_at = replica.core.reports_at.max(now + delay);
-            let at = replica.core.reports_at;
-            self.queue.at(at, event);
-        }
     }
 }

@@ -1,15 +1,17 @@
 //! The core, which is the thread that runs a node's protocol. It handles messages, client requests, timers, and the
 //! results of the other threads.
+//!
+//! Inputs that arrive before the core wakes up form a batch. The checks see each step of a batch, with its effects,
+//! right after that step. The effects are carried out after the whole batch. If the node crashes in between, the checks
+//! have seen messages that never left, which is the same as if the network had lost them.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::{
-    Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RequestId, Role, Ticket,
-    TraceEvent,
+use consensusctl_core::{Checked, Decode as _, Index, Input, Message as _, NodeId, Ticket, TraceEvent};
+use consensusctl_engine::{
+    ClientCall, CoreInput, CoreOutput, Effects, Event, ExecutorWork, LogJob, SegmentJob,
 };
-use consensusctl_engine::{Effects, Event, ExecutorWork};
 use consensusctl_telemetry::{DecisionCause, DiskFact, EventKind};
 
 use super::traces::is_traced;
@@ -84,7 +86,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         is_ahead && !self.observed.members.rekeyed.is_empty()
     }
 
-    /// Delivers a validated message from `from` to the protocol of node `n`.
+    /// Queues a validated message from `from` for the core of node `n`.
     pub(super) fn arrived(
         &mut self,
         n: usize,
@@ -92,16 +94,22 @@ impl<P: Simulated, W: Workload> World<P, W> {
         sent: Sent,
         message: Checked<P::Message>,
     ) -> CheckResult {
-        let now = self.nodes[n].clock.at(self.now);
-        self.replica(n).core.contact.heard.insert(from, now);
-        if !self.nodes[n].byzantine {
-            self.observed.invariants.arrived(self.nodes[n].id, from, message.get());
+        self.replica(n).loops.core.push_message(from, message, Some(sent));
+        self.on_message_queued(n)
+    }
+
+    /// Wakes the core of node `n` for a message, at once or after a moment in which more inputs may arrive.
+    pub(crate) fn on_message_queued(&mut self, n: usize) -> CheckResult {
+        if self.replica(n).core.waking {
+            return Ok(());
         }
-        self.trace.cause =
-            self.trace.is_on().then(|| DecisionCause { from: self.nodes[sent.by].place, id: sent.id });
-        let handled = self.core(n, Input::Message { from, message });
-        self.trace.cause = None;
-        handled
+        if W::IS_INTERACTIVE || self.handover.chance(PROMPT_PER_MILLE) {
+            return self.run_batch(n);
+        }
+        self.replica(n).core.waking = true;
+        let delay = self.handover.between(1, 300);
+        self.later(n, delay, StageStep::Wake);
+        Ok(())
     }
 
     /// Check-quorum: a leader that does not hear from a quorum resigns after a few heartbeats.
@@ -131,77 +139,135 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("leaders-have-a-quorum", detail))
     }
 
-    /// Tells the sequencer of node `n` that a message from `from` was rejected as invalid, as the real transport would.
+    /// Tells the core of node `n` that a message from `from` was rejected as invalid, as the real transport would.
     pub(super) fn note_refused(&mut self, n: usize, from: NodeId) {
-        let now = self.nodes[n].clock.at(self.now);
-        self.replica(n).sequencer.note_refused(now, from, 1);
+        self.replica(n).loops.core.push_refused(from, 1);
     }
 
     /// Queues a client's request. The core handles it when it wakes up, together with all others that have arrived by
     /// then.
     pub(crate) fn request(&mut self, n: usize, caller: ReplyTo, request: ClientRequest<W::Machine>) {
+        self.replica(n).core.requests.push((caller, request));
+        self.wake_core(n);
+    }
+
+    /// Gives node `n` an instruction of the operator, which the core handles at once.
+    pub(crate) fn instruct(&mut self, n: usize, instruction: Input<P::Message>) -> CheckResult {
+        self.replica(n).loops.core.push_instruction(instruction);
+        self.run_batch(n)
+    }
+
+    /// Sends a report of another thread to the core of node `n`. Reports arrive in order, as through a channel.
+    ///
+    /// Some reports are delayed, so that a batch can end between two reports of one round.
+    pub(super) fn report(&mut self, n: usize, event: impl Into<Event<P::Message>>) {
+        let is_prompt = self.handover.chance(PROMPT_PER_MILLE);
+        let delay = if is_prompt { 0 } else { self.handover.between(1, 300) };
+        let now = self.now;
+        let incarnation = self.nodes[n].incarnation;
         let replica = self.replica(n);
-        replica.core.requests.push((caller, request));
-        if !std::mem::replace(&mut replica.core.waking, true) {
+        if is_prompt && replica.core.delayed_reports == 0 {
+            replica.loops.core.push_report(event.into());
+            if !std::mem::replace(&mut replica.core.waking, true) {
+                self.queue.immediately(SimEvent::Node { node: n, incarnation, step: StageStep::Wake });
+            }
+            return;
+        }
+        replica.core.delayed_reports += 1;
+        replica.core.reports_at = replica.core.reports_at.max(now + delay);
+        let delay = replica.core.reports_at - now;
+        self.later(n, delay, StageStep::Report(event.into()));
+    }
+
+    /// Handles the arrival of a delayed report at the core of node `n`.
+    pub(super) fn on_report(&mut self, n: usize, report: Event<P::Message>) -> CheckResult {
+        let replica = self.replica(n);
+        replica.core.delayed_reports -= 1;
+        replica.loops.core.push_report(report);
+        if replica.core.waking { Ok(()) } else { self.run_batch(n) }
+    }
+
+    /// Schedules a batch of the core of node `n`, unless a batch is scheduled already.
+    pub(super) fn wake_core(&mut self, n: usize) {
+        if !std::mem::replace(&mut self.replica(n).core.waking, true) {
             self.hand_over(n, StageStep::Wake);
         }
     }
 
     pub(super) fn wake(&mut self, n: usize) -> CheckResult {
+        self.replica(n).core.waking = false;
+        self.run_batch(n)
+    }
+
+    /// Lets the core of node `n` handle everything that has arrived, and carries out the effects. The node may be down
+    /// afterwards.
+    pub(crate) fn run_batch(&mut self, n: usize) -> CheckResult {
+        for (caller, request) in std::mem::take(&mut self.replica(n).core.requests) {
+            self.accept_request(n, caller, request)?;
+        }
+        let now = self.nodes[n].clock.at(self.now);
+        let time = self.wall_time(n);
+        loop {
+            let replica = self.replica(n);
+            let next = replica.loops.core.next_input(now, || time, &mut replica.sequencer);
+            let Some(CoreInput { event, tag }) = next else { break };
+            let sent = tag.flatten().filter(|_| self.trace.is_on());
+            self.trace.cause =
+                sent.map(|sent| DecisionCause { from: self.nodes[sent.by].place, id: sent.id });
+            self.step_protocol(n, event)?;
+        }
+        self.trace.cause = None;
+        let is_removed = self.follow_members(n);
+        self.carry_out(n);
+        if is_removed && self.nodes[n].replica.is_some() {
+            return self.end_removed(n);
+        }
+        self.set_timer(n);
+        Ok(())
+    }
+
+    /// Gives a client's request its id, and passes the request to the loop that handles it.
+    fn accept_request(
+        &mut self,
+        n: usize,
+        caller: ReplyTo,
+        request: ClientRequest<W::Machine>,
+    ) -> CheckResult {
         let time = self.wall_time(n);
         let committed = self.observed.agreement.last();
-        let node = &mut self.nodes[n];
-        let id = node.id;
-        let core = &mut node.replica.as_mut().expect("steps reach only running nodes").core;
-        core.waking = false;
-        let mut proposals = Vec::new();
-        let mut reads = Vec::new();
-        let mut work = Vec::new();
-        let mut tickets = Vec::new();
-        for (caller, request) in std::mem::take(&mut core.requests) {
-            let is_command = matches!(request, ClientRequest::Command(_));
-            core.commands += u64::from(is_command);
-            core.reads += u64::from(!is_command);
-            let request_id = RequestId { origin: id, incarnation: core.incarnation, counter: core.commands };
-            let read_id = ReadId(core.reads);
-            let ticket = if is_command { Ticket::Command(request_id) } else { Ticket::Read(read_id) };
-            core.waiting.insert(ticket, caller);
-            tickets.push((caller, ticket));
-            if !node.byzantine {
-                self.workload.on_request(n, ticket, &request, committed)?;
-            }
-            match request {
-                ClientRequest::Command(command) => {
-                    core.pending.insert(request_id);
-                    proposals.push(Proposal { id: request_id, time, command });
-                }
-                ClientRequest::Linearizable(read) => {
-                    core.asked_at.insert(read_id, committed);
-                    reads.push((read_id, read));
-                }
-                ClientRequest::Serializable(read) => {
-                    work.push(ExecutorWork::Read { id: read_id, read, at: Index::ZERO });
-                }
-            }
+        let ids = self.replica(n).loops.core.ids();
+        if let ClientRequest::Command(command) = &request {
+            let proposal = ids.propose(time, command.clone());
+            let ticket = Ticket::Command(proposal.id);
+            self.replica(n).loops.core.push_call(ClientCall::Propose(proposal, ticket));
+            return self.open_call(n, ticket, caller, &request);
         }
-        for (caller, ticket) in tickets {
-            W::on_ticket(self, n, caller, ticket);
+        let id = ids.next_read();
+        let ticket = Ticket::Read(id);
+        self.open_call(n, ticket, caller, &request)?;
+        if let ClientRequest::Linearizable(read) = request {
+            let replica = self.replica(n);
+            replica.core.asked_at.insert(id, committed);
+            replica.loops.core.push_call(ClientCall::Read(id, read, ticket));
+        } else if let ClientRequest::Serializable(read) = request {
+            self.give_read(n, ExecutorWork::Read { id, read, at: Index::ZERO }, ticket);
         }
-        for work in work {
-            self.give_executor(n, work);
+        Ok(())
+    }
+
+    /// Notes that `caller` waits at node `n` for the reply to the request with this ticket.
+    fn open_call(
+        &mut self,
+        n: usize,
+        ticket: Ticket,
+        caller: ReplyTo,
+        request: &ClientRequest<W::Machine>,
+    ) -> CheckResult {
+        self.replica(n).core.waiting.insert(ticket, caller);
+        if !self.nodes[n].byzantine {
+            self.workload.on_request(n, ticket, request, self.observed.agreement.last())?;
         }
-        let incarnation = self.nodes[n].incarnation;
-        if !proposals.is_empty() {
-            self.observed.invariants.proposed(id, &proposals);
-            self.core(n, Input::Propose(proposals))?;
-        }
-        if !reads.is_empty() && self.nodes[n].runs(incarnation) {
-            for (read, _) in &reads {
-                self.observed.invariants.read_arrived(id, *read);
-            }
-            let input = self.replica(n).sequencer.hold_reads(reads);
-            self.core(n, input)?;
-        }
+        W::on_ticket(self, n, caller, ticket);
         Ok(())
     }
 
@@ -218,10 +284,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         replica.core.timer_at = None;
         if replica.sequencer.deadline().is_some_and(|deadline| deadline <= clock.at(now)) {
-            self.core(n, Input::Timeout)?;
-            let is_judged =
-                P::RESIGNS_WITHOUT_QUORUM && !self.nodes[n].byzantine && self.nodes[n].replica.is_some();
-            return if is_judged { self.leads_a_quorum(n) } else { Ok(()) };
+            return self.run_batch(n);
         }
         self.set_timer(n);
         Ok(())
@@ -242,16 +305,43 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Passes `event` to the sequencer of node `n`, checks the invariants, and carries out the resulting effects.
-    pub(crate) fn core(&mut self, n: usize, event: impl Into<Event<P::Message>>) -> CheckResult {
-        let event = event.into();
+    /// Tells the checks about the input that the protocol of node `n` handles next.
+    fn note_input(&mut self, n: usize, input: &Input<P::Message>) {
+        let id = self.nodes[n].id;
+        match input {
+            Input::Message { from, message } => {
+                let now = self.nodes[n].clock.at(self.now);
+                self.replica(n).core.contact.heard.insert(*from, now);
+                if !self.nodes[n].byzantine {
+                    self.observed.invariants.arrived(id, *from, message.get());
+                }
+            }
+            Input::Propose(proposals) => {
+                self.replica(n).core.pending.extend(proposals.iter().map(|proposal| proposal.id));
+                self.observed.invariants.proposed(id, proposals);
+            }
+            Input::Read(reads) => {
+                for read in reads {
+                    self.observed.invariants.read_arrived(id, *read);
+                }
+            }
+            Input::TransferLeadership(_) => self.observed.invariants.dismissed(id),
+            _ => {}
+        }
+    }
+
+    /// Passes `event` to the sequencer of node `n`, checks the step, and adds the step's effects to the batch.
+    fn step_protocol(&mut self, n: usize, event: Event<P::Message>) -> CheckResult {
+        if let Event::Input(input) = &event {
+            self.note_input(n, input);
+        }
         if self.trace.is_on() {
             self.trace_event(n, &event);
         }
         let node = &mut self.nodes[n];
         let now = node.clock.at(self.now);
         let id = node.id;
-        let incarnation = node.incarnation;
+        let is_timeout = matches!(event, Event::Input(Input::Timeout));
         let invariants = (!node.byzantine).then_some(&mut self.observed.invariants);
         let mut check = StepCheck::<P>::new(id, &self.plan.settings, invariants).measuring(&mut node.outages);
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
@@ -261,7 +351,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let checked = check.finish();
         // Before any check, so that the trace of a failure has the decision that violates an invariant.
         effects.trace.iter().for_each(|decision| self.trace_decision(n, decision));
-        let logs = !effects.log.is_empty();
         self.check_records(n, &effects)?;
         let replica = self.nodes[n].replica.as_ref().expect("the node is running");
         if !self.nodes[n].byzantine {
@@ -274,15 +363,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let rare = effects.trace.iter().filter(|event| !matches!(event, TraceEvent::Quorum(_)));
             rare.for_each(|reported| self.observed.coverage.reached(cause, before, reported));
         }
-        self.follow_configuration(n);
         self.pull_triggers(n)?;
-        self.carry_out(n, &mut effects)?;
-        if self.nodes[n].runs(incarnation) {
-            self.replica(n).core.effects = effects;
-            if logs {
-                self.wake_log(n);
-            }
-            self.set_timer(n);
+        self.check_effects(n, &effects)?;
+        let replica = self.replica(n);
+        replica.loops.core.collect(&mut effects);
+        replica.core.effects = effects;
+        if is_timeout && P::RESIGNS_WITHOUT_QUORUM && !self.nodes[n].byzantine {
+            self.leads_a_quorum(n)?;
         }
         Ok(())
     }
@@ -355,69 +442,26 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Carries out the effects one by one. The node may crash between any two of them.
-    pub(super) fn carry_out(&mut self, n: usize, effects: &mut Effects<P, W::Machine>) -> CheckResult {
-        if !effects.log.is_empty() {
-            let work = std::mem::take(&mut effects.log);
-            if self.crash_if_due(n) {
-                return Ok(());
-            }
-            self.replica(n).logger.push(work);
-        }
+    /// Checks the messages, the work for the executor and the replies that one step of node `n` has produced.
+    fn check_effects(&mut self, n: usize, effects: &Effects<P, W::Machine>) -> CheckResult {
         let id = self.nodes[n].id;
-        for (to, message) in effects.send.drain(..) {
-            if self.crash_if_due(n) {
-                return Ok(());
-            }
+        for (to, message) in &effects.send {
             if !self.nodes[n].byzantine {
-                self.observed.invariants.sent(id, to, &message)?;
+                self.observed.invariants.sent(id, *to, message)?;
             }
-            self.send(n, to, &message);
         }
-        for request in effects.read_records.drain(..) {
-            let delay = self.sync_delay(n) / 4;
-            self.later(n, delay, StageStep::ReadRecords(request));
+        for work in &effects.execute {
+            self.check_work(n, work)?;
         }
-        for work in effects.execute.drain(..) {
-            if self.crash_if_due(n) {
-                return Ok(());
-            }
-            self.check_work(n, &work)?;
-            self.trace_commit(n, &work);
-            if let ExecutorWork::Commit(slots) = &work {
-                let replica = self.replica(n);
-                replica.links.commits.on_commit(
-                    (id, replica.core.incarnation),
-                    replica.sequencer.protocol(),
-                    slots,
-                );
-            }
-            self.give_executor(n, work);
+        for (ticket, _) in &effects.answered {
+            self.no_longer_pending(n, *ticket);
         }
-        for work in effects.snapshot_store.drain(..) {
-            if self.crash_if_due(n) {
-                return Ok(());
-            }
-            self.give_snapshot_store(n, work);
-        }
-        for (ticket, reply) in effects.answered.drain(..) {
-            self.no_longer_pending(n, ticket);
-            self.reply(n, ticket, AttemptResult::Reply(reply));
-        }
-        for (ticket, rejection) in effects.rejected.drain(..) {
-            self.no_longer_pending(n, ticket);
+        for (ticket, _) in &effects.rejected {
+            self.no_longer_pending(n, *ticket);
             if let Ticket::Read(id) = ticket {
-                self.replica(n).core.asked_at.remove(&id);
+                self.replica(n).core.asked_at.remove(id);
             }
-            self.reply(n, ticket, AttemptResult::Rejected(rejection));
         }
-        if std::mem::take(&mut effects.barrier) {
-            self.request(n, ReplyTo::Nobody, ClientRequest::Command(Bytes::new()));
-        }
-        for event in &effects.trace {
-            self.count_leaders(n, event);
-        }
-        effects.trace.clear();
         let pending = self.replica(n).core.pending.len();
         let most = P::most_pending(&self.plan.settings).unwrap_or(usize::MAX);
         if pending > most && !self.nodes[n].byzantine {
@@ -429,14 +473,51 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    fn count_leaders(&mut self, n: usize, event: &TraceEvent) {
-        let leader = match *event {
-            TraceEvent::Follows { leader, epoch } => (leader, epoch),
-            TraceEvent::Became { role: Role::Leader, epoch, .. } => (self.nodes[n].id, epoch),
-            _ => return,
-        };
-        let replica = self.replica(n);
-        replica.totals.leader_changes += u64::from(replica.core.leader.replace(leader) != Some(leader));
+    /// Carries out the effects of a batch one by one. The node may crash between any two of them.
+    fn carry_out(&mut self, n: usize) {
+        let loops = &mut self.replica(n).loops;
+        let mut outputs = std::mem::take(&mut loops.core_outputs);
+        loops.core.finish_batch(|output| outputs.push(output));
+        for output in outputs.drain(..) {
+            if self.crash_if_due(n) {
+                return;
+            }
+            self.carry_out_one(n, output);
+        }
+        self.replica(n).loops.core_outputs = outputs;
+    }
+
+    fn carry_out_one(&mut self, n: usize, output: CoreOutput<P, W::Machine, Ticket>) {
+        match output {
+            CoreOutput::Log(work) => self.give_log(n, LogJob::Work(work)),
+            CoreOutput::Send(to, message) => self.send(n, to, &message),
+            CoreOutput::ReadRecords(request) => {
+                let delay = self.sync_delay(n) / 4;
+                self.give_segments(n, delay, SegmentJob::Read(request));
+            }
+            CoreOutput::Apply(work, channels) => {
+                self.trace_commit(n, &work);
+                let replica = self.replica(n);
+                if let ExecutorWork::Commit(slots) = &work {
+                    let origin = replica.loops.core.ids().origin();
+                    replica.links.commits.on_commit(origin, replica.sequencer.protocol(), slots);
+                }
+                replica.loops.apply.accept_commands(channels);
+                self.give_executor(n, work);
+            }
+            CoreOutput::Reads(reads) => {
+                for (read, channel) in reads {
+                    self.give_read(n, read, channel);
+                }
+            }
+            CoreOutput::Snapshot(work) => self.give_snapshot_store(n, work),
+            CoreOutput::Answers(answers) => self.reply_to_all(n, answers),
+            CoreOutput::Reject(ticket, rejection) => {
+                self.reply(n, ticket, AttemptResult::Rejected(rejection))
+            }
+            CoreOutput::LeaderChanged => self.replica(n).totals.leader_changes += 1,
+            CoreOutput::Decision(_) => {}
+        }
     }
 
     fn no_longer_pending(&mut self, n: usize, ticket: Ticket) {
@@ -495,6 +576,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 }
+
+/// How many messages and reports in a thousand wake the core without a delay.
+const PROMPT_PER_MILLE: u64 = 750;
 
 /// How long a peer counts as reachable after the leader has received a message from it.
 ///

@@ -1,16 +1,21 @@
 //! The log thread, and the segment thread next to it.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
-use consensusctl_core::{Input, Pressure, RecordRequest};
+use consensusctl_core::{Input, RecordRequest};
+use consensusctl_engine::{LogJob, Logged, SegmentJob};
 use consensusctl_telemetry::DiskFact;
 use consensusctl_wal::Preparation;
 
-use super::FULL_DISK_RETRY_US;
 use crate::world::event::StageStep;
 use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    pub(super) fn wake_log(&mut self, n: usize) {
+    pub(super) fn give_log(&mut self, n: usize, job: LogJob) {
+        self.replica(n).log.jobs.push(job);
+        self.wake_log(n);
+    }
+
+    pub(crate) fn wake_log(&mut self, n: usize) {
         let replica = self.replica(n);
         if !std::mem::replace(&mut replica.log.busy, true) {
             self.hand_over(n, StageStep::LogWrite);
@@ -21,14 +26,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.crash_if_due(n) {
             return Ok(());
         }
-        if let Some(prepared) = self.replica(n).log.prepared.take() {
-            self.replica(n).log.preparing = false;
-            match self.replica(n).logger.prepared(prepared) {
-                Ok(room) => self.report_pressure(n, room),
+        for job in std::mem::take(&mut self.replica(n).log.jobs) {
+            let replica = self.replica(n);
+            replica.log.preparing &= !matches!(job, LogJob::Prepared(_));
+            match replica.loops.log.accept::<P::Message>(job, &mut replica.logger) {
+                Ok(Some(report)) => self.report(n, report),
+                Ok(None) => {}
                 Err(error) => return self.disk_failed(n, &error),
             }
         }
-        match self.replica(n).logger.write() {
+        let now = self.nodes[n].clock.at(self.now);
+        let replica = self.replica(n);
+        replica.log.sync_began = now;
+        match replica.loops.log.write(now, &mut replica.logger) {
             Ok(true) => {
                 self.replica(n).log.syncing = true;
                 let delay = self.sync_delay(n);
@@ -37,7 +47,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(())
             }
             Ok(false) => {
-                self.end_of_round(n, false);
+                self.end_of_round(n);
                 Ok(())
             }
             Err(error) => self.disk_failed(n, &error),
@@ -66,6 +76,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Ok(logged) => logged,
             Err(error) => return self.disk_failed(n, &error),
         };
+        let now = self.nodes[n].clock.at(self.now);
+        let replica = self.replica(n);
+        let took = now.since(replica.log.sync_began);
+        for report in replica.loops.log.on_synced::<P::Message>(logged, took) {
+            if let Input::Durable(durable) = report {
+                self.note_durable(n, Logged { durable, ..logged })?;
+            }
+            self.report(n, report);
+        }
+        self.end_of_round(n);
+        Ok(())
+    }
+
+    /// Tells the checks about a sync that the log thread of node `n` reports to the core.
+    fn note_durable(&mut self, n: usize, logged: Logged) -> CheckResult {
         self.trace_at(n, || DiskFact::Synced { up_to: logged.durable, took_us: None });
         self.mix(logged.durable.0);
         self.observed.syncs += u64::from(!self.nodes[n].byzantine);
@@ -78,46 +103,63 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !self.nodes[n].byzantine {
             self.observed.invariants.durable(self.nodes[n].id, logged.durable)?;
         }
-        self.report(n, Input::Durable(logged.durable));
-        self.report_pressure(n, logged.pressure);
-        self.end_of_round(n, true);
         Ok(())
     }
 
     /// Ends a round of the log thread: starts preparing the next segment if needed, and wakes the thread again if it
     /// has more work.
-    ///
-    /// `wrote` is whether the round wrote anything. If not, queued records wait for the next segment, or for the retry
-    /// of a full disk.
-    pub(super) fn end_of_round(&mut self, n: usize, wrote: bool) {
+    fn end_of_round(&mut self, n: usize) {
         let replica = self.replica(n);
         replica.log.busy = false;
-        let more = replica.log.prepared.is_some() || (wrote && !replica.logger.is_idle());
+        let more = !replica.log.jobs.is_empty();
         if let Some(preparation) = replica.logger.preparation() {
             replica.log.preparing = true;
             let delay = self.handover.between(100, 5000);
-            self.later(n, delay, StageStep::Prepare(Box::new(preparation)));
+            self.give_segments(n, delay, SegmentJob::Prepare(preparation));
         }
         if more {
             self.wake_log(n);
         }
     }
 
-    pub(super) fn report_pressure(&mut self, n: usize, pressure: Pressure) {
-        if std::mem::replace(&mut self.replica(n).log.pressure, pressure) != pressure {
-            self.report(n, Input::Storage(pressure));
-        }
+    /// Queues a job for the segment thread of node `n`, and lets the thread finish one more job after `delay`.
+    pub(super) fn give_segments(&mut self, n: usize, delay: u64, job: SegmentJob) {
+        self.replica(n).loops.segments.push(job);
+        self.wake_segments(n, delay);
     }
 
-    pub(super) fn prepare(&mut self, n: usize, preparation: Preparation) {
+    fn wake_segments(&mut self, n: usize, delay: u64) {
+        self.replica(n).log.segment_steps += 1;
+        self.later(n, delay, StageStep::Segments);
+    }
+
+    /// Lets the segment thread of node `n` do its next job.
+    pub(super) fn segment_job(&mut self, n: usize) -> CheckResult {
+        let clock = self.nodes[n].clock;
+        let now = clock.at(self.now);
+        let replica = self.replica(n);
+        replica.log.segment_steps -= 1;
+        match replica.loops.segments.next_job(now) {
+            Some(SegmentJob::Prepare(preparation)) => self.prepare(n, preparation),
+            Some(SegmentJob::Read(request)) => self.read_records(n, request)?,
+            Some(SegmentJob::RetryLog) => self.give_log(n, LogJob::Retry),
+            None => {}
+        }
+        let sleeping = self.nodes[n].replica.as_ref().filter(|replica| replica.log.segment_steps == 0);
+        if let Some(deadline) = sleeping.and_then(|replica| replica.loops.segments.deadline()) {
+            self.wake_segments(n, clock.when(self.now, deadline) - self.now);
+        }
+        Ok(())
+    }
+
+    fn prepare(&mut self, n: usize, preparation: Preparation) {
         if self.crash_if_due(n) {
             return;
         }
         let prepared = preparation.run();
-        if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
-            self.later(n, FULL_DISK_RETRY_US, StageStep::Retry);
-        }
-        self.hand_over(n, StageStep::Prepared(Box::new(prepared)));
+        let now = self.nodes[n].clock.at(self.now);
+        let job = self.replica(n).loops.segments.on_prepared(now, prepared);
+        self.give_log(n, job);
     }
 
     pub(super) fn read_records(&mut self, n: usize, request: RecordRequest) -> CheckResult {
@@ -126,13 +168,5 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Err(error) => return self.disk_failed(n, &error),
         }
         Ok(())
-    }
-
-    pub(super) fn retry(&mut self, n: usize) {
-        let replica = self.replica(n);
-        replica.logger.retry();
-        replica.snapshot_store.retry();
-        self.wake_snapshot_store(n);
-        self.wake_log(n);
     }
 }

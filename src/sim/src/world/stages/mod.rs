@@ -1,5 +1,5 @@
-//! Simulates a node's tasks and threads, one event at a time. They pass results between the stages of the engine: the
-//! protocol, the log, execution and the snapshot store.
+//! Simulates a node's tasks and threads, one event at a time. The engine's loops make all decisions, as in a real
+//! node. This module adds the events, the delays and the checks.
 //!
 //! Each result is delayed by a random time, which is often zero. The node may crash between any two effects of a stage.
 
@@ -18,9 +18,6 @@ use super::event::{AttemptResult, SimEvent, StageStep};
 use super::node::Replica;
 use crate::world::Workload;
 
-/// How long the snapshot store waits before it tries a full disk again, in microseconds; the same as in production.
-const FULL_DISK_RETRY_US: u64 = 500_000;
-
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Carries out a step of a running node.
     pub(crate) fn step(&mut self, n: usize, step: StageStep<P, W>) -> CheckResult {
@@ -29,18 +26,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
             StageStep::FromClient(message) => self.on_client_message(n, message)?,
             StageStep::Links => self.on_links_tick(n)?,
             StageStep::Dial => self.dial_all(n, false)?,
-            StageStep::Core(event) => self.core(n, event)?,
+            StageStep::Report(event) => self.on_report(n, event)?,
             StageStep::Timer(at) => self.on_timer(n, at)?,
             StageStep::Wake => self.wake(n)?,
             StageStep::LogWrite => self.log_write(n)?,
             StageStep::LogSynced => self.log_synced(n)?,
-            StageStep::Prepare(preparation) => self.prepare(n, *preparation),
-            StageStep::Prepared(prepared) => {
-                self.replica(n).log.prepared = Some(*prepared);
-                self.wake_log(n);
-            }
-            StageStep::Retry => self.retry(n),
-            StageStep::ReadRecords(request) => self.read_records(n, request)?,
+            StageStep::Segments => self.segment_job(n)?,
+            StageStep::SnapshotTimer => self.on_snapshot_timer(n),
             StageStep::Execute => self.execute(n)?,
             StageStep::Executed => self.executed(n)?,
             StageStep::Reply(ticket, reply) => self.reply(n, ticket, AttemptResult::Reply(reply)),

@@ -1,16 +1,20 @@
 //! The thread of the snapshot store.
 
-use consensusctl_core::Input;
+use std::time::Duration;
+
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_engine::{ExecutorWork, SnapshotResult, SnapshotWork};
+use consensusctl_engine::{SnapshotLoop, SnapshotOutput, SnapshotResult, SnapshotWork};
 use consensusctl_telemetry::SnapshotFact;
 
-use super::FULL_DISK_RETRY_US;
 use crate::world::event::StageStep;
 use crate::world::{Workload, World};
 
 /// The longest duration of a snapshot store operation that reads or writes no snapshot data, in microseconds.
 const QUICK_WORK_US: u64 = 50;
+
+/// The delay before a step of the snapshot thread, divided by this number, counts as the step's work. The remainder of
+/// the delay overlaps with the thread's rest after the previous step.
+const DELAY_PER_WORK: u64 = 4;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_snapshot_store(&mut self, n: usize, work: SnapshotWork) {
@@ -24,27 +28,51 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let longest =
                 if replica.snapshot_store.is_next_quick() { QUICK_WORK_US } else { self.plan.piece_delay };
             let delay = self.handover.between(20, longest);
-            self.later(n, delay, StageStep::SnapshotStore);
+            let replica = self.replica(n);
+            replica.apply.snapshot_work = Duration::from_micros(delay / DELAY_PER_WORK);
+            let has_work = !replica.snapshot_store.is_idle();
+            let rest = self.until_snapshot_deadline(n).filter(|_| has_work).unwrap_or(0);
+            self.later(n, delay.max(rest), StageStep::SnapshotStore);
         }
+    }
+
+    /// The time until the deadline of the snapshot loop of node `n`, in microseconds.
+    fn until_snapshot_deadline(&self, n: usize) -> Option<u64> {
+        let replica = self.nodes[n].replica.as_ref()?;
+        let deadline = replica.loops.snapshots.deadline(&replica.snapshot_store)?;
+        Some(self.nodes[n].clock.when(self.now, deadline) - self.now)
+    }
+
+    pub(super) fn on_snapshot_timer(&mut self, n: usize) {
+        self.replica(n).apply.has_snapshot_timer = false;
+        self.wake_snapshot_store(n);
     }
 
     pub(super) fn snapshot_store(&mut self, n: usize) -> CheckResult {
         if self.crash_if_due(n) {
             return Ok(());
         }
-        let result = match self.replica(n).snapshot_store.step() {
+        let now = self.nodes[n].clock.at(self.now);
+        let replica = self.replica(n);
+        let result = match replica.loops.snapshots.step(now, &mut replica.snapshot_store) {
             Ok(result) => result,
             Err(error) => return self.disk_failed(n, &error),
         };
         self.states_are_released(n)?;
         let replica = self.replica(n);
         replica.apply.snapshotting = false;
+        let logged = replica.logger.counters().bytes;
+        replica.loops.snapshots.on_stepped(now, replica.apply.snapshot_work, logged, &replica.snapshot_store);
         let idle = replica.snapshot_store.is_idle();
         if let Some(result) = result {
             self.on_snapshot_result(n, result)?;
         }
         if !idle {
             self.wake_snapshot_store(n);
+        } else if let Some(delay) = self.until_snapshot_deadline(n)
+            && !std::mem::replace(&mut self.replica(n).apply.has_snapshot_timer, true)
+        {
+            self.later(n, delay, StageStep::SnapshotTimer);
         }
         Ok(())
     }
@@ -64,31 +92,29 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     pub(super) fn on_snapshot_result(&mut self, n: usize, result: SnapshotResult<W::Machine>) -> CheckResult {
         let id = self.nodes[n].id;
-        if let Some(size) = self.replica(n).snapshot_store.size_after(&result) {
-            self.report(n, Input::SnapshotSize(size));
-        }
-        match result {
+        match &result {
             SnapshotResult::Saved(meta) => {
                 self.observed.stats.snapshots += 1;
                 if !self.nodes[n].byzantine {
-                    self.observed.agreement.snapshot(id, &meta)?;
-                    self.observed.invariants.snapshot(id, &meta);
+                    self.observed.agreement.snapshot(id, meta)?;
+                    self.observed.invariants.snapshot(id, meta);
                 }
                 self.trace_at(n, || SnapshotFact::Saved { index: meta.index });
-                self.report(n, Input::Saved(meta));
             }
-            SnapshotResult::Piece(piece) => self.report(n, Input::Piece(piece)),
-            SnapshotResult::Progress(progress) => self.report(n, Input::Install(progress)),
-            SnapshotResult::Received { meta, state, repair } => {
+            SnapshotResult::Received { meta, .. } => {
                 if !self.nodes[n].byzantine {
-                    self.observed.agreement.snapshot(id, &meta)?;
-                    self.observed.invariants.snapshot(id, &meta);
+                    self.observed.agreement.snapshot(id, meta)?;
+                    self.observed.invariants.snapshot(id, meta);
                 }
                 self.trace_at(n, || SnapshotFact::Received { index: meta.index });
-                self.give_executor(n, ExecutorWork::Replace { meta, state, repair });
             }
-            SnapshotResult::Shrunk => {}
-            SnapshotResult::Full => self.later(n, FULL_DISK_RETRY_US, StageStep::Retry),
+            _ => {}
+        }
+        for output in SnapshotLoop::route::<P::Message, _>(result, &self.replica(n).snapshot_store) {
+            match output {
+                SnapshotOutput::Report(report) => self.report(n, report),
+                SnapshotOutput::Apply(work) => self.give_executor(n, work),
+            }
         }
         Ok(())
     }
