@@ -5,15 +5,14 @@
 //! and sign for each of them separately. So requests accumulate on the threads that serve clients, until the other
 //! tasks there have had a turn. Answers return to these threads together. Nothing waits for a timer.
 
-use std::collections::BTreeMap;
 use std::sync::mpsc;
 
-use consensusctl_core::{StateMachine, Ticket};
+use consensusctl_core::StateMachine;
 use consensusctl_engine::ExecutorWork;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::yield_now;
 
-use crate::messages::{ClientCall, CoreRequest, ToApply};
+use crate::messages::{CoreRequest, NodeCall, ToApply};
 use crate::reply::{NodeError, NodeReply, Responder};
 use crate::runtime::CLIENT_THREADS;
 
@@ -36,9 +35,9 @@ pub(crate) trait Receiver: Clone + Send + 'static {
 }
 
 impl<M: StateMachine> Receiver for UnboundedSender<CoreRequest<M>> {
-    type Item = ClientCall<M>;
+    type Item = NodeCall<M>;
 
-    fn take(&self, batch: Vec<ClientCall<M>>) -> Result<(), NodeError> {
+    fn take(&self, batch: Vec<NodeCall<M>>) -> Result<(), NodeError> {
         self.send(CoreRequest::Calls(batch)).map_err(|_| NodeError::Stopped)
     }
 }
@@ -80,16 +79,11 @@ impl<R: Receiver> Batcher<R> {
     }
 }
 
-/// Sends each answer to its caller, if the caller is in `waiting`.
-pub(crate) fn answer_all<R: Send + 'static>(
-    answers: &mut Vec<(Ticket, R)>,
-    waiting: &mut BTreeMap<Ticket, Responder<R>>,
-    epoch: u64,
-) {
-    let with_caller = |(ticket, reply)| Some((waiting.remove(&ticket)?, NodeReply { reply, epoch }));
-    let answers: Vec<_> = answers.drain(..).filter_map(with_caller).collect();
+/// Sends each answer to its caller.
+pub(crate) fn answer_all<R: Send + 'static>(answers: Vec<(Responder<R>, R)>, epoch: u64) {
     let are_several = answers.len() > 1;
-    let send = move || answers.into_iter().for_each(|(reply, answer)| reply.send(Ok(answer)));
+    let send =
+        move || answers.into_iter().for_each(|(channel, reply)| channel.send(Ok(NodeReply { reply, epoch })));
     if are_several {
         CLIENT_THREADS.spawn(async move { send() });
     } else {

@@ -1,20 +1,21 @@
-//! The core task: takes what has arrived, gives it to the sequencer, and dispatches the effects.
+//! The core task: takes what has arrived, gives it to the engine's core loop, and delivers the loop's outputs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use consensusctl_coordination::Removals;
+use consensusctl_coordination::MemberTracker;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    Attack, Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, NodeId,
-    Pressure, Protocol, RejectReason, Rejection, RequestId, Role, Shortage, SnapshotSize, StateMachine,
-    Status, Ticket, Time, TraceEvent,
+    Attack, Index, Input, LostCommit, Message as _, NodeId, Pressure, Protocol, RejectReason, Rejection,
+    Role, Shortage, SnapshotSize, StateMachine, Status, Ticket, Time, TraceEvent,
 };
-use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer};
+use consensusctl_engine::{
+    ClientCall, CoreInput, CoreLoop, CoreOutput, Effects, Event, ExecutorWork, LogJob, ReplyChannel as _,
+    SegmentJob, Sequencer,
+};
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, Links, Received};
 use consensusctl_telemetry::scene::{LogView, NodeInspection, Sample};
 use consensusctl_telemetry::{FaultFact, HealFact, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
@@ -25,10 +26,10 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
 use crate::messages::{
-    ClientCall, CoreRequest, Proposer, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore,
+    ControlRequest, CoreRequest, NodeCall, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore,
 };
 use crate::reply::Responder;
-use crate::runtime::clock::{Clock, unix_micros};
+use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::tasks::rollback_markers::SharedCommits;
@@ -68,12 +69,11 @@ pub(crate) struct Work<M: StateMachine> {
 /// The core task's state.
 pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) sequencer: Sequencer<P, M>,
+    pub(crate) batch_loop: CoreLoop<P, M, Responder<M::Reply>, MessageId>,
     pub(crate) work: Work<M>,
     pub(crate) applied: QuietProgress,
     pub(crate) links: Links<P>,
-    /// The membership configuration for which this node's peer links were last updated.
-    pub(crate) configuration: Arc<Configuration>,
-    pub(crate) removals: Removals,
+    pub(crate) members: MemberTracker,
     pub(crate) commits: SharedCommits,
     /// The index of the last write that this node acknowledged while it ran on an outdated copy of its data directory,
     /// before a restart. The cluster has probably lost that write.
@@ -84,16 +84,12 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) clock: Clock,
     pub(crate) gate: Gate,
     pub(crate) epoch: Arc<AtomicU64>,
-    /// The last known leader, and its epoch.
-    pub(crate) leader: Option<(NodeId, Epoch)>,
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) recorder: Recorder,
     pub(crate) samples: VecDeque<Sample>,
     /// When the last sample of the counters was taken.
     pub(crate) sampled: Time,
-    pub(crate) proposer: Proposer,
-    /// The reply channels of requests that the protocol is working on.
-    pub(crate) waiting: BTreeMap<Ticket, Responder<M::Reply>>,
+    /// The effects of the protocol's current step.
     pub(crate) effects: Effects<P, M>,
     /// The replica's current attack, if any.
     pub(crate) attack: Option<Attack>,
@@ -117,7 +113,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         // The deadline moves with most messages. Postponing a timer costs much less than replacing it.
         let mut timer = pin!(sleep_until(Instant::now()));
         while wait_for_input(&mut inputs, &mut batch, timer.as_mut(), self.due()).await {
-            if self.waiting.len() > 1 {
+            if self.batch_loop.waiting() > 1 {
                 // Under load, other links probably have something, too.
                 tokio::task::yield_now().await;
             }
@@ -128,8 +124,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 continue;
             }
             self.process(&mut batch);
-            self.follow_configuration();
-            self.follow_removals();
+            self.follow_members();
             self.sample();
             if self.dispatch_effects().is_err() && !self.quarantine.has_begun() {
                 return; // A thread has ended and logged why; the node is stopping.
@@ -137,28 +132,20 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Adjusts the links after a membership change.
-    fn follow_configuration(&mut self) {
-        let configuration = self.sequencer.protocol().configuration();
-        if Arc::ptr_eq(configuration, &self.configuration) {
-            return;
-        }
-        self.configuration = Arc::clone(configuration);
-        if let Err(error) = self.links.follow(&self.configuration) {
+    /// Adjusts the links after a membership change, and ends the node if it is a former member.
+    fn follow_members(&mut self) {
+        let links = &mut self.links;
+        let changes =
+            self.members.follow(self.clock.now(), self.sequencer.protocol(), || links.reporting_removal());
+        if let Some(configuration) = &changes.configuration
+            && let Err(error) = links.follow(configuration)
+        {
             tracing::error!("{error}");
         }
-    }
-
-    /// Cuts off former members, and ends the node if it is a former member itself.
-    fn follow_removals(&mut self) {
-        let decided = self.sequencer.protocol().decided_configuration();
-        let links = &mut self.links;
-        let Some(removed) = self.removals.poll(self.clock.now(), decided, || links.reporting_removal())
-        else {
-            return;
-        };
-        links.cut_off(&removed);
-        if removed.contains(&self.proposer.id) && self.failed.borrow().is_none() {
+        if let Some(removed) = &changes.cut_off {
+            links.cut_off(removed);
+        }
+        if changes.is_removed && self.failed.borrow().is_none() {
             tracing::warn!("the node is stopping: {}", NodeFailure::Removed);
             self.failed.send_replace(Some(NodeFailure::Removed));
         }
@@ -190,36 +177,73 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         deadline.map(|time| self.clock.instant(time).into())
     }
 
-    /// Passes a batch of inputs to the sequencer, which drives the protocol.
-    ///
-    /// Reports from the worker threads come first, since other inputs may depend on them. An expired timer comes next,
-    /// so that a flood of messages cannot delay a heartbeat.
+    /// Passes a batch of inputs through the core loop, and then answers the batch's control requests.
     fn process(&mut self, batch: &mut InputBatch<P, M>) {
         for report in batch.reports.drain(..) {
-            if let Event::Input(Input::Durable(lsn)) = &report {
-                tracing::debug!(target: crate::STORAGE, "the log is durable up to record {lsn}");
-            }
-            self.handle(report);
+            self.batch_loop.push_report(report);
         }
         if let Some(index) = self.applied.take() {
-            self.handle(Input::Applied { index, outcomes: Vec::new() });
-        }
-        if self.sequencer.deadline().is_some_and(|deadline| deadline <= self.clock.now()) {
-            self.handle(Input::Timeout);
+            self.batch_loop.push_applied(index);
         }
         for (from, count) in batch.refused.drain(..) {
-            self.sequencer.note_refused(self.clock.now(), from, count);
+            self.batch_loop.push_refused(from, count);
         }
         for Received { from, id, message } in batch.messages.drain(..) {
-            tracing::debug!(target: crate::MESSAGES, "{} from {from}", message.get().kind());
-            self.recorder.record(|| RawEvent::Received(MessageRecord::of(from, id, message.get())));
-            self.handle_caused(Input::Message { from, message }.into(), Some((from, id)));
+            self.batch_loop.push_message(from, message, id);
         }
-        let calls = self.process_requests(batch);
-        self.process_calls(calls);
-        while std::mem::take(&mut self.effects.barrier) {
-            self.handle(Input::Propose(vec![self.proposer.propose(Bytes::new())]));
+        let controls = self.push_requests(batch);
+        loop {
+            let now = self.clock.now();
+            let Some(input) = self.batch_loop.next_input(now, wall_time, &mut self.sequencer) else { break };
+            self.step(now, input);
         }
+        for request in controls {
+            self.answer_control(request);
+        }
+    }
+
+    /// Passes the requests of a batch to the core loop, except for the control requests, which are returned.
+    fn push_requests(&mut self, batch: &mut InputBatch<P, M>) -> Vec<ControlRequest> {
+        let mut controls = Vec::new();
+        let mut to_record = if self.recorder.is_on() { MAX_RECORDED } else { 0 };
+        for request in batch.requests.drain(..) {
+            match request {
+                CoreRequest::Calls(calls) => {
+                    for mut call in calls {
+                        if to_record > 0 && self.record_call(&mut call) {
+                            to_record -= 1;
+                        }
+                        self.batch_loop.push_call(call);
+                    }
+                }
+                CoreRequest::ShortenLog => {
+                    self.batch_loop.push_instruction(Input::SnapshotSize(SnapshotSize::NO_ROOM));
+                }
+                CoreRequest::TransferLeadership(to) => {
+                    self.batch_loop.push_instruction(Input::TransferLeadership(to));
+                }
+                CoreRequest::Control(request) => controls.push(request),
+            }
+        }
+        controls
+    }
+
+    /// Selects a call for the event trace, unless its caller has given up. Returns whether the call was selected.
+    fn record_call(&self, call: &mut NodeCall<M>) -> bool {
+        match call {
+            ClientCall::Propose(_, reply) | ClientCall::Read(_, _, reply) if reply.is_abandoned() => {
+                return false;
+            }
+            ClientCall::Propose(proposal, reply) => {
+                self.recorder.proposed(proposal.id, &proposal.command);
+                reply.record(&self.recorder, Ticket::Command(proposal.id));
+            }
+            ClientCall::Read(id, read, reply) => {
+                self.recorder.record(|| RawEvent::Read(*id, M::describe_query(read)));
+                reply.record(&self.recorder, Ticket::Read(*id));
+            }
+        }
+        true
     }
 
     /// Handles a batch of inputs after a storage fault has put the node into quarantine. Answers status requests,
@@ -227,16 +251,20 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     fn process_in_quarantine(&mut self, batch: &mut InputBatch<P, M>) {
         batch.reports.clear();
         batch.messages.clear();
-        batch.requests.retain(|request| {
-            !matches!(request, CoreRequest::TransferLeadership(_) | CoreRequest::ShortenLog)
-        });
-        let rejection =
-            |reason, never_executed| Err(Rejection { reason, never_executed, leader: None }.into());
-        for reply in std::mem::take(&mut self.waiting).into_values() {
-            reply.send(rejection(RejectReason::TimedOut, false));
+        for (reply, rejection) in self.batch_loop.give_up() {
+            reply.send(Err(rejection.into()));
         }
-        for ClientCall::Propose(_, reply) | ClientCall::Read(_, _, reply) in self.process_requests(batch) {
-            reply.send(rejection(RejectReason::NoLeader, true));
+        let refusal = Rejection { reason: RejectReason::NoLeader, never_executed: true, leader: None };
+        for request in batch.requests.drain(..) {
+            match request {
+                CoreRequest::Calls(calls) => {
+                    for ClientCall::Propose(_, reply) | ClientCall::Read(_, _, reply) in calls {
+                        reply.send(Err(refusal.clone().into()));
+                    }
+                }
+                CoreRequest::ShortenLog | CoreRequest::TransferLeadership(_) => {}
+                CoreRequest::Control(request) => self.answer_control(request),
+            }
         }
     }
 
@@ -259,90 +287,44 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Handles all requests but the calls of clients, which it returns.
-    fn process_requests(&mut self, batch: &mut InputBatch<P, M>) -> Vec<ClientCall<M>> {
-        let mut calls = Vec::new();
-        for request in batch.requests.drain(..) {
-            match request {
-                CoreRequest::Calls(more) => calls.extend(more),
-                CoreRequest::Status(reply) => {
-                    let mut status = self.replica_status();
-                    status.why.extend(self.links.refusals());
-                    let lost = self.lost.map(|index| LostCommit { index: index.0, is_executed: false });
-                    status.lost = status.lost.or(lost);
-                    // The caller may have stopped waiting.
-                    let _ = reply.send(NodeStatus {
-                        replica: status,
-                        quarantine: self.quarantine.fault().cloned(),
-                        disk_full: self.sequencer.pressure() == Pressure::Full(Shortage::Disk),
-                        counters: self.counters.totals(self.links.counters()),
-                        attack: self.attack.clone(),
-                        ..NodeStatus::default()
-                    });
-                }
-                CoreRequest::RoundTrips(reply) => {
-                    let _ = reply.send(self.links.round_trips());
-                }
-                CoreRequest::Links(reply) => {
-                    let _ = reply
-                        .send(self.configuration.ids().filter_map(|id| self.links.measure(id)).collect());
-                }
-                CoreRequest::Inspect(after_us, reply) => {
-                    let inspection = self.sequencer.protocol().inspect(self.clock.now());
-                    let _ = reply.send(NodeInspection {
-                        log: LogView::new(inspection, P::show_epoch, M::describe_command),
-                        samples: self.samples.iter().filter(|it| it.at_us > after_us).copied().collect(),
-                    });
-                }
-                CoreRequest::Evidence(reply) => {
-                    let _ = reply.send(self.sequencer.protocol().evidence());
-                }
-                CoreRequest::LossReported => self.commits.lock().lost = None,
-                CoreRequest::ShortenLog => self.handle(Input::SnapshotSize(SnapshotSize::NO_ROOM)),
-                CoreRequest::TransferLeadership(to) => self.handle(Input::TransferLeadership(to)),
-                CoreRequest::SetAttack(attack, reply) => {
-                    let _ = reply.send(self.set_attack(attack));
-                }
+    fn answer_control(&mut self, request: ControlRequest) {
+        match request {
+            ControlRequest::Status(reply) => {
+                let mut status = self.replica_status();
+                status.why.extend(self.links.refusals());
+                let lost = self.lost.map(|index| LostCommit { index: index.0, is_executed: false });
+                status.lost = status.lost.or(lost);
+                // The caller may have stopped waiting.
+                let _ = reply.send(NodeStatus {
+                    replica: status,
+                    quarantine: self.quarantine.fault().cloned(),
+                    disk_full: self.sequencer.pressure() == Pressure::Full(Shortage::Disk),
+                    counters: self.counters.totals(self.links.counters()),
+                    attack: self.attack.clone(),
+                    ..NodeStatus::default()
+                });
             }
-        }
-        calls
-    }
-
-    fn process_calls(&mut self, calls: Vec<ClientCall<M>>) {
-        let mut proposals = Vec::new();
-        let mut reads = Vec::new();
-        let mut recorded = if self.recorder.is_on() { 0 } else { MAX_RECORDED };
-        for call in calls {
-            match call {
-                // The caller gave up before the request was started.
-                ClientCall::Propose(_, reply) | ClientCall::Read(_, _, reply) if reply.is_abandoned() => {}
-                ClientCall::Propose(proposal, mut reply) => {
-                    if recorded < MAX_RECORDED {
-                        recorded += 1;
-                        self.recorder.proposed(proposal.id, &proposal.command);
-                        reply.record(&self.recorder, Ticket::Command(proposal.id));
-                    }
-                    self.waiting.insert(Ticket::Command(proposal.id), reply);
-                    proposals.push(proposal);
-                }
-                ClientCall::Read(id, read, mut reply) => {
-                    if recorded < MAX_RECORDED {
-                        recorded += 1;
-                        self.recorder.record(|| RawEvent::Read(id, M::describe_query(&read)));
-                        reply.record(&self.recorder, Ticket::Read(id));
-                    }
-                    self.waiting.insert(Ticket::Read(id), reply);
-                    reads.push((id, read));
-                }
+            ControlRequest::RoundTrips(reply) => {
+                let _ = reply.send(self.links.round_trips());
             }
-        }
-        if !proposals.is_empty() {
-            self.counters.proposals.fetch_add(proposals.len() as u64, Ordering::Relaxed);
-            self.handle(Input::Propose(proposals));
-        }
-        if !reads.is_empty() {
-            let input = self.sequencer.hold_reads(reads);
-            self.handle(input);
+            ControlRequest::Links(reply) => {
+                let members = self.members.configuration().ids();
+                let _ = reply.send(members.filter_map(|id| self.links.measure(id)).collect());
+            }
+            ControlRequest::Inspect(after_us, reply) => {
+                let inspection = self.sequencer.protocol().inspect(self.clock.now());
+                let _ = reply.send(NodeInspection {
+                    log: LogView::new(inspection, P::show_epoch, M::describe_command),
+                    samples: self.samples.iter().filter(|it| it.at_us > after_us).copied().collect(),
+                });
+            }
+            ControlRequest::Evidence(reply) => {
+                let _ = reply.send(self.sequencer.protocol().evidence());
+            }
+            ControlRequest::LossReported => self.commits.lock().lost = None,
+            ControlRequest::SetAttack(attack, reply) => {
+                let _ = reply.send(self.set_attack(attack));
+            }
         }
     }
 
@@ -366,140 +348,93 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         Ok(())
     }
 
-    fn handle(&mut self, event: impl Into<Event<P::Message>>) {
-        self.handle_caused(event.into(), None);
-    }
-
-    /// Passes an event to the protocol. If the event is a received message, `cause` has the message's sender and id,
-    /// for tracing.
-    fn handle_caused(&mut self, event: Event<P::Message>, cause: Option<(NodeId, MessageId)>) {
-        let before = self.effects.trace.len();
-        self.sequencer.handle(self.clock.now(), event, &mut self.effects);
-        for event in &self.effects.trace[before..] {
+    /// Passes an input to the protocol, and records the input and its results for traces.
+    fn step(&mut self, now: Time, CoreInput { event, tag }: CoreInput<P, MessageId>) {
+        let mut cause = None;
+        match (&event, tag) {
+            (Event::Input(Input::Message { from, message }), Some(id)) => {
+                tracing::debug!(target: crate::MESSAGES, "{} from {from}", message.get().kind());
+                self.recorder.record(|| RawEvent::Received(MessageRecord::of(*from, id, message.get())));
+                cause = Some((*from, id));
+            }
+            (Event::Input(Input::Durable(lsn)), _) => {
+                tracing::debug!(target: crate::STORAGE, "the log is durable up to record {lsn}");
+            }
+            (Event::Input(Input::Propose(proposals)), _) => {
+                // A barrier is an empty command, and comes from no client.
+                let commands = proposals.iter().filter(|proposal| !proposal.command.is_empty()).count();
+                self.counters.proposals.fetch_add(commands as u64, Ordering::Relaxed);
+            }
+            _ => {}
+        }
+        self.sequencer.handle(now, event, &mut self.effects);
+        for event in &self.effects.trace {
             self.recorder.record(|| RawEvent::Decided { event: event.clone(), cause });
         }
+        for work in &self.effects.execute {
+            if let ExecutorWork::Commit(slots) = work
+                && let Some((first, last)) = slots.first().zip(slots.last())
+            {
+                self.recorder.record(|| RawEvent::Committed { first: first.index, last: last.index });
+            }
+        }
+        self.batch_loop.collect(&mut self.effects);
     }
 
-    /// Sends the messages and the work for the worker threads that the last batch of inputs has produced. Fails if a
-    /// thread has ended.
+    /// Delivers the outputs of the last batch to the links, the worker threads and the clients. Fails if a thread has
+    /// ended.
     fn dispatch_effects(&mut self) -> Result<(), Disconnected> {
-        if !self.effects.log.is_empty() {
-            self.work
-                .log
-                .send(ToLog::Work(std::mem::take(&mut self.effects.log)))
-                .map_err(|_| Disconnected)?;
-        }
-        for (to, message) in self.effects.send.drain(..) {
-            tracing::debug!(target: crate::MESSAGES, "{} to {to}", message.kind());
-            self.links.call_back(to, &message);
-            self.links.send(to, message);
-        }
-        for request in self.effects.read_records.drain(..) {
-            self.work.segments.send(ToSegments::Read(request)).map_err(|_| Disconnected)?;
-        }
-        self.dispatch_to_apply()?;
-        for work in self.effects.snapshot_store.drain(..) {
-            self.work.snapshot_store.send(ToSnapshotStore::Work(work)).map_err(|_| Disconnected)?;
-        }
-        let epoch = self.epoch.load(Ordering::Relaxed);
-        answer_all(&mut self.effects.answered, &mut self.waiting, epoch);
-        for (ticket, rejection) in self.effects.rejected.drain(..) {
-            if let Some(reply) = self.waiting.remove(&ticket) {
-                reply.send(Err(rejection.into()));
+        let origin = self.batch_loop.ids().origin();
+        let Work { log, segments, apply, snapshot_store } = &self.work;
+        let mut are_running = true;
+        self.batch_loop.finish_batch(|output| match output {
+            CoreOutput::Log(work) => are_running &= log.send(ToLog::Job(LogJob::Work(work))).is_ok(),
+            // To its peers, a node whose log has failed has crashed.
+            CoreOutput::Send(..) if !are_running => {}
+            CoreOutput::Send(to, message) => {
+                tracing::debug!(target: crate::MESSAGES, "{} to {to}", message.kind());
+                self.links.call_back(to, &message);
+                self.links.send(to, message);
             }
-        }
-        self.trace();
-        Ok(())
-    }
-
-    /// Passes work to the apply thread, together with its reply channels.
-    ///
-    /// Reads are sent last, in one batch. Their order in the queue does not matter, because each read waits for its own
-    /// log index to be applied.
-    fn dispatch_to_apply(&mut self) -> Result<(), Disconnected> {
-        let mut reads = Vec::new();
-        for work in std::mem::take(&mut self.effects.execute) {
-            let replies = match &work {
-                ExecutorWork::Read { id, .. } => {
-                    reads.extend(self.waiting.remove(&Ticket::Read(*id)).map(|reply| (work, reply)));
-                    continue;
+            CoreOutput::ReadRecords(request) => {
+                are_running &= segments.send(ToSegments::Job(SegmentJob::Read(request))).is_ok();
+            }
+            CoreOutput::Apply(work, replies) => {
+                if let ExecutorWork::Commit(slots) = &work {
+                    self.commits.lock().on_commit(origin, self.sequencer.protocol(), slots);
                 }
-                ExecutorWork::Commit(slots) => {
-                    self.commits.lock().on_commit(self.proposer.origin(), self.sequencer.protocol(), slots);
-                    self.take_replies(slots)
-                }
-                _ => Vec::new(),
-            };
-            self.work.apply.send(ToApply::Work { work, replies }).map_err(|_| Disconnected)?;
-        }
-        if reads.is_empty() {
-            return Ok(());
-        }
-        self.work.apply.send(ToApply::Reads(reads)).map_err(|_| Disconnected)
-    }
-
-    /// Removes and returns the reply channels of this node's own commands in the committed `slots`.
-    ///
-    /// Under BFT, the channels stay with the core task, because the replies come from the protocol.
-    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Responder<M::Reply>)> {
-        if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
-            let first = first.index;
-            let last = last.index;
-            self.recorder.record(|| RawEvent::Committed { first, last });
-        }
-        let mut replies = Vec::new();
-        let origin = self.proposer.origin();
-        for Committed { index, proposals, .. } in slots {
-            let ids = proposals.iter().map(|proposal| proposal.id);
-            for id in ids.filter(|id| (id.origin, id.incarnation) == origin) {
-                replies.extend(self.take_reply(*index, id));
+                are_running &= apply.send(ToApply::Work { work, replies }).is_ok();
             }
-        }
-        replies
-    }
-
-    /// Marks command `id` as committed at `index`, and removes and returns its caller's reply channel.
-    ///
-    /// Returns `None` if no caller is waiting. Under BFT, leaves the channel in place and also returns `None`.
-    fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Responder<M::Reply>)> {
-        let ticket = Ticket::Command(id);
-        let reply = self.waiting.get(&ticket)?;
-        reply.committed();
-        if reply.is_recorded() {
-            self.recorder.record(|| RawEvent::Ordered { id, index });
-        }
-        if P::FAULT_MODEL == FaultModel::Byzantine {
-            return None;
-        }
-        self.waiting.remove(&ticket).map(|reply| (ticket, reply))
-    }
-
-    fn trace(&mut self) {
-        // Quorums are too frequent for the log.
-        for event in self.effects.trace.drain(..).filter(|event| !matches!(event, TraceEvent::Quorum(_))) {
-            if let TraceEvent::Became { epoch, .. } | TraceEvent::Follows { epoch, .. } = event {
-                self.epoch.store(epoch.0, Ordering::Relaxed);
+            CoreOutput::Reads(reads) => are_running &= apply.send(ToApply::Reads(reads)).is_ok(),
+            CoreOutput::Snapshot(work) => {
+                are_running &= snapshot_store.send(ToSnapshotStore::Work(work)).is_ok();
             }
-            let leader = match event {
-                TraceEvent::Follows { leader, epoch } => Some((leader, epoch)),
-                TraceEvent::Became { role: Role::Leader, epoch, .. } => Some((self.proposer.id, epoch)),
-                _ => None,
-            };
-            // A new leader may say both.
-            if leader.is_some() && leader != self.leader {
-                self.leader = leader;
+            CoreOutput::Answers(answers) => answer_all(answers, self.epoch.load(Ordering::Relaxed)),
+            CoreOutput::Reject(reply, rejection) => reply.send(Err(rejection.into())),
+            CoreOutput::LeaderChanged => {
                 self.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
             }
-            let text = P::describe_event(&event);
-            match event {
-                // Without a quorum, a node tries twice a second. Its status says so.
-                TraceEvent::Ignored { .. } | TraceEvent::Became { role: Role::PreCandidate, .. } => {
-                    tracing::debug!("{text}");
+            CoreOutput::Decision(decision) => {
+                if let TraceEvent::Became { epoch, .. } | TraceEvent::Follows { epoch, .. } = decision {
+                    self.epoch.store(epoch.0, Ordering::Relaxed);
                 }
-                TraceEvent::Convicted { .. } => tracing::warn!("{text}"),
-                _ => tracing::info!("{text}"),
+                log_decision::<P>(&decision);
             }
+        });
+        if are_running { Ok(()) } else { Err(Disconnected) }
+    }
+}
+
+/// Writes a decision of the protocol to the node's log.
+fn log_decision<P: Wire>(decision: &TraceEvent) {
+    let text = P::describe_event(decision);
+    match decision {
+        // Without a quorum, a node tries twice a second. Its status says so.
+        TraceEvent::Ignored { .. } | TraceEvent::Became { role: Role::PreCandidate, .. } => {
+            tracing::debug!("{text}");
         }
+        TraceEvent::Convicted { .. } => tracing::warn!("{text}"),
+        _ => tracing::info!("{text}"),
     }
 }
 

@@ -1,7 +1,7 @@
 //! [`Handle`]: the interface of a running node for requests, status and fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use bytes::Bytes;
 use consensusctl_core as consensus;
 use consensusctl_core::text::joined;
 use consensusctl_core::{
-    Attack, Configuration, Digest, FaultModel, Index, NodeId, Proofs, ReadId, RejectReason, Rejection,
-    Signature, State, StateMachine, Time,
+    Attack, Configuration, Digest, FaultModel, Index, NodeId, Proofs, RejectReason, Rejection, Signature,
+    State, StateMachine, Time,
 };
-use consensusctl_engine::{Attestation, ExecutorWork};
+use consensusctl_engine::{Attestation, ClientCall, ExecutorWork, RequestIds};
 use consensusctl_net::tls::Credentials;
 use consensusctl_net::tls::is_due;
 use consensusctl_net::transport::{LinkFaults, Rule};
@@ -26,9 +26,9 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
-use crate::messages::{ApplyProgress, ClientCall, CoreRequest, Proposer, ToApply};
+use crate::messages::{ApplyProgress, ControlRequest, CoreRequest, ToApply};
 use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
-use crate::runtime::clock::Clock;
+use crate::runtime::clock::{Clock, wall_time};
 use crate::runtime::counters::{NodeCounters, Timings, free_bytes, total_bytes};
 use crate::runtime::quarantine::Quarantine;
 
@@ -61,7 +61,6 @@ struct SharedNode<M: StateMachine> {
     permits: Arc<Semaphore>,
     calls: Batcher<async_mpsc::UnboundedSender<CoreRequest<M>>>,
     local_reads: Batcher<mpsc::Sender<ToApply<M>>>,
-    next_read: AtomicU64,
 }
 
 /// The channels, shared state and protocol properties of a running node, from which its `Handle` is built.
@@ -72,7 +71,7 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) grace_period: Duration,
     pub(crate) fault_model: FaultModel,
     pub(crate) reconfigurable: bool,
-    pub(crate) proposer: Proposer,
+    pub(crate) ids: RequestIds,
     pub(crate) clock: Clock,
     pub(crate) requests: async_mpsc::UnboundedSender<CoreRequest<M>>,
     pub(crate) apply: mpsc::Sender<ToApply<M>>,
@@ -88,13 +87,9 @@ pub(crate) struct Parts<M: StateMachine> {
 impl<M: StateMachine> Handle<M> {
     pub(crate) fn new(config: NodeConfig, parts: Parts<M>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
-        let next_read = AtomicU64::new(0);
         let calls = Batcher::start(parts.requests.clone());
         let local_reads = Batcher::start(parts.apply.clone());
-        Self {
-            shared: Arc::new(SharedNode { config, parts, permits, calls, local_reads, next_read }),
-            held: None,
-        }
+        Self { shared: Arc::new(SharedNode { config, parts, permits, calls, local_reads }), held: None }
     }
 
     /// This node's id among the members.
@@ -133,7 +128,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// The incarnation of the node, which grows with every start.
     pub fn incarnation(&self) -> u64 {
-        self.shared.parts.proposer.incarnation
+        self.shared.parts.ids.incarnation
     }
 
     /// The faults that the node's protocol tolerates.
@@ -197,7 +192,7 @@ impl<M: StateMachine> Handle<M> {
 
     pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
-        let proposal = self.shared.parts.proposer.propose(command);
+        let proposal = self.shared.parts.ids.propose(wall_time(), command);
         self.shared.calls.send(ClientCall::Propose(proposal, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
@@ -205,7 +200,7 @@ impl<M: StateMachine> Handle<M> {
     /// Records that the alarm for [lost writes](consensus::Status::lost) is committed, so that the node does not raise
     /// it again after a restart.
     pub fn note_loss_reported(&self) -> Result<(), NodeError> {
-        self.send(CoreRequest::LossReported)
+        self.send(CoreRequest::Control(ControlRequest::LossReported))
     }
 
     /// Waits until this node has executed a slot, but no longer than a request may take.
@@ -223,7 +218,9 @@ impl<M: StateMachine> Handle<M> {
     /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
-        self.shared.calls.send(ClientCall::Read(self.next_read(), read, reply), self.pending() == 1)?;
+        self.shared
+            .calls
+            .send(ClientCall::Read(self.shared.parts.ids.next_read(), read, reply), self.pending() == 1)?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the executor, which may
         // take forever if the node was cut off in the meantime.
         let timeout = self.shared.config.request_timeout + READ_GRACE;
@@ -236,7 +233,7 @@ impl<M: StateMachine> Handle<M> {
     /// Reads this node's current state, which may be behind.
     pub async fn read_serializable(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
-        let work = ExecutorWork::Read { id: self.next_read(), read, at: Index::ZERO };
+        let work = ExecutorWork::Read { id: self.shared.parts.ids.next_read(), read, at: Index::ZERO };
         self.shared.local_reads.send((work, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
@@ -280,10 +277,6 @@ impl<M: StateMachine> Handle<M> {
         Ok((reply, answer))
     }
 
-    fn next_read(&self) -> ReadId {
-        ReadId(self.shared.next_read.fetch_add(1, Ordering::Relaxed) + 1)
-    }
-
     fn send(&self, request: CoreRequest<M>) -> Result<(), NodeError> {
         self.shared.parts.requests.send(request).map_err(|_| NodeError::Stopped)
     }
@@ -291,16 +284,16 @@ impl<M: StateMachine> Handle<M> {
     /// Sends a request to the node's core task, which runs the consensus protocol, and waits for the reply.
     async fn ask<T>(
         &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> CoreRequest<M>,
+        request: impl FnOnce(oneshot::Sender<T>) -> ControlRequest,
     ) -> Result<T, NodeError> {
         let (reply, result) = oneshot::channel();
-        self.send(request(reply))?;
+        self.send(CoreRequest::Control(request(reply)))?;
         result.await.map_err(|_| NodeError::Stopped)
     }
 
     /// The status of the node. `digest` requests the digest too, which requires hashing everything that has changed.
     pub async fn status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
-        let mut status = self.ask(CoreRequest::Status).await?;
+        let mut status = self.ask(ControlRequest::Status).await?;
         let digest = if digest { self.digest().await? } else { None };
         let SharedNode { config, parts, .. } = &*self.shared;
         let ApplyProgress { applied, configuration } = parts.progress.borrow().clone();
@@ -319,7 +312,7 @@ impl<M: StateMachine> Handle<M> {
             cluster_id: config.cluster_id,
             cluster_name: config.cluster_name.clone(),
             protocol: parts.protocol.to_owned(),
-            incarnation: parts.proposer.incarnation,
+            incarnation: parts.ids.incarnation,
             version: version::<M>(),
             certificate_days: Some(left.as_secs() / (24 * 60 * 60)),
             certificate_is_due: is_due((left, validity)),
@@ -345,7 +338,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// The measurements of the node's links and disk, which [`status`](Self::status) leaves out.
     pub async fn measurements(&self) -> Result<Measurements, NodeError> {
-        let links = self.ask(CoreRequest::Links).await?;
+        let links = self.ask(ControlRequest::Links).await?;
         let SharedNode { config, parts, .. } = &*self.shared;
         let disk = parts.counters.disk(parts.clock.now());
         let free_bytes = if parts.disk.get() == DiskFault::Full { Some(0) } else { disk.free_bytes };
@@ -362,7 +355,7 @@ impl<M: StateMachine> Handle<M> {
     /// node's configuration.
     pub async fn advertised(&self) -> Result<BTreeMap<NodeId, Advertised>, NodeError> {
         let heard = self
-            .ask(CoreRequest::Links)
+            .ask(ControlRequest::Links)
             .await?
             .into_iter()
             .filter(|link| link.advertised != Advertised::default());
@@ -402,7 +395,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// A histogram of round-trip times for each peer.
     pub async fn round_trips(&self) -> Result<Vec<(NodeId, Arc<Histogram>)>, NodeError> {
-        self.ask(CoreRequest::RoundTrips).await
+        self.ask(ControlRequest::RoundTrips).await
     }
 
     /// How many requests of clients are in progress.
@@ -446,7 +439,7 @@ impl<M: StateMachine> Handle<M> {
     /// The end of the node's log, and the samples of its counters after `after_us`, in microseconds since the Unix
     /// epoch. The node takes a sample each second, and keeps the samples of the last ten minutes.
     pub async fn inspection(&self, after_us: u64) -> Result<NodeInspection, NodeError> {
-        self.ask(|reply| CoreRequest::Inspect(after_us, reply)).await
+        self.ask(|reply| ControlRequest::Inspect(after_us, reply)).await
     }
 
     /// Logs and records that an injected fault begins or ends.
@@ -457,7 +450,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Returns the replica's proofs that other participants have misbehaved.
     pub async fn evidence(&self) -> Result<Proofs, NodeError> {
-        self.ask(CoreRequest::Evidence).await
+        self.ask(ControlRequest::Evidence).await
     }
 
     /// Signs a statement with the node's key, if it has one. The statement must begin with a domain separator of its own.
@@ -495,7 +488,7 @@ impl<M: StateMachine> Handle<M> {
     /// the protocol refuses the attack, nothing changes, and the inner error says why. The caller must check that the
     /// node runs in laboratory mode.
     pub async fn set_attack(&self, attack: Option<Attack>) -> Result<Result<(), String>, NodeError> {
-        self.ask(|reply| CoreRequest::SetAttack(attack, reply)).await
+        self.ask(|reply| ControlRequest::SetAttack(attack, reply)).await
     }
 
     /// Cuts the node off from exactly these peers, in both directions.

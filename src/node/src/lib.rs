@@ -1,4 +1,4 @@
-//! The tokio shell around an [engine](consensusctl_engine): the tasks and threads that run its stages in real time.
+//! The tokio shell around an [engine](consensusctl_engine): the tasks and threads that drive its loops in real time.
 //!
 //! A [`Node`] replicates any [`StateMachine`](consensusctl_core::StateMachine). This cluster has one member; with more,
 //! each must also [listen](Node::listen) at its address, as in `examples/counter.rs`.

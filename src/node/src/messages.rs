@@ -3,31 +3,30 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::Bytes;
-use consensusctl_core::{
-    Attack, Configuration, Digest, Index, NodeId, Proofs, Proposal, ReadId, RecordRequest, RequestId, State,
-    StateMachine, Ticket,
-};
-use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork};
+use consensusctl_core::{Attack, Configuration, Digest, Index, NodeId, Proofs, State, StateMachine, Ticket};
+use consensusctl_engine::{ClientCall, Executor, ExecutorWork, LogJob, Query, SegmentJob, SnapshotWork};
 use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{Histogram, LinkReport, NodeStatus};
-use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
 
 use crate::reply::Responder;
-use crate::runtime::clock::wall_time;
 
-/// A client request that has to go through the consensus protocol.
-#[derive(Debug)]
-pub(crate) enum ClientCall<M: StateMachine> {
-    Propose(Proposal, Responder<M::Reply>),
-    Read(ReadId, M::Query, Responder<M::Reply>),
-}
+/// A client request that has to go through the consensus protocol, with the channel for its answer.
+pub(crate) type NodeCall<M> = ClientCall<M, Responder<<M as StateMachine>::Reply>>;
 
 /// A request from a node's `Handle` to its core, the task that runs the consensus protocol.
 #[derive(Debug)]
 pub(crate) enum CoreRequest<M: StateMachine> {
-    Calls(Vec<ClientCall<M>>),
+    Calls(Vec<ClientCall<M, Responder<M::Reply>>>),
+    /// Asks the node to retain as little log as possible, because disk space is tight.
+    ShortenLog,
+    TransferLeadership(Option<NodeId>),
+    Control(ControlRequest),
+}
+
+/// A request that the core task answers itself, without an input for the protocol.
+#[derive(Debug)]
+pub(crate) enum ControlRequest {
     /// Asks for the part of the status that the core knows.
     Status(oneshot::Sender<NodeStatus>),
     RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
@@ -38,9 +37,6 @@ pub(crate) enum CoreRequest<M: StateMachine> {
     Evidence(oneshot::Sender<Proofs>),
     /// Tells the core that the alarm about lost writes has been committed, so that it stops reporting the loss.
     LossReported,
-    /// Asks the node to retain as little log as possible, because disk space is tight.
-    ShortenLog,
-    TransferLeadership(Option<NodeId>),
     SetAttack(Option<Attack>, oneshot::Sender<Result<(), String>>),
 }
 
@@ -72,10 +68,7 @@ impl QuietProgress {
 /// Messages to the log thread.
 #[derive(Debug)]
 pub(crate) enum ToLog {
-    Work(LogWork),
-    Prepared(Prepared),
-    /// Tells the log thread to try writing again after the disk was full, because space may have been freed.
-    Retry,
+    Job(LogJob),
     /// Ends the log thread.
     Stop,
 }
@@ -83,8 +76,7 @@ pub(crate) enum ToLog {
 /// Messages to the segment thread.
 #[derive(Debug)]
 pub(crate) enum ToSegments {
-    Prepare(Preparation),
-    Read(RecordRequest),
+    Job(SegmentJob),
     /// Ends the segment thread.
     Stop,
 }
@@ -134,28 +126,4 @@ pub(crate) enum ToSnapshotStore {
     Work(SnapshotWork),
     /// Ends the snapshot thread.
     Stop,
-}
-
-/// Assigns request ids to the commands that a node proposes between its start and its stop. Clones share the counter.
-#[derive(Clone, Debug)]
-pub(crate) struct Proposer {
-    pub(crate) id: NodeId,
-    pub(crate) incarnation: u64,
-    last: Arc<AtomicU64>,
-}
-
-impl Proposer {
-    pub(crate) fn new(id: NodeId, incarnation: u64) -> Self {
-        Self { id, incarnation, last: Arc::default() }
-    }
-
-    pub(crate) fn origin(&self) -> (NodeId, u64) {
-        (self.id, self.incarnation)
-    }
-
-    pub(crate) fn propose(&self, command: Bytes) -> Proposal {
-        let counter = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        let id = RequestId { origin: self.id, incarnation: self.incarnation, counter };
-        Proposal { id, time: wall_time(), command }
-    }
 }

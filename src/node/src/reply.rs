@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use consensusctl_core::{Rejection, Ticket};
+use consensusctl_core::{Index, Rejection, RequestId, Ticket};
+use consensusctl_engine::ReplyChannel;
 use consensusctl_net::spans::Phases;
 use consensusctl_telemetry::{RawEvent, Recorder};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -69,27 +70,9 @@ impl<R> Responder<R> {
         Some((Self { channel, record: None, began, counters, phases, _permit: permit, held: None }, answer))
     }
 
-    /// Whether the caller has given up. Work that has not started, or changes nothing, can then be skipped.
-    pub(crate) fn is_abandoned(&self) -> bool {
-        self.channel.is_closed()
-    }
-
     /// Selects this request for the event trace, so that its answer is recorded when it is sent.
     pub(crate) fn record(&mut self, recorder: &Recorder, request: Ticket) {
         self.record = Some((recorder.clone(), request));
-    }
-
-    /// Notes that the request is committed.
-    pub(crate) fn committed(&self) {
-        self.counters.timings.commit.add(self.began.elapsed());
-        if let Some(phases) = &self.phases {
-            phases.end("commit");
-        }
-    }
-
-    /// Whether this request was selected for the event trace.
-    pub(crate) fn is_recorded(&self) -> bool {
-        self.record.is_some()
     }
 
     pub(crate) fn send(self, answer: Result<NodeReply<R>, NodeError>) {
@@ -111,6 +94,22 @@ impl<R> Responder<R> {
     pub(crate) fn send_with(self, work: impl FnOnce() -> NodeReply<R>) {
         if !self.is_abandoned() {
             self.send(Ok(work()));
+        }
+    }
+}
+
+impl<R> ReplyChannel for Responder<R> {
+    fn is_abandoned(&self) -> bool {
+        self.channel.is_closed()
+    }
+
+    fn on_committed(&self, id: RequestId, index: Index) {
+        self.counters.timings.commit.add(self.began.elapsed());
+        if let Some(phases) = &self.phases {
+            phases.end("commit");
+        }
+        if let Some((recorder, _)) = &self.record {
+            recorder.record(|| RawEvent::Ordered { id, index });
         }
     }
 }

@@ -1,23 +1,21 @@
 //! [`Node`]: starts a node's tasks and threads, and stops or kills them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-use consensusctl_coordination::Removals;
+use consensusctl_coordination::{AssembledNode, HostSetup, Peering, assemble};
 use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{FaultModel, Index, NodeId, StateMachine};
-use consensusctl_engine::{self as engine, EngineConfig, OpenError, Opened};
+use consensusctl_engine::{CoreLoop, Effects, EngineConfig, OpenError, Opened};
 use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
 use consensusctl_telemetry::{LifecycleFact, Recorder, Terms};
-use consensusctl_wal::{
-    Disk, DiskFault, DiskFaults, GuardedDisk, Identity, IncarnationStart, Scrubber, WalOptions,
-};
+use consensusctl_wal::{DiskFault, DiskFaults, GuardedDisk, Identity, RollbackMarker, Scrubber, WalOptions};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -26,13 +24,15 @@ use crate::config::{NodeConfig, drop_removed_options, new_data_id};
 use crate::core::{Core, Inputs, Work};
 use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
-use crate::messages::{ApplyProgress, Proposer, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
+use crate::messages::{ApplyProgress, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
-use crate::tasks::rollback_markers::{MarkerFiles, ToMarkers, watch_incarnation};
+use crate::tasks::rollback_markers::{
+    OwnMarkerFile, SharedCommits, ToMarkers, run_markers, share_handshake, watch_incarnation,
+};
 
 /// How many messages of each peer and client may wait for the core. At this limit, the sender's links are not read.
 const INBOX_CAPACITY: usize = 1024;
@@ -97,14 +97,16 @@ impl<M: StateMachine> Node<M> {
         let disk = DiskFaults::default();
         disk.set(config.disk_fault);
         let owner = Identity { cluster_id: config.cluster_id, node: config.id, protocol: P::NAME.to_owned() };
+        let own_file = OwnMarkerFile::new(config.marker.clone(), owner.clone());
         let guarded = GuardedDisk::new(config.data_dir.clone(), owner);
         let quarantine = Arc::new(Quarantine::new(guarded.clone()));
         let options = options::<P>(&config)?;
-        let mut markers = MarkerFiles::read(&config, guarded.clone()).map_err(OpenError::from)?;
+        let own_marker = own_file.read().map_err(OpenError::from)?;
         let leader_timeout = P::leader_timeout(&options);
         let grace_period = P::grace_period(&options);
-        let opened =
-            open::<P, M>(&config, options.clone(), &markers, disk.wrap(Arc::new(guarded.clone())), &clock)?;
+        let host = host_setup(&config, &guarded, &disk, own_marker)?;
+        let AssembledNode { opened, ids, log_loop, peering } = open::<P, M>(&config, options, host, &clock)?;
+        let Peering { handshake, commits, markers, members } = peering;
         let gate = Gate::default();
         let killed = Arc::new(AtomicBool::new(false));
         let counters = Arc::new(NodeCounters::new(config.keys.clone()));
@@ -123,34 +125,21 @@ impl<M: StateMachine> Node<M> {
             runtime: tokio::runtime::Handle::current(),
             leader_timeout,
         });
-        let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
+        let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, .. } = opened;
         recorder.note(LifecycleFact::Started { found: None, role: None });
 
         let faults = LinkFaults::new(rand::random());
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX_CAPACITY);
-        let run = IncarnationStart::new(&data_dir, recovery.last_lsn);
         let (to_markers, for_markers) = mpsc::channel();
-        let (handshake, commits) = markers
-            .begin(
-                &config,
-                (run, recovery.key_is_spent),
-                counters.clone(),
-                sequencer.protocol(),
-                &options,
-                to_markers.clone(),
-            )
-            .map_err(OpenError::from)?;
+        markers.save_start().map_err(OpenError::from)?;
+        let handshake = share_handshake(handshake, counters.clone(), to_markers.clone());
         guarded.guard().map_err(OpenError::from)?;
         let scrubber = Scrubber::new(guarded, logger.log_reader(), clock.now());
         let mut links =
             start_links(&config, (checker, handshake.clone()), &faults, (&gate, &recorder), &inbox);
-        let configuration = Arc::clone(sequencer.protocol().configuration());
         links.advertise(config.advertised.get(&config.id).cloned().unwrap_or_default());
-        links.follow(&configuration)?;
-        let decided = sequencer.protocol().decided_configuration();
-        links.cut_off(decided.removed());
-        let listed = config.members.iter().map(|member| member.id).collect();
-        let removals = Removals::new(config.id, P::FAULT_MODEL, listed, decided);
+        links.follow(members.configuration())?;
+        links.cut_off(sequencer.protocol().decided_configuration().removed());
         let routes = links.routes();
         let acceptor = links.acceptor();
         let address = config.member().map(|member| member.address.clone());
@@ -159,14 +148,16 @@ impl<M: StateMachine> Node<M> {
         observer.on_idle(executor.state());
         let (publish_progress, progress) = watch::channel(ApplyProgress::of(&executor));
         let data_dir = Arc::new(data_dir);
-        let stages = Stages { logger, executor, observer, snapshot_store, data_dir: data_dir.clone() };
+        let stages =
+            Stages { logger, log_loop, executor, observer, snapshot_store, data_dir: data_dir.clone() };
         let (mut threads, work) = start_threads(config.id, &context, stages, publish_progress, &failed)?;
-        let lost = commits.lock().lost;
+        let lost = commits.lost;
+        let commits = SharedCommits::new(commits);
         let shared = commits.clone();
-        let marker_fault = markers.own_fault.subscribe();
+        let marker_fault = own_file.fault.subscribe();
         let write_markers = {
             let quarantine = quarantine.clone();
-            move || markers.run(&handshake, run.incarnation, &shared, &quarantine, &for_markers)
+            move || run_markers(markers, &own_file, &handshake, &shared, &quarantine, &for_markers)
         };
         threads.push(spawn(format!("markers-{}", config.id), failed.clone(), write_markers)?);
         let (stop_scrubbing, scrubbing_stopped) = mpsc::channel();
@@ -181,14 +172,12 @@ impl<M: StateMachine> Node<M> {
         threads.push(spawn(format!("scrub-{}", config.id), failed.clone(), scrub)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
-        let proposer = Proposer::new(config.id, recovery.incarnation);
         let core = Core {
             sequencer,
             applied: context.applied.clone(),
             work: work.clone(),
             links,
-            configuration,
-            removals,
+            members,
             commits,
             lost,
             quarantine: quarantine.clone(),
@@ -200,10 +189,8 @@ impl<M: StateMachine> Node<M> {
             recorder: recorder.clone(),
             samples: VecDeque::new(),
             sampled: clock.now(),
-            proposer: proposer.clone(),
-            leader: None,
-            waiting: BTreeMap::new(),
-            effects: engine::Effects::default(),
+            batch_loop: CoreLoop::new(ids.clone()),
+            effects: Effects::default(),
             attack: config.attack.clone(),
         };
         let inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
@@ -216,7 +203,7 @@ impl<M: StateMachine> Node<M> {
             fault_model: P::FAULT_MODEL,
             // Under BFT, only the operator makes membership changes.
             reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,
-            proposer,
+            ids,
             clock,
             requests,
             apply: work.apply.clone(),
@@ -360,14 +347,34 @@ fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
     Ok(options)
 }
 
+/// Describes the host and the cluster file of a node. `own_marker` is the rollback marker from the node's own file.
+fn host_setup(
+    config: &NodeConfig,
+    disk: &GuardedDisk,
+    faults: &DiskFaults,
+    own_marker: Option<RollbackMarker>,
+) -> Result<HostSetup, StartError> {
+    let member = config.member().ok_or(StartError::NotAMember(config.id))?;
+    Ok(HostSetup {
+        disk: faults.wrap(Arc::new(disk.clone())),
+        marker_disk: Arc::new(disk.clone()),
+        has_marker_file: config.marker.is_some(),
+        own_marker,
+        new_data_id: new_data_id(),
+        listed: config.members.iter().map(|member| member.id).collect(),
+        is_static: config.is_static,
+        address: member.address.clone(),
+        instance: rand::random(),
+        process_id: std::process::id(),
+    })
+}
+
 fn open<P: Wire, M: StateMachine>(
     config: &NodeConfig,
     options: P::Options,
-    markers: &MarkerFiles,
-    disk: Arc<dyn Disk>,
+    host: HostSetup,
     clock: &Clock,
-) -> Result<Opened<P, M>, StartError> {
-    config.member().ok_or(StartError::NotAMember(config.id))?;
+) -> Result<AssembledNode<P, M>, StartError> {
     // The cluster may grow.
     let wal = config.wal.with_room_for(P::largest_record(&options, 2 * config.members.len()));
     let settings = EngineConfig {
@@ -390,9 +397,8 @@ fn open<P: Wire, M: StateMachine>(
         options,
         attack: config.attack.clone(),
     };
-    let settings = markers.on_disk.inform(settings, new_data_id());
-    let opened = engine::open::<P, M>(disk, settings, M::default())?;
-    let recovery = &opened.recovery;
+    let assembled = assemble(host, settings, M::default())?;
+    let recovery = &assembled.opened.recovery;
     if recovery.is_old_copy {
         tracing::warn!(
             "{} is an older copy of the data directory, so the node has forgotten what it promised to the others since: it \
@@ -416,7 +422,7 @@ fn open<P: Wire, M: StateMachine>(
         recovery.snapshot.unwrap_or_default(),
         recovery.records
     );
-    Ok(opened)
+    Ok(assembled)
 }
 
 /// Creates a node's event recorder. The recorder discards all events unless `config.record_events` is set.

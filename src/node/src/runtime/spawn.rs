@@ -6,12 +6,12 @@ use std::thread::JoinHandle;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::{NodeId, Protocol, StateMachine};
-use consensusctl_engine::{Executor, Logger, SnapshotStore};
+use consensusctl_engine::{Executor, LogLoop, Logger, SnapshotStore};
 use consensusctl_wal::DataDir;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::threads::{self, ApplyOutputs, ThreadContext};
+use super::threads::{self, ApplyChannels, ThreadContext};
 use crate::core::Work;
 use crate::failure::NodeFailure;
 use crate::messages::ApplyProgress;
@@ -19,6 +19,7 @@ use crate::messages::ApplyProgress;
 /// The parts of the engine that move to the worker threads, such as the logger and the executor.
 pub(crate) struct Stages<M: StateMachine> {
     pub(crate) logger: Logger,
+    pub(crate) log_loop: LogLoop,
     pub(crate) executor: Executor<M>,
     pub(crate) observer: Box<dyn Observer<M> + Send>,
     pub(crate) snapshot_store: SnapshotStore<M>,
@@ -33,7 +34,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     progress: watch::Sender<ApplyProgress>,
     failed: &watch::Sender<Option<NodeFailure>>,
 ) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
-    let Stages { logger, executor, mut observer, snapshot_store, data_dir } = stages;
+    let Stages { logger, log_loop, executor, mut observer, snapshot_store, data_dir } = stages;
     let (to_log, for_log) = mpsc::channel();
     let (to_apply, for_apply) = mpsc::channel();
     let (to_queries, for_queries) = mpsc::channel();
@@ -54,7 +55,8 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
         let work = work.clone();
         move || {
             // The closure holds the directory's lock for as long as the log may be written.
-            let ended = threads::run_log(&context, logger, data_dir.path(), &for_log, &work.segments);
+            let ended =
+                threads::run_log(&context, logger, log_loop, data_dir.path(), &for_log, &work.segments);
             // A sync that has failed must not look like one that has stalled.
             context.counters.fsync_began_us.store(0, Ordering::Relaxed);
             ended.or_else(|error| context.on_storage_error(&error))
@@ -62,14 +64,14 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     })?;
     let apply_thread = spawn(format!("apply-{id}"), failed.clone(), {
         let context = context.clone();
-        let outputs = ApplyOutputs {
+        let channels = ApplyChannels {
             apply: work.apply.clone(),
             queries: to_queries,
             snapshot_store: work.snapshot_store.clone(),
             progress,
         };
         move || {
-            threads::run_apply(&context, executor, &mut *observer, &for_apply, &outputs)
+            threads::run_apply(&context, executor, &mut *observer, &for_apply, &channels)
                 .map_err(|error| NodeFailure::Broken(error.to_string()))
         }
     })?;

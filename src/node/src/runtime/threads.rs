@@ -1,10 +1,9 @@
 //! The threads for work that blocks or takes a long time: the log, segment, apply, query and snapshot threads.
 //!
-//! Each thread owns one stage of the engine and one queue. The queues are unbounded channels, but their content is
-//! limited at its source: requests by the handle's permits, records and slots by the sequencer's backlog limits, and
-//! pieces and reads of records by the protocol's windows.
+//! Each thread drives one loop of the engine, which makes the decisions, and has one queue. The queues are unbounded
+//! channels, but their content is limited at its source: requests by the handle's permits, records and slots by the
+//! sequencer's backlog limits, and pieces and reads of records by the protocol's windows.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,12 +12,10 @@ use std::time::Duration;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::text::counted;
-use consensusctl_core::{
-    FaultModel, Input, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, StateMachine, Ticket, Time,
-};
+use consensusctl_core::{Input, Pressure, Protocol, SnapshotMeta, StateMachine, Time};
 use consensusctl_engine::{
-    Event, Executed, Executor, ExecutorWork, LogWork, Logger, RecordReader, SnapshotResult, SnapshotStore,
-    UndecodableSlot, check_slot,
+    ApplyLoop, ApplyOutput, Event, Executed, Executor, ExecutorWork, LogJob, LogLoop, Logger, RecordReader,
+    SegmentJob, SegmentLoop, SnapshotLoop, SnapshotOutput, SnapshotResult, SnapshotStore, UndecodableSlot,
 };
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::transport::Gate;
@@ -35,32 +32,8 @@ use crate::failure::NodeFailure;
 use crate::messages::{ApplyProgress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
 use crate::reply::{NodeReply, Responder};
 
-/// How long to wait before trying a full disk again. Only background work waits for this, not clients' writes.
-const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How often an idle node tests its disk.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The time between two samples of the disk, and between two tests of a disk that seems slow.
+/// The time between two samples of the disk.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long the snapshot thread rests after a step, as a multiple of the step's duration. So a snapshot takes at most a
-/// quarter of the disk's time and of a core, and few syncs of the log coincide with a sync of the snapshot.
-const REST_PER_STEP: u32 = 3;
-
-/// The maximum pause that the snapshot thread makes between two steps of writing a snapshot.
-///
-/// A pause is proportional to the duration of the preceding step. It is capped because a very slow step has spent most
-/// of its time waiting for other work.
-const LONGEST_REST: Duration = Duration::from_millis(30);
-
-/// Whether the log grows so fast that a snapshot must be written without pauses.
-///
-/// `saved` is the number of snapshot bytes written so far, and `logged` the number of log bytes written since the
-/// snapshot began. Until the snapshot is finished, overwritten values stay in memory, and the log cannot be truncated.
-const fn is_urgent(saved: u64, logged: u64) -> bool {
-    logged > (16 << 20) + saved / 16
-}
 
 /// State that every thread needs.
 pub(crate) struct ThreadContext<P: Protocol> {
@@ -111,37 +84,31 @@ impl<P: Protocol> ThreadContext<P> {
 pub(crate) fn run_log<P: Protocol>(
     context: &ThreadContext<P>,
     mut logger: Logger,
+    mut log_loop: LogLoop,
     dir: &Path,
     work: &Receiver<ToLog>,
     segments: &Sender<ToSegments>,
 ) -> Result<(), WalError> {
-    let mut pressure = Pressure::Ok;
     let mut sample_at = Time::ZERO;
-    let mut probe_at = Time::ZERO;
     let mut warning = RepeatedWarning::default();
-    // The first round begins at once, because the first segment must be prepared before the first write.
-    while let Ok(item) = receive(work, Some(probe_at), context.clock.now()) {
+    while let Ok(item) = receive(work, Some(log_loop.deadline()), context.clock.now()) {
         let mut last = false;
         for item in item.into_iter().chain(work.try_iter()) {
             match item {
-                ToLog::Work(work) => logger.push(work),
-                ToLog::Prepared(prepared) => {
-                    let now = logger.prepared(prepared)?;
-                    pressure = report_pressure(context, pressure, now);
+                ToLog::Job(job) => {
+                    if let Some(report) = log_loop.accept(job, &mut logger)? {
+                        report_from_log(context, report);
+                    }
                 }
-                ToLog::Retry => logger.retry(),
                 ToLog::Stop => last = true,
             }
         }
         if !context.may_use_disk() {
             return Ok(());
         }
-        // The protocol does not learn of a test that it has not asked for.
-        let is_idle = logger.is_idle();
         let began = context.clock.now();
-        logger.push(LogWork { probe: probe_at <= began, ..LogWork::default() });
         context.counters.sync_begins(began);
-        if logger.write()? {
+        if log_loop.write(began, &mut logger)? {
             let (took, result) = context.clock.time(|| logger.sync());
             let synced = result?;
             let now = context.clock.now();
@@ -149,12 +116,13 @@ pub(crate) fn run_log<P: Protocol>(
             if !context.may_use_disk() {
                 return Ok(());
             }
-            if !is_idle {
-                context.counters.durable.store(synced.durable.0, Ordering::Relaxed);
-                context.recorder.record(|| RawEvent::Durable { up_to: synced.durable, took });
-                context.report(Input::Durable(synced.durable));
+            for report in log_loop.on_synced(synced, took) {
+                if let Input::Durable(up_to) = report {
+                    context.counters.durable.store(up_to.0, Ordering::Relaxed);
+                    context.recorder.record(|| RawEvent::Durable { up_to, took });
+                }
+                report_from_log(context, report);
             }
-            pressure = report_pressure(context, pressure, synced.pressure);
             if sample_at <= now {
                 context.counters.sample_disk(took, free_bytes(dir));
                 sample_at = now + SAMPLE_INTERVAL;
@@ -164,8 +132,6 @@ pub(crate) fn run_log<P: Protocol>(
             {
                 tracing::warn!(target: crate::STORAGE, times, "slow fsync: it took {} ms", took.as_millis());
             }
-            probe_at = began
-                + if took * 10 > context.leader_timeout { SAMPLE_INTERVAL + took } else { PROBE_INTERVAL };
         }
         context.counters.fsync_began_us.store(0, Ordering::Relaxed);
         if last {
@@ -173,7 +139,7 @@ pub(crate) fn run_log<P: Protocol>(
         }
         if let Some(preparation) = logger.preparation() {
             // If the segment thread has ended, it has logged why.
-            let _ = segments.send(ToSegments::Prepare(preparation));
+            let _ = segments.send(ToSegments::Job(SegmentJob::Prepare(preparation)));
         }
     }
     Ok(())
@@ -188,35 +154,28 @@ pub(crate) fn run_segments<P: Protocol>(
     work: &Receiver<ToSegments>,
     log: &Sender<ToLog>,
 ) -> Result<(), WalError> {
-    // When to try a full disk again.
-    let mut retry_at: Option<Time> = None;
-    // Reads wait until nothing else does, because the log stops without its next segment.
-    let mut reads = VecDeque::new();
-    while let Ok(item) =
-        receive(work, if reads.is_empty() { retry_at } else { Some(Time::ZERO) }, context.clock.now())
-    {
+    let mut segment_loop = SegmentLoop::default();
+    while let Ok(item) = receive(work, segment_loop.deadline(), context.clock.now()) {
+        for item in item.into_iter().chain(work.try_iter()) {
+            match item {
+                ToSegments::Job(job) => segment_loop.push(job),
+                ToSegments::Stop => return Ok(()),
+            }
+        }
         if !context.may_use_disk() {
             break;
         }
         // If the log thread has ended, it has logged why.
-        if retry_at.take_if(|at| *at <= context.clock.now()).is_some() {
-            let _ = log.send(ToLog::Retry);
-        }
-        match item {
-            Some(ToSegments::Prepare(preparation)) => {
+        match segment_loop.next_job(context.clock.now()) {
+            Some(SegmentJob::Prepare(preparation)) => {
                 let prepared = preparation.run();
-                if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
-                    retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY_INTERVAL);
-                }
-                let _ = log.send(ToLog::Prepared(prepared));
+                let _ = log.send(ToLog::Job(segment_loop.on_prepared(context.clock.now(), prepared)));
             }
-            Some(ToSegments::Read(request)) => reads.push_back(request),
-            Some(ToSegments::Stop) => break,
-            None => {
-                if let Some(request) = reads.pop_front() {
-                    context.report(Input::Records(reader.read(request)?));
-                }
+            Some(SegmentJob::RetryLog) => {
+                let _ = log.send(ToLog::Job(LogJob::Retry));
             }
+            Some(SegmentJob::Read(request)) => context.report(Input::Records(reader.read(request)?)),
+            None => {}
         }
     }
     Ok(())
@@ -232,23 +191,20 @@ fn receive<T>(work: &Receiver<T>, deadline: Option<Time>, now: Time) -> Result<O
     }
 }
 
-fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, now: Pressure) -> Pressure {
-    if now != before {
-        match now {
-            Pressure::Full(what) => {
-                tracing::warn!(target: crate::STORAGE, "{}: no proposals are accepted for now", what.in_words());
-            }
-            Pressure::Slow | Pressure::Ok => {
-                tracing::info!(target: crate::STORAGE, "the log has room again");
-            }
+/// Sends a report of the log thread to the core, and logs a change of the disk's state.
+fn report_from_log<P: Protocol>(context: &ThreadContext<P>, report: Input<P::Message>) {
+    match report {
+        Input::Storage(Pressure::Full(what)) => {
+            tracing::warn!(target: crate::STORAGE, "{}: no proposals are accepted for now", what.in_words());
         }
-        context.report(Input::Storage(now));
+        Input::Storage(_) => tracing::info!(target: crate::STORAGE, "the log has room again"),
+        _ => {}
     }
-    now
+    context.report(report);
 }
 
 /// The channels on which the apply thread passes work to the node's worker threads and publishes its progress.
-pub(crate) struct ApplyOutputs<M: StateMachine> {
+pub(crate) struct ApplyChannels<M: StateMachine> {
     /// The apply thread's own queue, for work that is done in steps.
     pub(crate) apply: Sender<ToApply<M>>,
     pub(crate) queries: Sender<ToQueries<M>>,
@@ -256,7 +212,7 @@ pub(crate) struct ApplyOutputs<M: StateMachine> {
     pub(crate) progress: watch::Sender<ApplyProgress>,
 }
 
-impl<M: StateMachine> ApplyOutputs<M> {
+impl<M: StateMachine> ApplyChannels<M> {
     /// Puts work behind everything that is waiting for the apply thread.
     fn requeue(&self, work: ToApply<M>) {
         assert!(self.apply.send(work).is_ok(), "the apply thread holds the receiver");
@@ -269,10 +225,9 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
     mut executor: Executor<M>,
     observer: &mut dyn Observer<M>,
     work: &Receiver<ToApply<M>>,
-    outputs: &ApplyOutputs<M>,
+    channels: &ApplyChannels<M>,
 ) -> Result<(), UndecodableSlot> {
-    // The reply channels of reads that wait in the executor for their read point.
-    let mut waiting = BTreeMap::new();
+    let mut apply_loop = ApplyLoop::<P, Responder<M::Reply>>::default();
     let mut done = Executed::default();
     while let Ok(item) = work.recv() {
         if !context.may_continue() {
@@ -280,29 +235,27 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
         }
         match item {
             ToApply::Work { work, replies } => {
-                if let ExecutorWork::Commit(slots) = &work {
-                    slots.iter().try_for_each(|slot| check_slot::<M>(slot, P::FAULT_MODEL))?;
-                }
-                waiting.extend(replies);
+                apply_loop.accept_commands(replies);
                 let is_commit = matches!(work, ExecutorWork::Commit(_));
                 count_commands(context, &work);
-                let (took, ()) = context.clock.time(|| executor.handle(work, observer, &mut done));
+                let (took, result) =
+                    context.clock.time(|| apply_loop.execute(work, &mut executor, observer, &mut done));
+                result?;
                 if is_commit {
                     context.counters.timings.apply.add(took);
                 }
             }
             ToApply::Reads(reads) => {
-                for (work, reply) in reads.into_iter().filter(|(_, reply)| !reply.is_abandoned()) {
-                    if let ExecutorWork::Read { id, .. } = &work {
-                        waiting.insert(Ticket::Read(*id), reply);
+                for (read, reply) in reads {
+                    if let Some(read) = apply_loop.accept_read(read, reply) {
+                        apply_loop.execute(read, &mut executor, observer, &mut done)?;
                     }
-                    executor.handle(work, observer, &mut done);
                 }
             }
             // The caller gave up before the request was started.
             ToApply::Digest(reply) if reply.is_closed() => continue,
             // A status must not hold up commands until all background work is done. It waits for its next turn.
-            ToApply::Digest(_) if executor.state().has_background_work() => outputs.requeue(item),
+            ToApply::Digest(_) if executor.state().has_background_work() => channels.requeue(item),
             ToApply::Digest(reply) => {
                 // The caller may have stopped waiting.
                 let _ = reply.send((executor.state().applied, executor.digest()));
@@ -314,18 +267,16 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
             }
             ToApply::Scan(scan) => {
                 // If the query thread has ended, it has logged why.
-                let _ = outputs.queries.send(ToQueries::Scan(scan, executor.state().clone()));
+                let _ = channels.queries.send(ToQueries::Scan(scan, executor.state().clone()));
             }
             ToApply::Stop => return Ok(()),
         }
-        if std::mem::take(&mut done.unfinished) {
-            outputs.requeue(ToApply::Work { work: ExecutorWork::Continue, replies: Vec::new() });
+        if let Some(index) = done.applied {
+            context.recorder.record(|| RawEvent::Executed(index));
         }
-        // Before the answers, so that a caller that gets one finds its effect in the status.
-        observer.on_idle(executor.state());
-        outputs.progress.send_replace(ApplyProgress::of(&executor));
-        dispatch_queries(&mut done, &mut waiting, &outputs.queries);
-        dispatch_results(context, &mut done, &mut waiting, &outputs.snapshot_store);
+        apply_loop.finish_round(&executor, observer, &mut done, |output| {
+            deliver(context, &executor, channels, output);
+        });
     }
     Ok(())
 }
@@ -349,19 +300,6 @@ pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
     }
 }
 
-fn dispatch_queries<M: StateMachine>(
-    done: &mut Executed<M>,
-    waiting: &mut BTreeMap<Ticket, Responder<M::Reply>>,
-    queries: &Sender<ToQueries<M>>,
-) {
-    for query in done.queries.drain(..) {
-        if let Some(reply) = waiting.remove(&Ticket::Read(query.id)) {
-            // If the query thread has ended, it has logged why.
-            let _ = queries.send(ToQueries::Read(query, reply));
-        }
-    }
-}
-
 fn count_commands<P: Protocol, M: StateMachine>(context: &ThreadContext<P>, work: &ExecutorWork<M>) {
     if let ExecutorWork::Commit(slots) = work {
         let commands: usize = slots.iter().map(|slot| slot.proposals.len()).sum();
@@ -369,42 +307,30 @@ fn count_commands<P: Protocol, M: StateMachine>(context: &ThreadContext<P>, work
     }
 }
 
-fn dispatch_results<P: Protocol, M: StateMachine>(
+/// Delivers an output of the apply loop. If the receiving thread has ended, that thread has logged why.
+fn deliver<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
-    done: &mut Executed<M>,
-    waiting: &mut BTreeMap<Ticket, Responder<M::Reply>>,
-    snapshot_store: &Sender<ToSnapshotStore>,
+    executor: &Executor<M>,
+    channels: &ApplyChannels<M>,
+    output: ApplyOutput<P, M, Responder<M::Reply>>,
 ) {
-    let epoch = context.epoch.load(Ordering::Relaxed);
-    if let Some(index) = done.applied {
-        context.recorder.record(|| RawEvent::Executed(index));
-    }
-    if let Some(index) = done.applied.take_if(|_| P::FAULT_MODEL == FaultModel::Crash) {
-        context.applied.set(index);
-    }
-    answer_all(&mut done.answers, waiting, epoch);
-    for ticket in done.unanswered.drain(..) {
-        if let Some(channel) = waiting.remove(&ticket) {
-            let reason = RejectReason::TimedOut;
-            channel.send(Err(Rejection { reason, never_executed: false, leader: None }.into()));
+    match output {
+        ApplyOutput::Continue => {
+            channels.requeue(ToApply::Work { work: ExecutorWork::Continue, replies: Vec::new() });
         }
-    }
-    for work in done.snapshot_store.drain(..) {
-        // If the snapshot thread has ended, it has logged why.
-        let _ = snapshot_store.send(ToSnapshotStore::Work(work));
-    }
-    if let Some(installed) = done.installed.take() {
-        context.report(Event::Installed(installed));
-    }
-    if let Some(index) = done.applied.take() {
-        context.report(Input::Applied { index, outcomes: std::mem::take(&mut done.outcomes) });
-    }
-    if !done.request_statuses.is_empty() {
-        context.report(Input::RequestStatuses(std::mem::take(&mut done.request_statuses)));
-    }
-    // By now the snapshot store has the state.
-    if let Some((index, digest)) = done.checkpointed.take() {
-        context.report(Input::Checkpointed { index, digest });
+        ApplyOutput::Publish => {
+            channels.progress.send_replace(ApplyProgress::of(executor));
+        }
+        ApplyOutput::Query(query, reply) => {
+            let _ = channels.queries.send(ToQueries::Read(query, reply));
+        }
+        ApplyOutput::QuietProgress(index) => context.applied.set(index),
+        ApplyOutput::Answers(answers) => answer_all(answers, context.epoch.load(Ordering::Relaxed)),
+        ApplyOutput::Reject(reply, rejection) => reply.send(Err(rejection.into())),
+        ApplyOutput::Snapshot(work) => {
+            let _ = channels.snapshot_store.send(ToSnapshotStore::Work(work));
+        }
+        ApplyOutput::Report(report) => context.report(report),
     }
 }
 
@@ -415,14 +341,9 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
     work: &Receiver<ToSnapshotStore>,
     apply: &Sender<ToApply<M>>,
 ) -> Result<(), WalError> {
-    // When to try a full disk again, and when to write the next piece of this node's own snapshot.
-    let mut retry_at: Option<Time> = None;
-    let mut rested_at: Time = Time::ZERO;
-    let mut logged_before = 0;
+    let mut snapshot_loop = SnapshotLoop::default();
     loop {
-        let next_step = if snapshot_store.is_only_saving() { rested_at } else { Time::ZERO };
-        let deadline = if snapshot_store.is_idle() { retry_at } else { Some(next_step) };
-        match receive(work, deadline, context.clock.now()) {
+        match receive(work, snapshot_loop.deadline(&snapshot_store), context.clock.now()) {
             Ok(Some(ToSnapshotStore::Work(work))) => snapshot_store.push(work),
             Ok(None) => {}
             Ok(Some(ToSnapshotStore::Stop)) | Err(RecvError) => return Ok(()),
@@ -430,54 +351,39 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
         if !context.may_use_disk() {
             return Ok(());
         }
-        if retry_at.take_if(|at| *at <= context.clock.now()).is_some() {
-            snapshot_store.retry();
-        }
-        let is_saving = snapshot_store.is_only_saving();
-        let (took, result) = context.clock.time(|| snapshot_store.step());
-        let saved = snapshot_store.saved_bytes();
+        let began = context.clock.now();
+        let result = snapshot_loop.step(began, &mut snapshot_store);
+        let now = context.clock.now();
         let logged = context.counters.wal_bytes.load(Ordering::Relaxed);
-        context.counters.saving_bytes.store(saved, Ordering::Relaxed);
-        if saved == 0 {
-            logged_before = logged;
-        }
-        if is_saving && !is_urgent(saved, logged - logged_before) {
-            rested_at = context.clock.now() + (took * REST_PER_STEP).min(LONGEST_REST);
-        }
-        if let Some(result) = result? {
-            if let Some(size) = snapshot_store.size_after(&result) {
-                context.report(Input::SnapshotSize(size));
+        snapshot_loop.on_stepped(now, now.since(began), logged, &snapshot_store);
+        context.counters.saving_bytes.store(snapshot_store.saved_bytes(), Ordering::Relaxed);
+        let Some(result) = result? else { continue };
+        log_snapshot(&context.counters, &result);
+        for output in SnapshotLoop::route::<P::Message, M>(result, &snapshot_store) {
+            match output {
+                SnapshotOutput::Report(report) => context.report(report),
+                SnapshotOutput::Apply(work) => {
+                    // If the apply thread has ended, there is no state to replace.
+                    let _ = apply.send(ToApply::Work { work, replies: Vec::new() });
+                }
             }
-            report_snapshot(context, result, apply);
-        }
-        if snapshot_store.wants_retry() {
-            retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY_INTERVAL);
         }
     }
 }
 
-fn report_snapshot<P: Protocol, M: StateMachine>(
-    context: &ThreadContext<P>,
-    result: SnapshotResult<M>,
-    apply: &Sender<ToApply<M>>,
-) {
+/// Shows a result of the snapshot store in the node's log and counters.
+fn log_snapshot<M>(counters: &NodeCounters, result: &SnapshotResult<M>) {
     match result {
         SnapshotResult::Saved(meta) => {
-            context.counters.snapshot_lacks_space.store(false, Ordering::Relaxed);
-            tracing::info!(target: crate::STORAGE, "snapshot of index {} is durable: {}", meta.index, pieces(&meta));
-            context.report(Input::Saved(meta));
+            counters.snapshot_lacks_space.store(false, Ordering::Relaxed);
+            tracing::info!(target: crate::STORAGE, "snapshot of index {} is durable: {}", meta.index, pieces(meta));
         }
-        SnapshotResult::Piece(piece) => context.report(Input::Piece(piece)),
-        SnapshotResult::Progress(progress) => context.report(Input::Install(progress)),
-        SnapshotResult::Received { meta, state, repair } => {
-            tracing::info!(target: crate::STORAGE, "received the snapshot of index {}: {}", meta.index, pieces(&meta));
-            let work = ExecutorWork::Replace { meta, state, repair };
-            // If the apply thread has ended, there is no state to replace.
-            let _ = apply.send(ToApply::Work { work, replies: Vec::new() });
+        SnapshotResult::Received { meta, .. } => {
+            tracing::info!(target: crate::STORAGE, "received the snapshot of index {}: {}", meta.index, pieces(meta));
         }
-        SnapshotResult::Shrunk => {}
+        SnapshotResult::Piece(_) | SnapshotResult::Progress(_) | SnapshotResult::Shrunk => {}
         SnapshotResult::Full => {
-            context.counters.snapshot_lacks_space.store(true, Ordering::Relaxed);
+            counters.snapshot_lacks_space.store(true, Ordering::Relaxed);
             tracing::warn!(target: crate::STORAGE, "there is no space for the snapshot: it will be retried");
         }
     }

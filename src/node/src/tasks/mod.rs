@@ -1,4 +1,4 @@
-//! Background work: membership changes, the removal of former members, and rollback markers.
+//! Background work: membership changes and rollback markers.
 
 pub(crate) mod membership;
 pub(crate) mod rollback_markers;

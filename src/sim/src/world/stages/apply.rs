@@ -150,7 +150,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
                 ApplyOutput::Answers(answers) => self.reply_to_all(n, answers),
                 ApplyOutput::Reject(ticket, rejection) => {
-                    self.reply(n, ticket, AttemptResult::Rejected(rejection))
+                    self.reply(n, ticket, AttemptResult::Rejected(rejection));
                 }
                 ApplyOutput::Snapshot(work) => self.give_snapshot_store(n, work),
                 ApplyOutput::Report(report) => self.report_executed(n, report)?,

@@ -513,7 +513,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             CoreOutput::Snapshot(work) => self.give_snapshot_store(n, work),
             CoreOutput::Answers(answers) => self.reply_to_all(n, answers),
             CoreOutput::Reject(ticket, rejection) => {
-                self.reply(n, ticket, AttemptResult::Rejected(rejection))
+                self.reply(n, ticket, AttemptResult::Rejected(rejection));
             }
             CoreOutput::LeaderChanged => self.replica(n).totals.leader_changes += 1,
             CoreOutput::Decision(_) => {}
