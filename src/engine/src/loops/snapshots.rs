@@ -112,3 +112,14 @@ impl SnapshotLoop {
         size.into_iter().chain(output)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_urgent_once_the_log_outgrows_its_allowance() {
+        assert!(!is_urgent(32 << 20, 18 << 20));
+        assert!(is_urgent(32 << 20, (18 << 20) + 1));
+    }
+}

@@ -1,6 +1,7 @@
 //! A single replica on a disk that loses everything that was not synced. The tests drive the stages by hand, so each
 //! test can stop between any two effects.
 
+mod loops;
 mod votes;
 
 use std::path::PathBuf;
