@@ -100,6 +100,36 @@ impl StateMachine for Store {
         self.mvcc.tree.hash_some(self.config.background_step)
     }
 
+    fn differing_field(&self, other: &Self) -> Option<&'static str> {
+        let Self {
+            mvcc,
+            applied,
+            sessions,
+            alarms,
+            auth,
+            validity,
+            votes,
+            quota,
+            settings,
+            config,
+            verifier: _,
+            pinned: _,
+        } = self;
+        let fields = [
+            ("applied", *applied == other.applied),
+            ("sessions", *sessions == other.sessions),
+            ("alarms", *alarms == other.alarms),
+            ("auth", *auth == other.auth),
+            ("validity", *validity == other.validity),
+            ("votes", *votes == other.votes),
+            ("quota", *quota == other.quota),
+            ("settings", *settings == other.settings),
+            ("config", *config == other.config),
+        ];
+        let differing = fields.into_iter().find_map(|(name, is_equal)| (!is_equal).then_some(name));
+        differing.or_else(|| mvcc.differing_field(&other.mvcc))
+    }
+
     fn describe_command(bytes: Bytes) -> Option<OperationSummary> {
         match Payload::from_bytes(bytes).ok()? {
             Payload::Client(_, command) => Some(command.op.summary()),

@@ -40,7 +40,7 @@ const SESSIONS_PER_SECTION: u64 = 64;
 /// The user who opened a session; `None` if auth was not enabled.
 pub(crate) type Owner = Option<Digest>;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Sessions {
     /// The id of the newest session; 0 before the first.
     pub(crate) opened: u64,
@@ -236,5 +236,13 @@ impl Session {
     fn compute_digest(&mut self, id: u64) -> Digest {
         let hasher = Hasher::new(Domain::Session).u64(id).u64(self.last_use).digest(&self.replies.digest());
         self.owner.iter().fold(hasher, Hasher::digest).finish()
+    }
+}
+
+/// Ignores the cached digest.
+impl PartialEq for Session {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { owner, last_use, replies, digest: _ } = self;
+        *owner == other.owner && *last_use == other.last_use && *replies == other.replies
     }
 }

@@ -498,6 +498,13 @@ impl Store {
         self.clone().execute(op)
     }
 
+    /// The buckets of keys that a state transfer between this store and `other` can leave out, found without digests.
+    ///
+    /// Returns the number of each bucket, and the size of the bucket's keys and values in bytes.
+    pub fn equal_buckets(&self, other: &Self) -> Vec<(usize, u64)> {
+        self.mvcc.equal_buckets(&other.mvcc)
+    }
+
     /// A hash of all keys and values as of a revision, or as of the current one if `revision` is 0. Visits every key.
     pub fn hash_kv(&self, revision: i64) -> Result<Digest, KvError> {
         let revision = self.mvcc.read_revision(revision, self.mvcc.revision)?;

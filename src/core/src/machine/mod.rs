@@ -142,6 +142,14 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         true
     }
 
+    /// Names a field in which this state machine differs from `other`; `None` if no difference is known.
+    ///
+    /// The simulator uses this method to judge digests and snapshots, so the method must use neither. Compare derived
+    /// indexes too, and leave out caches. Destructure `self` without `..`, so that a new field cannot be forgotten.
+    fn differing_field(&self, _other: &Self) -> Option<&'static str> {
+        None
+    }
+
     /// Describes the bytes of a command in a line, for traces; `None` if they are not one.
     fn describe_command(_bytes: Bytes) -> Option<OperationSummary> {
         None
@@ -193,6 +201,15 @@ impl<M: StateMachine> State<M> {
     /// The digest of the state: see [`StateMachine::digest`].
     pub fn digest(&mut self) -> Digest {
         M::digest(self)
+    }
+
+    /// Names a field in which this state differs from `other`: see [`StateMachine::differing_field`].
+    pub fn differing_field(&self, other: &Self) -> Option<&'static str> {
+        let Self { applied, clients, machine } = self;
+        if *applied != other.applied {
+            return Some("applied");
+        }
+        machine.differing_field(&other.machine).or_else(|| (*clients != other.clients).then_some("clients"))
     }
 
     /// Takes a snapshot with the default piece size: see [`StateMachine::snapshot`].

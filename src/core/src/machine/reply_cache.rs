@@ -150,6 +150,14 @@ impl Decode for ReplyCache {
     }
 }
 
+/// Ignores the cached digests.
+impl PartialEq for ReplyCache {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { kept, bytes, hashed: _ } = self;
+        *kept == other.kept && *bytes == other.bytes
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

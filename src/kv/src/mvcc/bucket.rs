@@ -65,7 +65,7 @@ pub(crate) struct Reclaimed {
 /// A bucket's entry for one key: the key's history, its hash prefix (`name`), and the hash of its versions (`chain`).
 ///
 /// The hashes are cached here to avoid following pointers to the key and the history.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct BucketSlot {
     name: HashPrefix,
     /// The hash of all the key's versions: see [`History::chain`].
@@ -279,6 +279,14 @@ fn chains(slots: &[BucketSlot]) -> impl Iterator<Item = &Digest> {
 pub(crate) fn block_digest<'a>(before: &Digest, chains: impl Iterator<Item = &'a Digest>) -> Digest {
     let hasher = Hasher::new(Domain::Bucket).digest(before);
     chains.fold(hasher, Hasher::digest).finish()
+}
+
+/// Ignores the cached digest.
+impl PartialEq for Bucket {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { slots, digest: _ } = self;
+        *slots == other.slots
+    }
 }
 
 #[cfg(test)]

@@ -285,3 +285,11 @@ impl Decode for History {
         Ok(history)
     }
 }
+
+/// Ignores how the versions are divided into chunks.
+impl PartialEq for History {
+    fn eq(&self, other: &Self) -> bool {
+        let own = self.versions().map(|version| (version.key(), version.content()));
+        own.eq(other.versions().map(|version| (version.key(), version.content())))
+    }
+}

@@ -143,6 +143,17 @@ impl FromIterator<(IndexEntry, bool)> for KeyIndex {
     }
 }
 
+/// Ignores how the keys are divided into leaves, and the former leases of deleted keys.
+impl PartialEq for KeyIndex {
+    fn eq(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|index| {
+            let entries = index.range((Bound::Unbounded, Bound::Unbounded));
+            entries.map(|(IndexEntry { key, name, lease }, exists)| (key, name, exists.then_some(lease)))
+        });
+        own.eq(others)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

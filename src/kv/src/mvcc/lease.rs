@@ -77,7 +77,7 @@ pub struct Leases {
     detached: Vector<Leaf>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 struct Lease {
     terms: LeaseState,
     /// The keys that are attached to the lease.
@@ -380,5 +380,16 @@ impl LeaseState {
             hasher = hasher.u64(0).u64(owner);
         }
         hasher.u64(id as u64).u64(self.ttl as u64).u64(self.renewal).u64(self.voters)
+    }
+}
+
+/// Ignores the cached digests, and the memory that is yet to be freed.
+impl PartialEq for Leases {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { renewals, table, by_renewal, held, digests: _, detached: _ } = self;
+        *renewals == other.renewals
+            && *table == other.table
+            && *by_renewal == other.by_renewal
+            && *held == other.held
     }
 }

@@ -314,3 +314,11 @@ impl Tree {
         root_digest(self.groups.iter().map(|group| group.digest()))
     }
 }
+
+/// Ignores the cached digests, and whether deletions are still deferred.
+impl PartialEq for Tree {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { size, groups: _, unsettled: _ } = self;
+        *size == other.size && (0..BUCKETS).all(|number| self.bucket(number) == other.bucket(number))
+    }
+}

@@ -1,6 +1,7 @@
 //! The keys with their revisions: etcd's `mvcc` package, but without disk and locks.
 
 pub(crate) mod bucket;
+mod compare;
 pub(crate) mod history;
 mod index;
 mod leaf;

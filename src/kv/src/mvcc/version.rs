@@ -17,7 +17,7 @@ pub(crate) struct Moment {
 }
 
 /// What a version consists of, apart from its key. `V` is the value, or a reference to it.
-#[derive(Clone, Copy, Debug, Encode, Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
 pub(crate) struct Content<V> {
     pub(crate) at: Moment,
     /// The revision that created the key; zero in a tombstone.

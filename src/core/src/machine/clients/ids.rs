@@ -16,13 +16,13 @@ use crate::{Decode, DecodeError, Digest, Encode, NodeId, Reader, RequestId};
 pub const REQUEST_WINDOW: u64 = 65_536;
 
 /// The ids of the executed requests, grouped by the node that proposed them.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Ids {
     origins: OrdMap<NodeId, IdWindow>,
 }
 
 /// The recently executed requests of one origin (the node that proposed them).
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 struct IdWindow {
     /// The newest incarnation of the origin from which a request was executed. Requests of older incarnations are no
     /// longer executed.

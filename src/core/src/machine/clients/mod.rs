@@ -41,10 +41,10 @@ const INCARNATION_TAG: u8 = 1;
 
 /// Records which requests of each node or client were applied, so that no request is applied twice. A clone shares its
 /// data with the original.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ClientTable(Table);
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 enum Table {
     Ids(Ids),
     Replies(ReplyTable),

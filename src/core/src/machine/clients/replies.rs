@@ -50,7 +50,7 @@ const LIMITS: ReplyLimits =
 
 /// The executed requests of every client, with their replies. The table has at most one entry for each client key,
 /// because the protocol orders only requests that are signed with a known key.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ReplyTable {
     origins: OrdMap<NodeId, Origin>,
     /// The clients' public keys in the current configuration, used to detect when a key changes.
@@ -60,7 +60,7 @@ pub(super) struct ReplyTable {
 }
 
 /// The executed requests of all processes that sign with one client key.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 struct Origin {
     /// The highest incarnation number that was evicted from the table, if any.
     ///
@@ -313,5 +313,13 @@ impl Encode for Incarnation {
 impl Decode for Incarnation {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self { last_use: reader.u64()?, replies: ReplyCache::decode(reader)?, digest: None })
+    }
+}
+
+/// Ignores the cached digest.
+impl PartialEq for Incarnation {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { last_use, replies, digest: _ } = self;
+        *last_use == other.last_use && *replies == other.replies
     }
 }
