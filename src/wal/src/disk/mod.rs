@@ -16,6 +16,7 @@
 
 mod change;
 mod crash;
+mod durable;
 mod faulty;
 mod faulty_io;
 #[cfg(unix)]
@@ -28,6 +29,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use crash::Crash;
+pub use durable::DurableFile;
 pub use faulty::{DiskCounters, FaultyDisk};
 #[cfg(unix)]
 pub use real::RealDisk;

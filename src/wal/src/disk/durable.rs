@@ -1,0 +1,52 @@
+//! A view of what a [`FaultyDisk`] would keep in any crash. No fault affects the view, and looking is no operation.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use super::faulty::{DirEntry, FaultyDisk, Inode, lock};
+
+/// A file of a [`FaultyDisk`], of which only the synced content can be seen.
+#[derive(Clone, Debug)]
+pub struct DurableFile(Arc<Mutex<Inode>>);
+
+impl DurableFile {
+    /// Calls `read` with the content that is durable now.
+    pub fn read<T>(&self, read: impl FnOnce(&[u8]) -> T) -> T {
+        read(&lock(&self.0).durable)
+    }
+}
+
+impl FaultyDisk {
+    /// The files in `dir` whose names are durable, in the order of their names. `select` returns a key for each name
+    /// that is wanted.
+    pub fn durable_files<K>(&self, dir: &Path, select: impl Fn(&str) -> Option<K>) -> Vec<(K, DurableFile)> {
+        let mut files = Vec::new();
+        for (path, entry) in &self.state().durable_names {
+            if let DirEntry::File(inode) = entry
+                && let Some(key) = path.file_name().and_then(|name| select(name.to_str()?))
+                && path.parent() == Some(dir)
+            {
+                files.push((key, DurableFile(Arc::clone(inode))));
+            }
+        }
+        files
+    }
+
+    /// Whether all of a file's content is durable. The file's name need not be durable.
+    pub fn is_synced(&self, path: &Path) -> bool {
+        self.inode(path).is_ok_and(|inode| {
+            let inode = lock(&inode);
+            inode.content == inode.durable
+        })
+    }
+
+    /// Whether a crash would leave the name `path` as it is now: absent, a directory, or the same file.
+    pub fn is_name_durable(&self, path: &Path) -> bool {
+        let state = self.state();
+        match (state.names.get(path), state.durable_names.get(path)) {
+            (None, None) | (Some(DirEntry::Dir), Some(DirEntry::Dir)) => true,
+            (Some(DirEntry::File(current)), Some(DirEntry::File(durable))) => Arc::ptr_eq(current, durable),
+            _ => false,
+        }
+    }
+}
