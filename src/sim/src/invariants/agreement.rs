@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
-use consensusctl_core::{Committed, Digest, Encode as _, Epoch, Index, NodeId, SnapshotMeta};
+use consensusctl_core::{Committed, Configuration, Digest, Encode as _, Epoch, Index, NodeId};
 
 /// A hash of a slot's commands and configuration.
 pub(crate) fn fingerprint(slot: &Committed) -> u64 {
@@ -81,21 +81,31 @@ impl Agreement {
         ).at(at))
     }
 
-    /// Checks that a snapshot contains the membership configuration that was in effect at the snapshot's index, rather
-    /// than a later one.
-    pub(crate) fn snapshot(&self, node: NodeId, meta: &SnapshotMeta) -> CheckResult {
-        let covered = self.order.iter().take(meta.index.0 as usize);
+    /// Checks that a state or snapshot at `index` has the configuration that was in effect at that index.
+    pub(crate) fn members(&self, node: NodeId, index: Index, configuration: &Configuration) -> CheckResult {
+        let covered = self.order.iter().take(index.0 as usize);
         let applies = covered.rev().find_map(|slot| slot.configuration.as_deref());
-        if applies.map_or(meta.configuration.index == Index::ZERO, |applies| *applies == meta.configuration) {
+        if applies.map_or(configuration.index == Index::ZERO, |applies| applies == configuration) {
             return Ok(());
         }
         let detail = format!(
-            "the snapshot of node {node} at index {} has configuration {}, but configuration {} applies there",
-            meta.index,
-            meta.configuration.index,
+            "the state of node {node} at index {index} has configuration {}, but configuration {} applies there",
+            configuration.index,
             applies.map_or(Index::ZERO, |applies| applies.index)
         );
-        Err(Violation::new("snapshots-have-their-members", detail).at(meta.index))
+        Err(Violation::new("snapshots-have-their-members", detail).at(index))
+    }
+
+    /// The epoch of the agreed slot at `index`.
+    pub(crate) fn epoch_at(&self, index: Index) -> Option<Epoch> {
+        Some(self.order.get(index.0.checked_sub(1)? as usize)?.epoch)
+    }
+
+    /// Checks that a checkpoint at `index` has the epoch of its last slot.
+    pub(crate) fn epoch(&self, node: NodeId, index: Index, epoch: Epoch) -> CheckResult {
+        let Some(agreed) = self.epoch_at(index).filter(|agreed| *agreed != epoch) else { return Ok(()) };
+        let detail = format!("checkpoint {index} of node {node} has epoch {epoch} instead of {agreed}");
+        Err(Violation::new("executor-does-its-work", detail).at(index))
     }
 
     /// Checks that `node`'s state digest at `index` equals the first digest that any node reported for that index.

@@ -4,6 +4,7 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulate
 use consensusctl_core::{Input, NodeId, Output, Time};
 use consensusctl_engine::StepObserver;
 
+use super::engine::EngineShadow;
 use super::outages::Outages;
 
 /// Observes the steps that one event causes in a node's protocol, and keeps the first violation.
@@ -12,6 +13,7 @@ pub(crate) struct StepCheck<'a, P: Simulated> {
     options: &'a P::Options,
     invariants: Option<&'a mut P::InvariantChecker>,
     outages: Option<&'a mut Outages>,
+    shadow: Option<&'a mut EngineShadow>,
     result: CheckResult,
 }
 
@@ -22,12 +24,17 @@ impl<'a, P: Simulated> StepCheck<'a, P> {
         options: &'a P::Options,
         invariants: Option<&'a mut P::InvariantChecker>,
     ) -> Self {
-        Self { node, options, invariants, outages: None, result: Ok(()) }
+        Self { node, options, invariants, outages: None, shadow: None, result: Ok(()) }
     }
 
     /// Also shows the steps to the measure of the node's `outages`.
     pub(crate) fn measuring(self, outages: &'a mut Outages) -> Self {
         Self { outages: Some(outages), ..self }
+    }
+
+    /// Also shows the steps to the shadows of the node's engine, if there are any.
+    pub(crate) fn shadowed_by(self, shadow: Option<&'a mut EngineShadow>) -> Self {
+        Self { shadow, ..self }
     }
 
     /// Returns the first violation in the observed steps.
@@ -38,6 +45,9 @@ impl<'a, P: Simulated> StepCheck<'a, P> {
 
 impl<P: Simulated> StepObserver<P> for StepCheck<'_, P> {
     fn before(&mut self, protocol: &P, now: Time, input: &Input<P::Message>) {
+        if let Some(shadow) = &mut self.shadow {
+            shadow.on_input(input);
+        }
         if let Some(outages) = &mut self.outages {
             outages.before(protocol, now, input);
         }
@@ -47,6 +57,9 @@ impl<P: Simulated> StepObserver<P> for StepCheck<'_, P> {
     }
 
     fn after(&mut self, protocol: &P, out: &Output<P::Message, P::Record>) {
+        if let Some(shadow) = &mut self.shadow {
+            shadow.on_output(out);
+        }
         if let Some(outages) = &mut self.outages {
             outages.after(protocol, out);
         }

@@ -10,16 +10,14 @@ use bytes::Bytes;
 use consensusctl_core::machine::{Restore as _, Snapshot};
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::{
-    BootstrapMember, Committed, Configuration, FaultModel, Index, Lsn, NodeId, RequestStatus, State,
-    StateMachine,
+    BootstrapMember, Committed, Configuration, Epoch, FaultModel, Index, Lsn, State, StateMachine,
 };
-use consensusctl_engine::{
-    self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor, apply_slot,
-};
+use consensusctl_engine::{self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor};
 use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::LifecycleFact;
 use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode};
 
+use crate::invariants::reference::{check_digests, check_partial_transfer};
 use crate::world::event::SimEvent;
 use crate::world::{CLUSTER_ID, DATA_DIR, RngStream, Workload, World};
 
@@ -28,6 +26,9 @@ const MAX_DRILLS: u32 = 8;
 
 /// The number of forged copies of a snapshot that the simulator tries to restore, to check that forgeries are refused.
 const FORGERIES: usize = 12;
+
+/// The most slots between the state of a backup and the earlier state that it is compared with.
+const MAX_COMPARED_SLOTS: u64 = 24;
 
 /// How many runs in a thousand begin with a restore.
 const RESTORED_PER_MILLE: u64 = 200;
@@ -113,9 +114,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let snapshot =
             W::Machine::snapshot(&mut self.replica(n).executor.state().clone(), self.plan.piece_bytes);
         self.observed.agreement.digest(self.nodes[n].id, snapshot.index(), snapshot.digest())?;
-        self.forge_state(&*snapshot, rng)?;
-        let origin =
-            BackupOrigin { cluster_id: CLUSTER_ID, protocol: P::NAME.to_owned(), may_be_behind: false };
+        let origin = BackupOrigin {
+            cluster_id: CLUSTER_ID,
+            protocol: P::NAME.to_owned(),
+            may_be_behind: rng.chance(500),
+        };
         let mut file = Vec::new();
         engine::write_backup(&origin, &*snapshot, &mut file).map_err(|error| fails(&error))?;
         let read = Backup::read(&file[..], self.workload.machine(), |_| Some(P::FAULT_MODEL));
@@ -123,21 +126,47 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if backup.state.digest() != snapshot.digest() {
             return Err(fails(&"a backup has another state than the one that was saved"));
         }
+        if backup.origin != origin {
+            return Err(fails(&"a backup names another origin than the one that was saved"));
+        }
+        // A backup has no members. A restore writes the state as a snapshot, which a node loads with its members.
+        let configuration = Arc::clone(self.replica(n).executor.configuration());
+        let empty = State::new(self.workload.machine(), &configuration, P::FAULT_MODEL);
+        let written = backup.state.snapshot();
+        let restored = read_state(empty.clone(), &*written, &pieces_of(&*written));
+        let restored = restored.ok_or_else(|| fails(&"the state of a backup cannot be loaded"))?;
+        self.check_state(self.nodes[n].id, &restored, &configuration)?;
+        self.forge_state(&empty, &*snapshot, &restored, rng)?;
+        self.compare_with_earlier(restored, rng)?;
         Ok(true)
     }
 
-    /// Checks that forged pieces of a state are either refused, or still give the same state.
-    fn forge_state(&mut self, snapshot: &dyn Snapshot, rng: &mut Rng) -> CheckResult {
-        let empty = State::new(self.workload.machine(), &Configuration::default(), P::FAULT_MODEL);
-        let restored = |pieces: &[Bytes]| {
-            let mut state = read_state(empty.clone(), snapshot, pieces)?;
-            Some(pieces_of(&*W::Machine::snapshot(&mut state, self.plan.piece_bytes)))
-        };
+    /// Tries digests and a partial transfer on the way from an earlier state to `state`.
+    fn compare_with_earlier(&mut self, state: State<W::Machine>, rng: &mut Rng) -> CheckResult {
+        let start = Index(state.applied.0.saturating_sub(rng.between(1, MAX_COMPARED_SLOTS)));
+        let Some(earlier) = self.reference_state(start) else { return Ok(()) };
+        let slots = self.observed.agreement.order().get(start.0 as usize..state.applied.0 as usize);
+        check_digests(earlier.clone(), slots.unwrap_or_default(), P::FAULT_MODEL)?;
+        let equal = W::equal_parts(&earlier, &state);
+        check_partial_transfer([earlier, state], &equal, self.plan.piece_bytes)
+    }
+
+    /// Checks that forged pieces of `snapshot` are either refused, or still give the `genuine` state.
+    fn forge_state(
+        &mut self,
+        empty: &State<W::Machine>,
+        snapshot: &dyn Snapshot,
+        genuine: &State<W::Machine>,
+        rng: &mut Rng,
+    ) -> CheckResult {
         let pieces = pieces_of(snapshot);
-        let genuine = restored(&pieces);
+        let is_wrong = |mut found: State<W::Machine>| {
+            found.differing_field(genuine).is_some()
+                || pieces_of(&*W::Machine::snapshot(&mut found, self.plan.piece_bytes)) != pieces
+        };
         for _ in 0..FORGERIES {
             let (flaw, forged) = forge(pieces.clone(), &self.operator.last_backup, rng);
-            if restored(&forged).is_some_and(|found| Some(found) != genuine) {
+            if read_state(empty.clone(), snapshot, &forged).is_some_and(is_wrong) {
                 let detail = format!("the state at index {} is accepted with {flaw}", snapshot.index());
                 return Err(Violation::new("lies-are-refused", detail).at(snapshot.index()));
             }
@@ -184,7 +213,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let trusted = self.trusted_cluster();
         let empty = self.workload.machine();
         let mut examined = 0;
-        let best = engine::salvage::<P, _>(&disk, &survivors, (&trusted, &empty), &mut |_, _| examined += 1);
+        let mut judged = Ok(());
+        let mut furthest = None;
+        let best = engine::salvage::<P, _>(&disk, &survivors, (&trusted, &empty), &mut |id, candidate| {
+            examined += 1;
+            furthest = furthest.max(candidate.as_deref().ok().map(rank));
+            if judged.is_ok() {
+                judged = self.judge_candidate(id, candidate);
+            }
+        });
+        judged?;
+        if P::FAULT_MODEL == FaultModel::Crash && best.as_ref().map(rank) != furthest {
+            return Err(Violation::new("recovery-loses-nothing", "the most up-to-date log is not chosen"));
+        }
         if best.is_none() && examined < survivors.len() {
             return Ok(false); // The protocol does not implement `salvage`, which is optional.
         }
@@ -193,78 +234,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
             !node.is_faulty() && node.storage.initialised && !node.storage.rotten
         };
         match best {
-            Some(best) => self
-                .check_witnesses(&best, &survivors)
-                .and_then(|()| self.judge_recovery(&best))
-                .map(|()| true),
+            Some(best) => self.judge_recovery(&best, &survivors).map(|()| true),
             None if survivors.iter().any(has_data) => {
                 Err(Violation::new("recovery-loses-nothing", "no data is found on intact disks"))
             }
             None => Ok(false),
         }
     }
+}
 
-    /// Checks that a recovery reports its data as complete only if a quorum of intact disks has survived.
-    ///
-    /// A disk that lost records in a rollback is not intact. The check does not apply under BFT.
-    fn check_witnesses(&self, best: &Salvage<W::Machine>, survivors: &[Survivor]) -> CheckResult {
-        let vouches = |id: NodeId| {
-            let storage = &self.nodes[id.position()].storage;
-            survivors.iter().any(|survivor| survivor.id == id)
-                && storage.rolled_back.is_none_or(|(_, last)| last >= storage.highest_lsn)
-        };
-        if P::FAULT_MODEL == FaultModel::Byzantine
-            || best.incomplete.is_some()
-            || best.configuration.tally(vouches).is_quorum()
-        {
-            return Ok(());
-        }
-        let detail =
-            format!("the data of node {} is said to be complete without a quorum of intact disks", best.id);
-        Err(Violation::new("recovery-loses-nothing", detail))
-    }
-
-    /// Checks that the recovered state is one that the cluster really had. If the recovery reports the state as
-    /// complete, also checks that no committed slot is missing.
-    fn judge_recovery(&self, best: &Salvage<W::Machine>) -> CheckResult {
-        let order = self.observed.agreement.order();
-        let (_, last) = best.last;
-        let committed = self.observed.agreement.last();
-        let is_complete = best.incomplete.is_none();
-        let violation = |what: String| {
-            Violation::new("recovery-loses-nothing", format!("the data of node {} {what}", best.id))
-        };
-        if is_complete && last < committed {
-            let what =
-                format!("ends at index {last} and is said to be complete, but {committed} was committed");
-            return Err(violation(what).at(last));
-        }
-        // A Byzantine replica's word is all there is if too few others have the same.
-        let is_vouched = !self.nodes[best.id.position()].byzantine || is_complete;
-        if last <= committed && is_vouched && (is_complete || last <= best.committed) {
-            // A new member of a restored cluster may not even have the first state.
-            let (mut state, slots) =
-                if last == Index::ZERO { (self.empty_state(), &[][..]) } else { self.first_state() };
-            for slot in slots.iter().take_while(|slot| slot.index <= last) {
-                apply_slot(&mut state, slot, P::FAULT_MODEL, &mut ());
-            }
-            if state.digest() != best.digest {
-                let what =
-                    format!("leads to another state at index {last} than the one that the cluster had");
-                return Err(violation(what).at(last));
-            }
-        }
-        // The slots after the last committed one are not known here. A new key makes the table forget a client.
-        let since = best.configuration.index;
-        let mut proposals =
-            order.iter().filter(|slot| is_complete && slot.index > since).flat_map(|slot| &slot.proposals);
-        match proposals.find(|it| best.state.clients.request_status(it.id) == RequestStatus::NotExecuted) {
-            Some(missing) => {
-                Err(violation(format!("is said to be complete, but lacks the command {}", missing.id)))
-            }
-            None => Ok(()),
-        }
-    }
+/// Without liars, a recovery must prefer a complete state, and then the most up-to-date log.
+fn rank<M>(candidate: &Salvage<M>) -> (bool, (Epoch, Index)) {
+    (candidate.incomplete.is_none(), candidate.last)
 }
 
 fn pieces_of(snapshot: &dyn Snapshot) -> Vec<Bytes> {

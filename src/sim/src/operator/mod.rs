@@ -3,5 +3,6 @@
 mod backups;
 pub(crate) mod membership;
 mod new_keys;
+mod recovery_checks;
 mod requested_changes;
 pub(crate) mod signed_changes;

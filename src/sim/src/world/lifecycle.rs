@@ -16,6 +16,7 @@ use super::links::address_of;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, Workload, World};
+use crate::invariants::engine::watched_disk::WatchedDisk;
 use crate::invariants::outages::Outages;
 
 /// How far a node's incarnation number may be ahead of a correct wall clock, in milliseconds.
@@ -36,9 +37,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let node = &self.nodes[n];
         let new_id = if node.storage.rolled_back.is_some() { node.storage.data } else { self.new_data_id(n) };
         let listed: BTreeSet<NodeId> = self.listed().into_iter().chain([node.id]).collect();
+        let disk =
+            Arc::new(WatchedDisk { disk: node.disk.clone(), violation: Arc::clone(&node.disk_violation) });
         let host = HostSetup {
-            disk: Arc::new(node.disk.clone()),
-            marker_disk: Arc::new(node.disk.clone()),
+            disk: disk.clone(),
+            marker_disk: disk,
             has_marker_file: true,
             own_marker: node.storage.known(),
             new_data_id: new_id,
@@ -165,6 +168,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             n,
             FoundOnDisk { snapshot: index, records: recovery.records as u64, last: last_lsn, is_torn },
         );
+        self.check_start(n, &recovery, !first && !rolled_back && !is_exposed)?;
         if let Err(error) = self.replica(n).links.markers.save_start() {
             if !self.nodes[n].storage.full {
                 return self.disk_failed(n, &error);
@@ -172,6 +176,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.crash(n, &NodeCrash { disk: None, away: 500_000, why: "its disk is full" });
             return Ok(());
         }
+        self.check_markers(n)?;
         // First, the log thread prepares the next segment.
         self.queue.immediately(SimEvent::Node { node: n, incarnation, step: StageStep::LogWrite });
         self.queue.immediately(SimEvent::Node { node: n, incarnation, step: StageStep::Links });

@@ -39,6 +39,8 @@ pub(crate) use workload::{ReplyOf, Workload, WorkloadSetup};
 
 use crate::coverage::Coverage;
 use crate::invariants::agreement::Agreement;
+pub(crate) use crate::invariants::engine::files::DATA_DIR;
+use crate::invariants::reference::Reference;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
 use crate::nemesis::script::{self, Injected, Scripted};
@@ -64,8 +66,6 @@ const WALL_CLOCK_START_MS: u64 = 1_000_000;
 /// Real segments are four times as large, but simulated segments are in memory.
 const INTERACTIVE_SEGMENT_BYTES: u64 = 2 << 20;
 
-/// The node's data directory on its disk.
-pub(crate) const DATA_DIR: &str = "/data";
 /// The id of the simulated cluster.
 pub(crate) const CLUSTER_ID: u64 = 1;
 
@@ -107,6 +107,8 @@ pub(crate) struct World<P: Simulated, W: Workload> {
     pub(crate) injected: Injected,
     pub(crate) nodes: Vec<SimNode<P, W>>,
     pub(crate) workload: W,
+    /// The states of the agreed order; `None` until a comparison needs one.
+    pub(crate) reference: Option<Reference<W::Machine>>,
     pub(crate) operator: Operator,
     pub(crate) clients: VotingClients<P>,
     pub(crate) trace: Trace,
@@ -255,6 +257,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             waiting: Vec::new(),
             nodes,
             workload,
+            reference: None,
             trace,
             handover: varied(RngStream::Handover),
             unauthenticated: varied(RngStream::Unauthenticated),

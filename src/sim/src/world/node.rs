@@ -1,11 +1,12 @@
 //! A simulated node: the engine's stages, a disk that can fail, and a clock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_coordination::AssembledNode;
-use consensusctl_core::simulation::Simulated;
+use consensusctl_core::simulation::{Simulated, Violation};
 use consensusctl_core::{Attack, DataId, Index, Lsn, NodeId, ReadId, RequestId, StateMachine, Ticket, Time};
 use consensusctl_engine::{
     ApplyLoop, ApplyOutput, CoreLoop, CoreOutput, Effects, Executed, Executor, ExecutorWork, LogJob, LogLoop,
@@ -19,6 +20,7 @@ use super::Workload;
 use super::event::{Sent, SimEvent};
 use super::links::NodeLinks;
 use super::resources::Host;
+use crate::invariants::engine::EngineShadow;
 use crate::invariants::outages::Outages;
 
 /// A node's clock. It has its own rate and can jump forward.
@@ -171,6 +173,10 @@ pub(crate) struct SimNode<P: Simulated, W: Workload> {
     pub(crate) attack: Option<Attack>,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
+    /// The shadows of the node's latest incarnation; `None` before the first start, or if the node is not judged.
+    pub(crate) shadow: Option<Box<EngineShadow>>,
+    /// The first operation on the node's files that came too early.
+    pub(crate) disk_violation: Arc<OnceLock<Violation>>,
     pub(crate) host: Host<P::Message>,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
@@ -268,6 +274,8 @@ impl<P: Simulated, W: Workload> SimNode<P, W> {
             attack: None,
             disk: FaultyDisk::new(),
             storage: Storage::default(),
+            shadow: None,
+            disk_violation: Arc::default(),
             host: Host::default(),
             key: KeyState::Valid,
             clock: SimClock::new(shows),

@@ -10,6 +10,7 @@ use consensusctl_wal::Disk as _;
 use super::event::{Phase, SimEvent};
 use super::stages::RECORD_OVERHEAD;
 use super::{DATA_DIR, RngStream, Workload, World};
+use crate::invariants::engine::files::newest_snapshot;
 
 /// The base time limit for serving every client after the faults have ended, in microseconds.
 ///
@@ -198,9 +199,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {
             let Some(replica) = &node.replica else { continue };
             let files = |kind| node.disk.list(&Path::new(DATA_DIR).join(kind)).map_or(0, |files| files.len());
-            // The entries since the last snapshot, and those for a peer that has missed less than it, grow with it.
-            let size = replica.snapshot_store.size();
-            let most = most.saturating_add(size.next_snapshot_after() + size.most_missed());
+            let on_disk = || newest_snapshot(&node.disk).bytes;
+            let size = node.shadow.as_ref().map_or_else(on_disk, |shadow| shadow.snapshots.size());
+            // The log may grow by two thirds of the snapshot, and a peer may have missed as much as the whole snapshot.
+            let most = most.saturating_add(2 * size / 3 + size);
             let bytes = replica.log.logged_bytes - replica.log.logged.len() * RECORD_OVERHEAD;
             if bytes > most && !replica.apply.snapshotting && connected.contains(&n) {
                 let detail = format!(
@@ -218,7 +220,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             // Two segments in a row are at least half full, because the next record did not fit.
             let segment_bytes = self.plan.wal.segment_bytes as usize;
             // Those for as many bytes as the snapshot has are kept for recycling.
-            let needed = 2 * replica.log.logged_bytes / segment_bytes + size.0.div_ceil(segment_bytes);
+            let needed = 2 * replica.log.logged_bytes / segment_bytes + size.div_ceil(segment_bytes);
             let is_busy = replica.log.busy || replica.log.preparing;
             if segments > needed + replica.log.old_segments + SPARE_SEGMENTS && !is_busy {
                 let detail = format!(

@@ -148,6 +148,11 @@ pub(crate) trait Workload: Sized {
         None
     }
 
+    /// The parts that a state transfer between two states can leave out: each part's number, and its least size in bytes.
+    fn equal_parts(_own: &Self::Machine, _incoming: &Self::Machine) -> Vec<(usize, u64)> {
+        Vec::new()
+    }
+
     /// The revision of a state, if the state machine counts its changes.
     fn revision(_machine: &Self::Machine) -> Option<i64> {
         None

@@ -339,6 +339,10 @@ impl Workload for Kv {
         report.stats.locks_taken = self.locks_taken();
     }
 
+    fn equal_parts(own: &Store, incoming: &Store) -> Vec<(usize, u64)> {
+        own.equal_buckets(incoming)
+    }
+
     fn revision(store: &Store) -> Option<i64> {
         Some(store.revision())
     }

@@ -80,6 +80,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             replica.apply.busy_until = earliest + cost;
         }
+        if let Some(shadow) = &mut node.shadow {
+            shadow.executor.on_work(&work);
+        }
         let mut done = std::mem::take(&mut replica.apply.done);
         let mut no_observer = ();
         let observer = self.workload.observer(n).unwrap_or(&mut no_observer);
@@ -93,6 +96,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 cost += self.costs.of_read(W::work_of_read(reply), replica.apply.listings.remove(id));
             }
         }
+        // Before any digest, which would finish the state's background work.
+        self.check_executor(n, &done)?;
         W::on_executed(self, n, done.applied.is_some() && !self.nodes[n].byzantine)?;
         self.compare_states(n, &done)?;
         self.replica(n).apply.done = done;

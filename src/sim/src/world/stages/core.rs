@@ -343,7 +343,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let id = node.id;
         let is_timeout = matches!(event, Event::Input(Input::Timeout));
         let invariants = (!node.byzantine).then_some(&mut self.observed.invariants);
-        let mut check = StepCheck::<P>::new(id, &self.plan.settings, invariants).measuring(&mut node.outages);
+        let mut check = StepCheck::<P>::new(id, &self.plan.settings, invariants)
+            .measuring(&mut node.outages)
+            .shadowed_by(node.shadow.as_deref_mut());
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let mut effects = std::mem::take(&mut replica.core.effects);
         let cause = coverage::cause(&event);
@@ -365,6 +367,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         self.pull_triggers(n)?;
         self.check_effects(n, &effects)?;
+        self.check_sequencer(n, &effects)?;
         let replica = self.replica(n);
         replica.loops.core.collect(&mut effects);
         replica.core.effects = effects;

@@ -38,7 +38,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let now = self.nodes[n].clock.at(self.now);
         let replica = self.replica(n);
         replica.log.sync_began = now;
-        match replica.loops.log.write(now, &mut replica.logger) {
+        let written = replica.loops.log.write(now, &mut replica.logger);
+        if written.is_ok() {
+            self.check_log(n, None)?;
+        }
+        match written {
             Ok(true) => {
                 self.replica(n).log.syncing = true;
                 let delay = self.sync_delay(n);
@@ -76,6 +80,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Ok(logged) => logged,
             Err(error) => return self.disk_failed(n, &error),
         };
+        self.check_log(n, Some(logged.durable))?;
         let now = self.nodes[n].clock.at(self.now);
         let replica = self.replica(n);
         let took = now.since(replica.log.sync_began);
@@ -163,8 +168,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     pub(super) fn read_records(&mut self, n: usize, request: RecordRequest) -> CheckResult {
-        match self.replica(n).logger.reader().read(request) {
-            Ok(records) => self.report(n, Input::Records(records)),
+        match self.replica(n).logger.reader().read(request.clone()) {
+            Ok(records) => {
+                self.check_read(n, &request, &records)?;
+                self.report(n, Input::Records(records));
+            }
             Err(error) => return self.disk_failed(n, &error),
         }
         Ok(())

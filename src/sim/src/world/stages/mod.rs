@@ -6,6 +6,7 @@
 mod apply;
 mod core;
 mod log;
+mod shadows;
 mod snapshots;
 mod traces;
 
@@ -39,7 +40,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             StageStep::SnapshotStore => self.snapshot_store(n)?,
             StageStep::Task(task) => W::on_task(self, n, task)?,
         }
-        Ok(())
+        self.pull_triggers(n)
     }
 
     /// The in-memory state of node `n`, which must be running.

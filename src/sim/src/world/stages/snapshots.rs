@@ -18,6 +18,9 @@ const DELAY_PER_WORK: u64 = 4;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_snapshot_store(&mut self, n: usize, work: SnapshotWork) {
+        if let Some(shadow) = &mut self.nodes[n].shadow {
+            shadow.snapshots.on_work(&work);
+        }
         self.replica(n).snapshot_store.push(work);
         self.wake_snapshot_store(n);
     }
@@ -65,7 +68,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.loops.snapshots.on_stepped(now, replica.apply.snapshot_work, logged, &replica.snapshot_store);
         let idle = replica.snapshot_store.is_idle();
         if let Some(result) = result {
+            self.check_snapshot_result(n, &result)?;
             self.on_snapshot_result(n, result)?;
+        }
+        if idle {
+            self.check_snapshots_done(n)?;
         }
         if !idle {
             self.wake_snapshot_store(n);
@@ -96,14 +103,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SnapshotResult::Saved(meta) => {
                 self.observed.stats.snapshots += 1;
                 if !self.nodes[n].byzantine {
-                    self.observed.agreement.snapshot(id, meta)?;
+                    self.observed.agreement.members(id, meta.index, &meta.configuration)?;
                     self.observed.invariants.snapshot(id, meta);
                 }
                 self.trace_at(n, || SnapshotFact::Saved { index: meta.index });
             }
             SnapshotResult::Received { meta, .. } => {
                 if !self.nodes[n].byzantine {
-                    self.observed.agreement.snapshot(id, meta)?;
+                    self.observed.agreement.members(id, meta.index, &meta.configuration)?;
                     self.observed.invariants.snapshot(id, meta);
                 }
                 self.trace_at(n, || SnapshotFact::Received { index: meta.index });

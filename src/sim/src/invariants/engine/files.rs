@@ -1,0 +1,95 @@
+//! Reads the durable files of a data directory as `docs/reference/wal-format.md` describes them, without the log's code.
+
+use std::path::Path;
+
+use consensusctl_core::simulation::{CheckResult, Violation};
+use consensusctl_core::{Index, Lsn};
+use consensusctl_wal::{DurableFile, FaultyDisk};
+use crc_fast::{CrcAlgorithm, Digest};
+
+/// The node's data directory on its disk.
+pub(crate) const DATA_DIR: &str = "/data";
+const LOG_DIR: &str = "/data/wal";
+const SNAPSHOT_DIR: &str = "/data/snapshots";
+
+/// The offset of a segment's first batch.
+pub(super) const FIRST_BATCH: usize = 512;
+const BATCH_HEADER_BYTES: usize = 40;
+
+/// The number in the name of a segment or snapshot; `None` if the name has another ending.
+pub(super) fn number_in(name: &str, ending: &str) -> Option<u64> {
+    u64::from_str_radix(name.strip_suffix(ending)?, 16).ok()
+}
+
+/// The segments whose names are durable, with their ids, oldest first.
+pub(super) fn segments(disk: &FaultyDisk) -> Vec<(u64, DurableFile)> {
+    disk.durable_files(Path::new(LOG_DIR), |name| number_in(name, ".wal"))
+}
+
+/// A durable snapshot. The default stands for none.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SnapshotFile {
+    pub(crate) index: Index,
+    pub(crate) bytes: usize,
+}
+
+/// The newest snapshot of which both the name and the footer are durable.
+pub(crate) fn newest_snapshot(disk: &FaultyDisk) -> SnapshotFile {
+    let files = disk.durable_files(Path::new(SNAPSHOT_DIR), |name| number_in(name, ".snap"));
+    let newest = files.iter().rev().find_map(|(index, file)| {
+        let bytes = file.read(|content| content.ends_with(b"CCTLDONE").then_some(content.len()))?;
+        Some(SnapshotFile { index: Index(*index), bytes })
+    });
+    newest.unwrap_or_default()
+}
+
+/// Checks that a crash would not undo the creation of the data directory, or the replacement of a small file in it.
+pub(crate) fn check_directory(disk: &FaultyDisk) -> CheckResult {
+    let paths =
+        [DATA_DIR, LOG_DIR, SNAPSHOT_DIR, "/data/identity", "/data/boots", "/data/peers", "/data/spent-key"];
+    match paths.into_iter().find(|path| !disk.is_name_durable(Path::new(path))) {
+        Some(path) => {
+            Err(Violation::new("durable-means-on-disk", format!("relies on {path}, which is not durable")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// A batch of records whose checksum is right.
+pub(super) struct Batch<'a> {
+    pub(super) first: Lsn,
+    /// The offset of the next batch in the segment.
+    pub(super) end: usize,
+    payload: &'a [u8],
+}
+
+impl<'a> Batch<'a> {
+    /// The batch at `offset` of a segment, if there is one.
+    pub(super) fn at(segment: &'a [u8], offset: usize) -> Option<Self> {
+        let header =
+            segment.get(offset..offset + BATCH_HEADER_BYTES).filter(|header| header.starts_with(b"BTCH"))?;
+        let payload =
+            segment[offset + BATCH_HEADER_BYTES..].get(..little_endian(&header[24..28]) as usize)?;
+        let end = (offset + BATCH_HEADER_BYTES + payload.len()).next_multiple_of(8);
+        let mut checksum = Digest::new(CrcAlgorithm::Crc32Iscsi);
+        checksum.update(&segment[32..48]); // The segment's id and salt.
+        checksum.update(segment.get(offset + 8..end)?);
+        let first = Lsn(little_endian(&header[16..24]));
+        (checksum.finalize() == little_endian(&header[4..8])).then_some(Self { first, end, payload })
+    }
+
+    /// The batch's records, with their numbers.
+    pub(super) fn records(&self) -> impl Iterator<Item = (Lsn, &'a [u8])> {
+        let mut unread = self.payload;
+        (self.first.0..).map_while(move |lsn| {
+            let (length, rest) = unread.split_at_checked(4)?;
+            let (record, rest) = rest.split_at_checked(little_endian(length) as usize)?;
+            unread = rest;
+            Some((Lsn(lsn), record))
+        })
+    }
+}
+
+fn little_endian(bytes: &[u8]) -> u64 {
+    bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}

@@ -1,0 +1,125 @@
+//! Judges the result of `cluster recover`: its state, and its claim to be complete or incomplete.
+
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::{Configuration, FaultModel, Incomplete, Index, NodeId, RequestStatus};
+use consensusctl_engine::{OpenError, Salvage, Survivor};
+
+use crate::invariants::engine::EngineShadow;
+use crate::world::{Workload, World};
+
+impl<P: Simulated, W: Workload> World<P, W> {
+    /// The shadows of a node that is honest, and whose disk is as the node has left it.
+    fn intact_shadow(&self, id: NodeId) -> Option<&EngineShadow> {
+        let node = &self.nodes[id.position()];
+        let storage = &node.storage;
+        let is_replaced = !storage.initialised || storage.rolled_back.is_some() || storage.is_exposed;
+        node.shadow.as_deref().filter(|_| !node.is_faulty() && !storage.rotten && !is_replaced)
+    }
+
+    /// Checks the state that was recovered from one node's data. Complete or not, the state must have every slot that
+    /// an intact node has committed with durable records.
+    pub(super) fn judge_candidate(
+        &self,
+        id: NodeId,
+        candidate: Result<&Salvage<W::Machine>, OpenError>,
+    ) -> CheckResult {
+        let Some(shadow) = self.intact_shadow(id) else { return Ok(()) };
+        let candidate =
+            candidate.map_err(|error| loss(id, &format!("is intact, but is refused: {error}")))?;
+        self.check_includes(candidate, shadow.log.durably_committed().max(shadow.snapshots.newest().index))
+    }
+
+    /// Checks the state that the recovery has chosen.
+    pub(super) fn judge_recovery(
+        &mut self,
+        best: &Salvage<W::Machine>,
+        survivors: &[Survivor],
+    ) -> CheckResult {
+        self.check_claim(best, survivors)?;
+        let is_complete = best.incomplete.is_none();
+        if is_complete {
+            self.check_includes(best, self.observed.agreement.last())?;
+        }
+        let (epoch, last) = best.last;
+        // Without liars, two logs that have a slot of the same epoch and index agree up to that slot.
+        let ends_with_agreed_slot =
+            P::FAULT_MODEL == FaultModel::Crash && self.observed.agreement.epoch_at(last) == Some(epoch);
+        // A Byzantine replica's word is all there is if too few others have the same.
+        let is_honest = !self.nodes[best.id.position()].byzantine;
+        if is_complete || (is_honest && (last <= best.committed || ends_with_agreed_slot)) {
+            self.check_state(best.id, &best.state, &best.configuration)?;
+            if self.reference_state(last).is_some_and(|mut state| state.digest() != best.digest) {
+                return Err(loss(best.id, "leads to a digest that the cluster did not have").at(last));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a recovered state has executed the commands of all slots up to `committed`.
+    fn check_includes(&self, recovered: &Salvage<W::Machine>, committed: Index) -> CheckResult {
+        let last = recovered.state.applied;
+        if last < committed {
+            return Err(loss(
+                recovered.id,
+                &format!("ends at index {last}, but must reach index {committed}"),
+            )
+            .at(last));
+        }
+        let slots = self.observed.agreement.order().iter().take(committed.0 as usize);
+        // A configuration with a new key makes the table forget a client.
+        let mut proposals =
+            slots.skip(recovered.configuration.index.0 as usize).flat_map(|slot| &slot.proposals);
+        match proposals.find(|it| recovered.state.clients.request_status(it.id) == RequestStatus::NotExecuted)
+        {
+            Some(missing) => Err(loss(recovered.id, &format!("lacks the command {}", missing.id))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a recovery calls itself complete only with a quorum of intact disks, and never misses such a quorum.
+    fn check_claim(&self, best: &Salvage<W::Machine>, survivors: &[Survivor]) -> CheckResult {
+        let members = &*best.configuration;
+        let has_survived = |id: NodeId| survivors.iter().any(|survivor| survivor.id == id);
+        let may_count = |id: NodeId| {
+            let storage = &self.nodes[id.position()].storage;
+            storage.rolled_back.is_none_or(|(_, last)| last >= storage.highest_lsn)
+        };
+        let must_count = |id: NodeId| {
+            let storage = &self.nodes[id.position()].storage;
+            let is_trusted = match P::FAULT_MODEL {
+                FaultModel::Crash => members.get(id).is_some_and(|member| member.data == Some(storage.data)),
+                // After a membership change, a recovery may also need a quorum of earlier members.
+                FaultModel::Byzantine => members.index == Index::ZERO && storage.lost_at.is_none(),
+            };
+            is_trusted && self.intact_shadow(id).is_some()
+        };
+        let has_quorum = |counts: &dyn Fn(NodeId) -> bool| {
+            is_quorum(members, P::FAULT_MODEL, |id| has_survived(id) && counts(id))
+        };
+        let claim = match best.incomplete {
+            _ if best.origin.may_be_behind != best.incomplete.is_some() => {
+                "gives a backup with the wrong warning"
+            }
+            _ if self.nodes[best.id.position()].byzantine => return Ok(()),
+            None if !has_quorum(&may_count) => "is said to be complete without a quorum of intact disks",
+            Some(Incomplete::NoQuorum(_)) if has_quorum(&must_count) => {
+                "is said to lack a quorum, but has one"
+            }
+            Some(Incomplete::After(end)) if end != best.state.applied => "is said to end where it does not",
+            _ => return Ok(()),
+        };
+        Err(Violation::new("recovery-tells-the-truth", format!("the data of node {} {claim}", best.id)))
+    }
+}
+
+/// Whether the nodes for which `counts` holds are a quorum of both the outgoing and the incoming voters.
+fn is_quorum(members: &Configuration, fault_model: FaultModel, counts: impl Fn(NodeId) -> bool) -> bool {
+    members.voters().iter().take(2).all(|voters| {
+        let liars = if fault_model == FaultModel::Byzantine { voters.len().saturating_sub(1) / 3 } else { 0 };
+        2 * voters.iter().filter(|id| counts(**id)).count() > voters.len() + liars
+    })
+}
+
+fn loss(node: NodeId, what: &str) -> Violation {
+    Violation::new("recovery-loses-nothing", format!("the data of node {node} {what}"))
+}
