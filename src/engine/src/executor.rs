@@ -324,6 +324,9 @@ impl<M: StateMachine> Executor<M> {
         done: &mut Executed<M>,
     ) {
         let Installed { meta, repair } = &installed;
+        probe!("a snapshot is installed while reads wait", if !self.reads.is_empty());
+        probe!(Rare, "a snapshot is installed while a checkpoint is unfinished", if self.checkpoint.is_some());
+        probe!(Rare, "execution has overtaken a received snapshot", if !*repair && meta.index <= self.state.applied);
         if *repair {
             probe!(Rare, "a repair rolls the state back", if meta.index < self.state.applied);
             self.repaired |= meta.index < self.state.applied;

@@ -1,7 +1,7 @@
 //! The part of the engine that writes the log. All queued records become one batch with one sync.
 
 use bytes::Bytes;
-use consensusctl_core::{Lsn, Pressure, ReadRecords, RecordRequest, SnapshotSize};
+use consensusctl_core::{Lsn, Pressure, ReadRecords, RecordRequest, SnapshotSize, probe};
 use consensusctl_wal::{LogCounters, LogReader, Preparation, Prepared, Wal, WalError};
 
 /// Work for the log.
@@ -59,6 +59,7 @@ impl Logger {
         self.waiting.extend(work.records);
         self.retain_from = self.retain_from.max(work.retain_from);
         self.probe |= work.probe;
+        probe!("a truncation waits for records that are not durable", if work.retain_from.is_some() && !self.waiting.is_empty());
         if let Some(size) = work.snapshot_size {
             self.wal.recycle_up_to(size.0 as u64);
         }

@@ -321,6 +321,7 @@ impl<M: StateMachine> SnapshotStore<M> {
                 return self.give_up(saving.kept, error);
             }
             saving.next += 1;
+            probe!(Trigger, "a snapshot is about to replace its predecessor", if saving.next == saving.meta.pieces);
             self.saving = Some(saving);
             return Ok(None);
         }
@@ -338,6 +339,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     /// [`retry`](Self::retry). A superseded snapshot is dropped. Any other error is returned.
     fn give_up(&mut self, kept: KeptState, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
         if matches!(error, WalError::StaleSnapshot { .. }) {
+            probe!(Rare, "a received snapshot overtakes the snapshot that is being saved");
             return Ok(None); // A snapshot from a peer has overtaken it.
         }
         if error.shortage().is_none() {
@@ -383,6 +385,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         };
         reading.recently_used = true;
         let meta = reading.snapshot.meta().clone();
+        probe!(Cft, "a peer reads a snapshot that has been replaced", if self.snapshots.newest().is_some_and(|newest| newest != meta));
         let known = request.number < meta.pieces;
         let data = if known { Some(reading.snapshot.piece(request.number)?) } else { None };
         Ok((meta, data))
@@ -418,6 +421,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     }
 
     fn begin_receiving(&mut self, meta: SnapshotMeta, from: NodeId) -> Result<(), WalError> {
+        probe!(Rare, "a partial transfer starts over", if self.compared.as_ref().is_some_and(|(index, _)| *index == meta.index));
         self.receiving = None;
         self.compared.take_if(|(index, _)| *index != meta.index);
         let writer = self.snapshots.begin(meta.clone())?;

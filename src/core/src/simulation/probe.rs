@@ -38,8 +38,7 @@ pub enum ProbeKind {
     ///
     /// A sweep is a series of simulations with different seeds.
     Bft,
-    /// The probe marks a vulnerable moment, at which the simulator may inject a fault. Only protocols may have such
-    /// probes.
+    /// The probe marks a vulnerable moment, at which the simulator may inject a fault.
     ///
     /// A sweep (a series of simulations with different seeds) must reach the probe.
     Trigger,

@@ -34,8 +34,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Triggers the faults that wait for a probe (a marked branch in the code) that node `n` has just reached.
     ///
-    /// Called after the protocol has handled an input, and before the effects are carried out. Each probe triggers at
-    /// most one fault. A partition may start immediately; all other faults start after the effects.
+    /// Called after each step of a node. For the protocol, that is before the effects are carried out. Each probe triggers
+    /// at most one fault. A partition may start immediately; all other faults start after the effects.
     pub(crate) fn pull_triggers(&mut self, n: usize) -> CheckResult {
         for probe in self.count_probes() {
             let waits = |position: &usize| self.plan.schedule[*position].trigger == Some(probe.name);

@@ -58,13 +58,15 @@ impl fmt::Display for Target {
 
 /// The faults that take effect at once. Only these can be timed to start when a node reaches a certain branch in the
 /// code.
-const SUDDEN: [FaultKind; 11] = [
+const SUDDEN: [FaultKind; 13] = [
     FaultKind::Isolate,
     FaultKind::Halves,
     FaultKind::OneWay,
     FaultKind::Clog,
     FaultKind::Kill,
     FaultKind::PowerLoss,
+    FaultKind::TornWrites,
+    FaultKind::MidWrite,
     FaultKind::Pause,
     FaultKind::StallSync,
     FaultKind::Transfer,

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_core::{Lsn, Pressure, Shortage};
+use consensusctl_core::{Lsn, Pressure, Shortage, probe};
 use prepare::{Preparation, Prepared, Segment};
 use reader::LogReader;
 use segment::{BATCH_HEADER_BYTES, Batch, HEADER_BYTES, RECORD_HEADER_BYTES, batch_bytes, encode_batch};
@@ -122,6 +122,7 @@ impl Wal {
         let mut rest = records;
         while !rest.is_empty() {
             if self.unsynced > 0 {
+                probe!(Cft, "records are split into several batches");
                 self.sync()?;
             }
             let (batch, later) = rest.split_at(self.how_many_fit(rest));
@@ -171,6 +172,7 @@ impl Wal {
             && oldest.last < lsn
             && oldest.id < self.durable_segment
         {
+            probe!(Trigger, "a log gives a segment up");
             self.reader.retire(oldest.id);
             self.retired.push_back(oldest.id);
             self.full.pop_front();
@@ -303,6 +305,7 @@ impl Wal {
                 self.prepare_now(bytes)?;
             }
             let spare = self.spares.pop_front().expect("a segment was made ready, or an error returned");
+            probe!(Trigger, "a batch is the first of its segment");
             let full = std::mem::replace(&mut self.active, spare);
             self.full.push_back(FullSegment { id: full.id, last: self.durable });
         }
@@ -321,6 +324,7 @@ impl Wal {
         let Some(preparation) = self.preparation() else { return Err(WalError::Unprepared) };
         self.prepared(preparation.run())?;
         if self.spares.is_empty() {
+            probe!(Cft, "records wait for room on a full disk");
             return Err(WalError::Full { needed, room: self.active.room() });
         }
         Ok(())

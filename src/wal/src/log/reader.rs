@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use consensusctl_core::Lsn;
+use consensusctl_core::{Lsn, probe};
 
 use super::segment::{Batch, Parsed, Salt, parse_batch, records_of, segment_path};
 use crate::defect::Defect;
@@ -124,7 +124,10 @@ impl LogReader {
     /// Reads record `lsn` together with the other records of its [`BatchSpan`]. The result is empty if the record is
     /// not in the log.
     fn read_around(&self, lsn: Lsn) -> Result<Vec<(Lsn, Bytes)>, WalError> {
-        let Some(span) = self.span_of(lsn) else { return Ok(Vec::new()) };
+        let Some(span) = self.span_of(lsn) else {
+            probe!(Rare, "a record is given up while a read of it waits");
+            return Ok(Vec::new());
+        };
         // The segment may have been removed or recycled in the meantime. Its checksums then have another salt.
         self.read_span(&span).or_else(|error| self.span_of(lsn).map_or(Ok(Vec::new()), |_| Err(error)))
     }

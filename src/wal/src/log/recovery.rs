@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use consensusctl_core::Lsn;
+use consensusctl_core::{Lsn, probe};
 use serde::Serialize;
 
 use super::prepare::{Preparation, Segment};
@@ -82,6 +82,10 @@ impl Wal {
         let end = find_end(dir, &found.scans)?;
         remove_unfinished(&*disk, dir)?;
         let torn = torn_tail(&found.scans, &end);
+        let last = &found.scans[end.segment];
+        probe!("a recovered log ends before the old batches of a recycled segment", if last.header.recycled && !last.is_blank());
+        probe!(Rare, "the first batch of a segment is torn", if torn.as_ref().is_some_and(|torn| torn.file != last.path));
+        probe!(Rare, "a batch is torn in a recycled segment", if last.header.recycled && last.torn_head);
         let mut segments = found.repair(&*disk, &end)?;
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;
         let active = segments.pop_front().expect("the segment where the log ends was opened");

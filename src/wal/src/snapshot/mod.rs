@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use consensusctl_core::{Index, SnapshotMeta, SnapshotSize};
+use consensusctl_core::{Index, SnapshotMeta, SnapshotSize, probe};
 pub use reader::SnapshotReader;
 pub use writer::SnapshotWriter;
 
@@ -56,6 +56,7 @@ impl Snapshots {
             Some(&index) => Some(SnapshotReader::open(&*disk, &snapshot_path(dir, index), &identity)?),
             None => None,
         };
+        probe!("a node restarts with two snapshots", if snapshot_indices(&*disk, dir).is_ok_and(|all| all.len() > 1));
         remove_unfinished(&*disk, dir)?;
         let bytes = AtomicU64::new(newest.as_ref().map_or(0, SnapshotReader::bytes));
         let newest = newest.map(|reader| reader.meta().clone());
