@@ -1,7 +1,7 @@
 //! The invariants within one server, with the numbers of the [crate docs](crate).
 //!
-//! [`Raft::assert_invariants`] runs after each input. Its cost does not depend on the length of the log. Tests and the
-//! simulator also call [`Raft::assert_log_invariants`] each time, which reads the whole log. Between the two, an
+//! [`Raft::assert_invariants`] runs after each input. Its cost does not depend on the length of the log. Tests
+//! also call [`Raft::assert_log_invariants`] each time, which reads the whole log. Between the two, an
 //! assertion in the code covers what is only visible at that moment, such as the votes that elect a leader.
 
 use std::sync::Arc;

@@ -1,17 +1,39 @@
 //! The events that the invariant checker receives, and the invariants that they are checked against.
 
-use consensusctl_core::simulation::{CheckResult, InvariantChecker, Simulated as _, Violation};
-use consensusctl_core::{Committed, DataId, Index, Lsn, NodeId, ReadId, SnapshotMeta};
+use std::sync::Arc;
 
-use super::disk::{DiskState, DiskWrite, NodeView, matches};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker, Simulated as _, Violation};
+use consensusctl_core::{
+    Committed, Configuration, DataId, Index, Input, Lsn, NodeId, ReadId, SnapshotMeta, Time,
+};
+
+use super::disk::{DiskWrite, NodeView};
 use super::invariants::RaftInvariants;
+use super::shadow::{Shadow, Stimulus};
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
-use crate::server::Raft;
-use crate::storage::record::{Record, Term};
+use crate::options::Options;
+use crate::server::{Out, Raft};
+use crate::storage::record::Record;
 
 impl InvariantChecker<Raft> for RaftInvariants {
-    fn new(nodes: &[NodeId], _bootstrap: usize, _adversaries: &[NodeId]) -> Self {
-        Self { views: nodes.iter().map(|_| NodeView::default()).collect(), ..Self::default() }
+    fn new(nodes: &[NodeId], bootstrap: usize, _adversaries: &[NodeId]) -> Self {
+        let founders = Arc::new(Configuration::without_addresses(nodes.iter().copied().take(bootstrap)));
+        let shadows = nodes.iter().map(|id| Shadow::new(*id, DataId::BOOTSTRAP, &founders)).collect();
+        Self {
+            views: nodes.iter().map(|_| NodeView::default()).collect(),
+            shadows,
+            founders,
+            ..Self::default()
+        }
+    }
+
+    fn handling(&mut self, _node: NodeId, now: Time, options: &Options, input: &Input<Message>) {
+        self.stimulus = Some(Stimulus { now, options: options.clone(), input: input.clone() });
+    }
+
+    fn handled(&mut self, node: NodeId, replica: &Raft, out: &Out) -> CheckResult {
+        let stimulus = self.stimulus.as_ref().expect("each step has an input");
+        self.shadows[node.position()].step(stimulus, replica, out)
     }
 
     fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {
@@ -25,7 +47,6 @@ impl InvariantChecker<Raft> for RaftInvariants {
         if let Record::Entry(entry) = &record {
             let prev_term = self.view(node).written.term_at(entry.index.prev());
             self.log_matching(node, entry, prev_term)?;
-            self.quorums.wrote(entry);
         }
         let view = self.view(node);
         view.written.apply(write);
@@ -55,20 +76,19 @@ impl InvariantChecker<Raft> for RaftInvariants {
         // Nothing is expected of it any longer, but its old votes must not count.
         let before = std::mem::replace(self.view(node), NodeView { data, ..NodeView::default() });
         self.lost.entry((node, Some(before.data))).or_default().push(before);
+        self.shadows[node.position()] = Shadow::new(node, data, &self.founders);
         self.overhead.forget(node);
         self.quorums.started(node, None);
     }
 
     fn replaced(&mut self, node: NodeId, data: DataId, replica: &Raft, snapshot: Option<&SnapshotMeta>) {
         self.emptied(node, data);
+        let indices = (replica.first_index().0..=replica.last_index().0).map(Index);
+        let entries =
+            indices.filter_map(|index| self.known_entry(index, replica.term_at(index)?)).cloned().collect();
+        self.shadows[node.position()].adopt(replica, snapshot, entries);
+        self.view(node).start(replica, snapshot);
         self.quorums.started(node, Some(replica));
-        let view = self.view(node);
-        view.snapshot = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
-        view.written = DiskState::of(replica);
-        view.durable = view.written.clone();
-        view.term = replica.term();
-        view.commit = replica.commit_index();
-        view.last = replica.last_index();
     }
 
     fn snapshot(&mut self, node: NodeId, meta: &SnapshotMeta) {
@@ -153,8 +173,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
     /// Its term and commit index must never decrease. Further checks apply to a leader, in particular when it has just
     /// been elected or has advanced its commit index.
     fn stepped(&mut self, node: NodeId, replica: &Raft) -> CheckResult {
-        replica.assert_log_invariants();
-        self.quorums.stepped(node, replica, &self.committed)?;
+        self.quorums.stepped(node, replica)?;
         Self::voters_may_lead(node, replica)?;
         let view = &self.views[node.prev().0 as usize];
         let term = replica.term();
@@ -193,55 +212,26 @@ impl InvariantChecker<Raft> for RaftInvariants {
         Ok(())
     }
 
-    /// Checks that a restarted server has recovered everything that was durable before the restart.
-    ///
-    /// The server may also have recovered a prefix of the writes that were not yet durable.
+    /// Notes that the records which a restart finds are durable, including votes.
+    fn found(&mut self, node: NodeId, up_to: Lsn) -> CheckResult {
+        self.shadows[node.position()].found(up_to);
+        self.durable(node, up_to)
+    }
+
+    /// Checks that a restarted server has recovered its newest snapshot, and all records that were found.
     fn restarted(&mut self, node: NodeId, replica: &Raft, snapshot: Option<&SnapshotMeta>) -> CheckResult {
-        let view = self.view(node);
-        let newest = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
-        let pending = std::mem::take(&mut view.pending);
-        let mut disk = view.durable.clone();
-        let mut found = matches(&disk, replica, newest);
-        for (_, write) in pending {
-            if found {
-                break;
-            }
-            disk.apply(write);
-            found = matches(&disk, replica, newest);
-        }
-        if !found || newest.0 < view.snapshot.0 {
-            let show_vote =
-                |vote: Option<NodeId>| vote.map_or_else(|| "none".to_owned(), |id| id.to_string());
-            let detail = format!(
-                "node {node} restarts with term {}, vote {}, entries up to {} and snapshot {}, but these were \
-                     durable: term {}, vote {}, entries up to {}@{:?} and snapshot {}",
-                replica.term(),
-                show_vote(replica.voted_for()),
-                replica.last_index(),
-                newest.0,
-                view.durable.term,
-                show_vote(view.durable.voted_for),
-                view.durable.last_index(),
-                view.durable.term_at(view.durable.last_index()),
-                view.snapshot.0
-            );
+        let found = snapshot.map_or(Index::ZERO, |meta| meta.index);
+        let (durable, _) = self.view(node).snapshot;
+        if found < durable {
+            let detail =
+                format!("node {node} restarts with snapshot {found}, but snapshot {durable} was durable");
             return Err(Violation::new("promises-survive", detail));
         }
-        if replica.last_index() == newest.0 && disk.last_index() != newest.0 {
-            // The log did not match the snapshot and was discarded.
-            (disk.base, disk.base_term) = newest;
-            disk.terms.clear();
-        }
-        // Everything found on disk is durable now, including votes.
-        let vote = disk.voted_for.map(|vote| ((disk.term, node, view.data), vote));
-        view.snapshot = newest;
-        view.written = disk.clone();
-        view.durable = disk;
-        view.term = replica.term();
-        view.commit = replica.commit_index();
-        view.leads = false;
-        view.last = replica.last_index();
-        view.full_at = None;
+        self.shadows[node.position()].restarted(replica, snapshot)?;
+        let view = self.view(node);
+        view.start(replica, snapshot);
+        // A vote from an older copy of the disk is now also a vote of the new data directory.
+        let vote = view.durable.voted_for.map(|vote| ((view.durable.term, node, view.data), vote));
         self.votes.extend(vote);
         self.quorums.started(node, Some(replica));
         Ok(())

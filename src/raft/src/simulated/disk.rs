@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use consensusctl_core::{DataId, Index, Lsn, NodeId};
+use consensusctl_core::{DataId, Index, Lsn, NodeId, SnapshotMeta};
 
 use crate::server::Raft;
 use crate::storage::record::Term;
@@ -19,7 +19,7 @@ pub(super) struct DiskState {
 
 impl DiskState {
     /// The state that a replica has read from its disk.
-    pub(super) fn of(replica: &Raft) -> Self {
+    fn of(replica: &Raft) -> Self {
         let base = replica.first_index().prev();
         let term = |index| replica.term_at(index).unwrap_or_default();
         Self {
@@ -97,26 +97,24 @@ pub(super) struct NodeView {
 }
 
 impl NodeView {
+    /// Continues with the state that a replica has recovered.
+    pub(super) fn start(&mut self, replica: &Raft, snapshot: Option<&SnapshotMeta>) {
+        let disk = DiskState::of(replica);
+        *self = Self {
+            data: self.data,
+            written: disk.clone(),
+            durable: disk,
+            snapshot: snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch)),
+            term: replica.term(),
+            commit: replica.commit_index(),
+            last: replica.last_index(),
+            ..Self::default()
+        };
+    }
+
     /// Whether the node's disk holds the entry with this `index` and `term`, and all earlier entries. They may be in
     /// the log or covered by a snapshot.
     pub(super) fn holds(&self, index: Index, term: Term) -> bool {
         index <= self.snapshot.0 || index < self.durable.base || self.durable.term_at(index) == Some(term)
     }
-}
-
-/// Whether the state of a restarted replica matches the disk, given its newest snapshot.
-pub(super) fn matches(disk: &DiskState, replica: &Raft, (snapshot, epoch): (Index, Term)) -> bool {
-    let (term, vote) = if disk.term >= epoch { (disk.term, disk.voted_for) } else { (epoch, None) };
-    if (replica.term(), replica.voted_for()) != (term, vote) {
-        return false;
-    }
-    let fits =
-        disk.term_at(snapshot) == Some(epoch) || (disk.base == snapshot && disk.base_term == Term::ZERO);
-    if !fits {
-        return replica.last_index() == snapshot;
-    }
-    let last = disk.last_index();
-    replica.last_index() == last
-        && (snapshot.next().0..=last.0)
-            .all(|index| replica.term_at(Index(index)) == disk.term_at(Index(index)))
 }

@@ -3,21 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use consensusctl_core::simulation::{CheckResult, Fingerprint, Simulated as _, Violation};
-use consensusctl_core::{Configuration, DataId, Encode as _, Index, NodeId};
+use consensusctl_core::simulation::{CheckResult, Simulated as _, Violation};
+use consensusctl_core::{Configuration, DataId, Index, NodeId};
 
 use super::disk::{DiskWrite, NodeView};
 use super::overhead::Overhead;
 use super::quorums::{Quorums, is_quorum, those};
+use super::shadow::{Shadow, Stimulus};
 use crate::message::{Body, Message};
 use crate::server::Raft;
 use crate::storage::record::{Entry, Term};
 
 /// The first entry that was seen with a given index and term. Later copies must match that entry.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct KnownEntry {
-    term: Term,
-    print: u64,
+    entry: Entry,
     prev_term: Option<Term>,
     node: NodeId,
 }
@@ -26,6 +26,11 @@ pub(super) struct KnownEntry {
 #[derive(Debug, Default)]
 pub struct RaftInvariants {
     pub(super) views: Vec<NodeView>,
+    pub(super) shadows: Vec<Shadow>,
+    /// The configuration with which the cluster began.
+    pub(super) founders: Arc<Configuration>,
+    /// The input of the current step.
+    pub(super) stimulus: Option<Stimulus>,
     /// The last known contents of the data directories that nodes have lost, by node id and directory id.
     pub(super) lost: BTreeMap<(NodeId, Option<DataId>), Vec<NodeView>>,
     pub(super) leaders: BTreeMap<Term, NodeId>,
@@ -49,6 +54,12 @@ pub struct RaftInvariants {
 impl RaftInvariants {
     pub(super) fn view(&mut self, node: NodeId) -> &mut NodeView {
         &mut self.views[node.prev().0 as usize]
+    }
+
+    /// The entry with this index and term, if any server has written such an entry.
+    pub(super) fn known_entry(&self, index: Index, term: Term) -> Option<&Entry> {
+        let known = self.entries.get(index.prev().0 as usize)?;
+        known.iter().map(|known| &known.entry).find(|entry| entry.term == term)
     }
 
     /// Checks that a response belongs to a request from the same term.
@@ -100,26 +111,18 @@ impl RaftInvariants {
         entry: &Entry,
         prev_term: Option<Term>,
     ) -> CheckResult {
-        let mut print = Fingerprint::default();
-        entry.proposal().iter().for_each(|proposal| print.proposal(proposal));
-        entry.configuration().iter().for_each(|configuration| print.bytes(&configuration.to_bytes()));
         let position = entry.index.prev().0 as usize;
         if self.entries.len() <= position {
             self.entries.resize(position + 1, Vec::new());
         }
-        let known = self.entries[position].iter_mut().find(|known| known.term == entry.term);
+        let known = self.entries[position].iter_mut().find(|known| known.entry.term == entry.term);
         let Some(known) = known else {
-            self.entries[position].push(KnownEntry {
-                term: entry.term,
-                print: print.value(),
-                prev_term,
-                node,
-            });
+            self.entries[position].push(KnownEntry { entry: entry.clone(), prev_term, node });
             return Ok(());
         };
         let same_before = known.prev_term.is_none() || prev_term.is_none() || known.prev_term == prev_term;
         known.prev_term = known.prev_term.or(prev_term);
-        if known.print == print.value() && same_before {
+        if known.entry == *entry && same_before {
             return Ok(());
         }
         let detail = format!(

@@ -2,7 +2,7 @@
 //!
 //! For each node, the invariant checker tracks what must be on its disk (`durable`) and what has been written so far
 //! (`written`). It uses only the records, not the replica's state. So a promise is checked against the disk, not
-//! against what the replica believes.
+//! against what the replica believes. The rules within one server are checked by that server's `shadow`.
 
 mod checker;
 mod disk;
@@ -10,6 +10,7 @@ mod invariants;
 mod lies;
 mod overhead;
 mod quorums;
+mod shadow;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::Role;

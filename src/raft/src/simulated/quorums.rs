@@ -8,20 +8,25 @@ use std::sync::Arc;
 
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::text::joined;
-use consensusctl_core::{Configuration, DataId, Index, NodeId, ReadId, Role, Time};
+use consensusctl_core::{Configuration, DataId, NodeId, ReadId, Role};
 
-use crate::message::{Attempt, Body, Message, RequestVote};
+use crate::message::{Attempt, Body, Message};
 use crate::server::Raft;
-use crate::storage::record::{Entry, Term};
+use crate::storage::record::Term;
 
 /// A logical timestamp: the number of events that the checker has observed so far.
 type Moment = u64;
 
 /// Whether a majority of the outgoing voters agrees, and also a majority of the incoming voters (§6).
 pub(super) fn is_quorum(configuration: &Configuration, agrees: impl Fn(NodeId) -> bool) -> bool {
-    let has_majority =
-        |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|id| agrees(**id)).count() > voters.len();
-    configuration.voters()[..2].iter().all(has_majority)
+    let mut margins = [0_i32; 2];
+    for (id, member) in configuration.members().filter(|(_, member)| member.votes()) {
+        let vote = if agrees(id) { 1 } else { -1 };
+        for (margin, is_in_group) in margins.iter_mut().zip(member.groups()) {
+            *margin += vote * i32::from(is_in_group);
+        }
+    }
+    margins.iter().all(|margin| *margin > 0)
 }
 
 /// Formats the members for which `agrees` holds, together with all voters, for an error message.
@@ -35,14 +40,11 @@ pub(super) fn those(configuration: &Configuration, agrees: impl Fn(NodeId) -> bo
 #[derive(Debug, Default)]
 pub(super) struct Quorums {
     now: Moment,
-    /// All configurations that were ever written.
-    configurations: BTreeMap<(Index, Term), Arc<Configuration>>,
     servers: BTreeMap<NodeId, ObservedServer>,
     /// The `ReadIndex` requests that each server sent before its most recent restart.
     earlier_attempts: BTreeSet<(NodeId, Attempt)>,
-    /// The election message that is being handled, if any: its sender, its term, and the `RequestVote`, or `None` for a
-    /// `TimeoutNow`.
-    arrival: Option<(NodeId, Term, Option<RequestVote>)>,
+    /// Whether the message that is being handled is a `TimeoutNow`.
+    is_asked_to_campaign: bool,
 }
 
 /// What the simulator's quorum checks have observed of one Raft server since it started: its configurations, vote
@@ -51,15 +53,9 @@ pub(super) struct Quorums {
 struct ObservedServer {
     /// The configurations that the server has used, each with the last moment of its use.
     used: Vec<(Arc<Configuration>, Moment)>,
-    /// The term and the index of the server's last entry.
-    last: (Term, Index),
     term: Term,
     /// Whether the server believes that it was removed.
     is_removed: bool,
-    /// The time until which the server assumes that its leader is alive; `None` if it knows no leader.
-    led_until: Option<Time>,
-    /// The vote requests that the server may grant: the term, the candidate, and whether it is a pre-vote.
-    may_grant: BTreeSet<(Term, NodeId, bool)>,
     pre_votes: BTreeSet<(Term, NodeId)>,
     /// When each read of the server's clients arrived.
     reads: BTreeMap<ReadId, Moment>,
@@ -94,12 +90,6 @@ impl Quorums {
         (self.now, self.servers.entry(node).or_default())
     }
 
-    pub(super) fn wrote(&mut self, entry: &Entry) {
-        if let Some(configuration) = entry.configuration() {
-            self.configurations.insert((entry.index, entry.term), Arc::clone(configuration));
-        }
-    }
-
     /// Resets what has been observed about the server `node`, which has just started or restarted.
     pub(super) fn started(&mut self, node: NodeId, replica: Option<&Raft>) {
         let before = self.servers.remove(&node).unwrap_or_default();
@@ -110,8 +100,7 @@ impl Quorums {
     pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
         let (now, server) = self.tick(node);
         match &message.body {
-            Body::RequestVote(request) => self.arrival = Some((from, message.term, Some(request.clone()))),
-            Body::TimeoutNow => self.arrival = Some((from, message.term, None)),
+            Body::TimeoutNow => self.is_asked_to_campaign = true,
             Body::RequestVoteResponse(response) if response.pre_vote && response.granted => {
                 server.pre_votes.insert((message.term, from));
             }
@@ -152,16 +141,6 @@ impl Quorums {
                     return Err(Violation::new("reads-rest-on-a-quorum", detail));
                 }
             }
-            Body::RequestVoteResponse(response)
-                if response.granted && !server.may_grant.contains(&(message.term, to, response.pre_vote)) =>
-            {
-                let vote = if response.pre_vote { "pre-vote" } else { "vote" };
-                let detail = format!(
-                    "node {node} gives node {to} its {vote} in term {}, although it has a newer log or a live leader",
-                    message.term
-                );
-                return Err(Violation::new("votes-go-to-who-can-win", detail));
-            }
             _ => {}
         }
         Ok(())
@@ -187,24 +166,9 @@ impl Quorums {
     }
 
     /// Checks the quorum invariants after the server `node` has handled an input.
-    ///
-    /// `committed` has one pair for each committed entry, starting at index 1. The first element of a pair is the
-    /// entry's term.
-    pub(super) fn stepped(
-        &mut self,
-        node: NodeId,
-        replica: &Raft,
-        committed: &[(Term, Term)],
-    ) -> CheckResult {
-        self.uses_newest_configuration(node, replica, committed)?;
-        let arrival = self.arrival.take();
+    pub(super) fn stepped(&mut self, node: NodeId, replica: &Raft) -> CheckResult {
+        let is_asked_to = std::mem::take(&mut self.is_asked_to_campaign);
         let (_, server) = self.tick(node);
-        if let Some((from, term, Some(request))) = &arrival {
-            let has_leader = server.led_until.is_some_and(|until| replica.server.now < until);
-            if (request.last_term, request.last_index) >= server.last && (request.transfer || !has_leader) {
-                server.may_grant.insert((*term, *from, request.pre_vote));
-            }
-        }
         let removed = replica.server.election.removed;
         let own = replica.server.configuration().index;
         if let (false, Some(index)) = (std::mem::replace(&mut server.is_removed, removed.is_some()), removed)
@@ -214,7 +178,6 @@ impl Quorums {
                 format!("node {node} has configuration {own}, but stops campaigning because of {index}");
             return Err(Violation::new("newest-configuration-applies", detail));
         }
-        let is_asked_to = matches!(arrival, Some((_, _, None)));
         if replica.role() == Role::Candidate && replica.term() > server.term && !is_asked_to {
             let configuration = replica.server.configuration();
             let agrees = |id| id == node || server.pre_votes.contains(&(replica.term().prev(), id));
@@ -231,40 +194,13 @@ impl Quorums {
 
     fn note_state(&mut self, node: NodeId, replica: &Raft) {
         let (now, server) = self.tick(node);
-        let raft = &replica.server;
         let configuration = replica.server.configurations.latest();
         server.term = replica.term();
-        server.last = (raft.log.last_term(), raft.log.last_index());
-        let heard = if replica.role() == Role::Leader { raft.now } else { raft.election.last_heard };
-        server.led_until = raft.election.leader.map(|_| heard + raft.options.election_timeout_min());
         if let Some((_, until)) = server.used.last_mut() {
             *until = now;
         }
         if server.used.last().is_none_or(|(last, _)| !Arc::ptr_eq(last, configuration)) {
             server.used.push((Arc::clone(configuration), now));
         }
-    }
-
-    /// Checks that `replica` uses the newest configuration in its log or snapshot, whether or not that configuration is
-    /// committed (§6).
-    fn uses_newest_configuration(
-        &self,
-        node: NodeId,
-        replica: &Raft,
-        committed: &[(Term, Term)],
-    ) -> CheckResult {
-        let term_at =
-            |index: Index| replica.term_at(index).or(committed.get(index.prev().0 as usize).map(|at| at.0));
-        let mut written = self.configurations.range(..(replica.last_index().next(), Term::ZERO)).rev();
-        let newest =
-            written.find(|((index, term), _)| term_at(*index) == Some(*term)).map(|(_, newest)| newest);
-        let used = replica.server.configuration();
-        if newest.map_or(used.index == Index::ZERO, |newest| **newest == *used) {
-            return Ok(());
-        }
-        let newest = newest.map_or(Index::ZERO, |newest| newest.index);
-        let detail =
-            format!("node {node} uses configuration {}, but the newest that it has is {newest}", used.index);
-        Err(Violation::new("newest-configuration-applies", detail))
     }
 }

@@ -174,6 +174,13 @@ impl Member {
     pub const fn votes(&self) -> bool {
         self.outgoing || self.incoming
     }
+
+    /// Whether the member is among the outgoing voters, and whether the member is among the incoming voters.
+    ///
+    /// This lets the simulator count quorums by itself.
+    pub const fn groups(&self) -> [bool; 2] {
+        [self.outgoing, self.incoming]
+    }
 }
 
 /// Looking up members, and counting quorums.

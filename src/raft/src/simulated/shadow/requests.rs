@@ -1,0 +1,276 @@
+//! The proposals and reads of a server's own clients: forwarding, retries, timeouts and rejections (Diss. §6.3, §6.4).
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::{
+    Input, MembershipChange, Pressure, ReadId, RejectReason, Rejection, RequestId, Role, Time, probe,
+};
+
+use super::{Shadow, Step};
+use crate::message::{Attempt, Body};
+use crate::storage::record::{Entry, proposal_size};
+
+/// The requests that a server has neither answered nor rejected. Ids grow with time, so the oldest request is first.
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    proposals: BTreeMap<RequestId, PendingProposal>,
+    /// The size of the proposals in bytes.
+    bytes: usize,
+    reads: BTreeMap<ReadId, PendingRead>,
+    /// When the server next looks for requests to repeat.
+    retry: Time,
+}
+
+#[derive(Debug)]
+struct PendingProposal {
+    deadline: Time,
+    bytes: usize,
+    is_membership_change: bool,
+    /// How many times the server has forwarded the proposal or written the proposal to its log.
+    copies: u32,
+    forwarded: Option<Time>,
+}
+
+#[derive(Debug)]
+struct PendingRead {
+    deadline: Time,
+    /// The open request to the current leader, and when the request was sent.
+    asked: Option<(Attempt, Time)>,
+}
+
+/// Why a server must pass requests to its leader in a step, other than because the requests are new.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Resend {
+    NewLeader,
+    Retry,
+}
+
+impl Requests {
+    pub(super) fn has_proposal(&self, id: RequestId) -> bool {
+        self.proposals.contains_key(&id)
+    }
+
+    pub(super) fn has_reads(&self) -> bool {
+        !self.reads.is_empty()
+    }
+
+    /// The waiting proposals that a leader cannot refuse.
+    pub(super) fn commands(&self) -> impl Iterator<Item = RequestId> {
+        self.proposals.iter().filter(|(_, pending)| !pending.is_membership_change).map(|(id, _)| *id)
+    }
+
+    /// When the oldest request times out.
+    fn deadline(&self) -> Option<Time> {
+        let proposal = self.proposals.first_key_value().map(|(_, pending)| pending.deadline);
+        let read = self.reads.first_key_value().map(|(_, pending)| pending.deadline);
+        proposal.into_iter().chain(read).min()
+    }
+
+    pub(super) fn due(&self, leads: bool) -> Option<Time> {
+        self.deadline().map(|deadline| if leads { deadline } else { deadline.min(self.retry) })
+    }
+
+    fn note_new(&mut self, step: &Step<'_>) {
+        let deadline = || step.now + step.replica.server.clients.timeout;
+        match step.input {
+            Input::Propose(proposals) => {
+                for proposal in proposals {
+                    let bytes = proposal_size(proposal);
+                    let is_membership_change = MembershipChange::in_command(&proposal.command).is_some();
+                    self.bytes += bytes;
+                    self.proposals.insert(
+                        proposal.id,
+                        PendingProposal {
+                            deadline: deadline(),
+                            bytes,
+                            is_membership_change,
+                            copies: 0,
+                            forwarded: None,
+                        },
+                    );
+                }
+            }
+            Input::Read(ids) => self
+                .reads
+                .extend(ids.iter().map(|id| (*id, PendingRead { deadline: deadline(), asked: None }))),
+            _ => {}
+        }
+    }
+
+    fn remove(&mut self, id: RequestId) {
+        self.bytes -= self.proposals.remove(&id).map_or(0, |pending| pending.bytes);
+    }
+}
+
+impl Shadow {
+    pub(super) fn check_requests(&mut self, step: &Step<'_>) -> CheckResult {
+        let is_idle = self.requests.proposals.is_empty() && self.requests.reads.is_empty();
+        if is_idle
+            && !matches!(step.input, Input::Propose(_) | Input::Read(_))
+            && step.out.rejected.is_empty()
+        {
+            return Ok(());
+        }
+        let retries = step.fires(self.requests.retry);
+        if is_idle || retries {
+            self.requests.retry = step.now + step.patience();
+        }
+        let has_new_leader = (self.term, self.election.leader) != (step.earlier.term, step.earlier.leader);
+        let resend = if has_new_leader { Some(Resend::NewLeader) } else { retries.then_some(Resend::Retry) };
+        self.requests.note_new(step);
+        self.check_proposals(step, resend)?;
+        self.check_reads(step, resend)?;
+        require!(
+            self.requests.deadline().is_none_or(|deadline| !step.fires(deadline)),
+            "timers-are-punctual",
+            "keeps a request that has timed out"
+        );
+        Ok(())
+    }
+
+    fn can_reach_leader(&self, step: &Step<'_>) -> bool {
+        self.election.leader.is_some_and(|leader| leader != self.id) && !step.has_slow_disk()
+    }
+
+    fn check_proposals(&mut self, step: &Step<'_>, resend: Option<Resend>) -> CheckResult {
+        let is_due = |pending: &PendingProposal| {
+            resend == Some(Resend::NewLeader)
+                || pending.forwarded.is_none_or(|at| step.fires(at + step.patience()))
+        };
+        for (to, body) in step.sent() {
+            let Body::Forward(forward) = body else { continue };
+            let bytes: usize = forward.proposals.iter().map(proposal_size).sum();
+            require!(
+                forward.proposals.len() == 1 || bytes <= step.options.max_append_bytes,
+                "messages-under-way-are-bounded",
+                "forwards {bytes} bytes in one message"
+            );
+            for proposal in &forward.proposals {
+                let pending = self.requests.proposals.get_mut(&proposal.id);
+                require!(
+                    self.election.leader == Some(to) && pending.as_deref().is_some_and(is_due),
+                    "proposals-move-on",
+                    "forwards {} to node {to} without a cause",
+                    proposal.id
+                );
+                if let Some(pending) = pending {
+                    pending.copies += 1;
+                    pending.forwarded = Some(step.now);
+                }
+            }
+        }
+        for id in step.written().filter_map(Entry::id) {
+            self.requests.proposals.entry(id).and_modify(|pending| pending.copies += 1);
+        }
+        for (id, rejection) in &step.out.rejected {
+            require!(
+                self.is_true(step, *id, rejection),
+                "rejections-are-true",
+                "rejects {id} with {rejection:?}, but has {:?}",
+                self.requests.proposals.get(id)
+            );
+        }
+        let committed =
+            step.out.committed.iter().flat_map(|slot| &slot.proposals).map(|proposal| proposal.id);
+        for id in committed.chain(step.out.rejected.iter().map(|(id, _)| *id)) {
+            self.requests.remove(id);
+        }
+        let is_left = |pending: &PendingProposal| is_due(pending) && pending.forwarded != Some(step.now);
+        let proposals = &self.requests.proposals;
+        let leaves_some = match step.input {
+            Input::Propose(new) => new.iter().filter_map(|proposal| proposals.get(&proposal.id)).any(is_left),
+            _ => resend.is_some() && proposals.values().any(is_left),
+        };
+        require!(
+            !leaves_some || !self.can_reach_leader(step),
+            "proposals-move-on",
+            "does not forward a proposal to its leader"
+        );
+        Ok(())
+    }
+
+    /// Whether the rejection of a proposal has its stated reason, and says "never executed" only if no copy is left.
+    fn is_true(&self, step: &Step<'_>, id: RequestId, rejection: &Rejection) -> bool {
+        let Some(pending) = self.requests.proposals.get(&id) else { return false };
+        if let Some((_, Body::ForwardRejected(refusal))) = step.received() {
+            return pending.copies == 1 && refusal.ids.contains(&id) && refusal.reason == rejection.reason;
+        }
+        let has_reason = match rejection.reason {
+            RejectReason::NoLeader | RejectReason::TimedOut => step.fires(pending.deadline),
+            RejectReason::TooManyRequests => {
+                self.requests.proposals.len() > step.options.max_pending_requests
+                    || self.requests.bytes > step.options.max_pending_bytes
+                    || (step.earlier.role == Role::Leader && self.memory >= step.options.max_log_bytes)
+            }
+            RejectReason::TooLarge => pending.bytes > step.options.max_request_bytes,
+            RejectReason::StorageSlow => self.disk.pressure == Pressure::Slow,
+            RejectReason::StorageFull => self.disk.pressure.is_full(),
+            RejectReason::MembershipChange(_) => pending.is_membership_change,
+            RejectReason::Stopping => false,
+        };
+        has_reason && (!rejection.never_executed || pending.copies == 0)
+    }
+
+    /// Checks that a follower asks its leader for each read, and serves the read with the answer to that request.
+    fn check_reads(&mut self, step: &Step<'_>, resend: Option<Resend>) -> CheckResult {
+        let must_ask = self.can_reach_leader(step);
+        let reads = &mut self.requests.reads;
+        let response = match step.received() {
+            Some((_, Body::ReadIndexResponse(response))) => Some(response),
+            _ => None,
+        };
+        let point_of = |read: &PendingRead| {
+            let (attempt, _) = read.asked?;
+            response.filter(|response| response.attempt == attempt).map(|response| response.index)
+        };
+        let leads = step.earlier.role == Role::Leader || step.replica.role() == Role::Leader;
+        let is_crowded = reads.len() > step.options.max_pending_requests;
+        for (id, result) in &step.out.reads {
+            let read = reads.remove(id);
+            match result {
+                Ok(index) => require!(
+                    leads || read.as_ref().and_then(point_of) == Some(*index),
+                    "reads-rest-on-a-quorum",
+                    "serves read {id} at index {index}, which is not its leader's answer for that read"
+                ),
+                Err(rejection) => require!(
+                    is_crowded || read.is_some_and(|read| step.fires(read.deadline)),
+                    "rejections-are-true",
+                    "rejects read {id} with {rejection:?}"
+                ),
+            }
+        }
+        require!(
+            reads.len() <= step.options.max_pending_requests,
+            "pending-is-bounded",
+            "keeps {} reads waiting",
+            reads.len()
+        );
+        require!(
+            response.is_none() || reads.values().all(|read| point_of(read).is_none()),
+            "reads-move-on",
+            "does not serve a read that its leader has answered"
+        );
+        if resend.is_none() && !(matches!(step.input, Input::Read(_)) && step.out.reads.is_empty()) {
+            return Ok(());
+        }
+        let request = step.sent().find_map(|(to, body)| match body {
+            Body::ReadIndex(attempt) if self.election.leader == Some(to) => Some((*attempt, step.now)),
+            _ => None,
+        });
+        for (id, read) in reads {
+            let void = read
+                .asked
+                .take_if(|(_, at)| resend == Some(Resend::NewLeader) || step.fires(*at + step.patience()));
+            probe!("a forwarded read outlives its leader", if void.is_some() && resend == Some(Resend::NewLeader));
+            read.asked = read.asked.or(request);
+            require!(
+                read.asked.is_some() || !must_ask,
+                "reads-move-on",
+                "does not ask its leader about read {id}"
+            );
+        }
+        Ok(())
+    }
+}
