@@ -10,7 +10,7 @@ use consensusctl_telemetry::{FaultFact, HealFact, Place};
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, InspectOptions};
 
-use super::schedule::{Injection, Target};
+use super::schedule::{Injection, Target, trigger_delay};
 use crate::world::event::{SimEvent, StageStep};
 use crate::world::network::is_partition;
 use crate::world::node::{
@@ -45,7 +45,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if injection.target != Target::Leader {
                 injection.target = Target::Node(n.min(self.plan.participants.nodes - 1));
             }
-            match *Rng::new(injection.seed, 3).pick(&[0, 0, 500, 3_000, 20_000]) {
+            match trigger_delay(injection.seed) {
                 0 if is_partition(injection.fault) => self.inject(position)?,
                 delay => self.queue.at(self.now + delay, SimEvent::Triggered(position)),
             }
@@ -150,7 +150,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             FaultKind::Rot => return Ok(self.begin_rot(n, away, rng)),
             FaultKind::WrongState => return Ok(self.begin_wrong_state(n)),
-            FaultKind::Transfer => return self.transfer(rng),
+            FaultKind::Transfer => return self.transfer(injection.trigger.map(|_| n), rng),
             FaultKind::Members => return self.request_members(n, rng),
             FaultKind::StolenKey => return Ok(self.steal_key(n, rng)),
             FaultKind::Backup => return self.back_up(n, rng),
@@ -197,11 +197,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    fn transfer(&mut self, rng: &mut Rng) -> CheckResult<bool> {
+    /// Asks the leader to hand over. The successor is `preferred` if that node is a follower, and otherwise random.
+    fn transfer(&mut self, preferred: Option<usize>, rng: &mut Rng) -> CheckResult<bool> {
         let Some(leader) = self.leader().filter(|leader| self.nodes[*leader].pause.faults == 0) else {
             return Ok(false);
         };
         let to = NodeId(rng.between(0, self.plan.participants.nodes as u64));
+        let to = preferred.filter(|n| *n != leader).map_or(to, |n| self.nodes[n].id);
         let to = Some(to).filter(|to| *to != NodeId::ZERO);
         self.instruct(leader, Input::TransferLeadership(to))?;
         Ok(true)

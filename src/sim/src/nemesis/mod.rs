@@ -2,6 +2,7 @@
 
 mod inject;
 mod lies;
+mod plots;
 pub(crate) mod schedule;
 pub(crate) mod script;
 mod unauthenticated;

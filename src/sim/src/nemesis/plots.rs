@@ -1,0 +1,165 @@
+//! Plots: sequences of faults that lead to states which independent faults almost never reach.
+//!
+//! A plot consists of ordinary [`Injection`]s, so a failed run is shrunk and replayed as usual. A plot applies to each
+//! protocol that has all of the plot's triggers.
+
+use consensusctl_core::simulation::Rng;
+use consensusctl_scenario::FaultKind;
+use consensusctl_scenario::FaultKind::{Clog, Isolate, Kill, Members, PowerLoss, StallSync, Transfer};
+
+use super::schedule::{Injection, Target, trigger_delay};
+
+/// When the first plot begins, in microseconds. A new cluster has a leader by then.
+const FIRST_PLOT_US: u64 = 1_000_000;
+
+/// How long a plot has the cluster to itself, in microseconds.
+const PLOT_US: u64 = 4_000_000;
+
+/// The nodes that a fault of a plot hits.
+#[derive(Clone, Copy)]
+enum Victim {
+    Leader,
+    /// A random node.
+    Any,
+    /// As many nodes as leave a majority even after the loss of one more node.
+    Spares,
+    /// The next node that reaches this trigger.
+    Reaching(&'static str),
+    /// The leader, when any node reaches this trigger.
+    LeaderWhen(&'static str),
+}
+
+/// One fault of a plot.
+struct Move {
+    /// When the fault starts or begins to wait for its trigger, in milliseconds after the plot's start.
+    after_ms: u64,
+    fault: FaultKind,
+    victim: Victim,
+    lasts_ms: u64,
+}
+
+impl Move {
+    const fn new(after_ms: u64, fault: FaultKind, victim: Victim, lasts_ms: u64) -> Self {
+        Self { after_ms, fault, victim, lasts_ms }
+    }
+
+    const fn trigger(&self) -> Option<&'static str> {
+        match self.victim {
+            Victim::Reaching(trigger) | Victim::LeaderWhen(trigger) => Some(trigger),
+            Victim::Leader | Victim::Any | Victim::Spares => None,
+        }
+    }
+}
+
+/// Figure 8 of the Raft paper: a deposed leader returns, and its old entries replace the entries of its successor. The
+/// successor then leads again, and reads both versions from its disk for a follower that was away.
+const OLD_ENTRIES_RETURN: &[Move] = &[
+    Move::new(0, Isolate, Victim::Reaching("a leader appends to a committed log"), 600),
+    Move::new(0, Isolate, Victim::Spares, 3000),
+    Move::new(0, Isolate, Victim::Reaching("a candidate becomes leader"), 1200),
+    Move::new(600, Isolate, Victim::Reaching("a follower lacks the last entries of a past term"), 2000),
+    Move::new(
+        600,
+        Transfer,
+        Victim::Reaching("a server commits an entry that has replaced one of a later term"),
+        100,
+    ),
+];
+
+/// A leader is cut off with a new configuration, and restarts once that configuration is replaced.
+const CONFIGURATION_IS_REPLACED: &[Move] = &[
+    Move::new(0, Isolate, Victim::Reaching("a leader appends a configuration"), 700),
+    Move::new(1, Members, Victim::Leader, 100),
+    Move::new(1, Kill, Victim::Reaching("the replacement of a configuration becomes durable"), 200),
+];
+
+/// A leader with a stalled disk hands over, but its messages are held back.
+const HANDOVER_FAILS: &[Move] = &[
+    Move::new(0, StallSync, Victim::Leader, 2000),
+    Move::new(0, Clog, Victim::Reaching("a leader begins a handover"), 700),
+];
+
+/// A follower falls behind. Its snapshot is interrupted, and the leader changes during the installation.
+const SNAPSHOT_IS_INTERRUPTED: &[Move] = &[
+    Move::new(0, Isolate, Victim::Any, 2500),
+    Move::new(2500, Isolate, Victim::Reaching("a follower has half of a snapshot"), 200),
+    Move::new(2500, Transfer, Victim::LeaderWhen("a follower gets the last piece of a snapshot"), 100),
+    Move::new(2500, PowerLoss, Victim::Reaching("a follower installs a snapshot"), 200),
+];
+
+/// All plots, each with its relative frequency. A plot that seldom succeeds is more frequent.
+const PLOTS: [(&[Move], u32); 4] = [
+    (OLD_ENTRIES_RETURN, 4),
+    (CONFIGURATION_IS_REPLACED, 2),
+    (HANDOVER_FAILS, 1),
+    (SNAPSHOT_IS_INTERRUPTED, 1),
+];
+
+/// Draws plots that follow each other until the time `end`, and returns their faults and the time at which the last
+/// plot is over. Uses only the given `faults` and `triggers`.
+pub(super) fn draw(
+    rng: &mut Rng,
+    faults: &[(FaultKind, u32)],
+    triggers: &[&'static str],
+    nodes: usize,
+    end: u64,
+) -> (Vec<Injection>, u64) {
+    let is_possible = |step: &Move| {
+        faults.iter().any(|(fault, weight)| *fault == step.fault && *weight > 0)
+            && step.trigger().is_none_or(|trigger| triggers.contains(&trigger))
+    };
+    let weights = PLOTS.map(|(plot, weight)| if plot.iter().all(is_possible) { weight } else { 0 });
+    let mut injections = Vec::new();
+    let mut over = 0;
+    let mut start = FIRST_PLOT_US;
+    while start + PLOT_US <= end
+        && let Some(drawn) = rng.weighted(&weights)
+    {
+        for step in PLOTS[drawn].0 {
+            let count = if matches!(step.victim, Victim::Spares) { nodes.saturating_sub(3) / 2 } else { 1 };
+            let first = rng.below(nodes as u64) as usize;
+            for node in first..first + count {
+                let hits_leader = matches!(step.victim, Victim::Leader | Victim::LeaderWhen(_));
+                injections.push(Injection {
+                    number: injections.len(),
+                    at: start + step.after_ms * 1000,
+                    trigger: step.trigger(),
+                    lasts: rng.between(step.lasts_ms * 900, step.lasts_ms * 1100),
+                    fault: step.fault,
+                    target: if hits_leader { Target::Leader } else { Target::Node(node % nodes) },
+                    seed: prompt_seed(rng),
+                });
+            }
+        }
+        start += PLOT_US;
+        over = start;
+    }
+    (injections, over)
+}
+
+/// Draws a seed with which a fault follows its trigger without a delay.
+fn prompt_seed(rng: &mut Rng) -> u64 {
+    loop {
+        let seed = rng.any();
+        if trigger_delay(seed) == 0 {
+            return seed;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::simulation::{Probe, ProbeKind};
+
+    use super::*;
+
+    #[test]
+    fn each_trigger_of_a_plot_exists() {
+        for name in PLOTS.iter().flat_map(|(plot, _)| *plot).filter_map(Move::trigger) {
+            assert!(
+                Probe::all().any(|probe| probe.name == name && probe.kind == ProbeKind::Trigger),
+                "{name}"
+            );
+        }
+    }
+}
