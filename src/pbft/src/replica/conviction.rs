@@ -29,9 +29,8 @@ impl Replica {
             && self.convicted().count() <= self.ctx.quorum.f()
     }
 
-    /// Whether this replica holds proof that the primary of its current or pending view is Byzantine. Also used by the
-    /// simulator.
-    pub(crate) fn has_convicted_primary(&self) -> bool {
+    /// Whether this replica holds proof that the primary of its current or pending view is Byzantine.
+    fn has_convicted_primary(&self) -> bool {
         self.rejects_primary_of(self.view()) && !self.ctx.disk.is_behind() && self.ctx.is_voter()
     }
 

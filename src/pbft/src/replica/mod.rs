@@ -23,7 +23,7 @@ pub(crate) use salvage::salvage;
 
 use crate::client::Client;
 use crate::evidence::{Detector, Retained};
-use crate::message::{Evidence, Message, Sequence, View};
+use crate::message::{Evidence, Message, Request, Sequence, Signed, View};
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Handled, Out, OwnVote, Position, ReplicaContext};
 use crate::state::observers::{Disputes, Pace, Suspicions};
@@ -311,9 +311,9 @@ impl Replica {
         self.detector.evidence().convicted()
     }
 
-    /// Whether more requests are waiting than allowed. Used by the simulator.
-    pub(crate) fn is_overfull(&self) -> bool {
-        self.pool.is_overfull(&self.ctx.options)
+    /// The requests that wait to be executed. Used by the simulator.
+    pub(crate) fn waiting_requests(&self) -> impl ExactSizeIterator<Item = &Signed<Request>> {
+        self.pool.requests()
     }
 
     /// The highest numbers of CHECKPOINTs and of VIEW-CHANGEs that are kept from any one replica. Used by the

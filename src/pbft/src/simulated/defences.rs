@@ -1,12 +1,12 @@
-//! Checks the defences of a replica against floods, and against slow, convicted or negligent primaries.
+//! Checks the defences of a replica against floods, and against slow or negligent primaries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{NodeId, Time};
+use consensusctl_core::{Input, NodeId, Time};
 
-use crate::message::{Batch, Sequence, View};
+use crate::message::{Batch, Message, Sequence, View};
 use crate::replica::Replica;
 use crate::state::ordering::Accepted;
 
@@ -15,6 +15,8 @@ const MOST_CHECKPOINTS_AHEAD: usize = 2;
 
 /// How many VIEW-CHANGEs of a replica may be kept.
 const MOST_VIEW_CHANGES: usize = 3;
+/// The memory that a waiting command takes in addition to its request, in bytes.
+const COMMAND_OVERHEAD: usize = 256;
 
 /// How long a view must serve requests promptly before a replica's timeouts must be back at their initial values, in
 /// multiples of the request timeout.
@@ -25,6 +27,10 @@ const GOOD_SERVICE: u32 = 6;
 pub(super) struct Defences {
     waits: BTreeMap<NodeId, Wait>,
     services: BTreeMap<NodeId, Service>,
+    /// The number of requests that waited at each replica after its last step.
+    requests: BTreeMap<NodeId, usize>,
+    /// Whether an input of the current step may have added a CHECKPOINT or VIEW-CHANGE to the replica's votes.
+    has_new_vote: bool,
 }
 
 /// An ongoing period in which a replica has seen all requests served promptly within one view.
@@ -49,26 +55,35 @@ struct Wait {
 }
 
 impl Defences {
+    pub(super) fn handling(&mut self, input: &Input<Message>) {
+        self.has_new_vote |= match input {
+            Input::Message { message, .. } => {
+                matches!(message.get(), Message::Checkpoint(_) | Message::ViewChange(_))
+            }
+            Input::Durable(_) => true,
+            _ => false,
+        };
+    }
+
     /// Checks a replica's defences after a simulation step.
     ///
-    /// Its queues must be within their limits. It must not stay in a view whose primary is too slow, is proven
-    /// Byzantine, or has let a request time out.
+    /// Its queues must be within their limits. It must not stay in a view whose primary is too slow, or has let a
+    /// request time out.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
-        if replica.is_overfull() {
+        let requests = replica.waiting_requests().len();
+        if self.requests.insert(node, requests) < Some(requests) && too_many_requests(replica) {
             return Err(Violation::new("queues-bounded", format!("node {node} keeps too many requests")));
         }
         if let Some((slots, most)) = too_many_slots(replica) {
             let detail = format!("node {node} keeps {slots} undecided slots, but at most {most} are allowed");
             return Err(Violation::new("queues-bounded", detail));
         }
-        votes_bounded(node, replica)?;
+        if std::mem::take(&mut self.has_new_vote) {
+            votes_bounded(node, replica)?;
+        }
         if replica.is_primary_slow() {
             let detail = format!("node {node} stays in a view whose primary it knows to be slow");
             return Err(Violation::new("slow-primaries-left", detail));
-        }
-        if replica.has_convicted_primary() {
-            let detail = format!("node {node} stays in a view whose primary it has convicted");
-            return Err(Violation::new("convicted-primaries-left", detail));
         }
         self.timers_reset(node, replica)?;
         self.time(node, replica)
@@ -91,12 +106,13 @@ impl Defences {
         }
         let timer = replica.context().options.request_timer();
         let before = std::mem::replace(&mut service.executed, executed);
-        if service.progress.is_none() && now.since(service.since) >= timer * GOOD_SERVICE {
-            let null = Batch::default().digest();
-            let mut new = replica.slots().range(before.next()..=executed.max(before.next()));
-            let is_progress = |accepted: &Accepted| accepted.pre_prepare.body.digest != null;
+        if executed > before && service.progress.is_none() && now.since(service.since) >= timer * GOOD_SERVICE
+        {
+            let mut new = replica.slots().range(before.next()..=executed);
+            let is_progress =
+                |accepted: &Accepted| accepted.pre_prepare.body.digest != Batch::default().digest();
             let found = new.find(|(_, slot)| slot.accepted_in(view).is_some_and(is_progress));
-            service.progress = found.map(|(sequence, _)| *sequence).filter(|sequence| *sequence <= executed);
+            service.progress = found.map(|(sequence, _)| *sequence);
         }
         let timeout = replica.request_timeout();
         if timeout <= timer || service.progress.is_none_or(|progress| replica.applied() < progress) {
@@ -155,6 +171,23 @@ fn votes_bounded(node: NodeId, replica: &Replica) -> CheckResult {
             Err(Violation::new("votes-are-bounded", detail))
         }
     }
+}
+
+/// Whether more requests wait than allowed, in total or for one client. A single request may exceed the byte limit.
+fn too_many_requests(replica: &Replica) -> bool {
+    let options = &replica.context().options;
+    let count = replica.waiting_requests().len();
+    let bytes: usize = replica
+        .waiting_requests()
+        .map(|request| request.size() + request.body.commands.len() * COMMAND_OVERHEAD)
+        .sum();
+    let of_client =
+        |client: NodeId| replica.waiting_requests().filter(|request| request.body.client == client).count();
+    // A client with too many requests still has one after any `max_client_requests` requests are skipped.
+    let mut surplus = replica.waiting_requests().skip(options.max_client_requests);
+    count > options.max_pending_requests
+        || count > 1 && bytes > options.max_pending_bytes
+        || surplus.any(|request| of_client(request.body.client) > options.max_client_requests)
 }
 
 /// Returns `(count, limit)` if the replica holds more undecided slots than it should.

@@ -120,9 +120,11 @@ impl Departures {
             .or_insert_with(|| ObservedReplica { active: true, ..ObservedReplica::default() })
     }
 
-    /// Records that the operator has asked the replica to transfer leadership.
-    pub(super) fn dismissed(&mut self, node: NodeId) {
-        self.node(node).is_dismissed = true;
+    /// Records that the operator has asked the replica to transfer leadership to `successor`. The request is a reason
+    /// to leave the view only if `successor` is the next primary, or is left open.
+    pub(super) fn dismissed(&mut self, node: NodeId, successor: Option<NodeId>) {
+        let next = self.node(node).view.next();
+        self.node(node).is_dismissed = successor.is_none() || successor == self.voter_sets.primary(next);
     }
 
     /// Forgets what was observed about `node`. Called when the node's disk is replaced.
@@ -176,7 +178,14 @@ impl Departures {
     /// Checks that the replica had a valid reason for each VIEW-CHANGE in the simulation step that has just ended.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let now = replica.context().now;
-        let mut state = std::mem::take(self.node(node));
+        let state = self.node(node);
+        let is_uneventful = state.arrived.is_empty() && state.statuses.is_empty() && state.records.is_empty();
+        if is_uneventful && !replica.context().is_recovering() {
+            state.executed = replica.executed();
+            state.is_dismissed = false;
+            return Ok(());
+        }
+        let mut state = std::mem::take(state);
         for id in std::mem::take(&mut state.arrived) {
             state.known.entry(id).or_insert(now);
         }
@@ -224,7 +233,8 @@ impl Departures {
             state.reported.insert(status.replica, status.committed);
         }
         let (_, others) = state.started;
-        let informed = self.settled(state.reported.values().copied(), state.view) >= others;
+        let ahead = state.reported.values().filter(|reported| **reported >= others).count();
+        let informed = others == Sequence::ZERO || ahead > self.voter_sets.thresholds(state.view).f;
         state.informed = informed.then(|| state.informed.unwrap_or(now));
     }
 
@@ -268,7 +278,7 @@ impl Departures {
         if is_catching_up(state, replica) {
             return false;
         }
-        state.known.iter().any(|(id, since)| {
+        state.known.iter().rev().any(|(id, since)| {
             let waited = replica.context().now.since(state.since.max(*since));
             let is_open = self.committed.get(id).is_none_or(|at| *at > state.executed);
             is_open && waited >= replica.context().options.request_timer()

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker, Violation};
-use consensusctl_core::{Committed, DataId, Lsn, NodeId, Outcome, Proposal, RequestId, SnapshotMeta};
+use consensusctl_core::{
+    Committed, DataId, Input, Lsn, NodeId, Outcome, Proposal, RequestId, SnapshotMeta, Time,
+};
 
 use super::accusations::Accusations;
 use super::certificates::Certificates;
@@ -12,10 +14,13 @@ use super::departures::Departures;
 use super::execution::Execution;
 use super::promises::{Promise, Promises};
 use super::resends::Resends;
+use super::shadow::Shadow;
 use super::voter_sets::Thresholds;
 use crate::Pbft;
 use crate::message::{Message, Prepared, Sequence, View};
+use crate::options::Options;
 use crate::replica::Replica;
+use crate::state::context::Out;
 use crate::state::record::Record;
 
 /// Checks PBFT's invariants over all honest replicas.
@@ -35,6 +40,9 @@ pub struct PbftInvariants {
     defences: Defences,
     departures: Departures,
     resends: Resends,
+    /// The voters with which the cluster began.
+    bootstrap: Vec<NodeId>,
+    shadows: BTreeMap<NodeId, Shadow>,
     /// The view of each replica after its last step.
     views: BTreeMap<NodeId, View>,
     /// All views that any honest replica has entered.
@@ -44,6 +52,11 @@ pub struct PbftInvariants {
 }
 
 impl PbftInvariants {
+    /// The shadow of `node`; `None` if the steps of `node` are not judged.
+    fn shadow(&mut self, node: NodeId) -> Option<&mut Shadow> {
+        self.shadows.get_mut(&node)
+    }
+
     fn check_record(&mut self, node: NodeId, record: &Record) -> CheckResult {
         match record {
             Record::Prepared(prepared) => self.certificates.certificate(node, prepared, &self.promises),
@@ -74,6 +87,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self {
         let members = &nodes[..bootstrap];
         let f = Thresholds::of(nodes.len()).f;
+        let judged = nodes.iter().filter(|id| adversaries.len() <= f && !adversaries.contains(id));
         Self {
             f,
             beyond_fault_model: adversaries.len() > f,
@@ -86,15 +100,35 @@ impl InvariantChecker<Pbft> for PbftInvariants {
             defences: Defences::default(),
             departures: Departures::new(members, adversaries),
             resends: Resends::new(members),
+            bootstrap: members.to_vec(),
+            shadows: judged.map(|id| (*id, Shadow::new(*id, members))).collect(),
             views: BTreeMap::new(),
             entered: BTreeSet::new(),
             config_index: Sequence::ZERO,
         }
     }
 
+    fn handling(&mut self, node: NodeId, now: Time, options: &Options, input: &Input<Message>) {
+        if let Input::TransferLeadership(successor) = input {
+            self.departures.dismissed(node, *successor);
+        }
+        if let Some(shadow) = self.shadow(node) {
+            shadow.before(now, options, input);
+        }
+        self.defences.handling(input);
+    }
+
+    fn handled(&mut self, node: NodeId, replica: &Pbft, out: &Out) -> CheckResult {
+        let Some(shadow) = self.shadows.get_mut(&node) else { return Ok(()) };
+        shadow.after(replica.replica(), out, &self.adversaries)
+    }
+
     fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {
         if self.beyond_fault_model {
             return Ok(());
+        }
+        if let Some(shadow) = self.shadow(node) {
+            shadow.wrote(lsn, &record);
         }
         self.departures.wrote(node, &record);
         let Some(promise) = Promise::of(&record) else {
@@ -130,15 +164,17 @@ impl InvariantChecker<Pbft> for PbftInvariants {
         self.defences.restarted(node);
         self.resends.restarted(node);
         self.views.remove(&node);
+        if let Some(shadow) = self.shadows.get_mut(&node) {
+            *shadow = Shadow::emptied(node, &self.bootstrap);
+        }
     }
 
-    fn replaced(&mut self, node: NodeId, data: DataId, replica: &Pbft, _snapshot: Option<&SnapshotMeta>) {
+    fn replaced(&mut self, node: NodeId, data: DataId, replica: &Pbft, snapshot: Option<&SnapshotMeta>) {
         self.emptied(node, data);
+        if let Some(shadow) = self.shadow(node) {
+            shadow.replaced(replica.replica(), snapshot);
+        }
         self.departures.restarted(node, replica.replica());
-    }
-
-    fn dismissed(&mut self, node: NodeId) {
-        self.departures.dismissed(node);
     }
 
     fn snapshot(&mut self, node: NodeId, meta: &SnapshotMeta) {
@@ -185,6 +221,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     fn corrupted(&mut self, node: NodeId) {
         self.adversaries.insert(node);
         self.beyond_fault_model = self.adversaries.len() > self.f;
+        self.shadows.retain(|id, _| *id != node && !self.beyond_fault_model);
         self.certificates.corrupted(node);
         self.accusations.corrupted(node);
         self.departures.corrupted(node);
@@ -213,6 +250,9 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 
     fn found(&mut self, node: NodeId, up_to: Lsn) -> CheckResult {
+        if let Some(shadow) = self.shadow(node) {
+            shadow.found(up_to);
+        }
         self.durable(node, up_to)
     }
 
@@ -243,7 +283,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
         }
         self.accusations.restarted(node, replica.replica())?;
         if view >= durable {
-            return Ok(());
+            return self.shadow(node).map_or(Ok(()), |shadow| shadow.restarted(replica.replica(), snapshot));
         }
         let detail = format!("node {node} restarts in view {view}, but view {durable} is on its disk");
         Err(Violation::new("views-monotonic", detail))

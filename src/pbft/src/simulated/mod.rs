@@ -23,7 +23,7 @@
 //! | `votes-are-bounded` | no replica keeps more than a few VIEW-CHANGEs and CHECKPOINTs of another one | `defences` |
 //! | `queues-bounded` | no replica keeps more requests than allowed, in total or for one client | `defences` |
 //! | `slow-primaries-left` | no replica stays with a primary that it knows to be slower than allowed | `defences` |
-//! | `convicted-primaries-left` | no replica stays with a primary that it has convicted, as long as at most f replicas are convicted | `defences` |
+//! | `convicted-primaries-left` | no replica stays with a primary that it has convicted, as long as at most f replicas are convicted | `shadow` |
 //! | `requests-time-out` | a replica that can judge the primary leaves it if it ignores one request until the timer expires, whatever else is executed in the meantime | `defences` |
 //! | `timers-are-reset` | once a view has served requests in time for a while, the timers have their initial values again | `defences` |
 //! | `views-left-for-a-reason` | a replica asks for another view only because of its primary, because f + 1 others did, or because a single one did a long time ago; slow execution is no reason, nor is a request that was executed while the replica was down | `departures` |
@@ -31,6 +31,9 @@
 //! | `generations-survive` | after a restart, a replica knows all membership changes up to its last one | `certificates` |
 //! | `spent-keys-are-unused` | a replica that has lost data does not vote again before the next membership change | `promises` |
 //! | `views-monotonic` | views never go back, even after a restart | `promises` |
+//!
+//! `shadow` also judges each single step of a replica: its reads, what it releases, recovers, serves and fetches, and
+//! its part in a view change. `docs/reference/simulator.md` lists the invariants of these steps.
 //!
 //! With more than f Byzantine replicas, only agreement, validity and the clients' view are checked: the others depend
 //! on the fault model.
@@ -44,6 +47,7 @@ mod invariants;
 mod lies;
 mod promises;
 mod resends;
+mod shadow;
 mod voter_sets;
 
 use consensusctl_core::simulation::{Lie, LieSetup, Rng, Simulated};

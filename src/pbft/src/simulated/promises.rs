@@ -126,6 +126,8 @@ struct ReplicaFacts {
     ///
     /// Its later messages must not contradict any of this.
     sent: BTreeMap<(u8, View, Sequence), Promise>,
+    /// The promise in the last message that was checked.
+    last_sent: Option<Promise>,
     /// The view that the replica is in or wants to enter, according to its records.
     view: View,
     /// The newest snapshot on the replica's disk.
@@ -230,9 +232,7 @@ impl Promises {
 
     /// Returns whether `node` has durably recorded `promise`, even if the record was later lost in a disk replacement.
     pub(super) fn holds(&self, node: NodeId, promise: &Promise) -> bool {
-        self.nodes
-            .get(&node)
-            .is_some_and(|state| state.durable.contains(promise) || state.lost.contains(promise))
+        self.nodes.get(&node).is_some_and(|state| state.holds(promise))
     }
 
     /// Returns the view, sequence number and digest of each prepared certificate that `node` has logged for a slot
@@ -242,8 +242,11 @@ impl Promises {
         node: NodeId,
         stable: Sequence,
     ) -> impl Iterator<Item = (View, Sequence, Digest)> + '_ {
-        let written = self.nodes.get(&node).into_iter().flat_map(|state| state.written.values());
-        written.filter_map(move |promise| match promise {
+        let first = Promise::Prepared(View::ZERO, Sequence::ZERO, Digest::default()).subject();
+        let end = Promise::Committed(Sequence::ZERO, Digest::default()).subject();
+        let written =
+            self.nodes.get(&node).into_iter().flat_map(move |state| state.written.range(first..end));
+        written.filter_map(move |(_, promise)| match promise {
             Promise::Prepared(view, sequence, digest) if *sequence > stable => {
                 Some((*view, *sequence, *digest))
             }
@@ -261,16 +264,17 @@ impl Promises {
     pub(super) fn sent(&mut self, node: NodeId, message: &Message) -> CheckResult {
         let Some(promise) = promise_in(message, node) else { return Ok(()) };
         let had_memory_error = self.had_memory_error(node);
-        // The log has the COMMITs that have decided a slot. To pass them on is not a vote.
-        let is_passed_on = match promise {
-            Promise::Prepared(_, at, digest) => self.holds(node, &Promise::Committed(at, digest)),
-            _ => false,
-        };
         let state = self.nodes.entry(node).or_default();
+        // A broadcast sends the same promise to one peer after another.
+        if state.last_sent.replace(promise) == Some(promise) {
+            return Ok(());
+        }
         if let Promise::Accepted(view, ..) | Promise::Prepared(view, ..) | Promise::ViewChange(view, _) =
             promise
             && state.lost_in.is_some_and(|config_index| view.config_index() <= config_index)
         {
+            // The log has the COMMITs that have decided a slot. To pass them on is not a vote.
+            let is_passed_on = matches!(promise, Promise::Prepared(_, at, digest) if state.holds(&Promise::Committed(at, digest)));
             if is_passed_on && state.lost.contains(&promise) {
                 return Ok(());
             }
@@ -294,6 +298,10 @@ impl Promises {
 }
 
 impl ReplicaFacts {
+    fn holds(&self, promise: &Promise) -> bool {
+        self.durable.contains(promise) || self.lost.contains(promise)
+    }
+
     /// Checks that the replica's view never decreases, and that it accepts and prepares nothing in a view that it has
     /// left.
     fn check_view(&mut self, node: NodeId, promise: Promise) -> CheckResult {

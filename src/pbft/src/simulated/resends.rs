@@ -7,7 +7,6 @@ use consensusctl_core::{Configuration, Index, NodeId};
 
 use super::voter_sets::VoterSets;
 use crate::message::{Message, Sequence, Status, ViewChange};
-use crate::proof::Quorum;
 
 /// The limit on how often a replica may resend COMMITs to a peer whose STATUS shows no progress.
 ///
@@ -92,7 +91,8 @@ impl Resends {
         let link = self.links.entry((node, to)).or_default();
         let received =
             link.status.filter(|status| status.view == sent.view).map_or(0, |status| status.view_changes);
-        if received & Quorum::new(self.voter_sets.of_view(sent.view)).bit(sent.replica) == 0 {
+        let position = self.voter_sets.of_view(sent.view).iter().position(|voter| *voter == sent.replica);
+        if position.is_none_or(|position| received & (1 << position) == 0) {
             return Ok(());
         }
         link.known += 1;

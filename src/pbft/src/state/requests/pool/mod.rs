@@ -356,12 +356,8 @@ impl Pool {
         self.timed.keys().next().copied()
     }
 
-    /// Whether more requests are waiting than allowed, in total or for one client. A single request may exceed the byte
-    /// limit.
-    pub(crate) fn is_overfull(&self, options: &Options) -> bool {
-        let of_one = self.clients.values().any(|(count, _)| *count > options.max_client_requests);
-        let bytes = self.bytes > options.max_pending_bytes && self.waiting.len() > 1;
-        of_one || bytes || self.waiting.len() > options.max_pending_requests
+    pub(crate) fn requests(&self) -> impl ExactSizeIterator<Item = &Signed<Request>> {
+        self.waiting.values().map(|waiting| &waiting.request)
     }
 
     pub(crate) fn len(&self) -> usize {

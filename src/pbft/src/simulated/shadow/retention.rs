@@ -1,0 +1,114 @@
+//! Checks what a replica saves and releases: the records in its log, and the states in its memory.
+
+use std::time::Duration;
+
+use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::{Lsn, Release, probe};
+
+use super::facts::{Facts, PeerReport};
+use crate::message::Sequence;
+use crate::state::context::Out;
+
+/// How long after a peer's STATUS a replica must keep what the peer needs for a state transfer.
+const TRANSFER_PATIENCE: Duration = Duration::from_secs(3);
+/// How many bytes the log may grow before a replica may give up on a peer's state transfer.
+const TRANSFER_BYTES: usize = 64 << 20;
+
+/// Checks the requests to save and to release in `out`, and applies these requests to `facts`.
+pub(super) fn check(facts: &mut Facts, out: &Out) -> CheckResult {
+    if let Some(at) = out.save.map(Sequence::from) {
+        let own = facts.states.get(&at);
+        let is_agreed = own.is_some() && own == facts.log.written.stable_digests.get(&at);
+        ensure!(
+            facts,
+            is_agreed || facts.log.is_copy,
+            "saved-states-are-stable",
+            "saves its state at {at}, which no stable checkpoint confirms"
+        );
+    }
+    if let Some(first) = out.retain_from {
+        release_records(facts, first)?;
+    }
+    out.release.as_ref().map_or(Ok(()), |release| release_states(facts, release))
+}
+
+fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
+    for (subject, lsn) in &facts.log.written.lasting {
+        ensure!(
+            facts,
+            *lsn >= first,
+            "needed-records-stay",
+            "releases record {lsn}, its last of {subject:?}"
+        );
+    }
+    let before_tail = before_tail(facts);
+    let needed = facts.reports.values().filter_map(|report| needed_after(facts, report));
+    let last = needed.fold(before_tail, Sequence::min);
+    probe!("a log is kept for a replica that lags", if last < before_tail);
+    probe!("a log is truncated during a view change", if facts.current.is_changing);
+    probe!(Trigger, "a replica releases slots of its log", if last > facts.log.released);
+    facts.log.release(last);
+    for (at, lsn) in facts.log.starts.range(facts.log.released.next()..).rev() {
+        ensure!(
+            facts,
+            *lsn >= first || *at <= facts.saved,
+            "needed-records-stay",
+            "releases record {lsn} of slot {at}, but its snapshot ends at {}",
+            facts.saved
+        );
+        ensure!(
+            facts,
+            *lsn >= first,
+            "log-is-kept-for-peers",
+            "releases record {lsn} of slot {at}, but the slots after {last} spare its peers a state of {} bytes",
+            facts.snapshot_bytes
+        );
+    }
+    Ok(())
+}
+
+/// The last slot before the tail of the log that stays although the snapshot covers it.
+fn before_tail(facts: &Facts) -> Sequence {
+    let Some(saved) = facts.log.ends.get(&facts.saved) else { return facts.saved };
+    let tail = facts.options.keep_bytes.max(facts.snapshot_bytes / 8);
+    let first =
+        facts.log.ends.range(..=facts.saved).find(|(_, end)| saved.bytes.saturating_sub(end.bytes) < tail);
+    first.map_or(facts.saved, |(at, _)| at.prev())
+}
+
+/// The slot after which the log must stay for a peer; `None` if a state is cheaper than what the peer has missed.
+///
+/// With this rule, a peer is never sent a state that is larger than the records that the peer has missed.
+fn needed_after(facts: &Facts, report: &PeerReport) -> Option<Sequence> {
+    let reached = report.status.committed.max(report.status.fetching);
+    let limit = if is_transferring(facts, report) { TRANSFER_BYTES } else { facts.snapshot_bytes };
+    (facts.log.bytes_since(reached)? <= limit).then_some(reached)
+}
+
+fn is_transferring(facts: &Facts, report: &PeerReport) -> bool {
+    report.is_transferring && facts.now.since(report.arrived) < TRANSFER_PATIENCE
+}
+
+fn release_states(facts: &mut Facts, release: &Release) -> CheckResult {
+    let stays = |at: Sequence| at.0 >= release.below.0 || release.except.contains(&at.into());
+    // A replica decides which states its peers need when a checkpoint becomes stable.
+    let is_new = facts.current.stable > facts.earlier.stable;
+    for &at in facts.states.keys() {
+        let fetches = |report: &PeerReport| report.status.fetching == at && is_transferring(facts, report);
+        let is_fetched = is_new
+            && facts.reports.values().any(fetches)
+            && facts.log.bytes_since(at).is_some_and(|bytes| bytes <= TRANSFER_BYTES);
+        let is_recent = at >= facts.current.stable || at == facts.previous_stable;
+        probe!("an old state is kept for a replica that fetches it", if is_fetched && !is_recent);
+        ensure!(
+            facts,
+            stays(at) || !(is_recent || is_fetched),
+            "needed-states-stay",
+            "releases the state at {at}, which peers may fetch; the last stable checkpoints are {} and {}",
+            facts.previous_stable,
+            facts.current.stable
+        );
+    }
+    facts.states.retain(|at, _| stays(*at));
+    Ok(())
+}
