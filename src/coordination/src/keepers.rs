@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{FaultModel, Time, WallTime, probe};
+use consensusctl_core::{FaultModel, NodeId, Status, Time, WallTime, probe};
 use consensusctl_kv::{
-    CompactionResponse, DiskSpace, Expiry, Leases, Maintenance, MaintenanceVoter, Renewal, Reply, Response,
-    Store,
+    CompactionResponse, DiskSpace, Expiry, HistoryLimits, Leases, Maintenance, MaintenanceVoter, Renewal,
+    Reply, Response, Store, WantedQuota,
 };
 
 /// How often a member checks whether it should propose a lease expiry or other maintenance.
@@ -23,6 +23,13 @@ pub struct Leadership {
     pub leaderless: Duration,
     /// Whether the member is the leader or primary.
     pub leads: bool,
+}
+
+impl Leadership {
+    /// Reads the leadership from the `status` of `member`.
+    pub fn of(member: NodeId, status: &Status) -> Self {
+        Self { leaderless: status.leaderless, leads: status.leader == Some(member) }
+    }
 }
 
 /// Tracks the remaining time of leases on one member, and votes to revoke those that have expired.
@@ -42,7 +49,10 @@ pub struct LeaseKeeper {
 
 impl LeaseKeeper {
     /// Creates the lease keeper for a node that has just started. Every lease begins with its full TTL.
-    pub fn new(fault_model: FaultModel, expiry: Expiry) -> Self {
+    ///
+    /// No lease is shorter than the protocol's `grace_period`. One proposal has at most `max_votes` votes.
+    pub fn new(fault_model: FaultModel, grace_period: Duration, max_votes: usize) -> Self {
+        let expiry = Expiry::new(max_votes).outlasting(grace_period);
         Self { fault_model, expiry, leaderless: Duration::ZERO, is_proposing: false }
     }
 
@@ -55,6 +65,7 @@ impl LeaseKeeper {
         let follows_leader = self.fault_model == FaultModel::Crash;
         let votes = self.expiry.check(self.lease_time(now), leases);
         self.is_proposing = !votes.is_empty() && (leadership.leads || !follows_leader);
+        probe!(Cft, "a follower leaves an expired lease to its leader", if !votes.is_empty() && !self.is_proposing);
         self.is_proposing.then_some(Maintenance::ExpireLeases(votes))
     }
 
@@ -84,46 +95,104 @@ impl LeaseKeeper {
     }
 }
 
+/// How large the store may become, and how much of its history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreLimits {
+    /// The quota that this node votes for: a limit on the store's [memory](Store::memory), in bytes.
+    ///
+    /// With `None`, the node keeps the cluster's current quota, or uses the [default](Self::default_quota) in a new
+    /// cluster.
+    pub quota: Option<u64>,
+    /// The memory that this node's process may use, in bytes.
+    pub memory: u64,
+    /// The history that is kept. Without limits, history is kept until a client compacts it.
+    pub history: HistoryLimits,
+}
+
+impl Default for StoreLimits {
+    /// No automatic compaction, and a quota that suits small machines.
+    fn default() -> Self {
+        Self { quota: None, memory: 2 << 30, history: HistoryLimits::default() }
+    }
+}
+
+impl StoreLimits {
+    /// The default quota in bytes: an eighth of the memory, so that several nodes fit on one machine.
+    pub fn default_quota(&self) -> u64 {
+        self.memory / 8
+    }
+
+    /// The quota in bytes that this node votes for in a new cluster.
+    pub fn initial_quota(&self) -> u64 {
+        self.wanted_quota().bytes(None)
+    }
+
+    fn wanted_quota(&self) -> WantedQuota {
+        self.quota.map_or(WantedQuota::Default(self.default_quota()), WantedQuota::Configured)
+    }
+}
+
+/// What a member's maintenance depends on, apart from the store.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberConditions {
+    /// The member's monotonic clock.
+    pub now: Time,
+    /// The member's time of day.
+    pub wall: WallTime,
+    /// What the member knows about the cluster's leadership.
+    pub leadership: Leadership,
+    /// The space on the member's disk; `None` if the measurement has failed.
+    pub space: Option<DiskSpace>,
+    /// The limits in the member's settings, which the operator can change while the member runs.
+    pub limits: StoreLimits,
+}
+
+/// What a member must do after a [`Maintainer::check`].
+#[derive(Clone, Debug, Default)]
+pub struct MaintenanceStep {
+    /// The command to propose.
+    pub proposal: Option<Maintenance>,
+    /// Whether the member must keep as little log as possible, because its disk is nearly full.
+    pub shortens_log: bool,
+}
+
 /// Decides which maintenance commands a node proposes.
 ///
 /// The commands cast the node's votes on compaction, the storage quota, disk space and the current time, or continue a
 /// compaction in progress.
 #[derive(Clone, Debug)]
 pub struct Maintainer {
+    member: NodeId,
     fault_model: FaultModel,
+    limits: StoreLimits,
     voter: MaintenanceVoter,
     continues: bool,
     is_proposing: bool,
 }
 
 impl Maintainer {
-    /// Creates a `Maintainer` that gets the commands to propose from `voter`.
-    pub fn new(fault_model: FaultModel, voter: MaintenanceVoter) -> Self {
-        Self { fault_model, voter, continues: false, is_proposing: false }
+    /// Creates the maintainer of a `member` that has just started with these `limits`.
+    pub fn new(member: NodeId, fault_model: FaultModel, limits: StoreLimits) -> Self {
+        let voter = MaintenanceVoter::new(member, limits.history, limits.wanted_quota());
+        Self { member, fault_model, limits, voter, continues: false, is_proposing: false }
     }
 
-    /// Records a measurement of this member's disk space, or `None` if measuring failed. See
-    /// [`MaintenanceVoter::on_disk_space`].
-    pub fn on_disk_space(&mut self, space: Option<DiskSpace>) {
-        self.voter.on_disk_space(space);
-    }
-
-    /// Returns the maintenance command that this node should propose now.
-    ///
-    /// Returns `None` if none is due, or if the previous proposal is still pending.
-    pub fn check(
-        &mut self,
-        store: &Store,
-        now: Time,
-        wall: WallTime,
-        leadership: Leadership,
-    ) -> Option<Maintenance> {
+    /// Returns the maintenance that is due now. Nothing is due while the previous proposal is pending.
+    pub fn check(&mut self, store: &Store, conditions: &MemberConditions) -> MaintenanceStep {
+        let MemberConditions { now, wall, leadership, space, limits } = *conditions;
         if self.is_proposing {
-            return None;
+            return MaintenanceStep::default();
+        }
+        if limits != self.limits {
+            probe!("a running member gets other limits");
+            *self = Self::new(self.member, self.fault_model, limits);
         }
         // A Byzantine primary might not continue a compaction.
         self.continues = leadership.leads || self.fault_model == FaultModel::Byzantine;
-        self.voter.next(store, now, wall, self.continues).inspect(|_| self.is_proposing = true)
+        self.voter.on_disk_space(space);
+        let proposal = self.voter.next(store, now, wall, self.continues);
+        self.is_proposing = proposal.is_some();
+        MaintenanceStep { proposal, shortens_log: space.is_some_and(|space| space.is_tight(store.memory())) }
     }
 
     /// Handles the outcome of a maintenance proposal. `reply` is `None` if no reply arrived.

@@ -35,9 +35,9 @@
 //! | [`WaitQueue`], [`QueueCall`] | who holds a lock or wins an election, and what a cancelled call undoes |
 //! | [`Freshness`], [`WatchAccess`] | which state may decide what a caller can do, and when a stream is checked again |
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
-//! | [`LeaseTimePoll`] | how much time a lease has left; the simulator does not run it |
+//! | [`LeaseTimePoll`] | how much time a lease has left |
 //! | [`AvailabilityJudge`], [`Availability`] | whether a server keeps up, and which calls it refuses or ends; the simulator does not run them |
-//! | [`Maintainer`] | when a member votes on compactions, the quota and the time |
+//! | [`Maintainer`] | when a member votes on compactions, the quota, disk space and the time |
 //! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
 //! | [`ReadAgreement`], [`WatchAgreement`] | which ranges and changes such a client accepts |
 //! | [`AssembledNode`] | how a node starts, from its disk and its settings |
@@ -61,7 +61,9 @@ mod sequence_numbers;
 pub use access::{Freshness, WatchAccess, WatchCheck};
 pub use attempts::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
 pub use availability::{Availability, AvailabilityJudge, CallKind, CallNeeds, GatewayObservation, Obstacle};
-pub use keepers::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer};
+pub use keepers::{
+    CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer, MaintenanceStep, MemberConditions, StoreLimits,
+};
 pub use lease_time::LeaseTimePoll;
 pub use links::address_book::AddressBook;
 pub use links::assembly::{AssembledNode, HostSetup, Peering, assemble};

@@ -312,6 +312,7 @@ impl Store {
     /// Ends the alarm `NOSPACE` if it has just lost the votes that raised it.
     fn end_alarm_without_votes(&mut self, were_disks_full: bool) {
         if were_disks_full && !self.are_disks_full() {
+            probe!("the alarm for full disks loses its votes");
             self.alarms.0.remove(&STORE_IS_FULL);
         }
     }

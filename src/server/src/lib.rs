@@ -111,8 +111,9 @@ pub use admission::connection_slots::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limi
 pub use api::settings::ApiSettings;
 pub use api::version::VERSION as ETCD_VERSION;
 pub use assembly::{Listeners, serve, serve_gateway};
+pub use consensusctl_coordination::StoreLimits;
 pub use listener::ServeError;
-pub use node::{Handle, LocalSettings, Node, StoreLimits, version};
+pub use node::{Handle, LocalSettings, Node, version};
 pub use observe::activity::DEFAULT_SLOW_REQUEST;
 pub use observe::exposition::Metrics;
 pub use observe::{AUDIT, REQUESTS};

@@ -25,7 +25,8 @@ use consensusctl_node::{NodeConfig, StartError};
 use consensusctl_telemetry::Event;
 use consensusctl_wal::{RealDisk, WalError, WalOptions};
 
-use crate::node::{Node, StoreLimits};
+use crate::StoreLimits;
+use crate::node::Node;
 
 /// Describes one consensus protocol, such as Raft, for code that selects the protocol by name at run time.
 #[derive(Debug)]

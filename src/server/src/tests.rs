@@ -12,9 +12,10 @@ use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
+use crate::StoreLimits;
 use crate::admission::queues::{AnsweredBy, Queues};
 use crate::api::flow::Flow;
-use crate::node::{Node, StoreLimits};
+use crate::node::Node;
 use crate::upstream::node::NodeUpstream;
 use crate::upstream::{RequestTicket, Upstream};
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_core::Time;
+use consensusctl_core::{Time, probe};
 
 use crate::{ExpiryVote, Leases, Renewal};
 
@@ -34,11 +34,14 @@ pub struct Expiry {
 
 impl Default for Expiry {
     fn default() -> Self {
-        Self::new(1000)
+        Self::new(Self::MAX_VOTES)
     }
 }
 
 impl Expiry {
+    /// How many expiry votes a node puts into one command, so that no command takes long.
+    pub const MAX_VOTES: usize = 1000;
+
     /// Creates a tracker that returns at most `max_votes` expiry votes at once, so that no command takes long.
     pub fn new(max_votes: usize) -> Self {
         Self { max_votes, minimum: Duration::ZERO, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
@@ -61,8 +64,10 @@ impl Expiry {
     /// Takes new renewals into account, and returns the leases that have expired.
     pub fn check(&mut self, now: Time, leases: &Leases) -> Vec<ExpiryVote> {
         if leases.latest_renewal() < self.seen {
+            probe!(Rare, "a repair takes back renewals of leases");
             self.restart(); // The state was wrong and was replaced by an older one.
         }
+        probe!("a lease is shorter than the grace period", if leases.renewed_after(self.seen).any(|it| time_of(it) < self.minimum));
         leases.renewed_after(self.seen).for_each(|renewal| self.start(renewal, now));
         self.seen = leases.latest_renewal();
         if self.timers.len() != leases.len() {
@@ -83,6 +88,7 @@ impl Expiry {
             self.due.insert((*due, lease));
             expiry_votes.push(vote);
         }
+        probe!("more leases expire than fit into one command", if self.due.first().is_some_and(|(at, _)| *at <= now));
         expiry_votes
     }
 

@@ -59,7 +59,11 @@ pub struct Model {
     alarms: BTreeSet<Alarm>,
     votes: BTreeMap<NodeId, Vote>,
     quota: Option<u64>,
+    /// The latest quota for which more members than may be faulty have voted at least as much.
+    agreed_quota: Option<u64>,
     quota_setting: Option<u64>,
+    /// The memory that all puts so far can have taken, in bytes. The store is never larger.
+    charged: u64,
     quota_votes: BTreeMap<NodeId, u64>,
     /// The bytes that the model has freed by compactions which may still be in progress in the real store. The store
     /// compacts in steps, so it may still count this memory.
@@ -90,7 +94,9 @@ impl Model {
             alarms: BTreeSet::new(),
             votes: BTreeMap::new(),
             quota: None,
+            agreed_quota: None,
             quota_setting: None,
+            charged: 0,
             quota_votes: BTreeMap::new(),
             unswept: 0,
         }
@@ -129,6 +135,19 @@ impl Model {
         let votes = || self.quota_votes.values().copied();
         let is_agreed = |quota: &u64| votes().filter(|vote| vote <= quota).count() > faulty;
         self.quota = votes().filter(is_agreed).min().or(self.quota);
+        if self.quota.is_some_and(|quota| votes().filter(|vote| *vote >= quota).count() > faulty) {
+            self.agreed_quota = self.quota;
+        }
+    }
+
+    /// The quota that is in effect, in bytes.
+    pub fn quota(&self) -> Option<u64> {
+        self.quota_setting.or(self.quota)
+    }
+
+    /// The quota in bytes that a member without a configured quota must adopt, if the cluster has agreed on one.
+    pub fn agreed_quota(&self) -> Option<u64> {
+        self.agreed_quota
     }
 
     /// Models restoring the store as the initial state of a new cluster, like
@@ -136,7 +155,12 @@ impl Model {
     pub fn restore(&mut self, cluster_id: u64, index: Index) {
         self.applied = index;
         self.users.validity = self.users.validity.next_epoch(cluster_id);
-        (self.sessions, self.alarms, self.votes, self.quota, self.quota_votes) = Default::default();
+        self.sessions = Sessions::default();
+        self.alarms.clear();
+        self.votes.clear();
+        self.quota = None;
+        self.agreed_quota = None;
+        self.quota_votes.clear();
         self.leases.values_mut().for_each(|lease| lease.voters.clear());
     }
 
@@ -378,9 +402,9 @@ impl Model {
     /// The real store may still count memory that a pending compaction will free. If that memory decides the outcome,
     /// the model follows the store's reply, `actual`.
     fn check_quota(&mut self, op: &Op, actual: &Reply) -> Result<(), KvError> {
-        let (Some(quota), cost @ 1..) =
-            (self.quota_setting.or(self.quota).filter(|quota| *quota < u64::MAX), self.cost(op))
-        else {
+        let cost = self.cost(op);
+        self.charged += cost;
+        let Some(quota) = self.quota().filter(|quota| cost > 0 && *quota < self.charged) else {
             return Ok(());
         };
         let unswept = if *actual == Err(KvError::NoSpace) { self.unswept } else { 0 };

@@ -205,6 +205,7 @@ impl Leases {
     /// Renews a lease, and returns its time to live; 0 if it does not exist.
     pub(crate) fn renew(&mut self, id: i64) -> i64 {
         let Some(Lease { terms, .. }) = self.table.get_mut(&id) else { return 0 };
+        probe!(Bft, "a keep-alive saves a lease that has votes to expire", if terms.voters != 0);
         self.renewals += 1;
         self.by_renewal.remove(&terms.renewal);
         self.by_renewal.insert(self.renewals, id);
@@ -220,6 +221,7 @@ impl Leases {
     /// cast.
     pub(crate) fn record_vote(&mut self, vote: ExpiryVote, place: usize) -> usize {
         if !self.is_current(vote) {
+            probe!("a keep-alive overtakes a vote to expire its lease", if self.contains(vote.lease));
             return 0;
         }
         let Some(Lease { terms, .. }) = self.table.get_mut(&vote.lease) else { return 0 };

@@ -27,7 +27,7 @@ pub(crate) async fn run_leases(
     node: Handle,
     mut questions: mpsc::Receiver<RemainingTime>,
 ) -> Result<(), NodeError> {
-    let mut keeper = LeaseKeeper::new(node.fault_model(), Expiry::default().outlasting(node.grace_period()));
+    let mut keeper = LeaseKeeper::new(node.fault_model(), node.grace_period(), Expiry::MAX_VOTES);
     let mut proposal = JoinSet::new();
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use consensusctl_coordination::{CHECK_INTERVAL, Maintainer};
-use consensusctl_kv::{DiskSpace, MaintenanceVoter, Store};
+use consensusctl_coordination::{CHECK_INTERVAL, Maintainer, MemberConditions, StoreLimits};
+use consensusctl_kv::{DiskSpace, Store};
 use consensusctl_node::{NodeError, wall_time};
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{Handle, StoreLimits};
+use super::Handle;
 
 /// How many bytes of commands may be appended to the log before the maintenance task is woken early.
 ///
@@ -36,16 +36,7 @@ impl LogGrowth {
 /// Runs the node's background task that votes on compactions, the quota, disk space and the time. Returns when the node
 /// has stopped.
 pub(crate) async fn run_maintenance(node: Handle, log_has_grown: Arc<Notify>) -> Result<(), NodeError> {
-    let start = |limits: StoreLimits| {
-        (
-            limits,
-            Maintainer::new(
-                node.fault_model(),
-                MaintenanceVoter::new(node.id(), limits.history, limits.wanted_quota()),
-            ),
-        )
-    };
-    let (mut limits, mut maintainer) = start(node.limits());
+    let mut maintainer = Maintainer::new(node.id(), node.fault_model(), node.limits());
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut warned = None;
@@ -54,22 +45,21 @@ pub(crate) async fn run_maintenance(node: Handle, log_has_grown: Arc<Notify>) ->
             _ = interval.tick() => {}
             () = log_has_grown.notified() => {}
         }
-        if node.limits() != limits {
-            (limits, maintainer) = start(node.limits());
-        }
+        let limits = node.limits();
         let leadership = node.leadership().await?;
         let space = node.disk_space().await.map(|(available, total)| DiskSpace { available, total });
         let store = node.store().await?.machine;
-        if space.is_some_and(|space| space.is_tight(store.memory())) {
+        let conditions = MemberConditions { now: node.now(), wall: wall_time(), leadership, space, limits };
+        let step = maintainer.check(&store, &conditions);
+        if step.shortens_log {
             node.shorten_log()?;
         }
-        maintainer.on_disk_space(space);
-        let mut next = maintainer.check(&store, node.now(), wall_time(), leadership);
         if warned.replace(store.quota()) != Some(store.quota()) {
             warn_of_quota(&store, &limits);
         }
         // The copy would keep old versions in memory.
         drop(store);
+        let mut next = step.proposal;
         while let Some(maintenance) = next {
             let answer = node.maintain(maintenance).await;
             let answer = answer.inspect_err(|error| tracing::debug!(%error, "cannot maintain the store"));
@@ -82,7 +72,7 @@ pub(crate) async fn run_maintenance(node: Handle, log_has_grown: Arc<Notify>) ->
 /// Warns if the quota is too large for this node's memory. A node needs memory for its store, and up to as much again
 /// for what is overwritten while it saves a snapshot.
 fn warn_of_quota(store: &Store, limits: &StoreLimits) {
-    let quota = store.quota().unwrap_or_else(|| limits.wanted_quota().bytes(None));
+    let quota = store.quota().unwrap_or_else(|| limits.initial_quota());
     let [quota_mib, memory_mib] = [quota, limits.memory].map(|bytes| bytes >> 20);
     if quota > limits.memory / 2 {
         tracing::warn!(

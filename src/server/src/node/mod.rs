@@ -23,14 +23,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use changes::{Publisher, ToHub};
-use consensusctl_coordination::Leadership;
+use consensusctl_coordination::{Leadership, StoreLimits};
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Decode as _, Digest, Index, NodeId, Proposal, Role, State};
 use consensusctl_engine::Attestation;
 use consensusctl_kv::{
-    Alarm, AlarmKind, ChangeFeed, HistoryLimits, KvError, Maintenance, Payload, Renewal, Reply, Settings,
-    Store, WantedQuota,
+    Alarm, AlarmKind, ChangeFeed, KvError, Maintenance, Payload, Renewal, Reply, Settings, Store,
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
 use consensusctl_telemetry::{AlarmReport, NodeStatus, Version};
@@ -42,38 +41,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::api::settings::ApiSettings;
 use crate::observe::activity::{Activity, DEFAULT_SLOW_REQUEST};
 use crate::observe::{audit, operation_name};
-
-/// How large the store may become, and how much of its history is kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreLimits {
-    /// The quota that this node votes for: a limit on the store's [memory](Store::memory), in bytes.
-    ///
-    /// With `None`, the node keeps the cluster's current quota, or uses the [default](Self::default_quota) in a new
-    /// cluster.
-    pub quota: Option<u64>,
-    /// The memory that this node's process may use, in bytes.
-    pub memory: u64,
-    /// The history that is kept. Without limits, history is kept until a client compacts it.
-    pub history: HistoryLimits,
-}
-
-impl Default for StoreLimits {
-    /// No automatic compaction, and a quota that suits small machines.
-    fn default() -> Self {
-        Self { quota: None, memory: 2 << 30, history: HistoryLimits::default() }
-    }
-}
-
-impl StoreLimits {
-    /// The default quota in bytes: an eighth of the memory, so that several nodes fit on one machine.
-    pub fn default_quota(&self) -> u64 {
-        self.memory / 8
-    }
-
-    fn wanted_quota(&self) -> WantedQuota {
-        self.quota.map_or(WantedQuota::Default(self.default_quota()), WantedQuota::Configured)
-    }
-}
 
 /// The settings of a node that can [change](Handle::reload) while it runs.
 #[derive(Clone, Debug)]
@@ -272,7 +239,7 @@ impl Handle {
 
     async fn leadership(&self) -> Result<Leadership, NodeError> {
         let status = self.node.status(false).await?.replica;
-        Ok(Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.id()) })
+        Ok(Leadership::of(self.id(), &status))
     }
 
     /// Returns whether this node and the peers whose heartbeats it receives form a quorum.
@@ -332,7 +299,7 @@ impl Handle {
         Ok(NodeStatus {
             revision: store.revision,
             store_bytes: store.bytes,
-            quota_bytes: store.quota.unwrap_or_else(|| self.limits().wanted_quota().bytes(None)),
+            quota_bytes: store.quota.unwrap_or_else(|| self.limits().initial_quota()),
             compacted: store.compacted,
             alarms: store.alarms.into_iter().chain(diverged).map(alarm_report).collect(),
             auth_enabled: store.needs_login,

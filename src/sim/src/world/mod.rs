@@ -90,6 +90,7 @@ pub(crate) enum RngStream {
     Lockers = 4000,
     Operator = 5000,
     Eavesdroppers = 6000,
+    Programs = 6500,
 }
 
 /// The whole state of a running simulation: the nodes, the network, the clients, the faults and the event queue.

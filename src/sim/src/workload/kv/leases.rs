@@ -1,16 +1,14 @@
-//! The leases of a run: programs that hold some, and what the simulator knows about their time.
+//! The leases of a run: programs that hold some, and the check of who ends them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consensusctl_check::{Consistency, Invocation};
-use consensusctl_coordination::LeaseKeeper;
+use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_core::{NodeId, Time};
 use consensusctl_kv::{
-    Command, Compare, CompareResult, CompareTarget, ExpiryVote, LeaseOp, Leases, Maintenance, Op, PutRequest,
-    ROOT, Renewal, TxnOp, TxnRequest,
+    Command, Compare, CompareResult, CompareTarget, ExpiryVote, LeaseOp, Leases, Op, PutRequest, ROOT,
+    Renewal, TxnOp, TxnRequest,
 };
 
 use super::Kv;
@@ -19,9 +17,6 @@ use crate::world::node::ReplyTo;
 
 /// The lowest client id that simulated lease holders use in the recorded history.
 const FIRST_HOLDER_CLIENT: u64 = 1000;
-
-/// After how long a vote to expire a lease must be repeated.
-const REVOTE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The keys that simulated lease holders attach to their leases. They sort before all keys that other clients write.
 const KEYS: [&str; 3] = ["#0", "#1", "#2"];
@@ -84,14 +79,6 @@ impl LeaseHolder {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// Records the current time for the lease renewals that are new in node `n`'s store, whether they were executed or
-    /// came with a snapshot.
-    pub(super) fn note_renewals(&mut self, n: usize) {
-        let now = self.nodes[n].clock.at(self.now);
-        let replica = self.nodes[n].replica.as_ref().expect("steps reach only running nodes");
-        self.workload.programs[n].keepers.times.note(now, replica.executor.state().leases());
-    }
-
     /// Sends the next request, if any, of the simulated lease holder at node `n`. The reply is discarded.
     pub(super) fn hold_lease(&mut self, n: usize) {
         let leases = self.store(n).leases().clone();
@@ -107,123 +94,6 @@ impl<P: Simulated> World<P, Kv> {
         }
         let request = Self::request_for(self.credential(n, ROOT, None), Command { session: None, op }, None);
         self.request(n, ReplyTo::Nobody, request);
-    }
-}
-
-/// The simulator's independent record of when a node should expire each lease. It is used to check the node's
-/// [`LeaseKeeper`].
-#[derive(Debug, Default)]
-pub(crate) struct LeaseTimes {
-    /// The total time that the node had spent without a leader when `follow` was last called.
-    leaderless: Duration,
-    /// Whether, at the last check, the node was leaving it to the leader to vote on expired leases.
-    abstains: bool,
-    /// When the countdown of every lease was last reset to its full TTL.
-    since: Time,
-    /// The number of the last renewal that has been noted.
-    noted: u64,
-    /// When the node first executed each lease renewal, by its own clock.
-    ///
-    /// A renewal can be executed more than once, because a repair of the node's state repeats the latest renewals.
-    executed: BTreeMap<ExpiryVote, Time>,
-    /// For each lease renewal that the [`LeaseKeeper`] has seen, the time by which the node must vote to expire the
-    /// lease.
-    deadlines: BTreeMap<ExpiryVote, Time>,
-    /// The number of the latest lease renewal that has been observed in the store.
-    seen: u64,
-}
-
-impl LeaseTimes {
-    /// Records `now` as the execution time of each lease renewal in `leases` that is new since the last call.
-    pub(crate) fn note(&mut self, now: Time, leases: &Leases) {
-        if leases.latest_renewal() == self.noted {
-            return;
-        }
-        for renewal in leases.renewed_after(self.noted) {
-            self.executed.entry(expiry_vote(renewal)).or_insert(now);
-        }
-        self.noted = leases.latest_renewal();
-    }
-
-    /// Gives all leases their full time again, because clients may have been unable to keep them alive until now.
-    pub(crate) fn start_over(&mut self, now: Time) {
-        self.since = now;
-        self.deadlines.clear();
-    }
-
-    /// Postpones the expected expiry of leases by the time that the node has spent without a leader since the last
-    /// call.
-    ///
-    /// `leaderless` is the total of such time. `abstains` is whether the node leaves expiry votes to its leader.
-    pub(crate) fn follow(&mut self, leaderless: Duration, abstains: bool) {
-        let outage = leaderless.saturating_sub(self.leaderless);
-        self.leaderless = leaderless;
-        self.abstains = abstains;
-        for (vote, deadline) in &mut self.deadlines {
-            *deadline = *deadline + outage;
-            self.executed.entry(*vote).and_modify(|executed| *executed = self.since.max(*executed) + outage);
-        }
-    }
-
-    /// Checks that `keeper` lets no lease outlive its TTL, and reports each lease's remaining time correctly. `votes`
-    /// is what the keeper has just proposed.
-    pub(crate) fn check_deadlines(
-        &mut self,
-        now: Time,
-        votes: Option<&Maintenance>,
-        leases: &Leases,
-        keeper: &LeaseKeeper,
-    ) -> CheckResult {
-        if std::mem::replace(&mut self.seen, leases.latest_renewal()) > self.seen {
-            self.deadlines.clear(); // A repair has rolled the state back.
-        }
-        self.deadlines.retain(|vote, _| leases.renewed_after(0).any(|renewal| expiry_vote(renewal) == *vote));
-        for renewal in leases.renewed_after(0) {
-            let vote = expiry_vote(renewal);
-            let ttl = Duration::from_secs(renewal.ttl.unsigned_abs());
-            if !self.deadlines.contains_key(&vote) {
-                self.executed.entry(vote).and_modify(|executed| *executed = now.min(*executed));
-            }
-            let deadline = self.deadlines.entry(vote).or_insert(now + ttl);
-            let has_voted = matches!(votes, Some(Maintenance::ExpireLeases(votes)) if votes.contains(&vote));
-            if has_voted || self.abstains {
-                *deadline = (*deadline).max(now + REVOTE_INTERVAL);
-            }
-            let executed = self.executed.get(&vote).map_or(now, |executed| self.since.max(*executed));
-            let left = keeper.remaining(renewal, now);
-            let minimum = (executed + ttl).since(now).min(ttl);
-            if (votes.is_none() && *deadline <= now) || !(minimum..=deadline.since(now)).contains(&left) {
-                let lease = renewal.lease;
-                let passed = now.since(executed);
-                let detail = format!(
-                    "lease {lease} lasts {ttl:?}, but has {left:?} left after {passed:?}, and no vote"
-                );
-                return Err(Violation::new(
-                    if left < minimum { "leases-last" } else { "leases-end" },
-                    detail,
-                ));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that an honest node votes to expire a lease only after the TTL has passed since the node first executed
-    /// the last renewal.
-    pub(crate) fn check(&self, now: Time, votes: &Maintenance, leases: &Leases) -> CheckResult {
-        let (Maintenance::ExpireLeases(expiry_votes), true) = (votes, !self.abstains) else {
-            return Err(Violation::new("leases-last", format!("a follower proposes {votes:?}")));
-        };
-        for renewal in leases.renewed_after(0) {
-            let expiry_vote = expiry_vote(renewal);
-            let Some(executed) = self.executed.get(&expiry_vote) else { continue };
-            let passed = now.since(self.since.max(*executed));
-            let ttl = Duration::from_secs(renewal.ttl.unsigned_abs());
-            if expiry_votes.contains(&expiry_vote) && passed < ttl {
-                let detail = format!("lease {} is over after {passed:?}, but lasts {ttl:?}", renewal.lease);
-                return Err(Violation::new("leases-last", detail));
-            }
-        }
-        Ok(())
     }
 }
 

@@ -20,10 +20,10 @@ mod watchers;
 mod work;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use client::{KnownSession, KvClient};
 use consensusctl_check::{CallOutcome, Consistency, Header, Limits, Recorder, Verdict};
-use consensusctl_coordination::CHECK_INTERVAL;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
@@ -71,6 +71,8 @@ pub(crate) struct Kv {
 /// restarts.
 #[derive(Debug)]
 struct Programs {
+    /// The random choices of the programs and tasks that have no generator of their own.
+    rng: Rng,
     watcher: Watcher,
     eavesdropper: Eavesdropper,
     holder: LeaseHolder,
@@ -205,12 +207,14 @@ impl Workload for Kv {
             settings.fit(scenario);
         }
         let programs = |id: NodeId| Programs {
+            rng: varied(RngStream::Programs, id.0),
             watcher: Watcher::new(varied(RngStream::Watchers, id.0), &settings),
             eavesdropper: Eavesdropper::new(varied(RngStream::Eavesdroppers, id.0), &settings),
             holder: LeaseHolder::new(id, settings.has_locks, varied(RngStream::Holders, id.0)),
             locker: Locker::new(id, varied(RngStream::Lockers, id.0)),
             sleeping: Vec::new(),
-            keepers: Keepers::new(id, FaultModel::Crash, &settings), // Replaced when the node starts.
+            // Replaced when the node starts.
+            keepers: Keepers::new(id, FaultModel::Crash, Duration::ZERO, &settings),
             feed: ChangeFeed::default(),
             stream: None,
             asked: BTreeMap::new(),
@@ -353,23 +357,24 @@ impl Workload for Kv {
 
     fn on_start<P: Simulated>(world: &mut World<P, Self>, node: usize) {
         let programs = &mut world.workload.programs[node];
-        (programs.feed, programs.stream) = Default::default();
-        programs.keepers = Keepers::new(world.nodes[node].id, P::FAULT_MODEL, &world.workload.settings);
-        programs.keepers.times.start_over(world.nodes[node].clock.at(world.now));
+        programs.feed = ChangeFeed::default();
+        programs.stream = None;
+        let grace_period = P::grace_period(&world.plan.settings);
+        programs.keepers =
+            Keepers::new(world.nodes[node].id, P::FAULT_MODEL, grace_period, &world.workload.settings);
         programs.asked.retain(|_, asker| matches!(asker, Asker::Locker(_)));
         programs.sleeping.clear();
         programs.eavesdropper.on_start(world.observed.agreement.last());
         world.open_stream(node);
         world.eavesdrop(node);
-        world.note_renewals(node);
-        world.later(node, CHECK_INTERVAL.as_micros() as u64, StageStep::Task(Task::Tick));
+        world.later(node, 0, StageStep::Task(Task::Tick));
     }
 
     fn on_task<P: Simulated>(world: &mut World<P, Self>, node: usize, task: Task) -> CheckResult {
         match task {
             Task::Tick => world.on_tick(node)?,
             Task::ExpiryOutcome(is_ordered) => world.on_expiry_outcome(node, is_ordered)?,
-            Task::MaintenanceOutcome(reply) => world.on_maintenance_outcome(node, reply.as_deref()),
+            Task::MaintenanceOutcome(reply) => world.on_maintenance_outcome(node, reply.as_deref())?,
             Task::Watches => world.serve_watches(node)?,
             Task::PastRead(result) => world.past_read(node, *result),
         }
@@ -399,7 +404,6 @@ impl Workload for Kv {
     }
 
     fn on_executed<P: Simulated>(world: &mut World<P, Self>, node: usize, compares: bool) -> CheckResult {
-        world.note_renewals(node);
         if !compares {
             return Ok(());
         }

@@ -38,9 +38,16 @@ pub(super) struct Answers {
     /// replaced by the actual one.
     waiting: BTreeMap<(usize, ReadId), (Read, Index)>,
     reads: BTreeMap<Index, Vec<(Read, Reply)>>,
+    /// The default quota and the vote of each member without a configured quota, by the index of the member's state.
+    quota_choices: BTreeMap<Index, Vec<(u64, u64)>>,
 }
 
 impl Answers {
+    /// Notes that a member whose default quota is `default` has voted for `chosen`, with its state at index `applied`.
+    pub(super) fn chose_quota(&mut self, applied: Index, default: u64, chosen: u64) {
+        self.quota_choices.entry(applied).or_default().push((default, chosen));
+    }
+
     /// Notes a request to a node. `committed` is the last slot that any node has committed.
     pub(super) fn asked(
         &mut self,
@@ -148,6 +155,27 @@ impl Oracle<'_> {
         reads.try_for_each(|(read, reply)| compare(&read.op, index, reply, &self.model.read(read, reply)))
     }
 
+    /// Checks the counters of `store` between two slots, and the quotas that members have chosen in that state.
+    fn judge_state(&self, store: &State<Store>) -> CheckResult {
+        let index = store.applied;
+        let found = (store.machine.applied(), store.revision(), store.compacted(), store.quota());
+        let expected = (index, self.model.revision(), self.model.compacted(), self.model.quota());
+        if found != expected {
+            let detail =
+                format!("index, revision, compacted revision and quota are {found:?}, not {expected:?}");
+            return Err(Violation::new("counters-are-right", detail).at(index));
+        }
+        for (default, chosen) in self.answers.quota_choices.get(&index).into_iter().flatten() {
+            let due = self.model.agreed_quota().unwrap_or(*default);
+            if *chosen != due {
+                let detail =
+                    format!("a member without a configured quota votes for {chosen} bytes, not {due}");
+                return Err(Violation::new("votes-follow-settings", detail).at(index));
+            }
+        }
+        Ok(())
+    }
+
     fn judge_slot<P: Simulated>(&mut self, store: &mut State<Store>, slot: &Committed) -> CheckResult {
         slot.configuration.iter().for_each(|members| self.model.reconfigure(members, P::FAULT_MODEL));
         self.model.begin_slot(slot.index);
@@ -240,11 +268,13 @@ impl<P: Simulated> World<P, Kv> {
             self.workload.former.logins.iter().for_each(|login| oracle.model.learn(login, [0; 32]));
             oracle.former = Some(&self.workload.former);
         }
+        oracle.judge_state(&store)?;
         oracle.judge_reads(store.applied)?;
         let mut sights =
             OpenSights::new(self.workload.programs.iter().flat_map(|it| &it.eavesdropper.sights));
         for slot in order {
             oracle.judge_slot::<P>(&mut store, slot)?;
+            oracle.judge_state(&store)?;
             oracle.judge_reads(slot.index)?;
             sights.judge(&mut oracle.model, slot.index)?;
             if !store.is_compacting()

@@ -4,20 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consensusctl_coordination::StoreLimits;
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
-use consensusctl_kv::{Generator, HistoryLimits, StoreConfig, WatchLimits};
+use consensusctl_kv::{Expiry, Generator, HistoryLimits, StoreConfig, WatchLimits};
 use consensusctl_scenario::{ClientKind, Scenario};
 
 use super::requests::BULK_KEYS;
 
-/// What a member's own configuration file says about the store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct MemberLimits {
-    pub(super) history: HistoryLimits,
-    /// The store's quota, in bytes.
-    pub(super) quota: u64,
-}
+/// How much more memory each member has than the member before it, in bytes. So the default quotas of members differ.
+const MEMORY_STEP: u64 = 8000;
 
 /// How often the clients of a scenario about performance send each kind of request, as weights. None of these requests
 /// is invalid, so each failure is the cluster's.
@@ -36,6 +32,9 @@ pub(super) struct WorkloadSettings {
     /// The size in bytes of a node's buffer of watch events. A gateway buffers the same amount per replica.
     pub(super) buffer_bytes: usize,
     pub(super) max_expiry_votes: usize,
+    /// The factor by which the minimum of leases exceeds the protocol's grace period, as if the timeouts were longer.
+    /// With the default timeouts, the store grants no lease that is shorter than the grace period.
+    pub(super) grace_factor: u32,
     pub(super) keys: Arc<[Bytes]>,
     /// The only requests of the clients; `None` if the clients send requests of every kind.
     pub(super) steady_mix: Option<SteadyMix>,
@@ -51,9 +50,13 @@ pub(super) struct WorkloadSettings {
     pub(super) shares_sessions: bool,
     /// Whether the clients begin their calls at the same moments, so that slots have several commands.
     pub(super) is_bursty: bool,
-    pub(super) usual: MemberLimits,
+    pub(super) usual: StoreLimits,
     /// The member, if any, that is deliberately misconfigured to keep no history and to allow no data.
     pub(super) misconfigured: Option<NodeId>,
+    /// Whether the operator gives the misconfigured member the usual limits when the faults end.
+    corrects_limits: bool,
+    /// Whether the members at times find their disks nearly full.
+    pub(super) has_small_disks: bool,
 }
 
 impl WorkloadSettings {
@@ -75,6 +78,8 @@ impl WorkloadSettings {
             revisions: rng.chance(250).then(|| *rng.pick(&[100, 400])),
             time: rng.chance(150).then(|| Duration::from_secs(*rng.pick(&[3, 15]))),
         };
+        let small_quota = 100_000 + 300 * keys.len() as u64;
+        let unconfigured = StoreLimits { history, ..StoreLimits::default() };
         Self {
             store: StoreConfig {
                 max_sessions: *rng.pick(&[2, 4, store.max_sessions, store.max_sessions]),
@@ -98,7 +103,8 @@ impl WorkloadSettings {
                 max_watches: *rng.pick(&[super::watchers::WATCHES_PER_CLIENT, watches.max_watches]),
             },
             buffer_bytes: *rng.pick(&[1 << 10, 16 << 10, 8 << 20]),
-            max_expiry_votes: *rng.pick(&[1, 1000]),
+            max_expiry_votes: *rng.pick(&[1, Expiry::MAX_VOTES]),
+            grace_factor: *rng.pick(&[1, 1, 2]),
             steady_mix: None,
             has_leases: true,
             has_locks: rng.chance(400),
@@ -106,10 +112,14 @@ impl WorkloadSettings {
             has_alarms: rng.chance(150),
             shares_sessions: rng.chance(400),
             is_bursty: rng.chance(400),
-            usual: MemberLimits {
-                history,
-                quota: if rng.chance(150) { 100_000 + 300 * keys.len() as u64 } else { u64::MAX },
+            usual: match rng.below(12) {
+                0 => StoreLimits { quota: Some(small_quota), ..unconfigured },
+                1 => StoreLimits { memory: 8 * small_quota, ..unconfigured },
+                2..7 => StoreLimits { quota: Some(u64::MAX), ..unconfigured },
+                _ => unconfigured,
             },
+            corrects_limits: rng.chance(500),
+            has_small_disks: rng.chance(150),
             misconfigured: (nodes > 2 && rng.chance(150)).then(|| NodeId(rng.between(1, nodes as u64))),
             keys: Generator::keys_with(keys),
         }
@@ -121,7 +131,9 @@ impl WorkloadSettings {
         self.has_users = false;
         self.has_alarms = false;
         self.misconfigured = None;
-        self.usual.quota = u64::MAX;
+        self.usual.quota = Some(u64::MAX);
+        self.has_small_disks = false;
+        self.grace_factor = 1;
         self.store.max_leases = StoreConfig::default().max_leases;
         self.has_locks |= scenario.may_start(ClientKind::Locks) || scenario.may_start(ClientKind::Leases);
         if scenario.is_about_performance() {
@@ -147,10 +159,17 @@ impl WorkloadSettings {
         self.is_bursty = false;
     }
 
-    pub(super) fn limits_of(&self, member: NodeId) -> MemberLimits {
-        if self.misconfigured == Some(member) {
-            return MemberLimits { history: HistoryLimits { revisions: Some(1), time: None }, quota: 0 };
+    /// The limits in the settings of `member`. `is_calm` is whether the faults have ended.
+    pub(super) fn limits_of(&self, member: NodeId, is_calm: bool) -> StoreLimits {
+        let memory = self.usual.memory + member.0 * MEMORY_STEP;
+        let is_corrected = is_calm && self.corrects_limits;
+        if self.misconfigured == Some(member) && !is_corrected {
+            return StoreLimits {
+                history: HistoryLimits { revisions: Some(1), time: None },
+                quota: Some(0),
+                memory,
+            };
         }
-        self.usual
+        StoreLimits { memory, ..self.usual }
     }
 }
