@@ -34,6 +34,7 @@
 //! | [`SequenceNumbers`] | which numbers of a session a client may use |
 //! | [`WaitQueue`], [`QueueCall`] | who holds a lock or wins an election, and what a cancelled call undoes |
 //! | [`Freshness`], [`WatchAccess`] | which state may decide what a caller can do, and when a stream is checked again |
+//! | [`Restoration`] | with which state and revision a restored cluster begins |
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
 //! | [`LeaseTimePoll`] | how much time a lease has left |
 //! | [`AvailabilityJudge`], [`Availability`] | whether a server keeps up, and which calls it refuses or ends; the simulator does not run them |
@@ -56,6 +57,7 @@ mod links;
 mod locks;
 mod membership;
 mod quorum;
+mod restoration;
 mod sequence_numbers;
 
 pub use access::{Freshness, WatchAccess, WatchCheck};
@@ -84,4 +86,5 @@ pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput, Witn
 pub use quorum::incarnations::Incarnations;
 pub use quorum::read::{ReadAgreement, ReadStep, ReadSummary};
 pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
+pub use restoration::Restoration;
 pub use sequence_numbers::SequenceNumbers;

@@ -2,7 +2,7 @@
 
 pub(crate) mod format;
 mod jepsen;
-mod rebase;
+pub(crate) mod rebase;
 pub(crate) mod record;
 
 use consensusctl_core::NodeId;

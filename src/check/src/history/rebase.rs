@@ -43,15 +43,7 @@ impl History {
         Visitor(&mut |revision, role| changes.extend((role == RevisionUse::Change).then_some(*revision)))
             .history(self);
         let changes = Vec::from_iter(changes);
-        Visitor(&mut |revision, role| {
-            *revision = match (changes.binary_search(revision), role) {
-                (Ok(earlier), _) | (Err(earlier), RevisionUse::From) => 2 + earlier as i64,
-                (Err(earlier), RevisionUse::Change | RevisionUse::Through) => 1 + earlier as i64,
-                // No key has this revision either.
-                (Err(_), RevisionUse::Exactly) => 1,
-            };
-        })
-        .history(self);
+        Visitor(&mut |revision, role| *revision = renumbered(*revision, role, &changes)).history(self);
         for operation in &mut self.operations {
             match (&operation.op, &operation.outcome) {
                 (_, CallOutcome::Error(error @ (KvError::Compacted | KvError::FutureRevision))) => {
@@ -69,6 +61,22 @@ impl History {
     }
 }
 
+/// The new number of `revision`, if the ascending revisions `changes` become 2, 3, and so on.
+fn renumbered(revision: i64, role: RevisionUse, changes: &[i64]) -> i64 {
+    match (changes.binary_search(&revision), role) {
+        (Ok(earlier), _) | (Err(earlier), RevisionUse::From) => 2 + earlier as i64,
+        (Err(earlier), RevisionUse::Change | RevisionUse::Through) => 1 + earlier as i64,
+        // No key has this revision either.
+        (Err(_), RevisionUse::Exactly) => 1,
+    }
+}
+
+/// Renumbers a write and the revision that the write has `created`, as [`History::rebase`] does with these `changes`.
+pub(crate) fn rebase_write(created: i64, mut op: Op, changes: &[i64]) -> (i64, Op) {
+    Visitor(&mut |revision, role| *revision = renumbered(*revision, role, changes)).op(&mut op);
+    (renumbered(created, RevisionUse::Change, changes), op)
+}
+
 impl Visitor<'_> {
     /// Calls the function with a revision. Skips zero and negative numbers, which stand for no revision or for the
     /// current revision.
@@ -80,12 +88,7 @@ impl Visitor<'_> {
 
     fn history(&mut self, history: &mut History) {
         for operation in &mut history.operations {
-            match &mut operation.op {
-                Op::Range(range) => self.range(range),
-                Op::Txn(txn) => self.txn(txn),
-                Op::Compact(compaction) => self.visit(&mut compaction.revision, RevisionUse::Through),
-                _ => {}
-            }
+            self.op(&mut operation.op);
             if let CallOutcome::Ok(response) = &mut operation.outcome {
                 self.response(response);
             }
@@ -101,6 +104,15 @@ impl Visitor<'_> {
                     }
                 }
             }
+        }
+    }
+
+    fn op(&mut self, op: &mut Op) {
+        match op {
+            Op::Range(range) => self.range(range),
+            Op::Txn(txn) => self.txn(txn),
+            Op::Compact(compaction) => self.visit(&mut compaction.revision, RevisionUse::Through),
+            _ => {}
         }
     }
 

@@ -13,6 +13,7 @@ use crate::classify::knowledge::Knowledge;
 use crate::classify::leases::end_of;
 use crate::classify::run::ClassifiedHistory;
 use crate::evidence::wrote;
+use crate::history::rebase::rebase_write;
 use crate::history::{History, Notification};
 
 /// Hints that speed up the checker's search: for each revision, the operation that is believed to have created it. The
@@ -67,6 +68,13 @@ impl Witness {
     /// Records that the end of a lease created `revision`.
     pub fn lease_ended(&mut self, revision: i64, lease: i64) {
         self.0.insert(revision, end_of(lease));
+    }
+
+    /// Renumbers the hints for a history that was [renumbered](History::rebase) with the same `revisions`.
+    pub fn rebase(&mut self, revisions: &BTreeSet<i64>) {
+        let changes: Vec<i64> = revisions.iter().copied().collect();
+        let hints = std::mem::take(&mut self.0);
+        self.0 = hints.into_iter().map(|(created, op)| rebase_write(created, op, &changes)).collect();
     }
 
     /// Maps each revision whose writing operation is unknown to the index of the operation that these hints suggest.

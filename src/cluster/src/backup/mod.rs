@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use bump::RevisionBump;
-use consensusctl_core::{BootstrapMember, Index, Keys, NodeId, SuggestedCommand};
+use consensusctl_core::{BootstrapMember, Keys, NodeId, SuggestedCommand};
 use consensusctl_engine::{Backup, BackupError, BackupOrigin, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_node::wall_time;
@@ -23,9 +23,6 @@ use crate::config::ClusterConfig;
 use crate::observe::evidence_file::trusted_cluster;
 use crate::pki::keys;
 use crate::{ClusterDir, Error, Result};
-
-/// The log index at which a restored cluster's initial snapshot is placed.
-const RESTORED_INDEX: Index = Index(1);
 
 const NEW_ID: &str =
     "restore it to a new cluster: `cluster new --replace-id FILE` makes one with the same members and CA";
@@ -109,15 +106,15 @@ pub fn restore(
         .hint(format!("{NEW_ID}; if the other nodes run already, start this one with --rejoin instead")));
     }
     let saved = backup.state.revision();
-    let revisions = Revisions { saved, first: bump.revision(saved, config.created_ms) };
+    let restoration = bump.restoration(config.created_ms);
+    let revisions = Revisions { saved, first: restoration.first_revision(saved) };
     for target in targets {
         first_starts.check_restore(config, target.id, revisions)?;
     }
     let entry = config.entry();
     let bootstrap = config.bootstrap();
-    let mut store = backup.state.machine.for_new_cluster(config.cluster_id, RESTORED_INDEX);
-    store.skip_to(revisions.first, bump.marks_compacted());
-    let mut backup = Backup { state: store.into(), ..backup };
+    let state = restoration.first_state(backup.state.machine, config.cluster_id);
+    let mut backup = Backup { state, ..backup };
     // Members compare this before they connect.
     backup.digest = backup.state.digest();
     for RestoreTarget { id, data_dir, key_file } in targets {

@@ -212,7 +212,7 @@ impl EtcdFlags {
                 let saved = read_backup(file.as_ref(), |input| input)?.state.revision();
                 Err(Error::usage(format!(
                     "--restore needs the same bump on all members, above all earlier revisions: add --bump-revision={}",
-                    RevisionBump::default().revision(saved, Some(wall_time().0)) - saved
+                    RevisionBump::default().restoration(Some(wall_time().0)).first_revision(saved) - saved
                 )))
             }
             _ => Ok(RevisionBump { bump_revision, mark_compacted: None }),

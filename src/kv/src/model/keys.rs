@@ -123,6 +123,11 @@ impl Model {
         (*revision, state)
     }
 
+    /// The keys as of a readable revision. A revision that a restore has skipped has the keys of the backup.
+    fn keys_at(&self, revision: i64) -> &KeySpace {
+        self.states.range(..=revision).next_back().expect("the revision is not compacted").1
+    }
+
     fn begin(&self) -> PendingTxn {
         let (base, state) = self.newest();
         PendingTxn { base, state: state.clone(), changes: Vec::new() }
@@ -262,7 +267,7 @@ impl Model {
             return Err(KvError::Compacted);
         }
         let state = match request.revision {
-            old if old > 0 && old <= work.base => &self.states[&old],
+            old if old > 0 && old <= work.base => self.keys_at(old),
             _ => &work.state,
         };
         let found = select(state, &request.key, &request.range_end);

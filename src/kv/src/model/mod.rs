@@ -164,6 +164,16 @@ impl Model {
         self.leases.values_mut().for_each(|lease| lease.voters.clear());
     }
 
+    /// Models the jump of a restored store to `revision`. With `mark_compacted`, no earlier revision stays readable.
+    pub fn skip_to(&mut self, revision: i64, mark_compacted: bool) {
+        let keys = self.newest().1.clone();
+        self.states.insert(revision, keys);
+        if mark_compacted {
+            // This fails only if the revision is compacted already.
+            let _ = self.compact(revision);
+        }
+    }
+
     /// Begins the slot at `index`, to which the following commands belong.
     pub fn begin_slot(&mut self, index: Index) {
         self.applied = index;
@@ -322,7 +332,8 @@ impl Model {
         require(revision <= self.revision(), KvError::FutureRevision)?;
         let (_, before) = self.size();
         self.compacted = revision;
-        self.states.retain(|kept, _| *kept >= revision);
+        let oldest = self.states.range(..=revision).next_back().map_or(revision, |(at, _)| *at);
+        self.states.retain(|kept, _| *kept >= oldest);
         self.unswept += before - self.size().1;
         if self.agreed(|vote| vote.no_space) != Some(true) {
             self.votes.values_mut().for_each(|vote| vote.no_space = false);

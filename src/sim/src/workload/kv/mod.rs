@@ -29,7 +29,7 @@ use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
 use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId, State, Ticket};
 use consensusctl_kv::{
-    ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
+    Change, ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
 };
 use consensusctl_scenario::{Failure, Writer};
 use eavesdroppers::Eavesdropper;
@@ -323,12 +323,17 @@ impl Workload for Kv {
     /// The linearizability checker gets the order in which the nodes committed the commands as a hint, but does not
     /// trust it.
     fn judge<P: Simulated>(world: &World<P, Self>, report: &mut RunReport) -> CheckResult {
-        let (witness, expected) = world.replay()?;
+        let (mut witness, expected) = world.replay()?;
         for (node, programs) in world.nodes.iter().zip(&world.workload.programs) {
             programs.watcher.judge(node.name(), &expected)?;
             programs.locker.judge(node.name(), &expected.changes)?;
         }
         world.workload.gateway_watch.judge(&expected)?;
+        if world.workload.former.has_left_a_gap() {
+            let revisions = expected.changes.iter().map(Change::revision).collect();
+            report.history.rebase(&revisions);
+            witness.rebase(&revisions);
+        }
         match consensusctl_check::check_with(&report.history, &witness, &Limits::steps(CHECK_STEPS)) {
             Verdict::Passed { .. } => {}
             Verdict::Violated(why) => return Err(Violation::new("linearizability", why.to_string())),

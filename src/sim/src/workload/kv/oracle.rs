@@ -264,6 +264,8 @@ impl<P: Simulated> World<P, Kv> {
                 .iter()
                 .try_for_each(|slot| oracle.judge_slot::<P>(&mut former, slot))?;
             oracle.model.restore(CLUSTER_ID, store.applied);
+            self.workload.former.bump(&mut oracle.model, &store)?;
+            oracle.compactions.insert(oracle.model.compacted());
             // Whatever epoch the store has chosen, these are no better than forged ones.
             self.workload.former.logins.iter().for_each(|login| oracle.model.learn(login, [0; 32]));
             oracle.former = Some(&self.workload.former);

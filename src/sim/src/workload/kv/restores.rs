@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use consensusctl_check::Invocation;
-use consensusctl_coordination::SequenceNumbers;
+use consensusctl_coordination::{Restoration, SequenceNumbers};
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_core::{Committed, Encode as _, Epoch, Index, NodeId, Proposal, RequestId, State, WallTime};
+use consensusctl_core::{Committed, Encode as _, Epoch, NodeId, Proposal, RequestId, State, WallTime};
 use consensusctl_engine::{ApplyResult, apply_slot};
 use consensusctl_kv::{
-    Command, Delegation, KvError, Maintenance, Op, Payload, Reply, Response, SessionTag, Store,
+    Command, Delegation, KvError, Maintenance, Model, Op, Payload, Reply, Response, SessionTag, Store,
 };
 
 use super::Kv;
@@ -25,6 +25,12 @@ use crate::world::{CLUSTER_ID, World};
 /// which never reaches this value.
 const FORMER_INCARNATION: u64 = 1 << 60;
 
+/// When a restored cluster gets its id if the operator's clock is right, in Unix milliseconds: the start of 2026.
+const CREATED_MS: u64 = 1_767_225_600_000;
+
+/// The default first revision of a cluster that was created at [`CREATED_MS`]: 100 for each millisecond of 2025.
+const REVISION_AT_CREATION: i64 = 100 * 365 * 86_400_000;
+
 /// The history of the cluster from whose backup the run starts. Its nodes had the same ids as the run's initial
 /// members.
 #[derive(Debug, Default)]
@@ -35,9 +41,36 @@ pub(super) struct FormerCluster {
     sessions: BTreeSet<u64>,
     /// The login credentials that users created before this cluster was replaced by a restored one.
     pub(super) logins: Vec<Arc<Delegation>>,
+    /// How the backup was restored; `None` if the run's cluster has started empty.
+    restoration: Option<Restoration>,
 }
 
 impl FormerCluster {
+    /// Whether the restore may have skipped or compacted revisions, which no call in the clients' history explains.
+    pub(super) fn has_left_a_gap(&self) -> bool {
+        self.restoration.is_some_and(|it| it.bump != Some(0) || it.mark_compacted == Some(true))
+    }
+
+    /// Takes `model` from the backup's revision to the new cluster's first revision, and compares the `restored` store.
+    pub(super) fn bump(&self, model: &mut Model, restored: &Store) -> CheckResult {
+        let Some(restoration) = self.restoration else { return Ok(()) };
+        let saved = model.revision();
+        let first = match (restoration.bump, restoration.created_ms) {
+            (Some(bump), _) => saved + bump,
+            (None, Some(CREATED_MS)) => REVISION_AT_CREATION,
+            (None, _) => saved + 1_000_000_000,
+        };
+        model.skip_to(first, restoration.mark_compacted.unwrap_or(first > saved));
+        let found = (restored.revision(), restored.compacted());
+        let expected = (first, model.compacted());
+        if found == expected {
+            return Ok(());
+        }
+        let detail =
+            format!("after {restoration:?}, revision and compacted revision are {found:?}, not {expected:?}");
+        Err(Violation::new("restores-are-noticed", detail))
+    }
+
     /// Checks that no session id of the former cluster is given out again. Otherwise, a client that is still connected
     /// would get another client's cached replies.
     pub(super) fn check_reply(&self, reply: &Reply) -> CheckResult {
@@ -82,7 +115,13 @@ impl<P: Simulated> World<P, Kv> {
         let Kv { former, logins, .. } = &mut self.workload;
         former.order.truncate(covered);
         former.logins = logins.all().map(|(delegation, _)| Arc::clone(delegation)).collect();
-        backup.for_new_cluster(CLUSTER_ID, Index(1)).into()
+        let restoration = Restoration {
+            bump: *rng.pick(&[None, None, Some(0), Some(10)]),
+            mark_compacted: *rng.pick(&[None, None, Some(false), Some(true)]),
+            created_ms: *rng.pick(&[Some(CREATED_MS), Some(CREATED_MS), Some(u64::MAX), None]),
+        };
+        former.restoration = Some(restoration);
+        restoration.first_state(backup, CLUSTER_ID)
     }
 
     /// Executes the next request of client `c` directly on `state`, the state of the former cluster whose backup is
