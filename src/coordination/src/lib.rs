@@ -35,6 +35,7 @@
 //! | [`WaitQueue`], [`QueueCall`] | who holds a lock or wins an election, and what a cancelled call undoes |
 //! | [`Freshness`], [`WatchAccess`] | which state may decide what a caller can do, and when a stream is checked again |
 //! | [`Restoration`] | with which state and revision a restored cluster begins |
+//! | [`PagedRead`] | how the pages of a large range are read, and which failed page is read again |
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
 //! | [`LeaseTimePoll`] | how much time a lease has left |
 //! | [`AvailabilityJudge`], [`Availability`] | whether a server keeps up, and which calls it refuses or ends; the simulator does not run them |
@@ -56,6 +57,7 @@ mod lease_time;
 mod links;
 mod locks;
 mod membership;
+mod paged_read;
 mod quorum;
 mod restoration;
 mod sequence_numbers;
@@ -82,6 +84,7 @@ pub use membership::requested_change::{RequestStep, RequestedChange};
 pub use membership::signed_change::{
     ChangeStep, CurrentMembers, ListedNodes, MemberSearch, NodeClaim, vouched,
 };
+pub use paged_read::{AfterPageError, PagedRead};
 pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput, Witnesses};
 pub use quorum::incarnations::Incarnations;
 pub use quorum::read::{ReadAgreement, ReadStep, ReadSummary};

@@ -258,6 +258,11 @@ impl Model {
         if is_known { Ok(()) } else { Err(KvError::LeaseNotFound) }
     }
 
+    /// The response to a read of a range, without regard to permissions and to the size of the result.
+    pub fn whole_range(&self, request: &RangeRequest) -> Result<RangeResponse, KvError> {
+        self.range(&self.begin(), request)
+    }
+
     fn range(&self, work: &PendingTxn, request: &RangeRequest) -> Result<RangeResponse, KvError> {
         let revision = work.revision();
         if request.revision > revision {

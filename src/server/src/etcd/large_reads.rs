@@ -1,5 +1,5 @@
-//! Reads whose result is too large for one reply of the store. They are read in [`Pages`], all at one revision, and each
-//! is admitted and authorized like any other read.
+//! Reads whose result is too large for one reply of the store. A [`PagedRead`] reads them at one revision, and each
+//! page is admitted and authorized like any other read.
 //!
 //! | call | memory |
 //! |---|---|
@@ -12,8 +12,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::{Header, ONE_PAGE};
+use consensusctl_coordination::{AfterPageError, PagedRead};
 use consensusctl_kv::{
-    self as kv, KeyValue, KvError, Op, Pages, RangeRequest, RangeResponse, TxnOp, TxnOpResponse, TxnRequest,
+    self as kv, KeyValue, KvError, Op, RangeRequest, RangeResponse, TxnOp, TxnOpResponse, TxnRequest,
     TxnResponse,
 };
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
@@ -44,10 +45,7 @@ pub(crate) struct LargeRead {
     service: Arc<SharedService>,
     caller: Caller,
     metadata: MetadataMap,
-    serializable: bool,
-    /// Whether the request reads the latest revision rather than a specific one.
-    is_current: bool,
-    pages: Pages,
+    paging: PagedRead,
     /// The header of the first page.
     header: Option<Header>,
 }
@@ -60,56 +58,44 @@ impl LargeRead {
         metadata: &MetadataMap,
     ) -> Result<Self, Status> {
         let serializable = request.serializable;
-        Ok(Self::of(request.try_into().map_err(malformed)?, serializable, service, caller, metadata))
+        let read = PagedRead::new(request.try_into().map_err(malformed)?, serializable);
+        Ok(Self::of(read, service, caller, metadata))
     }
 
-    fn of(
-        request: RangeRequest,
-        serializable: bool,
-        service: &Arc<SharedService>,
-        caller: &Caller,
-        metadata: &MetadataMap,
-    ) -> Self {
+    fn of(paging: PagedRead, service: &Arc<SharedService>, caller: &Caller, metadata: &MetadataMap) -> Self {
         let service = Arc::clone(service);
         let caller = caller.clone();
         let metadata = metadata.clone();
-        let is_current = request.revision <= 0;
-        Self { service, caller, metadata, serializable, is_current, pages: Pages::new(request), header: None }
+        Self { service, caller, metadata, paging, header: None }
     }
 
     /// Reads the next page. Returns `false` if there was none left.
     async fn advance(&mut self) -> Result<bool, Status> {
-        // Once the revision is fixed, any state that has reached it will do.
-        let mut is_local = self.serializable || self.header.is_some();
-        while let Some(request) = self.pages.request() {
+        while let Some(request) = self.paging.pages.request() {
             let op = Op::Range(request.clone());
-            match self.service.query(&self.caller, op, 0, is_local, &self.metadata).await {
+            match self.service.query(&self.caller, op, 0, self.paging.is_local(), &self.metadata).await {
                 Ok((kv::Response::Range(page), header)) => {
                     self.header.get_or_insert(header);
-                    self.pages.add(page);
+                    self.paging.on_page(page);
                     return Ok(true);
                 }
                 Ok((other, _)) => return Err(mismatch(&other)),
-                Err(status) if is_too_large(&status) && self.pages.shrink() => {}
-                Err(status)
-                    if is_local
-                        && !self.serializable
-                        && store_error_of(&status) == Some(KvError::FutureRevision) =>
-                {
-                    is_local = false;
-                }
-                // Callers do not expect that error for the current revision, but they repeat a read after this one.
-                Err(status) if self.is_current && store_error_of(&status) == Some(KvError::Compacted) => {
-                    return Err(Status::unavailable("a compaction has overtaken a read in pages: try again"));
-                }
-                Err(status) => return Err(status),
+                Err(status) => match store_error_of(&status).map(|error| self.paging.on_error(error)) {
+                    Some(AfterPageError::Retry) => {}
+                    Some(AfterPageError::Overtaken) => {
+                        return Err(Status::unavailable(
+                            "a compaction has overtaken a read in pages: try again",
+                        ));
+                    }
+                    Some(AfterPageError::Fail) | None => return Err(status),
+                },
             }
         }
         Ok(false)
     }
 
     fn finish(self) -> (RangeResponse, Header) {
-        (self.pages.finish(), self.header.expect("a read has at least one page"))
+        (self.paging.pages.finish(), self.header.expect("a read has at least one page"))
     }
 
     /// Reads all pages, and adds their memory to `held`.
@@ -118,7 +104,7 @@ impl LargeRead {
         let before = held.bytes();
         let most = (held.limit() / 2).min(MAX_RESPONSE_BYTES);
         while self.advance().await? {
-            let bytes = before + self.pages.bytes();
+            let bytes = before + self.paging.pages.bytes();
             if bytes > most {
                 return Err(Status::resource_exhausted(format!(
                     "the result exceeds {} MiB, and would have to be held in memory as a whole: read less at once, or \
@@ -146,8 +132,8 @@ impl LargeRead {
         stream::try_unfold(Some(self), |read| async {
             let Some(mut read) = read else { return Ok(None) };
             read.advance().await?;
-            if read.pages.request().is_some() {
-                return Ok(Some((part(read.pages.take()), Some(read))));
+            if read.paging.pages.request().is_some() {
+                return Ok(Some((part(read.paging.pages.take()), Some(read))));
             }
             let (rest, header) = read.finish();
             Ok(Some((header.range(rest), None)))
@@ -159,7 +145,7 @@ impl LargeRead {
     pub(crate) fn stream(
         self,
     ) -> Result<BoxStream<'static, Result<pb::RangeStreamResponse, Status>>, Status> {
-        if !self.pages.is_in_order() {
+        if !self.paging.pages.is_in_order() {
             return Err(Status::unimplemented("RangeStream returns keys only in ascending order"));
         }
         Ok(self.parts().map_ok(|part| pb::RangeStreamResponse { range_response: Some(part) }).boxed())
@@ -173,7 +159,7 @@ impl LargeRead {
         mut self,
     ) -> Result<(usize, BoxStream<'static, Result<Bytes, Status>>), Status> {
         let encoded = |part: pb::RangeResponse| Bytes::from(part.encode_to_vec());
-        if !self.pages.is_in_order() {
+        if !self.paging.pages.is_in_order() {
             let whole = encoded(self.whole().await?);
             return Ok((whole.len(), stream::iter([Ok(whole)]).boxed()));
         }
@@ -181,7 +167,7 @@ impl LargeRead {
         let mut length = 0;
         // The first page is always kept, because it determines the revision.
         while self.advance().await? {
-            let bytes = encoded(part(self.pages.take()));
+            let bytes = encoded(part(self.paging.pages.take()));
             let mut held = self.caller.begin_large_result()?;
             length += bytes.len();
             held.set(bytes.len());
@@ -229,17 +215,15 @@ pub(crate) async fn read_txn(
     let revision = response.revision;
     let mut held = caller.begin_large_result()?;
     let mut scanned = 0;
-    for (mut request, counted) in ranges(txn, &mut response) {
-        let is_current = request.revision <= 0;
-        request.revision = if is_current { revision } else { request.revision };
+    for (request, counted) in ranges(txn, &mut response) {
         // Filters may keep the result small, however often the store is read.
         if scanned > MAX_RESPONSE_BYTES {
             return Err(store_error(KvError::TooManyOps));
         }
         let mut read =
-            LargeRead { is_current, ..LargeRead::of(request, serializable, service, caller, metadata) };
+            LargeRead::of(PagedRead::as_of(revision, request, serializable), service, caller, metadata);
         read.collect(&mut held).await?;
-        scanned += read.pages.scanned();
+        scanned += read.paging.pages.scanned();
         let (range, _) = read.finish();
         counted.kvs = range.kvs;
         counted.more = range.more;

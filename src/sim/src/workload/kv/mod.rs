@@ -11,6 +11,7 @@ mod lock_calls;
 mod lockers;
 mod logins;
 mod oracle;
+mod paged_reads;
 mod requests;
 mod restores;
 mod settings;
@@ -40,6 +41,7 @@ use lock_calls::{LockRequest, NodeCall};
 use lockers::Locker;
 use logins::Logins;
 use oracle::Answers;
+use paged_reads::Listing;
 use restores::FormerCluster;
 use settings::WorkloadSettings;
 use watchers::{WatchStream, Watcher};
@@ -95,6 +97,7 @@ enum Asker {
     LeaseKeeper,
     Maintainer,
     Locker(LockRequest),
+    Lister(Box<Listing>),
 }
 
 impl Programs {
@@ -292,6 +295,7 @@ impl Workload for Kv {
                     Some(Asker::LeaseKeeper) => Task::ExpiryOutcome(reply.is_some()),
                     Some(Asker::Maintainer) => Task::MaintenanceOutcome(reply.map(Box::new)),
                     Some(Asker::Locker(call)) => return world.on_lock_reply(node, call, reply),
+                    Some(Asker::Lister(listing)) => return world.on_page(node, listing, reply),
                     Some(Asker::Eavesdropper) => {
                         world.workload.programs[node].eavesdropper.on_read_point(reply.as_ref());
                         return Ok(());

@@ -14,8 +14,8 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{ApplyResult, apply_slot};
 use consensusctl_kv::{
-    Credential, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, Read, Reply, Response,
-    Store,
+    Credential, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, RangeRequest,
+    RangeResponse, Read, Reply, Response, Store,
 };
 
 use super::Kv;
@@ -40,9 +40,16 @@ pub(super) struct Answers {
     reads: BTreeMap<Index, Vec<(Read, Reply)>>,
     /// The default quota and the vote of each member without a configured quota, by the index of the member's state.
     quota_choices: BTreeMap<Index, Vec<(u64, u64)>>,
+    /// The reads in pages and their whole results, by the store's revision at their first page.
+    listings: BTreeMap<i64, Vec<(RangeRequest, Reply)>>,
 }
 
 impl Answers {
+    /// Notes the whole result of a read whose first page was served at `revision`.
+    pub(super) fn listed(&mut self, revision: i64, request: RangeRequest, response: RangeResponse) {
+        self.listings.entry(revision).or_default().push((request, Ok(Response::Range(response))));
+    }
+
     /// Notes that a member whose default quota is `default` has voted for `chosen`, with its state at index `applied`.
     pub(super) fn chose_quota(&mut self, applied: Index, default: u64, chosen: u64) {
         self.quota_choices.entry(applied).or_default().push((default, chosen));
@@ -147,10 +154,29 @@ struct Oracle<'a> {
     expiry_votes: ExpiryVotes,
     compactions: BTreeSet<i64>,
     witness: Witness,
+    /// The revision up to which the reads in pages are judged.
+    listed: i64,
 }
 
 impl Oracle<'_> {
+    /// Judges the reads in pages that began at the model's revision, before a later slot can compact what they read.
+    fn judge_listings(&mut self, index: Index) -> CheckResult {
+        let revision = self.model.revision();
+        if std::mem::replace(&mut self.listed, revision) == revision {
+            return Ok(());
+        }
+        for (request, found) in self.answers.listings.get(&revision).into_iter().flatten() {
+            let expected = self.model.whole_range(request).map(Response::Range);
+            if *found != expected {
+                let detail = format!("in the pages of {request:?}, {}", first_difference(found, &expected));
+                return Err(Violation::new("pages-form-one-read", detail).at(index));
+            }
+        }
+        Ok(())
+    }
+
     fn judge_reads(&mut self, index: Index) -> CheckResult {
+        self.judge_listings(index)?;
         let mut reads = self.answers.reads.get(&index).into_iter().flatten();
         reads.try_for_each(|(read, reply)| compare(&read.op, index, reply, &self.model.read(read, reply)))
     }
@@ -251,6 +277,7 @@ impl<P: Simulated> World<P, Kv> {
             expiry_votes: ExpiryVotes::new(participants.adversaries().into_iter().collect()),
             compactions: BTreeSet::new(),
             witness: Witness::default(),
+            listed: 0,
         };
         self.workload.logins.all().for_each(|(delegation, signer)| oracle.model.learn(delegation, *signer));
         oracle.model.reconfigure(&bootstrap, P::FAULT_MODEL);

@@ -69,6 +69,7 @@ impl<P: Simulated> World<P, Kv> {
             self.hold_lease(n);
             self.compete_for_lock(n)?;
             self.eavesdrop(n);
+            self.list_keys(n)?;
             self.notify_progress(n);
         }
         self.check_maintenance(n, &status)
