@@ -36,6 +36,7 @@
 //! | [`Freshness`], [`WatchAccess`] | which state may decide what a caller can do, and when a stream is checked again |
 //! | [`Restoration`] | with which state and revision a restored cluster begins |
 //! | [`PagedRead`] | how the pages of a large range are read, and which failed page is read again |
+//! | [`WatchLoop`] | when a stream of watches sends, waits, wakes up, advances and ends |
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
 //! | [`LeaseTimePoll`] | how much time a lease has left |
 //! | [`AvailabilityJudge`], [`Availability`] | whether a server keeps up, and which calls it refuses or ends; the simulator does not run them |
@@ -61,6 +62,7 @@ mod paged_read;
 mod quorum;
 mod restoration;
 mod sequence_numbers;
+mod watch_loop;
 
 pub use access::{Freshness, WatchAccess, WatchCheck};
 pub use attempts::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
@@ -91,3 +93,4 @@ pub use quorum::read::{ReadAgreement, ReadStep, ReadSummary};
 pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
 pub use restoration::Restoration;
 pub use sequence_numbers::SequenceNumbers;
+pub use watch_loop::{WatchLoop, WatchStep};

@@ -1,6 +1,6 @@
 //! etcd's `Watch` service.
 //!
-//! [`WatchAccess`] decides when a stream's permissions are checked. If a stream fails a later check, it ends with an
+//! [`WatchLoop`] decides what a stream does next. If a stream fails a later check of its permissions, it ends with an
 //! error after which clients open another stream, and create their watches again.
 
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::watch_create_request::FilterType;
 use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::{WatchEnd, unix_seconds};
-use consensusctl_coordination::{WatchAccess, WatchCheck};
+use consensusctl_coordination::{WatchAccess, WatchCheck, WatchLoop, WatchStep};
 use consensusctl_kv::{
-    Action, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
-    Watches,
+    Action, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchLimits, WatchRequest, WatchResponse,
+    WatchResponseKind,
 };
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
 use tokio::sync::watch;
@@ -67,10 +67,9 @@ impl pb::watch_server::Watch for WatchService {
         let permit = self.service.queues.streams.watches.take(&holder)?;
         let mut subscription = Subscription::start(&self.service.upstream).await?;
         let session = WatchSession {
-            access: WatchAccess::new(&subscription.events()),
+            stream: WatchLoop::new(WatchLimits::default(), &subscription.events()),
             header: self.service.upstream.stream_header().await?,
             subscription,
-            watches: Watches::default(),
             holder: holder.clone(),
             permits: BTreeMap::new(),
             requests: select_all([requests]),
@@ -83,7 +82,6 @@ impl pb::watch_server::Watch for WatchService {
             service: Arc::clone(&self.service),
             caller,
             waiting: None,
-            is_settled: false,
             _permit: permit,
         };
         // The connection's own task runs the session, which saves waking another one for each change.
@@ -129,7 +127,7 @@ type PendingCheck = Pin<Box<dyn Future<Output = Result<Result<WatchCheck, KvErro
 struct WatchSession {
     header: Header,
     subscription: Subscription,
-    watches: Watches,
+    stream: WatchLoop,
     /// The guards of each watch, by watch id: its share of the port's memory for watches, its share of a member's
     /// memory quota, and its entry in the count of open watches.
     permits: BTreeMap<i64, (Share, Option<HeldMemory>, Arc<()>)>,
@@ -142,15 +140,11 @@ struct WatchSession {
     past: JoinSet<<PastChanges as Future>::Output>,
     service: Arc<SharedService>,
     caller: Caller,
-    access: WatchAccess,
     /// A client request that is on hold, and the check that must finish first.
     ///
     /// The check verifies that the client may read the keys, and waits until this server has all changes that the
     /// client may have seen.
     waiting: Option<(RequestUnion, PendingCheck)>,
-    /// Whether all changes so far have been sent. If so, the stream has nothing to do until a new change, request or
-    /// signal arrives.
-    is_settled: bool,
     _permit: Share,
 }
 
@@ -161,37 +155,35 @@ impl WatchSession {
     /// that has stopped reading.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
-            if let Some(watch_response) = self.watches.next_response() {
-                if let WatchResponseKind::Compacted(_) | WatchResponseKind::Failed(_) = &watch_response.what {
-                    self.permits.remove(&watch_response.id);
+            match self.stream.step(|| self.subscription.events()) {
+                WatchStep::Send(watch_response) => {
+                    if let WatchResponseKind::Compacted(_) | WatchResponseKind::Failed(_) =
+                        &watch_response.what
+                    {
+                        self.permits.remove(&watch_response.id);
+                    }
+                    return Ok(response(self.header, watch_response));
                 }
-                return Ok(response(self.header, watch_response));
-            }
-            if self.is_settled {
-                self.handle_event().await?;
-            }
-            let events = self.subscription.events();
-            if self.watches.are_ahead_of(&events) {
-                // The client was sent wrong changes. It continues with the correct state on a new stream.
-                return Err(stopped());
-            }
-            if let Some(check) = self.access.before_advancing(&self.watches, &events) {
-                let verdict = Box::pin(self.service.authorize(&self.caller, check.action.clone())).await;
-                verdict.map_err(|why| {
-                    Status::unavailable(format!(
-                        "permissions have changed, so watch again: {}",
-                        why.message()
-                    ))
-                })?;
-                self.access.on_checked(&check);
-            }
-            self.is_settled = !self.watches.advance(&events);
-            if let Some(lacking) = self.watches.next_read() {
-                self.past.spawn(self.subscription.past(lacking.keys, lacking.from));
-            }
-            if !self.is_settled {
-                // Many changes take a while, and other tasks must not wait for all of them.
-                yield_now().await;
+                WatchStep::Wait => self.handle_event().await?,
+                WatchStep::Authorize(action) => {
+                    let verdict = Box::pin(self.service.authorize(&self.caller, action)).await;
+                    verdict.map_err(|why| {
+                        Status::unavailable(format!(
+                            "permissions have changed, so watch again: {}",
+                            why.message()
+                        ))
+                    })?;
+                    self.stream.on_authorized();
+                }
+                WatchStep::Advanced { read, has_more } => {
+                    if let Some(lacking) = read {
+                        self.past.spawn(self.subscription.past(lacking.keys, lacking.from));
+                    }
+                    if has_more {
+                        yield_now().await;
+                    }
+                }
+                WatchStep::End => return Err(stopped()),
             }
         }
     }
@@ -208,21 +200,21 @@ impl WatchSession {
             }
             admitted = admitted(&mut self.waiting) => match admitted? {
                 (request, Ok(check)) => {
-                    self.access.on_created(&check);
+                    self.stream.on_admitted(&check);
                     self.carry_out(request);
                 }
-                (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.subscription.events()),
+                (_, Err(why)) => self.stream.watches.refuse(WatchError::Denied(why), &self.subscription.events()),
             },
-            () = self.subscription.changed_for(&mut self.watches) => {}
+            () = self.subscription.changed_for(&mut self.stream.watches) => {}
             Some(read) = self.past.join_next() => {
                 match read.map_err(|error| Status::internal(error.to_string()))?? {
-                    Ok(changes) => self.watches.on_read(Ok(changes), &self.subscription.events()),
-                    Err(WatchEnd::Compacted(end)) => self.watches.on_read(Err(end), &self.subscription.events()),
-                    Err(end) => self.watches.on_failed_read(end.to_string()),
+                    Ok(changes) => self.stream.watches.on_read(Ok(changes), &self.subscription.events()),
+                    Err(WatchEnd::Compacted(end)) => self.stream.watches.on_read(Err(end), &self.subscription.events()),
+                    Err(end) => self.stream.watches.on_failed_read(end.to_string()),
                 }
             }
             Some(signal) = self.signals.next() => match signal {
-                Signal::Progress => self.watches.notify_progress(),
+                Signal::Progress => self.stream.watches.notify_progress(),
                 Signal::End(why) => return Err(why),
             },
         }
@@ -255,10 +247,10 @@ impl WatchSession {
         match request {
             RequestUnion::CreateRequest(create) => self.create(watch_request(&create)),
             RequestUnion::CancelRequest(cancel) => {
-                self.watches.cancel(cancel.watch_id);
+                self.stream.watches.cancel(cancel.watch_id);
                 self.permits.remove(&cancel.watch_id);
             }
-            RequestUnion::ProgressRequest(_) => self.watches.request_progress(),
+            RequestUnion::ProgressRequest(_) => self.stream.watches.request_progress(),
         }
     }
 
@@ -266,9 +258,9 @@ impl WatchSession {
         let events = self.subscription.events();
         let units = 1 + (request.keys.key.len() + request.keys.range_end.len()) / WATCH_UNIT_BYTES;
         let Some(permit) = self.service.queues.streams.watch_memory.take(&self.holder, units) else {
-            return self.watches.refuse(WatchError::NoMemory, &events);
+            return self.stream.watches.refuse(WatchError::NoMemory, &events);
         };
-        if let Some(id) = self.watches.create(request, &events) {
+        if let Some(id) = self.stream.watches.create(request, &events) {
             let held = self.caller.hold_if_member(units * WATCH_UNIT_BYTES);
             self.permits.insert(id, (permit, held, Arc::clone(&self.service.activity.watches)));
         }

@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use consensusctl_coordination::WatchLoop;
 use consensusctl_kv::{EventBuffer, Update, Watches};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
@@ -60,7 +61,7 @@ impl Fanout {
         let permissions = self.events.borrow().permissions();
         self.events.send_modify(|events| updates.into_iter().for_each(|update| events.push(update)));
         let events = self.events.borrow().clone();
-        let may_sleep = |watches: &mut Watches| events.permissions() == permissions && watches.skip(&events);
+        let may_sleep = |watches: &mut Watches| WatchLoop::sleep_through(watches, &events, permissions);
         let mut sleepers = Vec::new();
         lock(&self.sleepers).retain(|sleeper| sleeper.upgrade().map(|it| sleepers.push(it)).is_some());
         // One that is awake finds the changes before it waits again.

@@ -2,9 +2,7 @@
 
 mod behaviour;
 mod client;
-mod eavesdroppers;
 mod gateway_reads;
-mod gateway_watch;
 mod keepers;
 mod leases;
 mod lock_calls;
@@ -15,9 +13,7 @@ mod paged_reads;
 mod requests;
 mod restores;
 mod settings;
-mod watch_requests;
-mod watch_tasks;
-mod watchers;
+mod watches;
 mod work;
 
 use std::collections::BTreeMap;
@@ -33,8 +29,6 @@ use consensusctl_kv::{
     Change, ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
 };
 use consensusctl_scenario::{Failure, Writer};
-use eavesdroppers::Eavesdropper;
-use gateway_watch::GatewayWatch;
 use keepers::Keepers;
 use leases::LeaseHolder;
 use lock_calls::{LockRequest, NodeCall};
@@ -44,7 +38,10 @@ use oracle::Answers;
 use paged_reads::Listing;
 use restores::FormerCluster;
 use settings::WorkloadSettings;
-use watchers::{WatchStream, Watcher};
+use watches::driver::StreamInput;
+use watches::eavesdroppers::Eavesdropper;
+use watches::gateway::GatewayWatch;
+use watches::watchers::{WatchStream, Watcher};
 
 use crate::run::RunReport;
 use crate::world::event::{AttemptResult, StageStep};
@@ -385,7 +382,7 @@ impl Workload for Kv {
             Task::ExpiryOutcome(is_ordered) => world.on_expiry_outcome(node, is_ordered)?,
             Task::MaintenanceOutcome(reply) => world.on_maintenance_outcome(node, reply.as_deref())?,
             Task::Watches => world.serve_watches(node)?,
-            Task::PastRead(result) => world.past_read(node, *result),
+            Task::PastRead(result) => world.tell_stream(node, StreamInput::Past(*result)),
         }
         Ok(())
     }

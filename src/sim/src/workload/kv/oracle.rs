@@ -19,10 +19,10 @@ use consensusctl_kv::{
 };
 
 use super::Kv;
-use super::eavesdroppers::OpenSights;
 use super::leases::ExpiryVotes;
 use super::restores::FormerCluster;
-use super::watchers::Expected;
+use super::watches::eavesdroppers::OpenSights;
+use super::watches::watchers::Expected;
 use crate::invariants::difference::first_difference;
 use crate::world::event::AttemptResult;
 use crate::world::node::ClientRequest;

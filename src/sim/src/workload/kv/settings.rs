@@ -12,6 +12,9 @@ use consensusctl_scenario::{ClientKind, Scenario};
 
 use super::requests::BULK_KEYS;
 
+/// How many watches a client has.
+pub(super) const WATCHES_PER_CLIENT: usize = 4;
+
 /// How much more memory each member has than the member before it, in bytes. So the default quotas of members differ.
 const MEMORY_STEP: u64 = 8000;
 
@@ -26,7 +29,7 @@ pub(super) struct SteadyMix {
 
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-pub(super) struct WorkloadSettings {
+pub(crate) struct WorkloadSettings {
     pub(super) store: StoreConfig,
     pub(super) watches: WatchLimits,
     /// The size in bytes of a node's buffer of watch events. A gateway buffers the same amount per replica.
@@ -100,7 +103,7 @@ impl WorkloadSettings {
                 fragment_bytes: *rng.pick(&[600, watches.fragment_bytes]),
                 max_queued: *rng.pick(&[2, 20, watches.max_queued]),
                 max_compared: *rng.pick(&[4, watches.max_compared]),
-                max_watches: *rng.pick(&[super::watchers::WATCHES_PER_CLIENT, watches.max_watches]),
+                max_watches: *rng.pick(&[WATCHES_PER_CLIENT, watches.max_watches]),
             },
             buffer_bytes: *rng.pick(&[1 << 10, 16 << 10, 8 << 20]),
             max_expiry_votes: *rng.pick(&[1, Expiry::MAX_VOTES]),

@@ -1,14 +1,22 @@
-//! The task that serves a client's watches.
+//! The clients that watch keys, and the streams on which the nodes serve those clients.
+
+mod careless;
+pub(super) mod driver;
+pub(super) mod eavesdroppers;
+pub(super) mod gateway;
+pub(super) mod watchers;
 
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::text::counted;
-use consensusctl_kv::{Changes, Compacted, WatchResponse, WatchResponseKind};
+use consensusctl_kv::{WatchResponse, WatchResponseKind};
 use consensusctl_telemetry::ClientFact;
+use driver::{StreamInput, Turn};
+use watchers::WatchStream;
 
-use super::watchers::WatchStream;
 use super::{Kv, Task};
 use crate::world::World;
 use crate::world::event::{SimEvent, StageStep};
+use crate::world::node::WrongState;
 
 impl<P: Simulated> World<P, Kv> {
     /// Opens a watch stream on the newly started node `n`, and resumes its client's watches. Does nothing for a
@@ -23,7 +31,7 @@ impl<P: Simulated> World<P, Kv> {
         programs.feed.set_watched(true, replica.executor.state());
         programs.feed.drain().for_each(|update| stream.buffer.push(update));
         for request in programs.watcher.reconnect() {
-            stream.watches.create(request, &stream.buffer);
+            stream.driver.inputs.push_back(StreamInput::Create(request, None));
         }
         programs.stream = Some(stream);
         self.wake_stream(n, 0);
@@ -39,35 +47,36 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Moves the store's new changes into node `n`'s watch buffer, and wakes the watch stream and the waiting lock
     /// calls.
-    pub(super) fn publish(&mut self, n: usize) -> CheckResult {
+    pub(crate) fn publish(&mut self, n: usize) -> CheckResult {
         let programs = &mut self.workload.programs[n];
         let Some(stream) = &mut programs.stream else { return Ok(()) };
+        let permissions = stream.buffer.permissions();
         if programs.feed.drain().map(|update| stream.buffer.push(update)).count() == 0 {
             return Ok(());
         }
         let replica = self.nodes[n].replica.as_ref().expect("only a running node has results");
-        programs.eavesdropper.check_access(replica.executor.state(), &stream.buffer)?;
+        stream.driver.on_published(&stream.buffer, permissions);
+        programs.eavesdropper.on_published(replica.executor.state(), &stream.buffer, permissions)?;
         self.wake_stream(n, 0);
         self.wake_lock_calls(n)?;
         self.check_sleep(n)
     }
 
     /// Triggers the periodic progress notifications of the watches on node `n`.
-    pub(super) fn notify_progress(&mut self, n: usize) {
-        self.workload.programs[n].stream.iter_mut().for_each(|stream| stream.watches.notify_progress());
-        self.wake_stream(n, 0);
+    pub(crate) fn notify_progress(&mut self, n: usize) {
+        self.tell_stream(n, StreamInput::NotifyProgress);
     }
 
-    /// Hands the result of reading past changes to node `n`'s watch stream, and wakes the stream.
-    pub(super) fn past_read(&mut self, n: usize, result: Result<Changes, Compacted>) {
+    /// Queues an input for node `n`'s watch stream, and wakes the stream.
+    pub(crate) fn tell_stream(&mut self, n: usize, input: StreamInput) {
         if let Some(stream) = &mut self.workload.programs[n].stream {
-            stream.past = Some(result);
+            stream.driver.inputs.push_back(input);
             self.wake_stream(n, 0);
         }
     }
 
-    /// Serves a node's stream of watches, as the task in production does each time that it wakes up.
-    pub(super) fn serve_watches(&mut self, n: usize) -> CheckResult {
+    /// Serves a node's stream of watches for one turn, and lets the client send new requests.
+    pub(crate) fn serve_watches(&mut self, n: usize) -> CheckResult {
         let is_calm = self.progress.calm.is_some();
         let response_bytes = self.workload.settings.watches.response_bytes;
         let node = &mut self.nodes[n];
@@ -75,35 +84,35 @@ impl<P: Simulated> World<P, Kv> {
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let Some(stream) = &mut programs.stream else { return Ok(()) };
         stream.is_due = false;
-        if stream.watches.are_ahead_of(&stream.buffer) {
-            // The node's state was wrong, and so is what the client was sent. It does not come back.
-            programs.stream = None;
-            return Ok(());
-        }
         programs.eavesdropper.serve(replica.executor.state(), &stream.buffer)?;
-        if let Some(result) = stream.past.take() {
-            stream.watches.on_read(result, &stream.buffer);
-        }
         if self.progress.quiet.is_none()
             && let Some(request) = programs.watcher.begin_again()
         {
-            stream.watches.cancel(request.id);
-            stream.watches.create(request, &stream.buffer);
+            stream
+                .driver
+                .inputs
+                .extend([StreamInput::Cancel(request.id), StreamInput::Create(request, None)]);
         }
         if programs.watcher.asks_for_progress() {
-            stream.watches.request_progress();
+            stream.driver.inputs.push_back(StreamInput::RequestProgress);
             stream.careless.request(&stream.buffer, &mut programs.watcher.rng)?;
         }
-        stream.watches.skip(&stream.buffer);
-        let more = stream.watches.advance(&stream.buffer);
-        if let Some(lacking) = stream.watches.next_read() {
+        let Some(Turn { responses, read }) = stream.driver.run(&stream.buffer, |_| true) else {
+            // The node's state was wrong, and so is what the client was sent. The client does not come back.
+            programs.stream = None;
+            if node.wrong_state == WrongState::Correct && !self.plan.participants.outside_the_fault_model {
+                let detail = format!("node {} ends a stream, although its state was never wrong", node.id);
+                return Err(Violation::new("watches-miss-nothing", detail));
+            }
+            return Ok(());
+        };
+        if let Some(lacking) = read {
             let result = replica.executor.state().changes(&lacking.keys, lacking.from, response_bytes);
             let at = self.now + programs.watcher.reading_time();
             let step = StageStep::Task(Task::PastRead(Box::new(result)));
             self.queue.at(at, SimEvent::Node { node: n, incarnation: node.incarnation, step });
         }
-        let responses: Vec<WatchResponse> = std::iter::from_fn(|| stream.watches.next_response()).collect();
-        if more || !responses.is_empty() {
+        if !stream.driver.is_asleep() || !responses.is_empty() {
             let delay = programs.watcher.delay(!is_calm);
             self.wake_stream(n, delay);
         }
@@ -116,9 +125,7 @@ impl<P: Simulated> World<P, Kv> {
         match self.workload.programs[n].watcher.on_response(response) {
             Ok(None) => Ok(()),
             Ok(Some(request)) => {
-                if let Some(stream) = &mut self.workload.programs[n].stream {
-                    stream.watches.create(request, &stream.buffer);
-                }
+                self.tell_stream(n, StreamInput::Create(request, None));
                 Ok(())
             }
             Err(detail) => {
@@ -140,7 +147,7 @@ impl<P: Simulated> World<P, Kv> {
             let Some(stream) = &mut programs.stream else { continue };
             if !programs.watcher.has_seen(replica.executor.state().revision()) {
                 if !programs.watcher.is_notified() {
-                    stream.watches.request_progress();
+                    stream.driver.inputs.push_back(StreamInput::RequestProgress);
                 }
                 self.notify_progress(n);
                 first = first.or(Some(n));

@@ -11,18 +11,19 @@ use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Index, StateMachine as _, probe};
 use consensusctl_kv::{
     Action, AuthOp, AuthResponse, AuthResult, Command, Credential, EventBuffer, Generator, KeyRange, KvError,
-    Model, Op, Read, Reply, Response, Store, WatchRequest, WatchResponseKind, Watches,
+    Model, Op, Read, Reply, Response, Store, WatchLimits, WatchRequest, WatchResponseKind,
 };
 
-use super::settings::WorkloadSettings;
-use super::{Asker, Kv};
+use super::driver::{StreamDriver, StreamInput};
+use crate::workload::kv::settings::WorkloadSettings;
+use crate::workload::kv::{Asker, Kv};
 use crate::world::World;
 
 /// The maximum number of watches that an eavesdropper adds to a stream over time.
 const MOST_WATCHES: usize = 6;
 
 #[derive(Debug)]
-pub(super) struct Eavesdropper {
+pub(crate) struct Eavesdropper {
     rng: Rng,
     generator: Generator,
     /// The index that was committed when the eavesdropper's node started.
@@ -31,7 +32,7 @@ pub(super) struct Eavesdropper {
     /// restarts.
     first: Option<Index>,
     attempt: Option<WatchAttempt>,
-    pub(super) sights: Vec<Sight>,
+    pub(crate) sights: Vec<Sight>,
 }
 
 #[derive(Debug)]
@@ -53,13 +54,13 @@ enum AttemptStage {
     CatchingUp(Index),
     /// The permission check has passed. The watch is created the next time that the stream is served.
     Admitted(WatchCheck),
-    Watching(Watches, WatchAccess),
+    Watching(Box<StreamDriver>),
 }
 
 /// A record that an [`Eavesdropper`] was sent changes. It is used later to verify that the eavesdropper was permitted
 /// to see them.
 #[derive(Debug)]
-pub(super) struct Sight {
+pub(crate) struct Sight {
     /// A read request that succeeds only if the eavesdropper may watch the keys.
     question: Read,
     /// The revision of the last change that the eavesdropping client was sent.
@@ -86,13 +87,13 @@ fn last_request(keys: &[KeyRange]) -> WatchRequest {
 }
 
 impl Eavesdropper {
-    pub(super) fn new(rng: Rng, settings: &WorkloadSettings) -> Self {
+    pub(crate) fn new(rng: Rng, settings: &WorkloadSettings) -> Self {
         let generator = Generator { keys: Arc::clone(&settings.keys), ..Generator::default() };
         Self { rng, generator, started: Index::ZERO, first: None, attempt: None, sights: Vec::new() }
     }
 
     /// Notes that the eavesdropper's node has started, and which index was committed then.
-    pub(super) fn on_start(&mut self, committed: Index) {
+    pub(crate) fn on_start(&mut self, committed: Index) {
         self.started = committed;
         self.first = None;
         self.attempt = None;
@@ -125,7 +126,7 @@ impl Eavesdropper {
     ///
     /// On success, the current attempt waits for the node to apply the log up to the index in the reply. Otherwise, the
     /// attempt is abandoned.
-    pub(super) fn on_read_point(&mut self, reply: Option<&Reply>) {
+    pub(crate) fn on_read_point(&mut self, reply: Option<&Reply>) {
         let Some(Ok(Response::Auth(AuthResponse { result: AuthResult::Status(status), .. }))) = reply else {
             self.attempt = None;
             return;
@@ -134,20 +135,24 @@ impl Eavesdropper {
         self.attempt.iter_mut().for_each(|attempt| attempt.stage = AttemptStage::CatchingUp(status.applied));
     }
 
-    /// Checks that the eavesdropper's watch stream cannot advance without a new authorization once its user has lost
-    /// permission to watch.
+    /// Offers new `events` to the eavesdropper's stream. Checks that the stream wakes up for a new authorization once
+    /// its user has lost permission to watch.
     ///
-    /// `events` must be up to date with `store`.
-    pub(super) fn check_access(&self, store: &Store, events: &EventBuffer) -> CheckResult {
-        let Some(WatchAttempt { credential, stage: AttemptStage::Watching(watches, access), .. }) =
-            &self.attempt
+    /// `events` must be up to date with `store`. `permissions` is the count of permission changes before the new events.
+    pub(crate) fn on_published(
+        &mut self,
+        store: &Store,
+        events: &EventBuffer,
+        permissions: u64,
+    ) -> CheckResult {
+        let Some(WatchAttempt { credential, stage: AttemptStage::Watching(driver), .. }) = &mut self.attempt
         else {
             return Ok(());
         };
-        let action = || Action::Watch(watches.keys().cloned().collect());
-        if access.before_advancing(watches, events).is_some()
-            || store.query(&question(credential, action())).is_ok()
-        {
+        driver.on_published(events, permissions);
+        let action = || Action::Watch(driver.stream.watches.keys().cloned().collect());
+        let will_be_checked = !driver.is_asleep() && !driver.stream.is_authorized(events);
+        if will_be_checked || store.query(&question(credential, action())).is_ok() {
             return Ok(());
         }
         let detail = format!(
@@ -158,9 +163,10 @@ impl Eavesdropper {
     }
 
     /// Takes the next step of the eavesdropper's stream, or ends it.
-    pub(super) fn serve(&mut self, store: &Store, events: &EventBuffer) -> CheckResult {
+    pub(crate) fn serve(&mut self, store: &Store, events: &EventBuffer) -> CheckResult {
         let Some(WatchAttempt { credential, keys, since, stage }) = &mut self.attempt else { return Ok(()) };
-        let passes = |check: &WatchCheck| store.query(&question(credential, check.action.clone())).is_ok();
+        let may = |action| store.query(&question(credential, action)).is_ok();
+        let passes = |check: &WatchCheck| may(check.action.clone());
         let goes_on = match stage {
             AttemptStage::Reading => true,
             AttemptStage::CatchingUp(read_point) if store.applied() < *read_point => true,
@@ -176,39 +182,28 @@ impl Eavesdropper {
                 is_allowed
             }
             AttemptStage::Admitted(check) => {
-                let mut watches = Watches::default();
-                let mut access = WatchAccess::new(events);
-                access.on_created(check);
-                watches.create(last_request(keys), events);
-                *stage = AttemptStage::Watching(watches, access);
-                true
+                let mut driver = Box::new(StreamDriver::new(WatchLimits::default(), events));
+                driver.inputs.push_back(StreamInput::Create(last_request(keys), Some(check.clone())));
+                *stage = AttemptStage::Watching(driver);
+                return self.serve(store, events);
             }
             // A repair has rolled the state back.
-            AttemptStage::Watching(watches, _)
-                if store.revision() < events.through() || watches.are_ahead_of(events) =>
-            {
-                false
-            }
-            AttemptStage::Watching(watches, access) => {
+            AttemptStage::Watching(_) if store.revision() < events.through() => false,
+            AttemptStage::Watching(driver) => {
                 if keys.len() < MOST_WATCHES && self.rng.chance(100) {
                     let more = draw_keys(&self.generator, &mut self.rng);
                     let check = WatchAccess::before_creating(more.clone(), events);
                     if passes(&check) {
-                        access.on_created(&check);
                         keys.push(more);
-                        watches.create(last_request(keys), events);
+                        driver.inputs.push_back(StreamInput::Create(last_request(keys), Some(check)));
                     }
                 }
-                if let Some(check) = access.before_advancing(watches, events) {
-                    if !passes(&check) {
-                        probe!("a stream of watches loses its permission");
-                        self.attempt = None;
-                        return Ok(());
-                    }
-                    access.on_checked(&check);
-                }
-                watches.advance(events);
-                while let Some(response) = watches.next_response() {
+                let Some(turn) = driver.run(events, may) else {
+                    probe!("a stream of watches loses its permission");
+                    self.attempt = None;
+                    return Ok(());
+                };
+                for response in turn.responses {
                     let WatchResponseKind::Changes { changes, .. } = response.what else { continue };
                     self.sights.extend(changes.last().map(|last| Sight {
                         question: question(
@@ -220,8 +215,9 @@ impl Eavesdropper {
                         until: store.applied(),
                     }));
                 }
-                if let Some(lacking) = watches.next_read() {
-                    watches.on_read(store.changes(&lacking.keys, lacking.from, usize::MAX), events);
+                if let Some(lacking) = turn.read {
+                    let past = store.changes(&lacking.keys, lacking.from, usize::MAX);
+                    driver.inputs.push_back(StreamInput::Past(past));
                 }
                 true
             }
@@ -232,10 +228,10 @@ impl Eavesdropper {
 }
 
 /// The deliveries to eavesdroppers ([`Sight`]s) that are not yet known to have been permitted, highest revision first.
-pub(super) struct OpenSights<'a>(Vec<&'a Sight>);
+pub(crate) struct OpenSights<'a>(Vec<&'a Sight>);
 
 impl<'a> OpenSights<'a> {
-    pub(super) fn new(sights: impl Iterator<Item = &'a Sight>) -> Self {
+    pub(crate) fn new(sights: impl Iterator<Item = &'a Sight>) -> Self {
         let mut sights: Vec<_> = sights.collect();
         sights.sort_by_key(|sight| -sight.revision);
         Self(sights)
@@ -246,7 +242,7 @@ impl<'a> OpenSights<'a> {
     ///
     /// Each delivery must be permitted at some index within its own range of slots. Deliveries that `model` permits are
     /// removed from this list. Fails if a delivery reaches the end of its range without being permitted.
-    pub(super) fn judge(&mut self, model: &mut Model, index: Index) -> CheckResult {
+    pub(crate) fn judge(&mut self, model: &mut Model, index: Index) -> CheckResult {
         for sight in self.0.split_off(self.0.partition_point(|sight| sight.revision > model.revision())) {
             if index >= sight.since && model.read(&sight.question, &Err(KvError::Malformed)).is_ok() {
                 continue;
@@ -269,7 +265,7 @@ impl<P: Simulated> World<P, Kv> {
     /// permission.
     ///
     /// Does nothing while an earlier attempt is in progress.
-    pub(super) fn eavesdrop(&mut self, n: usize) {
+    pub(crate) fn eavesdrop(&mut self, n: usize) {
         let programs = &mut self.workload.programs[n];
         let is_idle = programs.eavesdropper.attempt.is_none() && programs.stream.is_some();
         if self.workload.settings.has_users

@@ -1,6 +1,6 @@
 //! Clients that watch keys, and what they must have been sent at the end of a run.
 //!
-//! Each honest node serves one such client, with the store's [`Watches`]. Now and then, the client cancels a watch and
+//! Each honest node serves one such client, with the loop of real nodes. Now and then, the client cancels a watch and
 //! creates it again at an earlier or a later revision. If the node crashes, the client continues where it left off.
 
 use std::collections::BTreeSet;
@@ -8,16 +8,13 @@ use std::sync::Arc;
 
 use consensusctl_core::simulation::{CheckResult, Rng, Violation};
 use consensusctl_kv::{
-    Change, Changes, Compacted, EventBuffer, Generator, KeyRange, WatchRequest, WatchResponse,
-    WatchResponseKind, Watches,
+    Change, EventBuffer, Generator, KeyRange, WatchRequest, WatchResponse, WatchResponseKind,
 };
 
-use super::settings::WorkloadSettings;
-use super::watch_requests::CarelessClient;
+use super::careless::CarelessClient;
+use super::driver::StreamDriver;
 use crate::invariants::difference::first_difference;
-
-/// How many watches a client has.
-pub(super) const WATCHES_PER_CLIENT: usize = 4;
+use crate::workload::kv::settings::{WATCHES_PER_CLIENT, WorkloadSettings};
 
 /// The maximum number of revisions that a watch goes back when it is created again.
 const GOES_BACK: u64 = 200;
@@ -28,9 +25,7 @@ const GOES_FORWARD: u64 = 20;
 #[derive(Debug)]
 pub(crate) struct WatchStream {
     pub(crate) buffer: EventBuffer,
-    pub(crate) watches: Watches,
-    /// Changes that were read for a watch and not handled yet.
-    pub(crate) past: Option<Result<Changes, Compacted>>,
+    pub(super) driver: StreamDriver,
     /// Whether the stream will be served soon.
     pub(crate) is_due: bool,
     /// A second client, which sends arbitrary create and cancel requests on its own stream to the same node.
@@ -38,10 +33,10 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchStream {
-    pub(super) fn new(settings: &WorkloadSettings) -> Self {
+    pub(crate) fn new(settings: &WorkloadSettings) -> Self {
         let buffer = EventBuffer::new(settings.buffer_bytes);
-        let watches = Watches::new(settings.watches);
-        Self { buffer, watches, past: None, is_due: false, careless: CarelessClient::new(settings.watches) }
+        let driver = StreamDriver::new(settings.watches, &buffer);
+        Self { buffer, driver, is_due: false, careless: CarelessClient::new(settings.watches) }
     }
 }
 
@@ -57,7 +52,7 @@ pub(crate) struct Expected {
 /// A client that watches keys.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    pub(super) rng: Rng,
+    pub(crate) rng: Rng,
     /// The client's watches. The id of a watch is its position plus one.
     watches: Vec<Watched>,
     /// The compaction revisions that the node has reported to this client's watches.
@@ -81,16 +76,16 @@ struct Watched {
 
 /// The changes that a watch received for one range of consecutive revisions.
 #[derive(Debug, Default)]
-pub(super) struct WatchSpan {
+pub(crate) struct WatchSpan {
     /// The revision at which this part of the watch starts; 0 until the serving node has chosen it.
     from: i64,
     /// Everything before this revision was sent.
-    pub(super) next: i64,
-    pub(super) changes: Vec<Arc<Change>>,
+    pub(crate) next: i64,
+    pub(crate) changes: Vec<Arc<Change>>,
 }
 
 impl WatchSpan {
-    pub(super) fn at(from: i64) -> Self {
+    pub(crate) fn at(from: i64) -> Self {
         Self { from, next: from, changes: Vec::new() }
     }
 }
@@ -108,12 +103,14 @@ impl Watched {
 }
 
 impl Watcher {
-    /// A client whose first watch gets all changes, and whose others have random keys and filters.
-    pub(super) fn new(mut rng: Rng, settings: &WorkloadSettings) -> Self {
+    /// A client whose watches have random keys and filters. The first watch of most clients gets all changes.
+    pub(crate) fn new(mut rng: Rng, settings: &WorkloadSettings) -> Self {
         let generator = Generator { keys: Arc::clone(&settings.keys), ..Generator::default() };
         let progress_notify = rng.chance(300);
+        let is_selective = rng.chance(300);
         let watch = |id| {
-            let keys = Some(generator.key_range(&mut rng)).filter(|keys| id > 1 && !keys.is_empty());
+            let keys = Some(generator.key_range(&mut rng))
+                .filter(|keys| (id > 1 || is_selective) && !keys.is_empty());
             let request = WatchRequest {
                 id,
                 keys: keys.unwrap_or(KeyRange::ALL),
@@ -274,7 +271,7 @@ impl Watcher {
 impl Expected {
     /// Checks that a watch received exactly the changes that its request selects. A change may lack the key's previous
     /// value if `is_compacted` holds for its revision.
-    pub(super) fn compare(
+    pub(crate) fn compare(
         &self,
         request: &WatchRequest,
         part: &WatchSpan,
@@ -314,7 +311,7 @@ impl Expected {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_kv::KeyValue;
+    use consensusctl_kv::{Compacted, KeyValue};
 
     use super::*;
 

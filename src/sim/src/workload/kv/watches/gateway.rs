@@ -5,8 +5,8 @@ use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_kv::{Changes, Compacted, KeyRange};
 
-use super::Kv;
 use super::watchers::{Expected, WatchSpan};
+use crate::workload::kv::Kv;
 use crate::world::World;
 
 /// The maximum size of a replica's report of changes, in bytes.
@@ -20,7 +20,7 @@ const MOST_REPORTS: usize = 20;
 /// The BFT gateway's watch of all keys: its watches at the individual members, and the changes that it has accepted
 /// from them.
 #[derive(Debug, Default)]
-pub(super) struct GatewayWatch {
+pub(crate) struct GatewayWatch {
     current: Option<ReplicaWatches>,
     /// The changes that the gateway has accepted, in spans of consecutive revisions. The last span is still growing.
     spans: Vec<WatchSpan>,
@@ -45,7 +45,7 @@ impl GatewayWatch {
     }
 
     /// Checks that the gateway was sent exactly the changes that happened, and skipped only what was compacted.
-    pub(super) fn judge(&self, expected: &Expected) -> CheckResult {
+    pub(crate) fn judge(&self, expected: &Expected) -> CheckResult {
         let wrong = |detail| Violation::new("watches-miss-nothing", format!("at the gateway, {detail}"));
         if self.compacted > expected.compactions.last().map_or(0, |last| 0.max(*last)) {
             return Err(wrong(format!(
@@ -64,7 +64,7 @@ impl GatewayWatch {
 
 impl<P: Simulated> World<P, Kv> {
     /// Sends the pending watch reports of node `n` to the simulated gateway, up to `MOST_REPORTS` of them.
-    pub(super) fn report_to_gateway(&mut self, n: usize) {
+    pub(crate) fn report_to_gateway(&mut self, n: usize) {
         for _ in 0..MOST_REPORTS {
             if self.send_report(n) != Some(true) {
                 return;
@@ -127,7 +127,7 @@ impl<P: Simulated> World<P, Kv> {
     /// membership.
     ///
     /// `nodes` are the available nodes. The watch may lag if more than f members are missing from them.
-    pub(super) fn uninformed_gateway(&self, nodes: &[usize]) -> Option<Violation> {
+    pub(crate) fn uninformed_gateway(&self, nodes: &[usize]) -> Option<Violation> {
         if self.clients.gateway_lacks_proof() {
             return Some(Violation::new(
                 "convergence",
