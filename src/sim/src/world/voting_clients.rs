@@ -103,6 +103,8 @@ struct VotingProcess<P: Simulated> {
 struct WaitingCaller {
     reply_to: ReplyTo,
     reads: bool,
+    /// When the call must have ended, in microseconds of the run.
+    deadline: u64,
     /// The id under which the caller's command was last proposed.
     id: Option<RequestId>,
     answers: Answers,
@@ -112,6 +114,29 @@ struct WaitingCaller {
 type Answers = BTreeMap<(Bytes, Index), BTreeSet<NodeId>>;
 
 impl<P: Simulated> VotingProcess<P> {
+    /// Checks that no call is left whose deadline has come by `now`, and that the process wakes up for the others.
+    fn check_deadlines(&self, now: u64) -> CheckResult {
+        let Some(first) = self.callers.values().map(|caller| caller.deadline).min() else { return Ok(()) };
+        if first > now && self.calls.deadline() <= time(first) {
+            return Ok(());
+        }
+        Err(Violation::new("calls-end-in-time", "a client lets a call outlast its deadline"))
+    }
+
+    /// Checks that the process watches only with f + 1 voters of a configuration at or after its first checkpoint.
+    fn check_witnesses(&self) -> CheckResult {
+        let Ok(Some((members, needed))) = self.calls.witnesses() else { return Ok(()) };
+        let voters = members.ids().filter(|id| members.is_voter(*id)).count();
+        if members.index >= self.given && 3 * needed >= voters {
+            return Ok(());
+        }
+        let detail = format!(
+            "a client with checkpoint {} believes {needed} of the {voters} voters of configuration {}",
+            self.given, members.index
+        );
+        Err(Violation::new("witnesses-are-proven", detail))
+    }
+
     fn note_answers(&mut self, sender: NodeId, message: &P::Message) {
         let Some((configuration, outcomes)) = P::outcomes(message) else { return };
         for (id, outcome) in outcomes {
@@ -203,7 +228,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         let process = self.clients.running.get_mut(&pid).expect("it is running");
         let number = process.calls.on_call(command, reads, time(deadline));
-        process.callers.insert(number, WaitingCaller { reply_to, reads, id: None, answers: BTreeMap::new() });
+        process
+            .callers
+            .insert(number, WaitingCaller { reply_to, reads, deadline, id: None, answers: BTreeMap::new() });
         // Calls that arrive in the meantime join the same request.
         let delay = self.clients.rng.below(300);
         self.wake_process(pid, self.now + delay);
@@ -388,6 +415,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
         self.advance_process(pid, &mut process)?;
+        process.check_deadlines(self.now)?;
+        process.check_witnesses()?;
         if process.kind == ProcessKind::Gateway || !process.callers.is_empty() {
             let due = process.calls.deadline().since_origin().as_nanos().div_ceil(1000) as u64;
             let due = if process.calls.waits_for_replicas() { due.min(self.now + POLL_US) } else { due };
@@ -442,7 +471,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 call: number,
                 error: result.as_ref().err().map(|error| format!("{error:?}")),
             });
-            let WaitingCaller { reply_to, reads, id, answers } =
+            let WaitingCaller { reply_to, reads, id, answers, .. } =
                 process.callers.remove(&number).expect("a call ends once");
             result.iter().try_for_each(|accepted| self.recount(accepted, &answers))?;
             let answer = result_of::<W>(result)?;

@@ -7,10 +7,10 @@ use consensusctl_check::{CallOutcome, Consistency, Invocation, Ticket};
 use consensusctl_coordination::{
     AfterFailure, AttemptFailure, Attempts, Retry, SequenceNumbers, next_endpoint,
 };
-use consensusctl_core::simulation::{Rng, Simulated};
+use consensusctl_core::simulation::{Rng, Simulated, Violation};
 use consensusctl_core::{Encode as _, NodeId, Rejection, Time};
 use consensusctl_kv::{
-    Command, Generator, KvError, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
+    Command, Generator, KvError, LeaseOp, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
 };
 use consensusctl_scenario::Writer;
 use consensusctl_telemetry::{ClientFact, Place};
@@ -63,6 +63,29 @@ struct PendingCall {
     consistency: Consistency,
     began: u64,
     attempts: Attempts,
+    /// Whether an attempt has ended without showing whether the store has executed the command.
+    is_in_doubt: bool,
+}
+
+impl PendingCall {
+    /// Returns a violation if the `decision` after `failure` may execute a write twice, or denies a possible effect.
+    fn judge(&self, failure: AttemptFailure, decision: AfterFailure) -> Option<Violation> {
+        let Command { session, op } = &self.command;
+        let is_harmless =
+            op.is_read_only() || matches!(op, Op::OpenSession | Op::Lease(LeaseOp::KeepAlive(_)));
+        let is_safe = match (decision, failure) {
+            _ if is_harmless || !self.is_in_doubt => true,
+            (AfterFailure::Unknown, _) => true,
+            (AfterFailure::Again(_), _) => session.is_some(),
+            // With these errors, the store does not repeat its reply to an earlier attempt.
+            (AfterFailure::Refused, AttemptFailure::Final(error)) => !error.is_some_and(|error| {
+                error.is_denial() || matches!(error, KvError::SessionExpired | KvError::SessionReplyLost)
+            }),
+            (AfterFailure::Refused, _) => false,
+        };
+        let describe = || format!("`{op}` may have been executed, but {failure:?} leads to {decision:?}");
+        (!is_safe).then(|| Violation::new("retries-are-safe", describe()))
+    }
 }
 
 /// Whether the history records this operation. Only the operations on keys and sessions are recorded.
@@ -181,7 +204,8 @@ impl<P: Simulated> World<P, Kv> {
         let ticket = is_recorded(&op).then(|| self.workload.recorder.invoke(self.now, call()));
         let is_measured = is_write(&op);
         let command = Command { session: tag, op };
-        client.current = Some(PendingCall { ticket, command, consistency, began: self.now, attempts });
+        client.current =
+            Some(PendingCall { ticket, command, consistency, began: self.now, attempts, is_in_doubt: false });
         self.observed.stats.operations += 1;
         if is_measured {
             self.on_write_began(c);
@@ -250,6 +274,12 @@ impl<P: Simulated> World<P, Kv> {
             !current.command.op.is_read_only() || matches!(client.behaviour, Behaviour::Steady);
         let is_calm = self.progress.calm.is_some_and(|calm| calm <= current.began);
         client.served |= shows_progress && is_calm && matches!(answer, Some(AttemptResult::Reply(_)));
+        current.is_in_doubt |= matches!(
+            answer,
+            None | Some(
+                AttemptResult::Broken | AttemptResult::Rejected(Rejection { never_executed: false, .. })
+            )
+        );
         let (failure, why, leader) = match answer {
             Some(AttemptResult::Reply(Ok(response))) => return self.end(c, CallOutcome::Ok(response)),
             Some(AttemptResult::Reply(Err(error))) => {
@@ -275,7 +305,11 @@ impl<P: Simulated> World<P, Kv> {
             client.node =
                 endpoints[next_endpoint(position(client.node).unwrap_or(0), leader, endpoints.len())];
         }
-        match (current.attempts.on_failure(time(now), failure, endpoints.len().max(1)), failure) {
+        let decision = current.attempts.on_failure(time(now), failure, endpoints.len().max(1));
+        if let Some(violation) = current.judge(failure, decision) {
+            self.workload.unsafe_retry.get_or_insert(violation);
+        }
+        match (decision, failure) {
             (AfterFailure::Again(at), _) => self.queue.at(micros(at), SimEvent::Client(c)),
             (AfterFailure::Unknown, _) => self.end(c, CallOutcome::Unknown(why)),
             (AfterFailure::Refused, AttemptFailure::Final(Some(error))) => {

@@ -1,8 +1,10 @@
 //! The gateway's reads of ranges under BFT: the [`ReadAgreement`] of real gateways, with replicas that lie to it.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use consensusctl_coordination::{ReadAgreement, ReadStep, ReadSummary};
-use consensusctl_core::simulation::{Rng, Simulated};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Encode as _, NodeId};
 use consensusctl_kv::{Command, Credential, KvError, Op, Payload, RangeRequest, Read, Reply, Response};
 
@@ -23,6 +25,47 @@ pub(super) struct GatewayRead {
     /// The comparison of the voters' answers, and the ids of these voters; `None` until the gateway has learned the
     /// revision to read at.
     agreement: Option<(ReadAgreement, Vec<NodeId>)>,
+    tally: Tally,
+}
+
+/// The simulator's own count of the voters' answers to one read.
+#[derive(Debug, Default)]
+struct Tally {
+    /// The size in bytes that the gateway may request before any voter has announced a size.
+    small: usize,
+    /// Each answer without its revision, and the position of the voter that gave the answer.
+    answers: Vec<(Reply, usize)>,
+}
+
+impl Tally {
+    /// Checks that f + 1 of the `voters` have given the result or the size on which `step` relies.
+    fn check(&self, step: &ReadStep, voters: usize) -> CheckResult {
+        let is_backed = |fits: &dyn Fn(&Reply) -> bool| {
+            let backers = self.answers.iter().filter(|(reply, _)| fits(reply)).map(|(_, voter)| voter);
+            3 * backers.collect::<BTreeSet<_>>().len() >= voters
+        };
+        let is_justified = match step {
+            ReadStep::Order => true,
+            ReadStep::Ask(_, limit) => *limit == self.small || is_backed(&|it| it.to_bytes().len() == *limit),
+            ReadStep::Done(Err(error)) if *error != KvError::ResultTooLarge => false,
+            ReadStep::Done(reply) => {
+                let accepted = without_revision(reply.clone());
+                is_backed(&|it| *it == accepted)
+            }
+        };
+        if is_justified {
+            return Ok(());
+        }
+        let detail = format!("the answers of {voters} voters to a read do not justify {step:?}");
+        Err(Violation::new("ranges-rest-on-a-quorum", detail))
+    }
+}
+
+fn without_revision(mut reply: Reply) -> Reply {
+    if let Ok(Response::Range(range)) = &mut reply {
+        range.revision = 0;
+    }
+    reply
 }
 
 impl<P: Simulated> World<P, Kv> {
@@ -39,7 +82,8 @@ impl<P: Simulated> World<P, Kv> {
     ) -> Command {
         let Some(range) = ReadAgreement::range_of(&command).cloned() else { return command };
         let fallback = (Payload::Client(credential.clone(), command).to_bytes(), node, deadline);
-        self.workload.clients[c].reading = Some(GatewayRead { range, fallback, agreement: None });
+        self.workload.clients[c].reading =
+            Some(GatewayRead { range, fallback, agreement: None, tally: Tally::default() });
         Command { session: None, op: Op::Range(RangeRequest::only_revision()) }
     }
 
@@ -60,6 +104,7 @@ impl<P: Simulated> World<P, Kv> {
         let small = *client.rng.pick(&[0, 100, ReadSummary::MAX_WHOLE_BYTES]);
         let (agreement, step) =
             ReadAgreement::start(read.range.clone(), barrier.revision(), &order, votes, small);
+        read.tally.small = small;
         read.agreement = Some((agreement, members));
         self.continue_read(c, step);
     }
@@ -71,24 +116,29 @@ impl<P: Simulated> World<P, Kv> {
         n: usize,
         limit: usize,
         answer: AttemptResult<Reply>,
-    ) {
+    ) -> CheckResult {
         let node = &self.nodes[n];
         let client = &mut self.workload.clients[c];
         let reading = client.reading.as_mut().filter(|_| client.attempt == attempt);
-        let Some((agreement, voters)) = reading.and_then(|read| read.agreement.as_mut()) else { return };
-        let Some(position) = voters.iter().position(|id| *id == node.id) else { return };
+        let Some(GatewayRead { agreement: Some((agreement, voters)), tally, .. }) = reading else {
+            return Ok(());
+        };
+        let Some(position) = voters.iter().position(|id| *id == node.id) else { return Ok(()) };
         let mut reply = if let AttemptResult::Reply(reply) = answer { Some(reply) } else { None };
         if node.is_lying() {
             // The same lie for the same question, so adversaries collude.
             let mut rng = Rng::new(self.plan.options.seed, attempt ^ (limit as u64) << 32);
             reply = reply.and_then(|truth| lie(truth, &mut rng));
         }
+        tally.answers.extend(reply.clone().map(|reply| (without_revision(reply), position)));
         let is_late = client.rng.chance(200);
         let step = agreement.on_answer(position, limit, reply.map(|reply| ReadSummary::of(reply, limit)));
         let late = (is_late && matches!(step, ReadStep::Ask(..))).then(|| agreement.on_late());
+        late.iter().chain([&step]).try_for_each(|step| tally.check(step, voters.len()))?;
         for step in [Some(step), late].into_iter().flatten() {
             self.continue_read(c, step);
         }
+        Ok(())
     }
 
     fn continue_read(&mut self, c: usize, step: ReadStep) {

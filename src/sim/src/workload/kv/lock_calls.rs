@@ -8,6 +8,7 @@ use consensusctl_coordination::{QueueCall, QueueStep, Withdrawal};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_kv::{Command, Op, ROOT, RangeRequest, Reply, Response};
 
+use super::lock_rules::CallRecord;
 use super::{Asker, Kv, outcome_of};
 use crate::world::World;
 use crate::world::event::SimEvent;
@@ -36,6 +37,7 @@ pub(super) struct NodeCall {
     /// The position of the node that serves the call.
     pub(super) node: usize,
     pub(super) call: QueueCall,
+    pub(super) record: CallRecord,
     /// The store revision returned by the most recent read that this lock call has made.
     pub(super) read_at: i64,
 }
@@ -91,13 +93,14 @@ impl<P: Simulated> World<P, Kv> {
     pub(super) fn advance_lock_call(&mut self, mut running: NodeCall) -> CheckResult {
         let NodeCall { program, node, number, .. } = running;
         if !self.workload.programs[program].locker.awaits(number) {
-            self.abandon_lock_call(running);
-            return Ok(());
+            return self.abandon_lock_call(running);
         }
         if let Some(stream) = &self.workload.programs[node].stream {
             running.call.on_changes(&stream.buffer);
         }
-        let (op, delay) = match running.call.step() {
+        let step = running.call.step();
+        running.record.check(&step)?;
+        let (op, delay) = match step {
             QueueStep::Enter(txn) | QueueStep::Write(txn) => (Op::Txn(txn), self.lateness(program)),
             QueueStep::Read(range) => (Op::Range(range), 0),
             QueueStep::Wait(_) => {
@@ -119,11 +122,14 @@ impl<P: Simulated> World<P, Kv> {
         if self.progress.quiet.is_none() && rng.chance(LATE_WRITES) { rng.below(MAX_LATENESS) } else { 0 }
     }
 
-    fn abandon_lock_call(&mut self, NodeCall { program, node, call, .. }: NodeCall) {
-        if let Some(withdrawal) = call.abandon() {
+    fn abandon_lock_call(&mut self, NodeCall { program, node, call, record, .. }: NodeCall) -> CheckResult {
+        let withdrawal = call.abandon();
+        record.check_withdrawal(withdrawal.clone())?;
+        if let Some(withdrawal) = withdrawal {
             let delay = self.lateness(program);
             self.withdraw(program, node, withdrawal, delay);
         }
+        Ok(())
     }
 
     fn withdraw(&mut self, program: usize, node: usize, mut withdrawal: Withdrawal, delay: u64) {
@@ -154,15 +160,17 @@ impl<P: Simulated> World<P, Kv> {
             }
             (Purpose::Observe, Some(Response::Range(first))) => locker.on_observed(&first),
             (Purpose::Step(mut running), Some(Response::Txn(response))) => {
+                running.record.on_executed(&response);
                 running.call.on_executed(&response);
                 return self.advance_lock_call(*running);
             }
             (Purpose::Step(mut running), Some(Response::Range(response))) => {
                 running.read_at = response.revision;
+                running.record.on_read(&response);
                 running.call.on_read(&response);
                 return self.advance_lock_call(*running);
             }
-            (Purpose::Step(running), _) => self.abandon_lock_call(*running),
+            (Purpose::Step(running), _) => self.abandon_lock_call(*running)?,
             (Purpose::Withdraw(withdrawal), None) if self.progress.quiet.is_none() => {
                 self.withdraw(program, node, withdrawal, Withdrawal::RETRY_PAUSE.as_micros() as u64);
             }

@@ -17,6 +17,7 @@ use consensusctl_kv::{Change, LeaseOp, LeaseResult, Op, RangeResponse};
 
 use super::Kv;
 use super::lock_calls::{NodeCall, Purpose};
+use super::lock_rules::CallRecord;
 use crate::world::World;
 
 /// The name of the lock. No other client writes keys that sort so early.
@@ -260,7 +261,8 @@ impl<P: Simulated> World<P, Kv> {
     fn begin_lock_call(&mut self, program: usize, method: Method, node: usize) -> CheckResult {
         let locker = &mut self.workload.programs[program].locker;
         let Some(call) = locker.call(method, node, self.now) else { return Ok(()) };
-        let running = NodeCall { program, number: locker.calls, node, call, read_at: 0 };
+        let running =
+            NodeCall { program, number: locker.calls, node, call, record: CallRecord::default(), read_at: 0 };
         self.advance_lock_call(running)
     }
 

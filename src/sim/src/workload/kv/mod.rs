@@ -6,6 +6,7 @@ mod gateway_reads;
 mod keepers;
 mod leases;
 mod lock_calls;
+mod lock_rules;
 mod lockers;
 mod logins;
 mod oracle;
@@ -64,6 +65,8 @@ pub(crate) struct Kv {
     recorder: Recorder,
     answers: Answers,
     summaries: Summaries,
+    /// The first unsafe decision of a client after a failed attempt. The next task of any node reports the decision.
+    unsafe_retry: Option<Violation>,
 }
 
 /// The simulated client programs at one node, and the node's tasks that serve them. The tasks are reset when the node
@@ -242,6 +245,7 @@ impl Workload for Kv {
             }),
             answers: Answers::default(),
             summaries: Summaries::default(),
+            unsafe_retry: None,
             settings,
         }
     }
@@ -284,7 +288,7 @@ impl Workload for Kv {
         match caller {
             ReplyTo::Client { client, attempt } => world.on_reply(client, attempt, answer),
             ReplyTo::Summary { client, attempt, limit } => {
-                world.on_summary((client, attempt), node, limit, answer);
+                world.on_summary((client, attempt), node, limit, answer)?;
             }
             ReplyTo::Program { node, number } => {
                 let reply = if let AttemptResult::Reply(reply) = answer { Some(reply) } else { None };
@@ -377,6 +381,7 @@ impl Workload for Kv {
     }
 
     fn on_task<P: Simulated>(world: &mut World<P, Self>, node: usize, task: Task) -> CheckResult {
+        world.workload.unsafe_retry.take().map_or(Ok(()), Err)?;
         match task {
             Task::Tick => world.on_tick(node)?,
             Task::ExpiryOutcome(is_ordered) => world.on_expiry_outcome(node, is_ordered)?,
