@@ -64,7 +64,8 @@ impl<P: Simulated> World<P, Kv> {
     pub(super) fn list_keys(&mut self, n: usize) -> CheckResult {
         let revision = self.store(n).revision();
         let rng = &mut self.workload.programs[n].rng;
-        if self.progress.calm.is_some() || !rng.chance(READS_PER_MILLE) {
+        let is_wanted = self.progress.calm.is_none() && self.workload.settings.steady_mix.is_none();
+        if !is_wanted || !rng.chance(READS_PER_MILLE) {
             return Ok(());
         }
         let generator =

@@ -105,7 +105,10 @@ impl<P: Simulated> World<P, Kv> {
             self.propose(n, Asker::Maintainer, proposal);
         }
         if step.shortens_log {
-            self.core(n, Input::SnapshotSize(SnapshotSize::NO_ROOM))?;
+            if let Some(shadow) = &mut self.nodes[n].shadow {
+                shadow.cost.was_disk_full = true;
+            }
+            self.instruct(n, Input::SnapshotSize(SnapshotSize::NO_ROOM))?;
         }
         Ok(())
     }

@@ -66,7 +66,9 @@ impl<P: Simulated> World<P, Kv> {
         self.check_leases(n, &status)?;
         self.poll_lease_time(n, status.leader)?;
         if self.progress.quiet.is_none() {
-            self.hold_lease(n);
+            if self.workload.settings.has_leases {
+                self.hold_lease(n);
+            }
             self.compete_for_lock(n)?;
             self.eavesdrop(n);
             self.list_keys(n)?;
