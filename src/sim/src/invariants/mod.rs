@@ -3,6 +3,7 @@
 pub(crate) mod agreement;
 pub(crate) mod difference;
 pub(crate) mod engine;
+pub(crate) mod misfits;
 pub(crate) mod outages;
 pub(crate) mod reference;
 pub(crate) mod steps;

@@ -20,6 +20,7 @@ use consensusctl_wal::{RollbackMarker, SignedMarker};
 use super::event::{SimEvent, StageStep};
 use super::node::{Availability, NodeCrash};
 use super::{Workload, World};
+use crate::invariants::misfits::check_misfits;
 
 /// How often a node calls the peers to which it has no connection, in microseconds.
 const TICK_US: u64 = 250_000;
@@ -232,7 +233,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.deceive(caller, target);
         } else if self.replica(target).links.cut_off.contains(&ids[0]) {
             self.replica(caller).links.reporting.insert(ids[1]);
-        } else if (!is_new || self.greet(caller, target, true)) && self.greet(caller, target, false) {
+        } else if (!is_new || self.greet(caller, target, true)?) && self.greet(caller, target, false)? {
             let links = &mut self.replica(caller).links;
             links.connections.insert(target, incarnation);
             links.reporting.remove(&ids[1]);
@@ -256,21 +257,24 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// One exchange of greetings. Returns whether both ends accept the other.
-    fn greet(&mut self, caller: usize, target: usize, is_first: bool) -> bool {
+    fn greet(&mut self, caller: usize, target: usize, is_first: bool) -> CheckResult<bool> {
         let [(from, sent_at), (to, received_at)] =
             [caller, target].map(|n| (self.nodes[n].id, self.nodes[n].clock.at(self.now)));
         let greeting = self.handshake(caller).greeting(to, sent_at, is_first);
         let Ok(answer) = self.handshake(target).answer(from, "", &greeting, received_at) else {
-            return false;
+            return Ok(false);
         };
+        if !is_first && !self.replica(target).links.told.contains_key(&caller) {
+            check_misfits(self.handshake(target), from, &greeting, &answer, received_at)?;
+        }
         self.replica(target).links.named.insert(from, greeting.address);
         if self.handshake(caller).verify(to, "", &answer, sent_at).is_err() {
-            return false;
+            return Ok(false);
         }
         for (n, peer, reached) in [(target, caller, greeting.reached), (caller, target, answer.reached)] {
             self.replica(n).links.told.extend(reached.filter(|_| !is_first).map(|it| (peer, it.marker)));
         }
-        true
+        Ok(true)
     }
 
     /// Lets the Byzantine node `target` lie in a handshake with the honest `caller`. It claims that the caller was
