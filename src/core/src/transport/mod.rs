@@ -7,5 +7,7 @@ mod subject;
 
 pub use introduction::{Identity, Introduction};
 pub use lanes::{CanonicalWire, Lane, Malformed, Wire};
-pub use queues::{MAX_MESSAGE_BYTES, PEER_QUEUE, QueueLimits, fits_peer_budget, throttle_time};
+pub use queues::{
+    CHECKS_PER_TURN, MAX_MESSAGE_BYTES, PEER_QUEUE, QueueLimits, fits_peer_budget, throttle_time,
+};
 pub use subject::{SUBJECT_DOMAIN, Subject};

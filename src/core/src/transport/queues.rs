@@ -1,5 +1,4 @@
-//! Which outgoing messages a link drops, and how long a throttle holds them. Real links and the simulator both decide
-//! with this code.
+//! Which messages a link drops, and how long messages wait. Real links and the simulator both decide with this code.
 
 use std::time::Duration;
 
@@ -15,6 +14,11 @@ pub const PEER_QUEUE: QueueLimits = QueueLimits { messages: 16 * 1024, bytes: MA
 /// The reduced byte limit for each lane's queue. It applies while the queues of a peer together exceed the byte limit
 /// of [`PEER_QUEUE`].
 const SHARED_QUEUE_BYTES: usize = 1 << 20;
+
+/// How many incoming messages a link validates before the other links and the protocol have their turn.
+///
+/// Validating a message takes about 50 microseconds, so a link that never yielded would delay all other work.
+pub const CHECKS_PER_TURN: usize = 16;
 
 /// The limits of an outgoing queue while its receiver is connected.
 #[derive(Clone, Copy, Debug)]

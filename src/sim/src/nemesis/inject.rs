@@ -364,6 +364,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn resume(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         node.pause.faults = node.pause.faults.saturating_sub(1);
+        self.release_events(n);
+    }
+
+    /// Lets node `n` handle the events that have waited for it, unless the node is paused.
+    pub(crate) fn release_events(&mut self, n: usize) {
+        let node = &mut self.nodes[n];
         if node.pause.faults == 0 {
             if let Some(replica) = &mut node.replica {
                 // The apply thread could not begin anything earlier.

@@ -1,4 +1,4 @@
-//! How long execution and signature verification take, in simulated time.
+//! How long messages, signatures and execution take on a healthy processor, in simulated time.
 //!
 //! A slot takes equally long on all nodes. In most runs execution is fast. In some runs each key that is read or
 //! written is expensive, so that listings and range deletions take a long time. In others, a few commands and listings
@@ -38,10 +38,19 @@ const PRICES: [Prices; 5] = [
     Prices { command: 20, key: 5, heavy_per_mille: 2, heavy: (500_000, 4_000_000), apart: 250 },
 ];
 
-/// How long it may take to verify a signature, in microseconds. The last value stands for a very slow machine.
-const SIGNATURES: [u64; 4] = [0, 0, 50, 200];
+/// How long it may take to verify a signature, in microseconds. The first two values are those of real machines.
+const SIGNATURES: [u64; 4] = [32, 55, 6, 100];
 
-/// The simulated cost of execution and signature verification, for all nodes.
+/// How many signatures a processor makes in the time in which it verifies one.
+const SIGNATURES_PER_VERIFICATION: u64 = 3;
+
+/// How long it takes to send or receive an empty message, in microseconds.
+const MESSAGE_US: u64 = 4;
+
+/// How many bytes of a message or command a processor copies, encrypts and hashes in a microsecond.
+const BYTES_PER_US: u64 = 500;
+
+/// The simulated cost of messages, signatures and execution, for all nodes.
 #[derive(Debug)]
 pub(crate) struct Costs {
     rng: Rng,
@@ -54,6 +63,9 @@ pub(crate) struct Costs {
 }
 
 impl Costs {
+    /// How long a protocol takes for one input, without signatures, in microseconds.
+    pub(crate) const STEP_US: u64 = 2;
+
     /// Replaces the random generator, so that execution times differ from now on.
     pub(crate) fn fork(&mut self, rng: Rng) {
         self.rng = rng;
@@ -70,9 +82,14 @@ impl Costs {
         Self { prices: PRICES[0], signature: SIGNATURES[0], ..Self::new(rng) }
     }
 
-    /// How long it takes to verify this number of signatures.
-    pub(crate) fn of_signatures(&self, count: u64) -> u64 {
-        count * self.signature
+    /// How long it takes to send or receive a message of `size` bytes, without signatures.
+    pub(crate) const fn of_message(size: usize) -> u64 {
+        MESSAGE_US + size as u64 / BYTES_PER_US
+    }
+
+    /// How long it takes to make and to verify these numbers of signatures.
+    pub(crate) fn of_signatures(&self, made: u64, verified: u64) -> u64 {
+        made * self.signature / SIGNATURES_PER_VERIFICATION + verified * self.signature
     }
 
     /// How long it takes to execute these slots in this state. Slots that were applied before take no
@@ -89,6 +106,7 @@ impl Costs {
         let mut cost = 1;
         for proposal in &slot.proposals {
             cost += self.of_command(W::work_of_command(proposal, state));
+            cost += proposal.command.len() as u64 / BYTES_PER_US;
         }
         self.slots.insert(slot.index, cost);
         cost

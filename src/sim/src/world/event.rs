@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{Checked, NodeId, Rejection, Ticket};
+use consensusctl_core::{Rejection, Ticket};
 use consensusctl_engine as engine;
 use consensusctl_telemetry::MessageId;
 
@@ -37,6 +37,8 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
         node: usize,
         at: u64,
     },
+    /// A node whose processor is slow or starved runs again.
+    TimeSlice(usize),
     /// An answer reaches a client.
     AttemptResult {
         caller: ReplyTo,
@@ -86,8 +88,6 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
 
 /// A unit of work for one of a node's simulated threads or tasks.
 pub(crate) enum StageStep<P: Simulated, W: Workload> {
-    /// A message from `from` has passed its signature checks and is ready to be handled.
-    Message { from: NodeId, sent: Sent, message: Checked<P::Message> },
     /// A message arrives from a BFT client, which signs its own requests.
     FromClient(P::Message),
     /// The periodic timer of the node's peer connections fires, for work such as dialing peers.

@@ -383,13 +383,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
             {
                 self.nodes[node].pause.events.push(what);
             }
+            SimEvent::Node { node, .. }
+            | SimEvent::Deliver { to: node, .. }
+            | SimEvent::Request { node, .. }
+                if self.is_preempted(node) =>
+            {
+                self.hold_until_slice(node, what);
+            }
+            SimEvent::TimeSlice(node) => self.on_time_slice(node),
             SimEvent::Node { node, incarnation, step } => {
                 self.mix(node as u64 | u64::from(incarnation) << 8);
                 self.step(node, step)?;
             }
             SimEvent::Deliver { from, to, id, message } => {
                 self.mix((from as u64) << 16 | (to as u64) << 24 | 1);
-                self.deliver(to, Sent { by: from, id }, message)?;
+                self.deliver(to, Some(Sent { by: from, id }), message)?;
             }
             SimEvent::Request { node, caller, request } => self.request(node, caller, request),
             SimEvent::AttemptResult {

@@ -259,7 +259,7 @@ impl Storage {
 /// The state of a paused node: the number of faults that keep it paused, and the events that wait for it to resume.
 pub(crate) struct Pause<P: Simulated, W: Workload> {
     pub(crate) faults: u32,
-    /// The events that arrived while the node was paused.
+    /// The events that arrived while the node was paused, or waited for a time slice.
     pub(crate) events: Vec<SimEvent<P, W>>,
 }
 
@@ -420,6 +420,10 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     /// The requests that wait until the core wakes up.
     pub(crate) requests: Vec<(ReplyTo, ClientRequest<W::Machine>)>,
     pub(crate) waking: bool,
+    /// When the thread is done with its work so far.
+    pub(crate) busy_until: u64,
+    /// The messages that arrived while the thread was busy, by the position of their sender; `None` for the clients.
+    pub(crate) unchecked: BTreeMap<Option<usize>, VecDeque<Arrival<P::Message>>>,
     /// The open calls: the client at the other end of each reply channel.
     pub(crate) waiting: BTreeMap<Ticket, ReplyTo>,
     /// The commands of this node's clients that are neither rejected nor handed to the apply thread.
@@ -430,6 +434,13 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) contact: Contact,
 }
 
+/// A message that has reached a node, but is not yet checked.
+pub(crate) struct Arrival<M> {
+    /// The peer that has sent the message; `None` for a client.
+    pub(crate) sent: Option<Sent>,
+    pub(crate) message: M,
+}
+
 /// Tracks when a simulated node last heard from each peer, and for how long it has led without a quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Contact {
@@ -437,8 +448,6 @@ pub(crate) struct Contact {
     pub(crate) heard: BTreeMap<NodeId, Time>,
     /// How many times in a row this node's timer has expired while it led without a quorum.
     pub(crate) alone: u32,
-    /// For each sender, the time at which this node finishes verifying the messages received from it so far.
-    pub(crate) checked_at: BTreeMap<usize, u64>,
 }
 
 impl<P: Simulated, W: Workload> CoreThread<P, W> {
@@ -451,6 +460,8 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
             delayed_reports: 0,
             requests: Vec::new(),
             waking: false,
+            busy_until: 0,
+            unchecked: BTreeMap::new(),
             waiting: BTreeMap::new(),
             pending: BTreeSet::new(),
             asked_at: BTreeMap::new(),
@@ -511,6 +522,8 @@ pub(crate) struct ApplyThread<M: StateMachine> {
     /// When the query thread will be done with all its reads.
     pub(crate) queries_busy_until: u64,
     pub(crate) snapshotting: bool,
+    /// When the disk has carried the bytes of the snapshot thread's last step.
+    pub(crate) snapshot_io_until: u64,
     /// For how long the snapshot thread works in its current step.
     pub(crate) snapshot_work: Duration,
     /// Whether the timer of the snapshot thread is set.

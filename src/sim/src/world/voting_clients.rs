@@ -361,12 +361,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Validates a message from a simulated BFT client, and delivers it to the replica on node `n`.
-    pub(super) fn on_client_message(&mut self, n: usize, message: P::Message) -> CheckResult {
-        match Checked::new::<P>(&self.replica(n).checker, CLIENT, message) {
+    /// Validates a message from a simulated BFT client, and queues it for the core of node `n`.
+    pub(super) fn check_client_message(&mut self, n: usize, message: P::Message) -> CheckResult {
+        match self.verify(n, CLIENT, message) {
             Ok(message) => {
                 self.replica(n).loops.core.push_message(CLIENT, message, None);
-                self.on_message_queued(n)
+                Ok(())
             }
             Err(_) if self.observed.members.rekeyed.contains(&CLIENT) => Ok(()),
             Err(refused) => {

@@ -11,6 +11,7 @@ import { CLIENT, isFault } from "./timeline.js";
 const LOSS_TEXTS = new Map([
   ["cut-link", "the link is cut"],
   ["no-connection", "there is no connection"],
+  ["full-queue", "the queue is full"],
 ]);
 const BASE_FONT_SIZE = 14;
 const MIN_FONT_SIZE = 8.5;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::Checked;
-use consensusctl_core::transport::{Lane, Wire};
+use consensusctl_core::transport::{CHECKS_PER_TURN, Lane, Wire};
 use consensusctl_telemetry::{MessageId, MessageRecord, RawEvent};
 use futures_util::stream::{BoxStream, TryStreamExt, try_unfold};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
@@ -50,11 +50,6 @@ const SMALL_BYTES: usize = 64 << 10;
 ///
 /// The wait is limited because the memory may be held by another message, on a connection that has broken unnoticed.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How many incoming messages a stream's task validates before it yields to the runtime.
-///
-/// Validating a message takes about 50 microseconds, so a stream that never yielded would delay other tasks.
-const CHECKS_BEFORE_YIELD: u32 = 16;
 
 impl<P: Wire> MessageReceiver<P> {
     pub(crate) fn new(context: LinkContext, checker: P::Checker, inbox: InboxSender<P::Message>) -> Self {
@@ -141,7 +136,7 @@ impl<P: Wire> MessageReceiver<P> {
                         return Status::unavailable("the replica is stopping");
                     }
                     checked += 1;
-                    if checked % CHECKS_BEFORE_YIELD == 0 {
+                    if checked % CHECKS_PER_TURN == 0 {
                         tokio::task::yield_now().await;
                     }
                 }

@@ -3,6 +3,7 @@
 //! A resource computes when a piece of work will be done, so ample resources need no events of their own. A limit knows
 //! when it ends, so work that began under a fault continues at the usual speed afterwards.
 
+mod computing;
 mod pipe;
 mod processor;
 mod sending;
@@ -44,6 +45,10 @@ pub(crate) struct Host<M> {
     /// The time of the event that lets the uplink continue, if such an event is scheduled.
     uplink_wakes_at: Option<u64>,
     pub(crate) processor: Processor,
+    /// The time by which all faults of the processor so far have ended.
+    pub(crate) processor_limited_until: u64,
+    /// Whether events wait for the node's next time slice.
+    awaits_slice: bool,
     pub(crate) disk: Pipe,
 }
 
@@ -53,12 +58,19 @@ impl<M> Default for Host<M> {
             uplink: Uplink::new(UPLINK_RATE),
             uplink_wakes_at: None,
             processor: Processor::default(),
+            processor_limited_until: 0,
+            awaits_slice: false,
             disk: Pipe::new(DISK_RATE),
         }
     }
 }
 
 impl<M> Host<M> {
+    fn limit_processor(&mut self, limited: Processor) {
+        self.processor = limited;
+        self.processor_limited_until = self.processor_limited_until.max(limited.until);
+    }
+
     /// Gives the host its ample resources back.
     pub(crate) fn lift_limits(&mut self) {
         self.uplink.interface.widen();
@@ -77,12 +89,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for host in affected.iter_mut().map(|node| &mut node.host) {
             match injection.fault {
                 FaultKind::NarrowUplink => {
-                    host.uplink.interface.narrow(*rng.pick(&NARROW_UPLINK_RATES), until)
+                    host.uplink.interface.narrow(*rng.pick(&NARROW_UPLINK_RATES), until);
                 }
                 FaultKind::NarrowDisk => host.disk.narrow(*rng.pick(&NARROW_DISK_RATES), until),
-                FaultKind::SlowProcessor => host.processor = Processor::slow(*rng.pick(&SLOWDOWNS), until),
+                FaultKind::SlowProcessor => {
+                    host.limit_processor(Processor::slow(*rng.pick(&SLOWDOWNS), until));
+                }
                 FaultKind::StarvedProcessor => {
-                    host.processor = Processor::starved(*rng.pick(&BUSY_PROCESSES), rng.any(), until);
+                    host.limit_processor(Processor::starved(*rng.pick(&BUSY_PROCESSES), rng.any(), until));
                 }
                 other => unreachable!("{other:?} limits no resource"),
             }
@@ -100,7 +114,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 host.disk.narrow(rate.get(), u64::MAX);
             }
             if let Some(count) = limits.busy_processes {
-                host.processor = Processor::starved(count.get().into(), self.handover.any(), u64::MAX);
+                host.limit_processor(Processor::starved(count.get().into(), self.handover.any(), u64::MAX));
             }
         }
     }

@@ -34,7 +34,7 @@ impl Pipe {
     }
 
     /// When the pipe has carried all bytes so far.
-    pub(crate) const fn busy_until(&self) -> u64 {
+    pub(super) const fn busy_until(&self) -> u64 {
         self.busy_until_ns / NANOS_PER_MICRO
     }
 

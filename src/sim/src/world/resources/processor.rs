@@ -16,7 +16,7 @@ pub(crate) struct Processor {
     /// How much of a period has passed when the run begins. Hosts do not run in step.
     phase: u64,
     /// When the fault ends.
-    until: u64,
+    pub(super) until: u64,
 }
 
 impl Processor {

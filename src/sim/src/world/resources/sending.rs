@@ -4,6 +4,7 @@ use consensusctl_core::Message as _;
 use consensusctl_core::simulation::Simulated;
 
 use super::uplink::{Admission, Outgoing, Packet, StreamId};
+use crate::world::costs::Costs;
 use crate::world::event::SimEvent;
 use crate::world::network::Delivery;
 use crate::world::{Workload, World};
@@ -18,7 +19,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let outgoing = Outgoing {
             stream: StreamId::of(to, P::lane(&message)),
             size,
-            ready_at: self.now,
+            ready_at: self.occupy_core(from, Costs::of_message(size)),
             throttle_us: self.network.throttle_us(from, to, message.kind(), size),
             message,
         };

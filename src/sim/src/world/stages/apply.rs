@@ -27,14 +27,14 @@ const STEP_US: u64 = 500;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_executor(&mut self, n: usize, work: ExecutorWork<W::Machine>) {
-        let now = self.now;
+        let ready_at = self.now + self.wait_for_core(n);
         let replica = self.replica(n);
         if let ExecutorWork::Read { id, read, .. } = &work
             && W::Machine::is_slow(read)
         {
             replica.apply.listings.insert(*id);
         }
-        replica.apply.work.push_back((now, work));
+        replica.apply.work.push_back((ready_at, work));
         if !std::mem::replace(&mut replica.apply.busy, true) {
             self.hand_over(n, StageStep::Execute);
         }
@@ -68,7 +68,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             _ => 0,
         };
         if !matches!(work, ExecutorWork::Read { .. }) {
-            let earliest = replica.apply.busy_until.max(since);
+            // On a slow or starved processor, even the reads of single keys take long.
+            let healthy_since = node.host.processor_limited_until.min(self.now);
+            let earliest = replica.apply.busy_until.max(since).max(healthy_since);
             let delay = self.now.saturating_sub(earliest);
             if delay > MAX_DELAY && !node.byzantine {
                 let id = node.id;
@@ -78,7 +80,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 );
                 return Err(Violation::new("reads-delay-no-commands", detail));
             }
-            replica.apply.busy_until = earliest + cost;
+            replica.apply.busy_until = node.host.processor.finish(earliest, cost);
         }
         if let Some(shadow) = &mut node.shadow {
             shadow.executor.on_work(&work);
@@ -101,7 +103,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         W::on_executed(self, n, done.applied.is_some() && !self.nodes[n].byzantine)?;
         self.compare_states(n, &done)?;
         self.replica(n).apply.done = done;
-        self.later(n, cost, StageStep::Executed);
+        let done_at = self.nodes[n].host.processor.finish(self.now, cost);
+        self.later(n, done_at - self.now, StageStep::Executed);
         Ok(())
     }
 
@@ -194,9 +197,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let reply = query.answer();
         let now = self.now;
         let cost = self.costs.of_read(W::work_of_read(&reply), true);
+        let processor = self.nodes[n].host.processor;
         let replica = self.replica(n);
         replica.apply.listings.remove(&query.id);
-        replica.apply.queries_busy_until = replica.apply.queries_busy_until.max(now) + cost;
+        replica.apply.queries_busy_until = processor.finish(replica.apply.queries_busy_until.max(now), cost);
         let delay = replica.apply.queries_busy_until - now;
         self.later(n, delay, StageStep::Reply(channel, reply));
     }

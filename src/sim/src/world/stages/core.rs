@@ -8,7 +8,10 @@
 use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::{Checked, Decode as _, Index, Input, Message as _, NodeId, Ticket, TraceEvent};
+use consensusctl_core::transport::CHECKS_PER_TURN;
+use consensusctl_core::{
+    Checked, Decode as _, Index, Input, Message as _, NodeId, Refused, Ticket, TraceEvent,
+};
 use consensusctl_engine::{
     ClientCall, CoreInput, CoreOutput, Effects, Event, ExecutorWork, LogJob, SegmentJob,
 };
@@ -18,15 +21,64 @@ use super::traces::is_traced;
 use crate::coverage;
 use crate::invariants::agreement::Agreement;
 use crate::invariants::steps::StepCheck;
+use crate::world::costs::Costs;
 use crate::world::event::{AttemptResult, Sent, SimEvent, StageStep};
-use crate::world::node::{ClientRequest, ReplyTo};
+use crate::world::node::{Arrival, ClientRequest, ReplyTo};
 use crate::world::voting_clients::CLIENT;
 use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// Verifies a message that has arrived, and passes it to the protocol after the simulated time for checking its
-    /// signatures. The messages of one sender are verified one after another.
-    pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> CheckResult {
+    /// Handles the arrival of a message at node `n`. `sent` is `None` for the message of a client.
+    pub(crate) fn deliver(&mut self, n: usize, sent: Option<Sent>, message: P::Message) -> CheckResult {
+        let arrival = Arrival { sent, message };
+        if self.wait_for_core(n) == 0 && self.replica(n).core.unchecked.is_empty() {
+            self.check_arrival(n, arrival)?;
+            return self.on_message_queued(n);
+        }
+        let sender = sent.map(|sent| sent.by);
+        self.replica(n).core.unchecked.entry(sender).or_default().push_back(arrival);
+        self.wake_core(n);
+        Ok(())
+    }
+
+    /// Checks a few waiting messages of each sender. As on real links, a sender that floods node `n` mostly delays itself.
+    fn check_waiting_messages(&mut self, n: usize) -> CheckResult {
+        if self.replica(n).core.unchecked.is_empty() {
+            return Ok(());
+        }
+        let mut unchecked = std::mem::take(&mut self.replica(n).core.unchecked);
+        for queue in unchecked.values_mut() {
+            let count = queue.len().min(CHECKS_PER_TURN);
+            queue.drain(..count).try_for_each(|arrival| self.check_arrival(n, arrival))?;
+        }
+        unchecked.retain(|_, queue| !queue.is_empty());
+        self.replica(n).core.unchecked = unchecked;
+        Ok(())
+    }
+
+    fn check_arrival(&mut self, n: usize, arrival: Arrival<P::Message>) -> CheckResult {
+        match arrival.sent {
+            Some(sent) => self.check_peer_message(n, sent, arrival.message),
+            None => self.check_client_message(n, arrival.message),
+        }
+    }
+
+    /// Runs the protocol's check of a message, on the processor of node `n`.
+    pub(crate) fn verify(
+        &mut self,
+        n: usize,
+        from: NodeId,
+        message: P::Message,
+    ) -> Result<Checked<P::Message>, Refused> {
+        let key_uses = self.key_uses(n);
+        let decoding = Costs::of_message(message.size());
+        let checked = Checked::new::<P>(&self.replica(n).checker, from, message);
+        self.occupy_core(n, decoding + self.signature_work(n, key_uses));
+        checked
+    }
+
+    /// Validates a message from a peer, and queues it for the core of node `to`.
+    fn check_peer_message(&mut self, to: usize, sent: Sent, message: P::Message) -> CheckResult {
         let from = sent.by;
         let client = P::client_of(&message);
         // Adversaries stop with the other clients. Under load, a replica with a slow disk is always behind the others.
@@ -34,29 +86,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         let sender = self.nodes[from].id;
-        let receiver = self.nodes[to].id;
-        let verified = self.plan.keys[&receiver].uses().verifications;
         let are_honest = !self.nodes[from].byzantine && !self.nodes[to].byzantine;
         let varied =
             (!W::IS_INTERACTIVE && are_honest && self.is_varied(&message, false)).then(|| message.clone());
         let traced = (self.trace.is_on() && self.nodes[from].byzantine).then(|| message.clone());
-        let checked = Checked::new::<P>(&self.replica(to).checker, sender, message);
-        let cost = self.costs.of_signatures(self.plan.keys[&receiver].uses().verifications - verified);
+        let checked = self.verify(to, sender, message);
         if let Some(message) = varied.filter(|sent| checked.as_ref().is_ok_and(|it| it.get() == sent)) {
             let of_receiver = self.replica(to).checker.clone();
             self.vary(&of_receiver, sender, &message)?;
         }
-        let now = self.now;
-        let done = self.replica(to).core.contact.checked_at.entry(from).or_default();
-        *done = now.max(*done) + cost;
-        let delay = *done - now;
         let known = self.replica(to).sequencer.protocol().configuration().index;
         match checked {
-            Ok(message) if delay > 0 => {
-                self.later(to, delay, StageStep::Message { from: sender, sent, message });
+            Ok(message) => {
+                self.replica(to).loops.core.push_message(sender, message, Some(sent));
                 Ok(())
             }
-            Ok(message) => self.arrived(to, sender, sent, message),
             Err(refused) if self.nodes[from].byzantine => {
                 if let Some(message) = traced {
                     self.trace_refused(to, sent, &message, refused.why);
@@ -86,25 +130,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         is_ahead && !self.observed.members.rekeyed.is_empty()
     }
 
-    /// Queues a validated message from `from` for the core of node `n`.
-    pub(super) fn arrived(
-        &mut self,
-        n: usize,
-        from: NodeId,
-        sent: Sent,
-        message: Checked<P::Message>,
-    ) -> CheckResult {
-        self.replica(n).loops.core.push_message(from, message, Some(sent));
-        self.on_message_queued(n)
-    }
-
     /// Wakes the core of node `n` for a message, at once or after a moment in which more inputs may arrive.
-    pub(crate) fn on_message_queued(&mut self, n: usize) -> CheckResult {
+    fn on_message_queued(&mut self, n: usize) -> CheckResult {
         if self.replica(n).core.waking {
             return Ok(());
         }
         if W::IS_INTERACTIVE || self.handover.chance(PROMPT_PER_MILLE) {
-            return self.run_batch(n);
+            return self.run_core(n);
         }
         self.replica(n).core.waking = true;
         let delay = self.handover.between(1, 300);
@@ -179,12 +211,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.later(n, delay, StageStep::Report(event.into()));
     }
 
+    /// Sends a report to the core of node `n` at the time `at`. The later reports of other threads do not wait for it.
+    pub(super) fn report_at(&mut self, n: usize, at: u64, report: Input<P::Message>) {
+        let core = &mut self.replica(n).core;
+        core.delayed_reports += 1;
+        let arrives_at = at.max(core.reports_at);
+        self.later(n, arrives_at - self.now, StageStep::Report(report.into()));
+    }
+
     /// Handles the arrival of a delayed report at the core of node `n`.
     pub(super) fn on_report(&mut self, n: usize, report: Event<P::Message>) -> CheckResult {
         let replica = self.replica(n);
         replica.core.delayed_reports -= 1;
         replica.loops.core.push_report(report);
-        if replica.core.waking { Ok(()) } else { self.run_batch(n) }
+        if replica.core.waking { Ok(()) } else { self.run_core(n) }
     }
 
     /// Schedules a batch of the core of node `n`, unless a batch is scheduled already.
@@ -196,7 +236,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     pub(super) fn wake(&mut self, n: usize) -> CheckResult {
         self.replica(n).core.waking = false;
-        self.run_batch(n)
+        self.run_core(n)
+    }
+
+    /// Lets the core of node `n` check messages and run a batch, now or as soon as the core is done with its earlier work.
+    fn run_core(&mut self, n: usize) -> CheckResult {
+        if self.wait_for_core(n) > 0 {
+            self.wake_core(n);
+            return Ok(());
+        }
+        self.check_waiting_messages(n)?;
+        self.run_batch(n)?;
+        if self.nodes[n].replica.as_ref().is_some_and(|replica| !replica.core.unchecked.is_empty()) {
+            self.wake_core(n);
+        }
+        Ok(())
     }
 
     /// Lets the core of node `n` handle everything that has arrived, and carries out the effects. The node may be down
@@ -207,6 +261,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let now = self.nodes[n].clock.at(self.now);
         let time = self.wall_time(n);
+        let key_uses = self.key_uses(n);
+        let mut steps = 0;
         loop {
             let replica = self.replica(n);
             let next = replica.loops.core.next_input(now, || time, &mut replica.sequencer);
@@ -215,7 +271,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.trace.cause =
                 sent.map(|sent| DecisionCause { from: self.nodes[sent.by].place, id: sent.id });
             self.step_protocol(n, event)?;
+            steps += 1;
         }
+        self.occupy_core(n, steps * Costs::STEP_US + self.signature_work(n, key_uses));
         self.trace.cause = None;
         let is_removed = self.follow_members(n);
         self.carry_out(n);
@@ -284,7 +342,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         replica.core.timer_at = None;
         if replica.sequencer.deadline().is_some_and(|deadline| deadline <= clock.at(now)) {
-            return self.run_batch(n);
+            return self.run_core(n);
         }
         self.set_timer(n);
         Ok(())

@@ -36,6 +36,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
         let now = self.nodes[n].clock.at(self.now);
+        let bytes_before = self.nodes[n].disk.counters().bytes;
         let replica = self.replica(n);
         replica.log.sync_began = now;
         let written = replica.loops.log.write(now, &mut replica.logger);
@@ -45,7 +46,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match written {
             Ok(true) => {
                 self.replica(n).log.syncing = true;
-                let delay = self.sync_delay(n);
+                let bytes = self.nodes[n].disk.counters().bytes - bytes_before;
+                let written_at = self.nodes[n].host.disk.carry(self.now, bytes);
+                let delay = written_at - self.now + self.sync_delay(n);
                 self.replica(n).totals.fsync_last_us = delay;
                 self.later(n, delay, StageStep::LogSynced);
                 Ok(())
@@ -171,7 +174,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match self.replica(n).logger.reader().read(request.clone()) {
             Ok(records) => {
                 self.check_read(n, &request, &records)?;
-                self.report(n, Input::Records(records));
+                let bytes = records.records.iter().map(|record| record.len() as u64).sum();
+                let read_at = self.nodes[n].host.disk.carry(self.now, bytes);
+                self.report_at(n, read_at, Input::Records(records));
             }
             Err(error) => return self.disk_failed(n, &error),
         }

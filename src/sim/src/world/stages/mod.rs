@@ -23,8 +23,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Carries out a step of a running node.
     pub(crate) fn step(&mut self, n: usize, step: StageStep<P, W>) -> CheckResult {
         match step {
-            StageStep::Message { from, sent, message } => self.arrived(n, from, sent, message)?,
-            StageStep::FromClient(message) => self.on_client_message(n, message)?,
+            StageStep::FromClient(message) => self.deliver(n, None, message)?,
             StageStep::Links => self.on_links_tick(n)?,
             StageStep::Dial => self.dial_all(n, false)?,
             StageStep::Report(event) => self.on_report(n, event)?,
@@ -48,10 +47,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.nodes[n].replica.as_mut().expect("steps reach only running nodes")
     }
 
-    /// Passes work to the next stage, immediately or after a moment.
+    /// Passes work to the next stage, immediately or after a moment, but not before the core has finished the work.
     fn hand_over(&mut self, n: usize, step: StageStep<P, W>) {
         let what = SimEvent::Node { node: n, incarnation: self.nodes[n].incarnation, step };
-        if self.handover.chance(700) {
+        let wait = self.wait_for_core(n);
+        if wait > 0 {
+            self.queue.at(self.now + wait, what);
+        } else if self.handover.chance(700) {
             self.queue.immediately(what);
         } else {
             let most = if !W::IS_INTERACTIVE && self.handover.chance(20) { 20_000 } else { 300 };

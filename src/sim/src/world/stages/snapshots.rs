@@ -34,8 +34,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let replica = self.replica(n);
             replica.apply.snapshot_work = Duration::from_micros(delay / DELAY_PER_WORK);
             let has_work = !replica.snapshot_store.is_idle();
+            let io_until = replica.apply.snapshot_io_until;
             let rest = self.until_snapshot_deadline(n).filter(|_| has_work).unwrap_or(0);
-            self.later(n, delay.max(rest), StageStep::SnapshotStore);
+            let io_wait = io_until.saturating_sub(self.now);
+            self.later(n, io_wait + delay.max(rest), StageStep::SnapshotStore);
         }
     }
 
@@ -56,11 +58,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         let now = self.nodes[n].clock.at(self.now);
+        let bytes_before = self.nodes[n].disk.counters().bytes;
         let replica = self.replica(n);
         let result = match replica.loops.snapshots.step(now, &mut replica.snapshot_store) {
             Ok(result) => result,
             Err(error) => return self.disk_failed(n, &error),
         };
+        let mut bytes = self.nodes[n].disk.counters().bytes - bytes_before;
+        if let Some(SnapshotResult::Piece(piece)) = &result {
+            bytes += piece.data.as_ref().map_or(0, |data| data.len() as u64);
+        }
+        if bytes > 0 {
+            self.replica(n).apply.snapshot_io_until = self.nodes[n].host.disk.carry(self.now, bytes);
+        }
         self.states_are_released(n)?;
         let replica = self.replica(n);
         replica.apply.snapshotting = false;
