@@ -121,7 +121,11 @@ fn documented(words: &str) -> &'static str {
 fn the_documented_scenario_runs_on_both_protocols_in_the_simulator_and_on_etcd() {
     let temp = tempfile::tempdir().unwrap();
     // A loaded machine may well stall for longer than the example allows.
-    let mine = file(temp.path(), "my.toml", &documented("shows").replace("\"20s\"", "\"60s\""));
+    let text = documented("shows").replace("\"20s\"", "\"60s\"");
+    // However generous these targets are, an engine that reports no writes or no leaders misses them.
+    let targets = "min_goodput = 0.1\nmax_latency = { p10 = '20s' }\nmax_leader_changes = 1000";
+    let text = text.replacen("wait 50 writes", "start writer --count 3\nwait 50 writes", 1) + targets;
+    let mine = file(temp.path(), "my.toml", &text);
     assert!(run(temp.path(), &["test", &mine]).ok().stdout.ends_with("2 passed, 0 failed\n"));
     for protocol in ["raft", "pbft"] {
         run(temp.path(), &["sim", "--scenario", &mine, "--protocol", protocol, "--seeds", "2"]).ok();

@@ -8,7 +8,7 @@ use consensusctl_core::{Decode, Encode, NodeId, Scheme, SimpleStateMachine};
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
 use consensusctl_scenario::{Engine, Scenario};
-use consensusctl_telemetry::EventKind;
+use consensusctl_telemetry::{EventKind, Fact};
 
 use super::*;
 
@@ -337,6 +337,42 @@ fn each_fault_of_a_scenario_has_its_effect_until_it_is_healed() {
     }
     assert!(failure_of("kill 1\nexpect refused 2", 1).unwrap().contains("node 2 acknowledged one (line 3"));
     assert!(failure_of("kill 1\nexpect served all", 1).unwrap().contains("each of [1] serves a client"));
+}
+
+const NARROW_LARGE_VALUE: &str = include_str!("../../../tests/weaknesses/narrow-large-value.toml");
+const SLOW_CATCH_UP: &str = include_str!("../../../tests/weaknesses/slow-catch-up.toml");
+
+fn run_scenario(simulator: Simulator, text: &str, tracing: Tracing) -> RunReport {
+    let scenario = Scenario::parse("test", text).unwrap();
+    simulator.run(&RunOptions { tracing, ..simulator.options_for(&scenario).unwrap() })
+}
+
+#[test]
+fn known_weakness_large_values_on_narrow_links_disrupt_the_cluster() {
+    let narrow = NARROW_LARGE_VALUE.replace("wait 20s", "wait 5s");
+    let wide = narrow.replace("uplink =", "# uplink =");
+    let symptoms =
+        [(Simulator::of::<Raft>(), "the leader changed"), (Simulator::of::<Pbft>(), "the goodput was")];
+    for (simulator, symptom) in symptoms {
+        let failure = run_scenario(simulator, &narrow, Tracing::Off).failure.unwrap();
+        assert!(failure.detail.contains(symptom), "{failure:?}");
+        assert_eq!(run_scenario(simulator, &wide, Tracing::Off).failure, None);
+    }
+}
+
+#[test]
+fn known_weakness_a_pbft_replica_on_narrow_links_fetches_each_batch_many_times() {
+    let narrow = SLOW_CATCH_UP.replace("20s", "12s");
+    let report = run_scenario(Simulator::of::<Pbft>(), &narrow, Tracing::All);
+    let failure = report.failure.unwrap();
+    assert!(failure.detail.contains("wait caught-up 4"), "{failure:?}");
+    let is_fetch = |fact: &Fact| matches!(fact, Fact::Send(message) if message.name == "FetchBatch");
+    let fetches = report.trace.iter().filter(|event| is_fetch(&event.fact)).count();
+    assert!(fetches > 1000, "{fetches} requests for 100 batches");
+
+    let wide = narrow.replace("link set", "# link set");
+    assert_eq!(run_scenario(Simulator::of::<Pbft>(), &wide, Tracing::Off).failure, None);
+    assert_eq!(run_scenario(Simulator::of::<Raft>(), &narrow, Tracing::Off).failure, None);
 }
 
 #[test]
