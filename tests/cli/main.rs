@@ -19,5 +19,6 @@ mod sim;
 mod support;
 mod terminal;
 mod trace;
+mod unsimulated;
 mod upgrade;
 mod web_ui_commands;
