@@ -426,6 +426,8 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) unchecked: BTreeMap<Option<usize>, VecDeque<Arrival<P::Message>>>,
     /// The open calls: the client at the other end of each reply channel.
     pub(crate) waiting: BTreeMap<Ticket, ReplyTo>,
+    /// The calls for which the current batch or round has produced a reply or a rejection.
+    pub(crate) decided: Vec<Ticket>,
     /// The commands of this node's clients that are neither rejected nor handed to the apply thread.
     pub(crate) pending: BTreeSet<RequestId>,
     /// For each read that waits for its read point: the last index that was committed on any node when it was
@@ -458,6 +460,7 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
             timer_at: None,
             reports_at: 0,
             delayed_reports: 0,
+            decided: Vec::new(),
             requests: Vec::new(),
             waking: false,
             busy_until: 0,

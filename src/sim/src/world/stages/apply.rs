@@ -10,7 +10,7 @@ use consensusctl_telemetry::FaultFact;
 
 use crate::world::event::{AttemptResult, StageStep};
 use crate::world::node::WrongState;
-use crate::world::{ReplyOf, Workload, World};
+use crate::world::{Workload, World};
 
 /// The number of log slots between two comparisons of the simulated nodes' state digests.
 const DIGEST_EVERY: u64 = 64;
@@ -138,6 +138,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Completes the apply thread's current piece of work: delivers its results, and begins the next piece.
     pub(super) fn executed(&mut self, n: usize) -> CheckResult {
+        self.expect_replies_of_executor(n);
         let replica = self.nodes[n].replica.as_mut().expect("steps reach only running nodes");
         let mut outputs = std::mem::take(&mut replica.loops.apply_outputs);
         let mut no_observer = ();
@@ -165,6 +166,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
         self.replica(n).loops.apply_outputs = outputs;
+        self.callers_are_answered(n)?;
         self.execute(n)
     }
 
@@ -203,22 +205,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.apply.queries_busy_until = processor.finish(replica.apply.queries_busy_until.max(now), cost);
         let delay = replica.apply.queries_busy_until - now;
         self.later(n, delay, StageStep::Reply(channel, reply));
-    }
-
-    pub(super) fn reply_to_all(&mut self, n: usize, answers: Vec<(Ticket, ReplyOf<W>)>) {
-        for (ticket, reply) in answers {
-            self.reply(n, ticket, AttemptResult::Reply(reply));
-        }
-    }
-
-    /// Answers the caller that waits for this ticket, if there still is one.
-    pub(super) fn reply(&mut self, n: usize, ticket: Ticket, answer: AttemptResult<ReplyOf<W>>) {
-        if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
-            if !self.nodes[n].byzantine {
-                self.workload.on_reply(n, ticket, &answer);
-            }
-            self.answer(n, caller, answer);
-        }
     }
 
     /// Returns the state digest that node `n` reports to its protocol for `index`.

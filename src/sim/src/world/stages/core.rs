@@ -277,6 +277,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.trace.cause = None;
         let is_removed = self.follow_members(n);
         self.carry_out(n);
+        self.callers_are_answered(n)?;
         if is_removed && self.nodes[n].replica.is_some() {
             return self.end_removed(n);
         }
@@ -514,6 +515,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for work in &effects.execute {
             self.check_work(n, work)?;
         }
+        self.expect_replies_of_core(n, effects);
         for (ticket, _) in &effects.answered {
             self.no_longer_pending(n, *ticket);
         }
@@ -563,6 +565,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     let origin = replica.loops.core.ids().origin();
                     replica.links.commits.on_commit(origin, replica.sequencer.protocol(), slots);
                 }
+                // A command that is committed in the batch of its rejection gets its reply from the apply thread.
+                replica.core.decided.retain(|decided| channels.iter().all(|(ticket, _)| ticket != decided));
                 replica.loops.apply.accept_commands(channels);
                 self.give_executor(n, work);
             }

@@ -6,6 +6,7 @@
 mod apply;
 mod core;
 mod log;
+mod replies;
 mod shadows;
 mod snapshots;
 mod traces;
