@@ -351,7 +351,7 @@ impl Checkpoints {
         let dissenters = votes.filter(differs).map(|vote| vote.body.replica).collect();
         let previous = self.low_water_mark();
         self.needed =
-            fetching.range(..previous).chain([&previous]).map(|sequence| Index(sequence.0)).collect();
+            fetching.range(..sequence).chain([&previous]).map(|sequence| Index(sequence.0)).collect();
         self.stable = stable;
         self.kept = previous;
         self.signed = self.signed.split_off(&sequence.next());

@@ -3,10 +3,10 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use consensusctl_core::{Input, SnapshotSize};
+use consensusctl_core::{Input, NodeId, SnapshotSize};
 
 use super::cluster::{Cluster, PIECES};
-use crate::message::{FetchMembers, Message, Sequence};
+use crate::message::{FetchMembers, FetchState, Message, Sequence, Status, View};
 use crate::testing::Signers;
 
 fn fill(cluster: &mut Cluster, counters: std::ops::RangeInclusive<u64>) {
@@ -401,4 +401,37 @@ fn whoever_lacks_many_changes_of_the_members_is_sent_all_of_them_at_once() {
         true
     });
     assert_eq!(sent.get() as u64, CHANGES);
+}
+
+#[test]
+fn a_fetched_state_is_kept_even_if_its_checkpoint_was_never_stable_here() {
+    let mut cluster = Cluster::new(4);
+    for counter in 1..=8 {
+        cluster.put_without_checkpoints_to(2, counter, "x");
+    }
+    let fetching = Sequence(4);
+    let status = Status {
+        view: View::ZERO,
+        active: true,
+        view_changes: 0,
+        stable: fetching,
+        committed: Sequence::ZERO,
+        fetching,
+        replica: NodeId(4),
+    };
+    cluster.inject(4, 2, Message::Status(Signers::new(4).signer(4).sign(status)));
+    while cluster.deliver_if(
+        |envelope| matches!(envelope.message, Message::Checkpoint(vote) if vote.body.sequence == Sequence(8)),
+    ) {}
+    assert_eq!(cluster.detail(2, "low_water_mark"), 8);
+    cluster.inject(
+        4,
+        2,
+        Message::FetchState(FetchState { sequence: fetching, number: 0, shared: Bytes::new() }),
+    );
+    assert!(
+        cluster.deliver_if(
+            |envelope| matches!(&envelope.message, Message::State(state) if state.data.is_some())
+        )
+    );
 }
