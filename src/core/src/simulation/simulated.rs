@@ -276,9 +276,6 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// and `replica` is the state that it has recovered.
     fn replaced(&mut self, _node: NodeId, _data: DataId, _replica: &P, _snapshot: Option<&SnapshotMeta>) {}
 
-    /// Called just before the step in which a node is asked to transfer its leadership.
-    fn dismissed(&mut self, _node: NodeId) {}
-
     /// Called when a snapshot has become durable on a node, whether the node took the snapshot itself or received it.
     fn snapshot(&mut self, _node: NodeId, _meta: &SnapshotMeta) {}
 

@@ -220,7 +220,6 @@ impl<P: Simulated> SteppedCluster<P> {
                 }
             }
             NodeAction::Resign => {
-                step.invariants.iter_mut().for_each(|invariants| invariants.dismissed(step.host.id));
                 step.inputs.push_back(Input::TransferLeadership(None).into());
             }
             NodeAction::Crash => step.restart()?,

@@ -87,12 +87,48 @@ const SNAPSHOT_IS_INTERRUPTED: &[Move] = &[
     Move::new(2500, PowerLoss, Victim::Reaching("a follower installs a snapshot"), 200),
 ];
 
+/// A replica falls behind, and its first source disappears. The replica then restarts with half of a state.
+const SOURCE_DISAPPEARS: &[Move] = &[
+    Move::new(0, Isolate, Victim::Any, 2000),
+    Move::new(2000, Isolate, Victim::Reaching("a replica serves a piece of a state"), 1100),
+    Move::new(3000, PowerLoss, Victim::Reaching("a replica has half of a state"), 200),
+];
+
+/// A replica falls behind. The members and the primary change while the replica fetches a state.
+const TRANSFER_IS_OVERTAKEN: &[Move] = &[
+    Move::new(0, Isolate, Victim::Any, 2000),
+    Move::new(2000, Members, Victim::LeaderWhen("a replica serves a piece of a state"), 100),
+    Move::new(2000, Isolate, Victim::Reaching("a replica has half of a state"), 600),
+    Move::new(2000, Transfer, Victim::LeaderWhen("a replica installs a state"), 100),
+];
+
+/// The reports for a replica's reads are held back, across a restart of the replica and across a membership change.
+const REPORTS_ARRIVE_LATE: &[Move] = &[
+    Move::new(0, Clog, Victim::Leader, 700),
+    Move::new(300, Kill, Victim::LeaderWhen("a replica begins a round of reads"), 20),
+    Move::new(1500, Clog, Victim::Reaching("a replica begins a round of reads"), 700),
+    Move::new(1600, Members, Victim::Leader, 100),
+];
+
+/// A primary is cut off with batches that nobody else has. The next primary later resigns, its successor is cut off, and
+/// a replica restarts during that view change.
+const SUCCESSOR_FAILS: &[Move] = &[
+    Move::new(0, Isolate, Victim::Leader, 1100),
+    Move::new(2000, Isolate, Victim::Reaching("a primary announces its view"), 1300),
+    Move::new(2001, Transfer, Victim::Leader, 100),
+    Move::new(2500, Kill, Victim::Reaching("a replica leaves its view"), 100),
+];
+
 /// All plots, each with its relative frequency. A plot that seldom succeeds is more frequent.
-const PLOTS: [(&[Move], u32); 4] = [
+const PLOTS: [(&[Move], u32); 8] = [
     (OLD_ENTRIES_RETURN, 4),
     (CONFIGURATION_IS_REPLACED, 2),
     (HANDOVER_FAILS, 1),
     (SNAPSHOT_IS_INTERRUPTED, 1),
+    (SOURCE_DISAPPEARS, 1),
+    (TRANSFER_IS_OVERTAKEN, 1),
+    (REPORTS_ARRIVE_LATE, 1),
+    (SUCCESSOR_FAILS, 1),
 ];
 
 /// Draws plots that follow each other until the time `end`, and returns their faults and the time at which the last

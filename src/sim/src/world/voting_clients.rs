@@ -501,16 +501,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
             };
             let voters =
                 members.map(|members| voters_in(members, self.plan.participants.nodes)).unwrap_or_default();
+            let faults = voters.len().saturating_sub(1) / 3;
+            let is_trusted =
+                *index >= self.operator.checkpoint.index && faults >= self.operator.checkpoint.min_faults;
             answer == accepted
-                && voters.iter().filter(|id| senders.contains(id)).count()
-                    > voters.len().saturating_sub(1) / 3
+                && is_trusted
+                && voters.iter().filter(|id| senders.contains(id)).count() > faults
         };
         if self.plan.participants.outside_the_fault_model || answers.iter().any(is_quorum) {
             return Ok(());
         }
         Err(Violation::new(
             "answers-rest-on-a-quorum",
-            "a client accepts an answer without f + 1 voters of one configuration",
+            "a client accepts an answer without f + 1 voters of one trusted configuration",
         ))
     }
 

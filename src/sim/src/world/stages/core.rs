@@ -384,7 +384,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     self.observed.invariants.read_arrived(id, *read);
                 }
             }
-            Input::TransferLeadership(_) => self.observed.invariants.dismissed(id),
             _ => {}
         }
     }
