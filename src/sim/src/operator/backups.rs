@@ -138,6 +138,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.check_state(self.nodes[n].id, &restored, &configuration)?;
         self.forge_state(&empty, &*snapshot, &restored, rng)?;
         self.compare_with_earlier(restored, rng)?;
+        self.try_wrong_directory(n, rng)?;
         Ok(true)
     }
 

@@ -6,3 +6,4 @@ mod new_keys;
 mod recovery_checks;
 mod requested_changes;
 pub(crate) mod signed_changes;
+mod wrong_directories;

@@ -26,6 +26,27 @@ pub(super) fn segments(disk: &FaultyDisk) -> Vec<(u64, DurableFile)> {
     disk.durable_files(Path::new(LOG_DIR), |name| number_in(name, ".wal"))
 }
 
+/// The durable content of each segment.
+pub(crate) fn log_content(disk: &FaultyDisk) -> Vec<Vec<u8>> {
+    segments(disk).iter().map(|(_, file)| file.read(<[u8]>::to_vec)).collect()
+}
+
+/// Damages the first batch of the newest segment in which another batch follows. Returns whether there is such a segment.
+pub(crate) fn damage_first_batch(disk: &FaultyDisk) -> bool {
+    let has_two = |segment: &[u8]| {
+        Batch::at(segment, FIRST_BATCH).is_some_and(|first| Batch::at(segment, first.end).is_some())
+    };
+    let Some((id, _)) = segments(disk).into_iter().rfind(|(_, file)| file.read(has_two)) else {
+        return false;
+    };
+    disk.rot(
+        &Path::new(LOG_DIR).join(format!("{id:016x}.wal")),
+        (FIRST_BATCH + BATCH_HEADER_BYTES) as u64,
+        1,
+    );
+    true
+}
+
 /// A durable snapshot. The default stands for none.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SnapshotFile {

@@ -1,0 +1,53 @@
+//! A drill in which the operator starts a node on a data directory that the node must refuse.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_engine::{self as engine, EngineConfig};
+use consensusctl_wal::{Crash, Disk as _, FaultyDisk};
+
+use crate::invariants::engine::files;
+use crate::world::{DATA_DIR, Workload, World};
+
+impl<P: Simulated, W: Workload> World<P, W> {
+    /// Tries to start node `n` on a flawed copy of its disk. The start must fail, and must leave the log as it is.
+    pub(super) fn try_wrong_directory(&self, n: usize, rng: &mut Rng) -> CheckResult {
+        let mut disk = self.nodes[n].disk.crash(&Crash::Lose);
+        let mut config = EngineConfig { create: None, ..self.engine_config(n) };
+        let dir = Path::new(DATA_DIR);
+        let mut lock = None;
+        let flaw = match rng.below(6) {
+            0 => {
+                config.cluster_id += 1;
+                "belongs to another cluster"
+            }
+            1 => {
+                config.id.0 += 1;
+                "belongs to another node"
+            }
+            2 => {
+                lock = disk.lock(&dir.join("lock")).ok();
+                "is in use"
+            }
+            3 => {
+                disk.remove(&dir.join(rng.pick(&["identity", "boots"])))
+                    .expect("a running node has these files");
+                "lacks a file"
+            }
+            4 if files::damage_first_batch(&disk) => "has a damaged batch",
+            _ => {
+                disk = FaultyDisk::new();
+                "is gone"
+            }
+        };
+        let log = files::log_content(&disk);
+        let is_refused = engine::open(Arc::new(disk.clone()), config, self.workload.machine()).is_err();
+        drop(lock);
+        if is_refused && files::log_content(&disk) == log {
+            return Ok(());
+        }
+        let detail = format!("node {} uses or changes a data directory that {flaw}", self.nodes[n].id);
+        Err(Violation::new("wrong-directories-are-refused", detail))
+    }
+}
