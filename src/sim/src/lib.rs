@@ -31,7 +31,7 @@
 //! | `faults`, `nemesis` | the kinds of faults, a run's schedule or a scenario's steps, and their effects |
 //! | `operator` | membership changes, new keys, backups and recovery |
 //! | `workload` | the state machine, its clients and its invariants: `kv` for the store, `simple` for any other |
-//! | `invariants` | agreement between the nodes; each protocol adds its own [`InvariantChecker`] |
+//! | `invariants` | agreement between the nodes, shadows of the engine, and the reference state; each protocol adds its own [`InvariantChecker`] |
 //! | `search` | sweeps, coverage guidance, shrinking, saved runs, and causality analysis |
 //! | `session` | a run whose faults and requests come from a user, and the link that repeats it |
 //! | `exhaustive` | all runs of a few small cases, instead of random ones |
@@ -67,7 +67,6 @@
 //! # Limits
 //!
 //! - gRPC, tokio and threads are not simulated. Scenarios on real clusters test these.
-//! - Directory entries are never lost. Whether a new file survives a crash depends only on the disk's model.
 //! - Monotonic clocks never go backward, because the contract excludes this. Wall clocks do.
 
 mod coverage;
