@@ -85,7 +85,7 @@ enum MemberCommand {
         /// The member to move
         #[arg(value_name = "ID", value_parser = parse::member)]
         id: NodeId,
-        /// Its new address
+        /// The member's new address
         #[arg(value_name = "HOST:PORT", value_parser = parse::address)]
         address: String,
     },

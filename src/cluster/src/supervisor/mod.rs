@@ -55,7 +55,7 @@ pub(crate) struct SupervisorSetup {
 
 /// A function that starts the web UI (`consensusctl_lab::ui`) for a cluster, and returns the UI's address.
 ///
-/// Its arguments are the cluster's directory and the port to listen on. Port 0 selects any free port.
+/// The arguments are the cluster's directory and the port to listen on. Port 0 selects any free port.
 pub type ServeWebUi = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
 
 /// Runs the nodes of a cluster and injects faults into them.

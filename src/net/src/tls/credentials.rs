@@ -51,7 +51,7 @@ pub struct CredentialFiles {
     pub member: Zeroizing<String>,
     /// The private key and the certificates that the node presents to clients, if they differ from the member's.
     pub server: Option<Zeroizing<String>>,
-    /// Whose certificates the node accepts.
+    /// The rules that decide which certificates the node accepts.
     pub policy: TrustPolicy,
 }
 

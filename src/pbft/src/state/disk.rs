@@ -60,7 +60,7 @@ impl ReplicaDisk {
 
     /// Like [`write`](Self::write), for a record that is copied to the end of the log after each snapshot.
     ///
-    /// Its size does not count towards the next snapshot, because large records would otherwise trigger snapshots
+    /// The copy does not count towards the next snapshot, because large records would otherwise trigger snapshots
     /// endlessly.
     pub(crate) fn write_again(&mut self, now: Time, record: Record, records: &mut Vec<(Lsn, Record)>) -> Lsn {
         self.waits_since.get_or_insert(now);

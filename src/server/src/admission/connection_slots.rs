@@ -134,7 +134,7 @@ pub(crate) struct ConnectionSlot {
 impl ConnectionSlots {
     /// Returns the process-wide pool of connection slots.
     ///
-    /// Its capacity is the process's limit on file descriptors, minus a reserve. All ports share one pool because that
+    /// The capacity is the process's limit on file descriptors, minus a reserve. All ports share one pool because that
     /// limit applies to them together.
     pub(crate) fn of_this_process() -> Self {
         static SLOTS: LazyLock<ConnectionSlots> = LazyLock::new(|| {

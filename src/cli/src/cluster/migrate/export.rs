@@ -34,7 +34,7 @@ pub(crate) struct ExportArgs {
     /// A client certificate for etcd
     #[arg(long, value_name = "FILE", requires = "to_cacert")]
     to_cert: Option<PathBuf>,
-    /// Its private key, if that is in a file of its own
+    /// The private key of --to-cert, if the key is in a file of its own
     #[arg(long, value_name = "FILE", requires = "to_cert")]
     to_key: Option<PathBuf>,
     /// Log in to etcd as this user
