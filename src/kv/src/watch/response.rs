@@ -84,7 +84,10 @@ pub enum WatchError {
     #[error("mvcc: duplicate watch ID provided on the WatchStream")]
     DuplicateId,
     /// The watches of all clients take too much memory.
-    #[error("the node's watches have reached their memory limit: cancel some, or use another node")]
+    #[error(
+        "rpc error: code = ResourceExhausted desc = the node's watches have reached their memory limit: cancel some, \
+         or use another node"
+    )]
     NoMemory,
     /// The caller may not read the keys.
     #[error("rpc error: code = {} desc = {}", code_of(*.0), .0)]
