@@ -18,8 +18,7 @@ const MOST_VIEW_CHANGES: usize = 3;
 /// The memory that a waiting command takes in addition to its request, in bytes.
 const COMMAND_OVERHEAD: usize = 256;
 
-/// How long a view must serve requests promptly before a replica's timeouts must be back at their initial values, in
-/// multiples of the request timeout.
+/// The length of prompt service after which a replica has to reset its timers, in multiples of the request timeout.
 const GOOD_SERVICE: u32 = 6;
 
 /// Checks that replicas bound their memory, leave faulty primaries in time, and reset their timeouts afterwards.

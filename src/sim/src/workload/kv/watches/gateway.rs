@@ -24,7 +24,7 @@ pub(crate) struct GatewayWatch {
     current: Option<ReplicaWatches>,
     /// The changes that the gateway has accepted, in spans of consecutive revisions. The last span is still growing.
     spans: Vec<WatchSpan>,
-    /// The highest revision before which the gateway believes everything to be compacted.
+    /// The revision of the last compaction that the gateway has accepted from the replicas.
     compacted: i64,
     was_ended_by_liars: bool,
 }
