@@ -109,7 +109,10 @@ impl Shadow {
     fn duty_for_entries<'a>(&self, append: &'a AppendEntries) -> Duty<'a> {
         let AppendEntries { prev_index, prev_term, .. } = *append;
         if prev_index >= self.base && self.log.term_at(prev_index) != Some(prev_term) {
-            probe!(Trigger, "a follower lacks the last entries of a past term", if prev_term < self.term && prev_term == self.log.last_term());
+            probe!(
+                Trigger, "a follower lacks the last entries of a past term",
+                if prev_term < self.term && prev_term == self.log.last_term()
+            );
             let index = self.log.last_up_to_term(prev_term).min(prev_index).max(self.base);
             let term = self.log.term_at(index).unwrap_or_default();
             return Duty {
@@ -149,7 +152,10 @@ impl Shadow {
         }
         let other =
             self.receiving.take_if(|receiving| receiving.from != from || receiving.meta != piece.meta);
-        probe!("a partly received snapshot gives way to another", if other.is_some_and(|other| other.next > 0));
+        probe!(
+            "a partly received snapshot gives way to another",
+            if other.is_some_and(|other| other.next > 0)
+        );
         let deadline = step.now + PIECE_PATIENCE * step.patience();
         let receiving = self.receiving.get_or_insert_with(|| Receiving {
             from,
@@ -186,7 +192,10 @@ impl Shadow {
             }
             InstallProgress::Done(meta) => {
                 let continues = self.log.term_at(meta.index) == Some(meta.epoch);
-                probe!("a snapshot replaces a longer log", if !continues && self.log.last_index() > meta.index);
+                probe!(
+                    "a snapshot replaces a longer log",
+                    if !continues && self.log.last_index() > meta.index
+                );
                 require!(
                     !continues || !step.resets_log(),
                     "snapshots-are-installed-rightly",

@@ -141,7 +141,10 @@ impl Shadow {
         let is_alone = occasion.is_heartbeat && !tenure.has_quorum(configuration, true, is_heard);
         let must_go = occasion.ends_handover && (step.has_stalled_disk() || !self.votes_in(configuration));
         probe!("a handover fails, and the leader must go", if must_go);
-        probe!("a handover fails while proposals wait", if occasion.ends_handover && self.requests.commands().next().is_some());
+        probe!(
+            "a handover fails while proposals wait",
+            if occasion.ends_handover && self.requests.commands().next().is_some()
+        );
         if self.is_reconfigured(step) || step.resets_log() {
             return Ok(());
         }
@@ -206,7 +209,10 @@ impl Shadow {
         }
         let appends = self.log.last_index() > step.earlier.last;
         let is_open = tenure.handover.is_none();
-        probe!(Trigger, "a leader appends to a committed log", if appends && self.commit == step.earlier.last && !occasion.is_elected);
+        probe!(
+            Trigger, "a leader appends to a committed log",
+            if appends && self.commit == step.earlier.last && !occasion.is_elected
+        );
         require!(is_open || !appends, "handovers-go-to-who-can-win", "appends entries during a handover");
         let is_missing = |id: &RequestId| !tenure.uncommitted.contains(id);
         let mut missing = None;

@@ -124,7 +124,10 @@ impl Shadow {
         let replaced = self.log.put(lsn, entry);
         let Some(first) = replaced.first() else { return Ok(()) };
         probe!(Rare, "an entry is replaced before it is durable", if has_undurable);
-        probe!("an entry is replaced for which a client waits", if replaced.iter().filter_map(Entry::id).any(|id| self.requests.has_proposal(id)));
+        probe!(
+            "an entry is replaced for which a client waits",
+            if replaced.iter().filter_map(Entry::id).any(|id| self.requests.has_proposal(id))
+        );
         if first.term > term {
             self.disk.replaces_later_term = Some(index);
         }

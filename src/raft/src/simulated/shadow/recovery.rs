@@ -1,4 +1,4 @@
-//! Restarts: the shadow replays all records that the server ever wrote, whereas the server reads what its disk has kept.
+//! Restarts: the shadow replays all records that the server ever wrote, including the deleted records.
 
 use std::sync::Arc;
 
@@ -56,7 +56,10 @@ impl Shadow {
             self.voted_for = None;
         }
         if self.log.term_at(index) != Some(term) {
-            probe!(Rare, "a server restarts with a log that contradicts its snapshot", if self.log.last_index() >= index);
+            probe!(
+                Rare, "a server restarts with a log that contradicts its snapshot",
+                if self.log.last_index() >= index
+            );
             self.disk.needs_reset = self.log.lsn_at(self.log.last_index()).is_some_and(|lsn| lsn >= released);
             self.log.reset(index, term);
             self.journal.push((Lsn::ZERO, Record::Reset { index, term }));
@@ -85,7 +88,10 @@ impl Shadow {
                     let would_apply =
                         |old: &Entry| old.index > self.snapshot && old.configuration().is_some();
                     probe!("a server restarts with a replaced entry on its disk", if is_kept);
-                    probe!("a server restarts with a replaced configuration on its disk", if is_kept && replaced.iter().any(would_apply));
+                    probe!(
+                        "a server restarts with a replaced configuration on its disk",
+                        if is_kept && replaced.iter().any(would_apply)
+                    );
                 }
                 Record::Reset { index, term } => self.log.reset(*index, *term),
                 Record::Commit(index) => self.commit = self.commit.max(*index),

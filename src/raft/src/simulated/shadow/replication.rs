@@ -109,7 +109,10 @@ impl Follower {
         match body {
             Body::AppendEntriesResponse(response) if self.data <= Some(response.data) => {
                 if self.data.is_some_and(|data| data < response.data) {
-                    probe!("a follower loses entries that it has acknowledged to its leader", if self.matched > Index::ZERO);
+                    probe!(
+                        "a follower loses entries that it has acknowledged to its leader",
+                        if self.matched > Index::ZERO
+                    );
                     *self = Self::new(self.id, step);
                 }
                 self.data = Some(response.data);

@@ -1,4 +1,4 @@
-//! The proposals and reads of a server's own clients: forwarding, retries, timeouts and rejections (Diss. §6.3, §6.4).
+//! The proposals and reads of a server's own clients: forwarding, retries, timeouts and rejections.
 
 use std::collections::BTreeMap;
 
@@ -263,7 +263,10 @@ impl Shadow {
             let void = read
                 .asked
                 .take_if(|(_, at)| resend == Some(Resend::NewLeader) || step.fires(*at + step.patience()));
-            probe!("a forwarded read outlives its leader", if void.is_some() && resend == Some(Resend::NewLeader));
+            probe!(
+                "a forwarded read outlives its leader",
+                if void.is_some() && resend == Some(Resend::NewLeader)
+            );
             read.asked = read.asked.or(request);
             require!(
                 read.asked.is_some() || !must_ask,
