@@ -2,25 +2,28 @@
 //!
 //! A plot consists of ordinary [`Injection`]s, so a failed run is shrunk and replayed as usual. A plot applies to each
 //! protocol that has all of the plot's triggers.
+//!
+//! An *opening* is a plot that needs a healthy cluster, so openings come before all other faults. An *ambush* is a plot
+//! that waits among the other faults until they bring about its trigger.
 
 use consensusctl_core::simulation::Rng;
 use consensusctl_scenario::FaultKind;
-use consensusctl_scenario::FaultKind::{Clog, Isolate, Kill, Members, PowerLoss, StallSync, Transfer};
+use consensusctl_scenario::FaultKind::{
+    FullDisk, Isolate, Kill, Members, Pause, PowerLoss, SlowSync, StallSync, Transfer,
+};
 
 use super::schedule::{Injection, Target, trigger_delay};
 
-/// When the first plot begins, in microseconds. A new cluster has a leader by then.
-const FIRST_PLOT_US: u64 = 1_000_000;
+/// When the first opening begins, in microseconds. A new cluster has a leader by then.
+const FIRST_OPENING_US: u64 = 1_000_000;
 
-/// How long a plot has the cluster to itself, in microseconds.
-const PLOT_US: u64 = 4_000_000;
+/// How long an opening has the cluster to itself, in microseconds.
+const OPENING_US: u64 = 4_000_000;
 
 /// The nodes that a fault of a plot hits.
 #[derive(Clone, Copy)]
 enum Victim {
     Leader,
-    /// A random node.
-    Any,
     /// As many nodes as leave a majority even after the loss of one more node.
     Spares,
     /// The next node that reaches this trigger.
@@ -46,7 +49,7 @@ impl Move {
     const fn trigger(&self) -> Option<&'static str> {
         match self.victim {
             Victim::Reaching(trigger) | Victim::LeaderWhen(trigger) => Some(trigger),
-            Victim::Leader | Victim::Any | Victim::Spares => None,
+            Victim::Leader | Victim::Spares => None,
         }
     }
 }
@@ -73,66 +76,54 @@ const CONFIGURATION_IS_REPLACED: &[Move] = &[
     Move::new(1, Kill, Victim::Reaching("the replacement of a configuration becomes durable"), 200),
 ];
 
-/// A leader with a stalled disk hands over, but its messages are held back.
+/// A leader with a stalled disk hands over, but is cut off. Its entries are replaced before they are durable.
 const HANDOVER_FAILS: &[Move] = &[
     Move::new(0, StallSync, Victim::Leader, 2000),
-    Move::new(0, Clog, Victim::Reaching("a leader begins a handover"), 700),
+    Move::new(0, Isolate, Victim::Reaching("a leader begins a handover"), 700),
 ];
 
-/// A follower falls behind. Its snapshot is interrupted, and the leader changes during the installation.
-const SNAPSHOT_IS_INTERRUPTED: &[Move] = &[
-    Move::new(0, Isolate, Victim::Any, 2500),
-    Move::new(2500, Isolate, Victim::Reaching("a follower has half of a snapshot"), 200),
-    Move::new(2500, Transfer, Victim::LeaderWhen("a follower gets the last piece of a snapshot"), 100),
-    Move::new(2500, PowerLoss, Victim::Reaching("a follower installs a snapshot"), 200),
+/// A leader is cut off until a snapshot replaces its log, and loses power before its disk has discarded that log.
+const LONG_LOG_IS_DISCARDED: &[Move] = &[
+    Move::new(0, Isolate, Victim::Leader, 3500),
+    Move::new(0, PowerLoss, Victim::Reaching("a snapshot replaces a longer log"), 200),
 ];
 
-/// A replica falls behind, and its first source disappears. The replica then restarts with half of a state.
-const SOURCE_DISAPPEARS: &[Move] = &[
-    Move::new(0, Isolate, Victim::Any, 2000),
-    Move::new(2000, Isolate, Victim::Reaching("a replica serves a piece of a state"), 1100),
-    Move::new(3000, PowerLoss, Victim::Reaching("a replica has half of a state"), 200),
-];
-
-/// A replica falls behind. The members and the primary change while the replica fetches a state.
-const TRANSFER_IS_OVERTAKEN: &[Move] = &[
-    Move::new(0, Isolate, Victim::Any, 2000),
-    Move::new(2000, Members, Victim::LeaderWhen("a replica serves a piece of a state"), 100),
-    Move::new(2000, Isolate, Victim::Reaching("a replica has half of a state"), 600),
-    Move::new(2000, Transfer, Victim::LeaderWhen("a replica installs a state"), 100),
-];
-
-/// The reports for a replica's reads are held back, across a restart of the replica and across a membership change.
-const REPORTS_ARRIVE_LATE: &[Move] = &[
-    Move::new(0, Clog, Victim::Leader, 700),
-    Move::new(300, Kill, Victim::LeaderWhen("a replica begins a round of reads"), 20),
-    Move::new(1500, Clog, Victim::Reaching("a replica begins a round of reads"), 700),
-    Move::new(1600, Members, Victim::Leader, 100),
-];
-
-/// A primary is cut off with batches that nobody else has. The next primary later resigns, its successor is cut off, and
-/// a replica restarts during that view change.
-const SUCCESSOR_FAILS: &[Move] = &[
-    Move::new(0, Isolate, Victim::Leader, 1100),
-    Move::new(2000, Isolate, Victim::Reaching("a primary announces its view"), 1300),
-    Move::new(2001, Transfer, Victim::Leader, 100),
-    Move::new(2500, Kill, Victim::Reaching("a replica leaves its view"), 100),
-];
-
-/// All plots, each with its relative frequency. A plot that seldom succeeds is more frequent.
-const PLOTS: [(&[Move], u32); 8] = [
+/// The openings, each with its relative frequency. An opening that seldom succeeds is more frequent.
+const OPENINGS: [(&[Move], u32); 4] = [
     (OLD_ENTRIES_RETURN, 4),
-    (CONFIGURATION_IS_REPLACED, 2),
+    (CONFIGURATION_IS_REPLACED, 1),
     (HANDOVER_FAILS, 1),
-    (SNAPSHOT_IS_INTERRUPTED, 1),
-    (SOURCE_DISAPPEARS, 1),
-    (TRANSFER_IS_OVERTAKEN, 1),
-    (REPORTS_ARRIVE_LATE, 1),
-    (SUCCESSOR_FAILS, 1),
+    (LONG_LOG_IS_DISCARDED, 2),
 ];
 
-/// Draws plots that follow each other until the time `end`, and returns their faults and the time at which the last
-/// plot is over. Uses only the given `faults` and `triggers`.
+const FIRST_PIECE: &str = "a follower gets the first piece of a snapshot";
+const PART_CONFIRMED: &str = "a follower has confirmed a part of a snapshot";
+const LAST_PIECE: &str = "a follower gets the last piece of a snapshot";
+
+const AMBUSHES: [&[Move]; 7] = [
+    // A snapshot is resumed, loses its first pieces, becomes outdated, or loses its sender.
+    &[Move::new(0, Isolate, Victim::Reaching(PART_CONFIRMED), 400)],
+    &[Move::new(0, Kill, Victim::Reaching(PART_CONFIRMED), 100)],
+    &[Move::new(0, Isolate, Victim::Reaching(FIRST_PIECE), 2000)],
+    &[Move::new(0, Transfer, Victim::LeaderWhen(PART_CONFIRMED), 100)],
+    // The messages of a new leader meet an installation.
+    &[
+        Move::new(0, Transfer, Victim::LeaderWhen(FIRST_PIECE), 100),
+        Move::new(0, Pause, Victim::Reaching(LAST_PIECE), 1500),
+    ],
+    // The log changes while records are read back.
+    &[Move::new(0, SlowSync, Victim::Reaching("a leader reads entries back from its disk"), 1500)],
+    // A leader's disk stays full for long enough to run out of segments.
+    &[Move::new(0, FullDisk, Victim::Reaching("a leader appends to a committed log"), 8000)],
+];
+
+/// How many runs in a thousand have a given ambush.
+const AMBUSH_PER_MILLE: u64 = 200;
+
+/// Draws the plots of a run whose faults stop at the time `end`. Uses only the given `faults` and `triggers`.
+///
+/// Returns the faults of the plots, and the time at which the last opening is over. Half of the runs have openings,
+/// which take up to a third of the time. A run that is too short for an opening has no ambush either.
 pub(super) fn draw(
     rng: &mut Rng,
     faults: &[(FaultKind, u32)],
@@ -144,33 +135,44 @@ pub(super) fn draw(
         faults.iter().any(|(fault, weight)| *fault == step.fault && *weight > 0)
             && step.trigger().is_none_or(|trigger| triggers.contains(&trigger))
     };
-    let weights = PLOTS.map(|(plot, weight)| if plot.iter().all(is_possible) { weight } else { 0 });
+    let weights = OPENINGS.map(|(plot, weight)| if plot.iter().all(is_possible) { weight } else { 0 });
+    let room = (end / 3).saturating_sub(FIRST_OPENING_US) / OPENING_US;
+    let openings = if nodes >= 3 && rng.chance(500) { room } else { 0 };
     let mut injections = Vec::new();
     let mut over = 0;
-    let mut start = FIRST_PLOT_US;
-    while start + PLOT_US <= end
-        && let Some(drawn) = rng.weighted(&weights)
-    {
-        for step in PLOTS[drawn].0 {
-            let count = if matches!(step.victim, Victim::Spares) { nodes.saturating_sub(3) / 2 } else { 1 };
-            let first = rng.below(nodes as u64) as usize;
-            for node in first..first + count {
-                let hits_leader = matches!(step.victim, Victim::Leader | Victim::LeaderWhen(_));
-                injections.push(Injection {
-                    number: injections.len(),
-                    at: start + step.after_ms * 1000,
-                    trigger: step.trigger(),
-                    lasts: rng.between(step.lasts_ms * 900, step.lasts_ms * 1100),
-                    fault: step.fault,
-                    target: if hits_leader { Target::Leader } else { Target::Node(node % nodes) },
-                    seed: prompt_seed(rng),
-                });
-            }
+    for position in 0..openings {
+        let Some(drawn) = rng.weighted(&weights) else { break };
+        let start = FIRST_OPENING_US + position * OPENING_US;
+        add(rng, OPENINGS[drawn].0, start, nodes, &mut injections);
+        over = start + OPENING_US;
+    }
+    for plot in AMBUSHES {
+        if room > 0 && plot.iter().all(is_possible) && rng.chance(AMBUSH_PER_MILLE) {
+            let start = rng.between(over, end / 2);
+            add(rng, plot, start, nodes, &mut injections);
         }
-        start += PLOT_US;
-        over = start;
     }
     (injections, over)
+}
+
+/// Appends the faults of a plot that begins at the time `start` to `injections`.
+fn add(rng: &mut Rng, plot: &[Move], start: u64, nodes: usize, injections: &mut Vec<Injection>) {
+    for step in plot {
+        let count = if matches!(step.victim, Victim::Spares) { nodes.saturating_sub(3) / 2 } else { 1 };
+        let hits_leader = matches!(step.victim, Victim::Leader | Victim::LeaderWhen(_));
+        let first = rng.below(nodes as u64) as usize;
+        for node in first..first + count {
+            injections.push(Injection {
+                number: injections.len(),
+                at: start + step.after_ms * 1000,
+                trigger: step.trigger(),
+                lasts: rng.between(step.lasts_ms * 900, step.lasts_ms * 1100),
+                fault: step.fault,
+                target: if hits_leader { Target::Leader } else { Target::Node(node % nodes) },
+                seed: prompt_seed(rng),
+            });
+        }
+    }
 }
 
 /// Draws a seed with which a fault follows its trigger without a delay.
@@ -191,7 +193,8 @@ mod tests {
 
     #[test]
     fn each_trigger_of_a_plot_exists() {
-        for name in PLOTS.iter().flat_map(|(plot, _)| *plot).filter_map(Move::trigger) {
+        for name in OPENINGS.iter().map(|(plot, _)| *plot).chain(AMBUSHES).flatten().filter_map(Move::trigger)
+        {
             assert!(
                 Probe::all().any(|probe| probe.name == name && probe.kind == ProbeKind::Trigger),
                 "{name}"

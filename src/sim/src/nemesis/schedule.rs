@@ -84,8 +84,7 @@ pub(super) fn trigger_delay(seed: u64) -> u64 {
 /// Draws a random schedule of faults for a cluster of `nodes` nodes, up to the time `end` in microseconds.
 ///
 /// Some runs have few faults and others many, because both kinds find bugs. Three runs in four get additional faults,
-/// which start when a node reaches one of the marked code branches in `triggers`. Half of the runs begin with
-/// [plots].
+/// which start when a node reaches one of the marked code branches in `triggers`. Some runs also have [plots].
 pub(crate) fn draw(
     rng: &mut Rng,
     faults: &[(FaultKind, u32)],
@@ -98,12 +97,11 @@ pub(crate) fn draw(
     let sudden = theme(rng, faults.iter().map(|(fault, weight)| u32::from(SUDDEN.contains(fault)) * weight));
     // Plots have their own random numbers, so that a new plot changes only the runs that have plots.
     let mut plot_rng = Rng::new(rng.clone().any(), 4);
-    let time_for_plots = if nodes >= 3 && plot_rng.chance(500) { end / 3 } else { 0 };
-    let (mut injections, plots_end) = plots::draw(&mut plot_rng, faults, triggers, nodes, time_for_plots);
+    let (mut injections, openings_end) = plots::draw(&mut plot_rng, faults, triggers, nodes, end);
     let mut triggers = triggers.to_vec();
     rng.shuffle(&mut triggers);
     triggers.truncate(*rng.pick(&[0, 2, 3, 6]));
-    let mut at = plots_end.max(500_000);
+    let mut at = openings_end.max(500_000);
     while at < end {
         at += rng.between(1, 2 * gap_ms * 1000);
         let trigger = (!triggers.is_empty() && rng.chance(400)).then(|| *rng.pick(&triggers));

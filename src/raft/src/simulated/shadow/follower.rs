@@ -169,7 +169,12 @@ impl Shadow {
                 ..Duty::default()
             };
         }
-        probe!(Trigger, "a follower has half of a snapshot", if piece.number == piece.meta.pieces / 2);
+        probe!(Trigger, "a follower gets the first piece of a snapshot", if piece.number == 0);
+        probe!(
+            Trigger,
+            "a follower has confirmed a part of a snapshot",
+            if piece.number == step.options.max_inflight_pieces && piece.number + 1 < piece.meta.pieces
+        );
         receiving.next += 1;
         receiving.deadline = deadline;
         Duty { piece: Some(piece), ..Duty::default() }
@@ -193,6 +198,7 @@ impl Shadow {
             InstallProgress::Done(meta) => {
                 let continues = self.log.term_at(meta.index) == Some(meta.epoch);
                 probe!(
+                    Trigger,
                     "a snapshot replaces a longer log",
                     if !continues && self.log.last_index() > meta.index
                 );
