@@ -1,5 +1,7 @@
 //! The operator's commands under BFT, with the steps of the real commands: see [`CurrentMembers`].
 
+use std::collections::BTreeMap;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -132,7 +134,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let step = now.next_step(&desired);
             self.check_step(&now.configuration, &step)?;
             match step {
-                ChangeStep::Take(members) => change = Some(now.change_to(&members, &desired, &file)),
+                ChangeStep::Take(members) => {
+                    self.check_phase(&now.configuration, &members)?;
+                    change = Some(now.change_to(&members, &desired, &file));
+                }
                 ChangeStep::Done => self.operator.desired = None,
                 ChangeStep::CatchUp(_) | ChangeStep::Spread(_) => {}
             }
@@ -190,6 +195,24 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Err(Violation::new(invariant, format!("the operator {what}: {}", self.nodes[n].name())));
         }
         Ok(())
+    }
+
+    /// Checks that the change from `now` to the members `next` skips no phase. `next` says whether each member votes.
+    fn check_phase(&mut self, now: &Configuration, next: &BTreeMap<NodeId, bool>) -> CheckResult {
+        let voters: Vec<NodeId> = now.ids().filter(|id| now.is_voter(*id)).collect();
+        let claims = voters.iter().filter_map(|id| self.claim_of(id.position()));
+        let informed = claims.filter(|claim| claim.can_vote && claim.configuration >= now.index).count();
+        let is_quorum = 2 * informed > voters.len() + voters.len().saturating_sub(1) / 3;
+        let what = if next.iter().any(|(id, votes)| *votes && now.get(*id).is_none()) {
+            "adds a voter that was no learner"
+        } else if voters.iter().any(|id| !next.contains_key(id)) {
+            "removes a member that still votes"
+        } else if !is_quorum && now.ids().any(|id| !next.contains_key(&id)) {
+            "removes a member before a quorum of the voters has caught up"
+        } else {
+            return Ok(());
+        };
+        Err(Violation::new("voters-have-caught-up", format!("the operator {what}")))
     }
 
     /// What a node says about itself, if it responds. A Byzantine node may claim to be far ahead, or to have nothing.
