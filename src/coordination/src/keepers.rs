@@ -184,7 +184,7 @@ impl Maintainer {
             return MaintenanceStep::default();
         }
         if limits != self.limits {
-            probe!("a running member gets other limits");
+            probe!(Cft, "a running member gets other limits");
             *self = Self::new(self.member, self.fault_model, limits);
         }
         // A Byzantine primary might not continue a compaction.

@@ -94,7 +94,7 @@ impl MaintenanceVoter {
         let voted = store.quota_of(self.member);
         let known = voted.or(store.quota.agreed);
         let wanted = self.quota.bytes(known);
-        probe!("a member adopts the cluster's quota instead of its default", if voted.is_none() && wanted != self.quota.bytes(None));
+        probe!(Cft, "a member adopts the cluster's quota instead of its default", if voted.is_none() && wanted != self.quota.bytes(None));
         let can_wait =
             voted.or(store.quota()).is_none() && store.memory() < SMALL_STORE && wanted >= LARGE_QUOTA;
         (voted != Some(wanted) && !can_wait).then_some(wanted)

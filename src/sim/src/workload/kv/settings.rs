@@ -117,8 +117,8 @@ impl WorkloadSettings {
             is_bursty: rng.chance(400),
             usual: match rng.below(12) {
                 0 => StoreLimits { quota: Some(small_quota), ..unconfigured },
-                1 => StoreLimits { memory: 8 * small_quota, ..unconfigured },
-                2..7 => StoreLimits { quota: Some(u64::MAX), ..unconfigured },
+                1 | 2 => StoreLimits { memory: 8 * small_quota, ..unconfigured },
+                3..7 => StoreLimits { quota: Some(u64::MAX), ..unconfigured },
                 _ => unconfigured,
             },
             corrects_limits: rng.chance(500),

@@ -86,7 +86,7 @@ impl<P: Simulated> World<P, Kv> {
             task.times.start_over();
         }
         if task.keeper.on_outcome(is_ordered) {
-            let status = self.replica(n).sequencer.status();
+            let Some(status) = self.ask_status(n)? else { return Ok(()) };
             self.check_leases(n, &status)
         } else if is_ordered {
             Err(Violation::new(

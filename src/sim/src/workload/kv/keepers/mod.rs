@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use consensusctl_coordination::CHECK_INTERVAL;
 use consensusctl_core::simulation::{CheckResult, Simulated};
-use consensusctl_core::{Encode as _, FaultModel, NodeId};
+use consensusctl_core::{Encode as _, FaultModel, NodeId, Status};
 use consensusctl_kv::{Maintenance, Payload};
 use expiry::ExpiryTask;
 use maintenance::MaintenanceTask;
@@ -62,7 +62,7 @@ impl<P: Simulated> World<P, Kv> {
             }
             return Ok(());
         }
-        let status = self.replica(n).sequencer.status();
+        let Some(status) = self.ask_status(n)? else { return Ok(()) };
         self.check_leases(n, &status)?;
         self.poll_lease_time(n, status.leader)?;
         if self.progress.quiet.is_none() {
@@ -75,6 +75,17 @@ impl<P: Simulated> World<P, Kv> {
             self.notify_progress(n);
         }
         self.check_maintenance(n, &status)
+    }
+
+    /// Asks node `n` for its status. Returns `None` if the node has gone down instead.
+    ///
+    /// The core handles an overdue timer before it answers, so the status accounts for a suspension that has just ended.
+    fn ask_status(&mut self, n: usize) -> CheckResult<Option<Status>> {
+        let now = self.nodes[n].clock.at(self.now);
+        if self.replica(n).sequencer.deadline().is_some_and(|due| due < now) {
+            self.run_batch(n)?;
+        }
+        Ok(self.nodes[n].replica.as_ref().map(|replica| replica.sequencer.status()))
     }
 
     fn propose(&mut self, n: usize, asker: Asker, maintenance: Maintenance) {
