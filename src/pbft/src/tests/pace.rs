@@ -276,6 +276,17 @@ fn a_reachable_primary_that_orders_nothing_leaves_out_requests_and_a_dead_one_st
 }
 
 #[test]
+fn a_suspicion_is_counted_in_one_entry_and_expires() {
+    let mut cluster = Cluster::new(4);
+    cluster.refuse(1, 3, 1);
+    cluster.refuse(1, 3, 1);
+    cluster.advance(29_000);
+    assert_eq!(suspected(&cluster, 1), [(3, "invalid messages".into())]);
+    cluster.advance(2000);
+    assert_eq!(suspected(&cluster, 1), []);
+}
+
+#[test]
 fn refused_messages_make_their_sender_suspicious() {
     let mut cluster = Cluster::new(4);
     let mut request = cluster.sign(1, "a");

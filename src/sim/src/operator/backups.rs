@@ -10,13 +10,14 @@ use bytes::Bytes;
 use consensusctl_core::machine::{Restore as _, Snapshot};
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::{
-    BootstrapMember, Committed, Configuration, Epoch, FaultModel, Index, Lsn, State, StateMachine,
+    BootstrapMember, Committed, Configuration, FaultModel, Index, Lsn, State, StateMachine,
 };
-use consensusctl_engine::{self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor};
+use consensusctl_engine::{self as engine, Backup, BackupOrigin, EngineConfig, Survivor};
 use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::LifecycleFact;
 use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode};
 
+use super::recovery_choice::{Candidate, check_choice};
 use crate::invariants::reference::{check_digests, check_partial_transfer};
 use crate::world::event::SimEvent;
 use crate::world::{CLUSTER_ID, DATA_DIR, RngStream, Workload, World};
@@ -215,18 +216,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let empty = self.workload.machine();
         let mut examined = 0;
         let mut judged = Ok(());
-        let mut furthest = None;
+        let mut candidates = Vec::new();
         let best = engine::salvage::<P, _>(&disk, &survivors, (&trusted, &empty), &mut |id, candidate| {
             examined += 1;
-            furthest = furthest.max(candidate.as_deref().ok().map(rank));
+            candidates.extend(candidate.as_deref().ok().map(Candidate::of));
             if judged.is_ok() {
                 judged = self.judge_candidate(id, candidate);
             }
         });
         judged?;
-        if P::FAULT_MODEL == FaultModel::Crash && best.as_ref().map(rank) != furthest {
-            return Err(Violation::new("recovery-loses-nothing", "the most up-to-date log is not chosen"));
-        }
+        let max_liars =
+            (P::FAULT_MODEL == FaultModel::Byzantine).then_some(self.operator.checkpoint.min_faults);
+        check_choice(best.as_ref(), &candidates, max_liars)?;
         if best.is_none() && examined < survivors.len() {
             return Ok(false); // The protocol does not implement `salvage`, which is optional.
         }
@@ -242,11 +243,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             None => Ok(false),
         }
     }
-}
-
-/// Without liars, a recovery must prefer a complete state, and then the most up-to-date log.
-fn rank<M>(candidate: &Salvage<M>) -> (bool, (Epoch, Index)) {
-    (candidate.incomplete.is_none(), candidate.last)
 }
 
 fn pieces_of(snapshot: &dyn Snapshot) -> Vec<Bytes> {

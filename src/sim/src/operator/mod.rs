@@ -4,6 +4,7 @@ mod backups;
 pub(crate) mod membership;
 mod new_keys;
 mod recovery_checks;
+mod recovery_choice;
 mod requested_changes;
 pub(crate) mod signed_changes;
 mod wrong_directories;

@@ -11,13 +11,16 @@ use crate::invariants::engine::files;
 use crate::world::{DATA_DIR, Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// Tries to start node `n` on a flawed copy of its disk. The start must fail, and must leave the log as it is.
+    /// Tries to start node `n` on a flawed copy of its disk. The start must fail.
+    ///
+    /// The attempt must leave the log as it is, unless the flaw is in the snapshot.
     pub(super) fn try_wrong_directory(&self, n: usize, rng: &mut Rng) -> CheckResult {
         let mut disk = self.nodes[n].disk.crash(&Crash::Lose);
         let mut config = EngineConfig { create: None, ..self.engine_config(n) };
         let dir = Path::new(DATA_DIR);
         let mut lock = None;
-        let flaw = match rng.below(6) {
+        let mut may_open_log = false;
+        let flaw = match rng.below(7) {
             0 => {
                 config.cluster_id += 1;
                 "belongs to another cluster"
@@ -36,6 +39,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 "lacks a file"
             }
             4 if files::damage_first_batch(&disk) => "has a damaged batch",
+            5 if files::damage_snapshot(&disk) => {
+                may_open_log = true; // Opening an intact log erases the bytes after its end.
+                "has a damaged snapshot"
+            }
             _ => {
                 disk = FaultyDisk::new();
                 "is gone"
@@ -44,7 +51,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let log = files::log_content(&disk);
         let is_refused = engine::open(Arc::new(disk.clone()), config, self.workload.machine()).is_err();
         drop(lock);
-        if is_refused && files::log_content(&disk) == log {
+        if is_refused && (may_open_log || files::log_content(&disk) == log) {
             return Ok(());
         }
         let detail = format!("node {} uses or changes a data directory that {flaw}", self.nodes[n].id);

@@ -98,6 +98,8 @@ struct VotingProcess<P: Simulated> {
     loss: u64,
     /// When the process last handed a command to the protocol's client.
     proposed_at: u64,
+    /// The incarnations for which an answer has reached this process.
+    answered: BTreeSet<u64>,
 }
 
 struct WaitingCaller {
@@ -114,6 +116,16 @@ struct WaitingCaller {
 type Answers = BTreeMap<(Bytes, Index), BTreeSet<NodeId>>;
 
 impl<P: Simulated> VotingProcess<P> {
+    /// Checks that the request `id` is a read, or belongs to an incarnation that a replica has answered.
+    fn check_opened(&self, id: RequestId) -> CheckResult {
+        let is_read = self.callers.get(&id.counter).is_none_or(|caller| caller.reads);
+        if is_read || self.answered.contains(&id.incarnation) {
+            return Ok(());
+        }
+        let detail = format!("a client sends the write {id} before any replica has answered its incarnation");
+        Err(Violation::new("writes-follow-an-answer", detail))
+    }
+
     /// Checks that no call is left whose deadline has come by `now`, and that the process wakes up for the others.
     fn check_deadlines(&self, now: u64) -> CheckResult {
         let Some(first) = self.callers.values().map(|caller| caller.deadline).min() else { return Ok(()) };
@@ -140,6 +152,7 @@ impl<P: Simulated> VotingProcess<P> {
     fn note_answers(&mut self, sender: NodeId, message: &P::Message) {
         let Some((configuration, outcomes)) = P::outcomes(message) else { return };
         for (id, outcome) in outcomes {
+            self.answered.extend(outcome.answer().map(|_| id.incarnation));
             let caller = self.callers.get_mut(&id.counter).filter(|caller| caller.id == Some(id));
             if let Some((caller, answer)) = caller.zip(outcome.answer()) {
                 caller.answers.entry((answer.clone(), configuration)).or_default().insert(sender);
@@ -281,6 +294,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 0
             },
             proposed_at: self.now,
+            answered: BTreeSet::new(),
         };
         self.clients.running.insert(pid, process);
         if kind == ProcessKind::Gateway {
@@ -520,6 +534,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn note_proposals(&mut self, process: &mut VotingProcess<P>, proposals: &[Proposal]) -> CheckResult {
         self.observed.invariants.proposed(CLIENT, proposals);
         for Proposal { id, command, .. } in proposals {
+            process.check_opened(*id)?;
             self.clients.generations.insert(id.incarnation, process.generation);
             let request = ClientRequest::Command(command.clone());
             let committed = self.observed.agreement.last();

@@ -47,6 +47,15 @@ pub(crate) fn damage_first_batch(disk: &FaultyDisk) -> bool {
     true
 }
 
+/// Flips a bit in the middle of the newest snapshot. Returns whether the disk has a snapshot.
+pub(crate) fn damage_snapshot(disk: &FaultyDisk) -> bool {
+    let SnapshotFile { index, bytes } = newest_snapshot(disk);
+    if bytes > 0 {
+        disk.rot(&Path::new(SNAPSHOT_DIR).join(format!("{:016x}.snap", index.0)), bytes as u64 / 2, 1);
+    }
+    bytes > 0
+}
+
 /// A durable snapshot. The default stands for none.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SnapshotFile {
