@@ -322,6 +322,11 @@ impl Replica {
         (self.checkpoints.most_kept(), self.views.most_kept())
     }
 
+    /// When the stalest of the kept signs of a faulty peer last occurred. Used by the simulator.
+    pub(crate) fn stalest_suspicion(&self) -> Option<Time> {
+        self.suspicions.stalest()
+    }
+
     /// The slots that are kept.
     pub(crate) fn slots(&self) -> &std::collections::BTreeMap<Sequence, crate::state::ordering::Slot> {
         self.ordering.slots()

@@ -274,7 +274,10 @@ impl Promises {
             && state.lost_in.is_some_and(|config_index| view.config_index() <= config_index)
         {
             // The log has the COMMITs that have decided a slot. To pass them on is not a vote.
-            let is_passed_on = matches!(promise, Promise::Prepared(_, at, digest) if state.holds(&Promise::Committed(at, digest)));
+            let is_passed_on = match promise {
+                Promise::Prepared(_, at, digest) => state.holds(&Promise::Committed(at, digest)),
+                _ => false,
+            };
             if is_passed_on && state.lost.contains(&promise) {
                 return Ok(());
             }

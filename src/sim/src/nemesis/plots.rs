@@ -9,7 +9,7 @@
 use consensusctl_core::simulation::Rng;
 use consensusctl_scenario::FaultKind;
 use consensusctl_scenario::FaultKind::{
-    FullDisk, Isolate, Kill, Members, Pause, PowerLoss, SlowSync, StallSync, Transfer,
+    FullDisk, Isolate, Kill, Members, Pause, PowerLoss, SlowSync, StallSync, Transfer, WrongState,
 };
 
 use super::schedule::{Injection, Target, trigger_delay};

@@ -154,7 +154,7 @@ impl Transfer {
                 facts,
                 is_next && is_agreed && *repair == facts.earlier.diverged.is_some(),
                 "stored-pieces-were-requested",
-                "stores piece {} of {} (repair: {repair}), but waits for piece {} of the stable state at {at} from node {}",
+                "stores piece {} of {} (repair: {repair}), but waits for piece {} of {at} from node {}",
                 piece.number,
                 piece.meta.index,
                 self.stored,
@@ -189,18 +189,12 @@ impl Transfer {
     fn check_request(&mut self, facts: &Facts, to: NodeId, fetch: &FetchState) -> CheckResult {
         let FetchState { sequence, number, ref shared } = *fetch;
         let source = self.turn.source;
-        let has_failed = self.turn.failed.is_some();
-        if to != source
-            || number < self.turn.requested
-            || has_failed && number == self.stored && self.duty.is_none()
-        {
+        let may_switch = self.turn.failed.is_some() || self.is_turn_over(facts, SILENT_INTERVALS);
+        // If the replica has only one peer, the next turn has the same source.
+        let asks_again = number < self.turn.requested || may_switch && self.duty != Some(Duty::RequestMore);
+        if to != source || asks_again {
             probe!("a transfer resumes at another replica", if self.stored > 0);
-            ensure!(
-                facts,
-                has_failed || self.is_turn_over(facts, SILENT_INTERVALS),
-                "transfers-are-frugal",
-                "gives up on node {source} too early"
-            );
+            ensure!(facts, may_switch, "transfers-are-frugal", "gives up on node {source} too early");
             let next = facts.peers().find(|peer| *peer > source).or(facts.peers().next());
             ensure!(
                 facts,
@@ -291,7 +285,8 @@ impl Transfer {
 
 impl Fetching {
     pub(super) fn note_crash(&self) {
-        probe!("a replica restarts in the middle of a transfer", if self.transfer.as_ref().is_some_and(|it| it.stored > 0));
+        let has_pieces = self.transfer.as_ref().is_some_and(|transfer| transfer.stored > 0);
+        probe!("a replica restarts in the middle of a transfer", if has_pieces);
     }
 
     pub(super) fn before(&mut self, facts: &Facts, input: &Input<Message>) {
@@ -395,6 +390,7 @@ impl Fetching {
                 older.sequence
             );
         } else {
+            probe!(Trigger, "a replica begins to fetch a state");
             let has_waited = self
                 .behind_since
                 .is_some_and(|since| facts.now.since(since) >= facts.intervals(GAP_INTERVALS));

@@ -130,6 +130,7 @@ impl Shadow {
         let Self { facts, checks } = self;
         facts.follow_output(replica, out)?;
         retention::check(facts, out)?;
+        retention::check_suspicions(facts, replica)?;
         checks.reads.after(facts, out)?;
         checks.commands.after(facts, out)?;
         checks.serving.after(facts, out)?;

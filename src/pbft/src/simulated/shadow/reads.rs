@@ -124,7 +124,8 @@ impl Reads {
         if prepared > facts.current.executed {
             let certificate = facts.log.written.slot(prepared).prepared;
             probe!("a read report rests on a stable checkpoint alone", if certificate.is_none());
-            probe!("a read report rests on a certificate of an earlier view", if certificate.is_some_and(|(view, _)| view < facts.current.view));
+            let is_old = certificate.is_some_and(|(view, _)| view < facts.current.view);
+            probe!("a read report rests on a certificate of an earlier view", if is_old);
         }
         self.owed = Some((from, ReadReport { round, configuration: facts.members().index, prepared }));
     }
@@ -136,7 +137,7 @@ impl Reads {
             let Some(round) = read.round else { continue };
             let is_own = round.incarnation == report.round.incarnation;
             probe!("a waiting read meets a report of another configuration", if !is_current);
-            probe!(Rare, "a waiting read meets a report for an earlier incarnation", if !is_own);
+            probe!("a waiting read meets a report for an earlier incarnation", if !is_own);
             if is_current && is_own && round.number <= report.round.number {
                 read.report(from, report.prepared);
             }

@@ -21,7 +21,7 @@ pub(super) fn check(facts: &Facts, replica: &Replica) -> CheckResult {
     probe!("a replica restarts in a view change", if replay.is_changing);
     probe!("a replica restarts with an undecided certificate", if replay.last_prepared > decided.max(stable));
     probe!("a replica restarts with a log that ends before its stable checkpoint", if decided < stable);
-    probe!(Rare, "a replica restarts with a snapshot above its stable checkpoint", if facts.saved > stable);
+    probe!("a replica restarts with a snapshot above its stable checkpoint", if facts.saved > stable);
 
     // The slot of the stable checkpoint is left for later, so that the replica keeps and compares that state.
     let furthest = decided.min(stable.prev()).max(facts.saved);

@@ -1,4 +1,4 @@
-//! Checks what a replica saves and releases: the records in its log, and the states in its memory.
+//! Checks what a replica saves and releases: the records in its log, and the states and suspicions in its memory.
 
 use std::time::Duration;
 
@@ -7,12 +7,15 @@ use consensusctl_core::{Lsn, Release, probe};
 
 use super::facts::{Facts, PeerReport};
 use crate::message::Sequence;
+use crate::replica::Replica;
 use crate::state::context::Out;
 
 /// How long after a peer's STATUS a replica must keep what the peer needs for a state transfer.
 const TRANSFER_PATIENCE: Duration = Duration::from_secs(3);
 /// How many bytes the log may grow before a replica may give up on a peer's state transfer.
 const TRANSFER_BYTES: usize = 64 << 20;
+/// How long a replica may remember a sign of a faulty peer that does not occur again.
+const SUSPICION_LIFETIME: Duration = Duration::from_secs(30);
 
 /// Checks the requests to save and to release in `out`, and applies these requests to `facts`.
 pub(super) fn check(facts: &mut Facts, out: &Out) -> CheckResult {
@@ -32,12 +35,23 @@ pub(super) fn check(facts: &mut Facts, out: &Out) -> CheckResult {
     out.release.as_ref().map_or(Ok(()), |release| release_states(facts, release))
 }
 
+/// Checks at the start of each status interval that the replica has forgotten its old suspicions.
+pub(super) fn check_suspicions(facts: &Facts, replica: &Replica) -> CheckResult {
+    if facts.is_tick
+        && let Some(last) = replica.stalest_suspicion()
+    {
+        let age = facts.now.since(last);
+        ensure!(facts, age <= SUSPICION_LIFETIME, "suspicions-expire", "keeps a suspicion for {age:?}");
+    }
+    Ok(())
+}
+
 fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
     for (subject, lsn) in &facts.log.written.lasting {
         ensure!(
             facts,
             *lsn >= first,
-            "needed-records-stay",
+            "releases-lose-nothing",
             "releases record {lsn}, its last of {subject:?}"
         );
     }
@@ -52,7 +66,7 @@ fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
         ensure!(
             facts,
             *lsn >= first || *at <= facts.saved,
-            "needed-records-stay",
+            "releases-lose-nothing",
             "releases record {lsn} of slot {at}, but its snapshot ends at {}",
             facts.saved
         );

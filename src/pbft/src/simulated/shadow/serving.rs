@@ -320,7 +320,8 @@ fn check_records_read(facts: &Facts, lookup: Option<Lookup>, out: &Out) -> Check
         let wanted = match lookup {
             Some(Lookup::Batch(FetchBatch { sequence, .. })) => {
                 let slot = facts.log.written.slot(sequence);
-                probe!(Rare, "a batch that has displaced another is read from disk", if slot.accepted.is_some_and(|(_, digest)| Some(digest) != slot.decided));
+                let has_displaced = slot.accepted.is_some_and(|(_, digest)| Some(digest) != slot.decided);
+                probe!(Rare, "a batch that has displaced another is read from disk", if has_displaced);
                 slot.decided.map(|digest| Content::Batch(sequence, digest))
             }
             Some(Lookup::CommitsAfter(committed)) => Some(Content::Commits(Sequence(committed.0 + count))),

@@ -203,6 +203,11 @@ impl Suspicions {
         self.observations.retain(|_, observation| now.since(observation.last) < OBSERVATION_LIFETIME);
     }
 
+    /// When the stalest of the kept observations last occurred.
+    pub(crate) fn stalest(&self) -> Option<Time> {
+        self.observations.values().map(|observation| observation.last).min()
+    }
+
     /// Lists the peers that this replica suspects of being faulty, with the reasons, for its status report.
     pub(crate) fn describe(&self, peers: &Peers, now: Time) -> Vec<Suspicion> {
         let ago = |time: Time| now.since(time).as_secs_f64();
