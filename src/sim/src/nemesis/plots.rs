@@ -9,7 +9,7 @@
 use consensusctl_core::simulation::Rng;
 use consensusctl_scenario::FaultKind;
 use consensusctl_scenario::FaultKind::{
-    FullDisk, Isolate, Kill, Members, Pause, PowerLoss, SlowSync, StallSync, Transfer, WrongState,
+    Clog, FullDisk, Isolate, Kill, Members, Pause, PowerLoss, SlowSync, StallSync, Transfer, WrongState,
 };
 
 use super::schedule::{Injection, Target, trigger_delay};
@@ -24,6 +24,8 @@ const OPENING_US: u64 = 4_000_000;
 #[derive(Clone, Copy)]
 enum Victim {
     Leader,
+    /// A random node.
+    Any,
     /// As many nodes as leave a majority even after the loss of one more node.
     Spares,
     /// The next node that reaches this trigger.
@@ -49,7 +51,7 @@ impl Move {
     const fn trigger(&self) -> Option<&'static str> {
         match self.victim {
             Victim::Reaching(trigger) | Victim::LeaderWhen(trigger) => Some(trigger),
-            Victim::Leader | Victim::Spares => None,
+            Victim::Leader | Victim::Any | Victim::Spares => None,
         }
     }
 }
@@ -88,19 +90,64 @@ const LONG_LOG_IS_DISCARDED: &[Move] = &[
     Move::new(0, PowerLoss, Victim::Reaching("a snapshot replaces a longer log"), 200),
 ];
 
+/// A replica falls behind, and its first source disappears. The replica then restarts with half of a state.
+const SOURCE_DISAPPEARS: &[Move] = &[
+    Move::new(0, Isolate, Victim::Any, 2000),
+    Move::new(2000, Isolate, Victim::Reaching("a replica serves a piece of a state"), 1100),
+    Move::new(3000, PowerLoss, Victim::Reaching("a replica has half of a state"), 200),
+];
+
+/// A replica falls behind. The members and the primary change while the replica fetches a state.
+const TRANSFER_IS_OVERTAKEN: &[Move] = &[
+    Move::new(0, Isolate, Victim::Any, 2000),
+    Move::new(2000, Members, Victim::LeaderWhen("a replica begins to fetch a state"), 100),
+    Move::new(2000, Isolate, Victim::Reaching("a replica serves a piece of a state"), 100),
+    Move::new(2000, Isolate, Victim::Reaching("a replica has half of a state"), 600),
+    Move::new(2000, Transfer, Victim::LeaderWhen("a replica installs a state"), 100),
+];
+
+/// The reports for a replica's reads are held back, across a restart of the replica and across a membership change.
+const REPORTS_ARRIVE_LATE: &[Move] = &[
+    Move::new(0, Clog, Victim::Leader, 700),
+    Move::new(300, Kill, Victim::LeaderWhen("a replica begins a round of reads"), 20),
+    Move::new(1500, Clog, Victim::Reaching("a replica begins a round of reads"), 700),
+    Move::new(1600, Members, Victim::Leader, 100),
+];
+
+/// A primary is cut off with batches that nobody else has. The next primary later resigns, its successor is cut off,
+/// and a replica restarts during that view change.
+const SUCCESSOR_FAILS: &[Move] = &[
+    Move::new(0, Isolate, Victim::Leader, 1100),
+    Move::new(2000, Isolate, Victim::Reaching("a primary announces its view"), 1300),
+    Move::new(2001, Transfer, Victim::Leader, 100),
+    Move::new(2500, Kill, Victim::Reaching("a replica leaves its view"), 100),
+];
+
+/// A replica's state is damaged, and the repair is held up while the replica's callers keep reading.
+const REPAIR_IS_SLOW: &[Move] = &[
+    Move::new(0, WrongState, Victim::Any, 100),
+    Move::new(0, Isolate, Victim::Reaching("a replica serves a piece of a state"), 100),
+    Move::new(0, Transfer, Victim::LeaderWhen("a replica finds its state wrong"), 100),
+];
+
 /// The openings, each with its relative frequency. An opening that seldom succeeds is more frequent.
-const OPENINGS: [(&[Move], u32); 4] = [
+const OPENINGS: [(&[Move], u32); 9] = [
     (OLD_ENTRIES_RETURN, 4),
     (CONFIGURATION_IS_REPLACED, 1),
     (HANDOVER_FAILS, 1),
     (LONG_LOG_IS_DISCARDED, 2),
+    (SOURCE_DISAPPEARS, 1),
+    (TRANSFER_IS_OVERTAKEN, 1),
+    (REPORTS_ARRIVE_LATE, 1),
+    (SUCCESSOR_FAILS, 1),
+    (REPAIR_IS_SLOW, 2),
 ];
 
 const FIRST_PIECE: &str = "a follower gets the first piece of a snapshot";
 const PART_CONFIRMED: &str = "a follower has confirmed a part of a snapshot";
 const LAST_PIECE: &str = "a follower gets the last piece of a snapshot";
 
-const AMBUSHES: [&[Move]; 7] = [
+const AMBUSHES: [&[Move]; 9] = [
     // A snapshot is resumed, loses its first pieces, becomes outdated, or loses its sender.
     &[Move::new(0, Isolate, Victim::Reaching(PART_CONFIRMED), 400)],
     &[Move::new(0, Kill, Victim::Reaching(PART_CONFIRMED), 100)],
@@ -111,6 +158,9 @@ const AMBUSHES: [&[Move]; 7] = [
         Move::new(0, Transfer, Victim::LeaderWhen(FIRST_PIECE), 100),
         Move::new(0, Pause, Victim::Reaching(LAST_PIECE), 1500),
     ],
+    // A PBFT replica loses the messages of its transfer, and resumes at another peer or begins again.
+    &[Move::new(0, Isolate, Victim::Reaching("a replica has half of a state"), 200)],
+    &[Move::new(0, Isolate, Victim::Reaching("a replica begins to fetch a state"), 100)],
     // The log changes while records are read back.
     &[Move::new(0, SlowSync, Victim::Reaching("a leader reads entries back from its disk"), 1500)],
     // A leader's disk stays full for long enough to run out of segments.

@@ -311,7 +311,7 @@ impl Fetching {
     pub(super) fn after(&mut self, facts: &Facts, out: &Out) -> CheckResult {
         if out.stored == Some(StoredAction::Abandon) {
             let abandoned = self.transfer.take();
-            probe!("messages overtake a transfer", if abandoned.is_some());
+            probe!(Rare, "messages overtake a transfer", if abandoned.is_some());
             let is_needed = abandoned.is_some_and(|it| it.is_complete() || facts.earlier.diverged.is_some());
             ensure!(
                 facts,

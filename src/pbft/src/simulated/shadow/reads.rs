@@ -155,6 +155,7 @@ impl Reads {
             self.waiting.values_mut().for_each(|read| read.reports.clear());
             self.ask_by = facts.now;
         }
+        probe!("a read meets a wrong state", if facts.current.diverged.is_some());
         self.follow_round(facts, out)?;
         for (id, point) in &out.reads {
             let read = self.waiting.remove(id);
@@ -216,7 +217,6 @@ impl Reads {
 
     fn check_rejection(&mut self, facts: &Facts, read: &WaitingRead) -> CheckResult {
         let is_state_wrong = facts.earlier.diverged.or(facts.current.diverged).is_some();
-        probe!("a read meets a wrong state", if is_state_wrong);
         if read.is_admitted && !is_state_wrong {
             let waited = facts.now.since(read.arrived);
             ensure!(
