@@ -11,6 +11,7 @@ mod learn;
 mod machine;
 mod mistakes;
 mod planted;
+mod rules;
 mod scenarios;
 mod shared_code;
 mod signals;
