@@ -324,7 +324,7 @@ impl<M: StateMachine> Executor<M> {
         done: &mut Executed<M>,
     ) {
         let Installed { meta, repair } = &installed;
-        probe!("a snapshot is installed while reads wait", if !self.reads.is_empty());
+        probe!(Cft, "a snapshot is installed while reads wait", if !self.reads.is_empty());
         probe!(Rare, "a snapshot is installed while a checkpoint is unfinished", if self.checkpoint.is_some());
         probe!(Rare, "execution has overtaken a received snapshot", if !*repair && meta.index <= self.state.applied);
         if *repair {

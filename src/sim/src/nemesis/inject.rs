@@ -95,7 +95,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             FaultKind::Kill | FaultKind::PowerLoss | FaultKind::TornWrites if up => {
                 let crash = crash_by(injection.fault, away, rng);
-                let effects = rng.below(*rng.clone().pick(&[1, 8, 40]));
+                // At a trigger, the write that is to be torn must not be synced first.
+                let is_immediate = injection.fault == FaultKind::TornWrites && injection.trigger.is_some();
+                let effects = if is_immediate { 0 } else { rng.below(*rng.clone().pick(&[1, 8, 40])) };
                 self.nodes[n].pending_crash = Some(PendingCrash { effects, crash });
             }
             // A disk can have only one pending failure.
@@ -144,7 +146,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 if rng.below(4) == 0 {
                     disk.refuse_opens(true);
                 } else {
-                    disk.set_capacity(Some(disk.used() + rng.below(64 << 10)));
+                    let most_room = *rng.pick(&[1 << 10, 64 << 10]);
+                    disk.set_capacity(Some(disk.used() + rng.below(most_room)));
                 }
                 self.nodes[n].storage.full = true;
             }

@@ -324,7 +324,7 @@ impl Wal {
         let Some(preparation) = self.preparation() else { return Err(WalError::Unprepared) };
         self.prepared(preparation.run())?;
         if self.spares.is_empty() {
-            probe!(Cft, "records wait for room on a full disk");
+            probe!(Rare, "records wait for room on a full disk");
             return Err(WalError::Full { needed, room: self.active.room() });
         }
         Ok(())

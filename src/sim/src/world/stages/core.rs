@@ -554,7 +554,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             CoreOutput::Log(work) => self.give_log(n, LogJob::Work(work)),
             CoreOutput::Send(to, message) => self.send(n, to, &message),
             CoreOutput::ReadRecords(request) => {
-                let delay = self.sync_delay(n) / 4;
+                let delay = self.read_delay(n);
                 self.give_segments(n, delay, SegmentJob::Read(request));
             }
             CoreOutput::Apply(work, channels) => {

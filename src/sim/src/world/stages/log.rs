@@ -3,11 +3,18 @@
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
 use consensusctl_core::{Input, RecordRequest};
 use consensusctl_engine::{LogJob, Logged, SegmentJob};
+use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::DiskFact;
 use consensusctl_wal::Preparation;
 
 use crate::world::event::StageStep;
 use crate::world::{Workload, World};
+
+/// How many reads of the log in a thousand are slow.
+const SLOW_READS_PER_MILLE: u64 = 30;
+
+/// The longest time of a slow read of the log, in microseconds: more than an election timeout.
+const SLOWEST_READ_US: u64 = 800_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_log(&mut self, n: usize, job: LogJob) {
@@ -65,6 +72,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let is_rare = !W::IS_INTERACTIVE && self.handover.chance(10);
         let rare = if is_rare { self.handover.between(1000, 30_000) } else { 0 };
         self.handover.between(100, 600) + rare + self.nodes[n].storage.slow_sync
+    }
+
+    /// How long node `n` takes to read records back, in microseconds.
+    ///
+    /// While disks may be slow, a few reads take so long that the log or the leader changes before they end.
+    pub(super) fn read_delay(&mut self, n: usize) -> u64 {
+        let has_random_faults =
+            !W::IS_INTERACTIVE && self.plan.options.script().is_none() && self.progress.calm.is_none();
+        if has_random_faults
+            && self.plan.options.faults.has(FaultKind::SlowSync)
+            && self.handover.chance(SLOW_READS_PER_MILLE)
+        {
+            return self.handover.below(SLOWEST_READ_US);
+        }
+        self.sync_delay(n) / 4
     }
 
     /// Completes the pending log sync of node `n`, which makes the written records durable.
