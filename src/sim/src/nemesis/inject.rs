@@ -424,6 +424,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         self.leave_some_away(&mut rng);
         self.leave_some_faults(&mut rng);
+        self.leave_some_limits(&mut rng);
         self.trace_elsewhere(Place::World, || HealFact::FaultsEnd);
     }
 

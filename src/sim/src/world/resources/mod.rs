@@ -11,6 +11,7 @@ mod uplink;
 
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_scenario::FaultKind;
+use consensusctl_telemetry::FaultFact;
 use pipe::Pipe;
 use processor::Processor;
 use uplink::Uplink;
@@ -35,6 +36,12 @@ const SLOWDOWNS: [u64; 3] = [10, 30, 100];
 
 /// How many processes compete with a node under the fault `starved-processor`.
 const BUSY_PROCESSES: [u64; 4] = [5, 20, 60, 200];
+
+/// The bandwidth of an uplink that stays narrow until the end of a run, in bytes per second: 20 Mbit/s.
+const LASTING_UPLINK_RATE: u64 = 2_500_000;
+
+/// How many processes compete with a node that stays starved until the end of a run.
+const LASTING_BUSY_PROCESSES: u64 = 20;
 
 /// How many faults of resources in a thousand affect all hosts, instead of one.
 const ALL_HOSTS_PER_MILLE: u64 = 300;
@@ -103,6 +110,28 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
+    /// May leave all hosts with a narrow uplink or a starved processor for the rest of the run. Progress and overhead are
+    /// judged only in that phase, and a cluster must still work on such hosts.
+    pub(crate) fn leave_some_limits(&mut self, rng: &mut Rng) {
+        let faults = &self.plan.options.faults;
+        let stays_narrow = faults.has(FaultKind::NarrowUplink) && rng.chance(500);
+        let stays_starved = faults.has(FaultKind::StarvedProcessor) && rng.chance(500);
+        for n in 0..self.nodes.len() {
+            if stays_narrow {
+                self.nodes[n].host.uplink.interface.narrow(LASTING_UPLINK_RATE, u64::MAX);
+                self.trace_at(n, || lasting(FaultKind::NarrowUplink));
+            }
+            if stays_starved {
+                self.nodes[n].host.limit_processor(Processor::starved(
+                    LASTING_BUSY_PROCESSES,
+                    rng.any(),
+                    u64::MAX,
+                ));
+                self.trace_at(n, || lasting(FaultKind::StarvedProcessor));
+            }
+        }
+    }
+
     /// Applies the section `[hosts]` of the run's scenario, if there is one.
     pub(super) fn limit_hosts(&mut self) {
         let Some(limits) = self.plan.options.script().map(|scenario| scenario.hosts) else { return };
@@ -118,4 +147,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
     }
+}
+
+/// Describes a fault that lasts until the end of the run, for the trace.
+fn lasting(fault: FaultKind) -> FaultFact {
+    FaultFact::Scheduled { fault: format!("{} until the end", fault.name()) }
 }
