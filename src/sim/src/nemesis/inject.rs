@@ -22,6 +22,9 @@ use crate::world::{DATA_DIR, Workload, World};
 /// off.
 const MOST_BACKLOG: u64 = 300;
 
+/// A leader that is cut off for this many microseconds always gets a burst, because a snapshot may replace its log.
+const LONG_ISOLATION_US: u64 = 3_000_000;
+
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Injects the fault at `position` in the schedule. A fault that has a trigger is queued until the trigger fires.
     pub(crate) fn on_due(&mut self, position: usize) -> CheckResult {
@@ -89,7 +92,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             fault if is_partition(fault) => {
                 self.network.begin(injection, n);
-                if fault == FaultKind::Isolate && self.leader() == Some(n) && rng.chance(500) {
+                let isolates_leader = fault == FaultKind::Isolate && self.leader() == Some(n);
+                if isolates_leader && (rng.chance(500) || away >= LONG_ISOLATION_US) {
                     self.burden_leader(n, rng)?;
                 }
             }

@@ -9,7 +9,7 @@
 use consensusctl_core::simulation::Rng;
 use consensusctl_scenario::FaultKind;
 use consensusctl_scenario::FaultKind::{
-    Clog, FullDisk, Isolate, Kill, Members, Pause, PowerLoss, SlowSync, StallSync, Transfer, WrongState,
+    Clog, FullDisk, Isolate, Kill, Members, OneWay, PowerLoss, SlowSync, StallSync, Transfer, WrongState,
 };
 
 use super::schedule::{Injection, Target, trigger_delay};
@@ -78,7 +78,7 @@ const CONFIGURATION_IS_REPLACED: &[Move] = &[
     Move::new(1, Kill, Victim::Reaching("the replacement of a configuration becomes durable"), 200),
 ];
 
-/// A leader with a stalled disk hands over, but is cut off. Its entries are replaced before they are durable.
+/// A leader with a stalled disk hands over, but is cut off.
 const HANDOVER_FAILS: &[Move] = &[
     Move::new(0, StallSync, Victim::Leader, 2000),
     Move::new(0, Isolate, Victim::Reaching("a leader begins a handover"), 700),
@@ -87,6 +87,7 @@ const HANDOVER_FAILS: &[Move] = &[
 /// A leader is cut off until a snapshot replaces its log, and loses power before its disk has discarded that log.
 const LONG_LOG_IS_DISCARDED: &[Move] = &[
     Move::new(0, Isolate, Victim::Leader, 3500),
+    Move::new(0, StallSync, Victim::Reaching(LAST_PIECE), 500),
     Move::new(0, PowerLoss, Victim::Reaching("a snapshot replaces a longer log"), 200),
 ];
 
@@ -147,7 +148,7 @@ const FIRST_PIECE: &str = "a follower gets the first piece of a snapshot";
 const PART_CONFIRMED: &str = "a follower has confirmed a part of a snapshot";
 const LAST_PIECE: &str = "a follower gets the last piece of a snapshot";
 
-const AMBUSHES: [&[Move]; 9] = [
+const AMBUSHES: [&[Move]; 12] = [
     // A snapshot is resumed, loses its first pieces, becomes outdated, or loses its sender.
     &[Move::new(0, Isolate, Victim::Reaching(PART_CONFIRMED), 400)],
     &[Move::new(0, Kill, Victim::Reaching(PART_CONFIRMED), 100)],
@@ -155,9 +156,21 @@ const AMBUSHES: [&[Move]; 9] = [
     &[Move::new(0, Transfer, Victim::LeaderWhen(PART_CONFIRMED), 100)],
     // The messages of a new leader meet an installation.
     &[
-        Move::new(0, Transfer, Victim::LeaderWhen(FIRST_PIECE), 100),
-        Move::new(0, Pause, Victim::Reaching(LAST_PIECE), 1500),
+        Move::new(0, Transfer, Victim::LeaderWhen(LAST_PIECE), 100),
+        Move::new(0, Transfer, Victim::LeaderWhen(LAST_PIECE), 100),
+        Move::new(0, Transfer, Victim::LeaderWhen(LAST_PIECE), 100),
     ],
+    // A snapshot survives a crash, but the record that discards the log does not.
+    &[
+        Move::new(0, StallSync, Victim::Reaching(LAST_PIECE), 1000),
+        Move::new(0, PowerLoss, Victim::Reaching("a follower installs a snapshot"), 200),
+    ],
+    // A leader hears its successor while its own last entries still wait for the disk.
+    &[
+        Move::new(0, StallSync, Victim::Leader, 1000),
+        Move::new(0, OneWay, Victim::Reaching("a leader appends to a committed log"), 700),
+    ],
+    LONG_LOG_IS_DISCARDED,
     // A PBFT replica loses the messages of its transfer, and resumes at another peer or begins again.
     &[Move::new(0, Isolate, Victim::Reaching("a replica has half of a state"), 200)],
     &[Move::new(0, Isolate, Victim::Reaching("a replica begins to fetch a state"), 100)],

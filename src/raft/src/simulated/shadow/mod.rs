@@ -170,7 +170,8 @@ impl Shadow {
     }
 
     /// Names the server in a violation.
-    fn blame(&self, violation: Violation) -> Violation {
-        Violation { detail: format!("node {} {}", self.id, violation.detail), ..violation }
+    fn blame(&self, mut violation: Violation) -> Violation {
+        violation.detail = format!("node {} {}", self.id, violation.detail);
+        violation
     }
 }
