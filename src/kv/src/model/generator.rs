@@ -1,18 +1,29 @@
 //! [`Generator`]: random requests, for the store's own tests and for the simulator's clients.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::simulation::Rng;
 use consensusctl_core::{NodeId, Scheme, SecretKey};
 
-use crate::mvcc::bucket::{HISTORIES_PER_BLOCK, HashPrefix};
 use crate::{
     Access, Action, Alarm, AlarmKind, AlarmOp, AuthOp, CompactionRequest, Compare, CompareResult,
     CompareTarget, DeleteRangeRequest, KeyRange, LeaseOp, MAX_LEASE_TTL, Op, Password, Permission,
     PutRequest, ROOT, RangeRequest, SortOrder, SortTarget, TxnOp, TxnRequest,
 };
 use crate::{Setting, SettingChange};
+
+/// The first of the keys `h0`, `h1`, … (in hexadecimal) that hash to bucket 0. The search is too slow for each start.
+const COLLIDING_KEYS: &str = "\
+    h4b8 he0b h15a7 h1931 h1c38 h1f07 h362f h61ff h6f71 h78d9 h7d88 h87bb h992f h997d h9f6c hba95 hd82e \
+    hf933 h10770 h12a4b h15492 h17d90 h194cd h19907 h1ac43 h1b15f h1d1bd h1d5b7 h1e625 h1e6df h1f224 h1f6f8 \
+    h204e3 h20c93 h2134b h2155c h22abe h23004 h2404e h27565 h291a4 h29ecc h2a051 h2acfc h2af6d h2b68c h3064d \
+    h31845 h32137 h3422e h347f4 h34c2c h38f4c h3a123 h3a8b4 h3b247 h3bd28 h3bf1f h3c64b h3c656 h3cb64 h3d116 \
+    h4074e h40b7e h40c5c h448d0 h47e8c h49dde h4a1a7 h4bd2d h4caf8 h4ef26 h4f981 h5106c h53ff9 h560b8 h57d73 \
+    h58aca h5b7f8 h5bc20 h5bf70 h5c1c8 h5c95a h5e0d7 h61310 h61324 h618ba h61baf h6328a h6374c h650f8 h65d16 \
+    h68afb h6a068 h6a95d h6ade8 h6c014 h6d59d h6f872 h6fb2a h70d0d h71fe4 h72b64 h736c8 h74abc h74f45 h76854 \
+    h7746c h7b069 h7b4e6 h7b6ff h7c12b h7cc1e h7cf94 h7e4a3 h80144 h803d5 h805c6 h80f76 h81a50 h825c1 h828d1 \
+    h86784 h86908 h87569 h87fb9 h8864b h89651 h8b8b5 h8d8c9 h8edfb h90e6a h915f2 h9206f h92f53 h93344";
 
 /// The usual keys of requests. One key is a prefix of another, and one is the immediate successor of another.
 const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"b", b"ba", b"c", b"\xff"];
@@ -58,13 +69,8 @@ impl Generator {
 
     /// Keys that all hash to the same bucket of the Merkle tree, enough to fill several of its blocks. With random
     /// keys, so large a bucket would need a store of a million keys.
-    pub fn colliding_keys() -> &'static [Bytes] {
-        static KEYS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
-            let keys = (0..u32::MAX).map(|number| format!("h{number:x}"));
-            let colliding = keys.filter(|key| HashPrefix::of(key.as_bytes()).bucket() == 0);
-            colliding.take(2 * HISTORIES_PER_BLOCK + 8).map(Bytes::from).collect()
-        });
-        &KEYS
+    pub fn colliding_keys() -> Vec<Bytes> {
+        COLLIDING_KEYS.split(' ').map(Bytes::from).collect()
     }
 
     /// Picks a random key from the generator's key set.
@@ -302,4 +308,17 @@ fn or_empty(key: Bytes, rng: &mut Rng) -> Bytes {
 /// Generates a list of up to `most` items by calling `draw`.
 fn several<T>(rng: &mut Rng, most: u64, draw: impl Fn(&mut Rng) -> T) -> Vec<T> {
     (0..rng.below(most + 1)).map(|_| draw(rng)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Generator;
+    use crate::mvcc::bucket::{HISTORIES_PER_BLOCK, HashPrefix};
+
+    #[test]
+    fn colliding_keys_fill_several_blocks_of_one_bucket() {
+        let keys = Generator::colliding_keys();
+        assert!(keys.len() > 2 * HISTORIES_PER_BLOCK);
+        assert!(keys.iter().all(|key| HashPrefix::of(key).bucket() == 0));
+    }
 }

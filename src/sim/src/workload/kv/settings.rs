@@ -70,7 +70,7 @@ impl WorkloadSettings {
             Some(1) => numbered(6),
             Some(2) => numbered(30),
             Some(3) => numbered(400),
-            Some(4) => Generator::colliding_keys().to_vec(),
+            Some(4) => Generator::colliding_keys(),
             _ => numbered(3000),
         };
         let store = StoreConfig::default();
