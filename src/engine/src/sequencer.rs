@@ -239,8 +239,9 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         );
         self.durable = lsn;
         self.undurable.settle(lsn);
-        let later = self.held.split_off(&lsn.next());
-        effects.send.extend(std::mem::replace(&mut self.held, later).into_values().flatten());
+        while let Some(held) = self.held.first_entry().filter(|held| *held.key() <= lsn) {
+            effects.send.append(&mut held.remove());
+        }
         Input::Durable(lsn)
     }
 

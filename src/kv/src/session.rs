@@ -150,12 +150,13 @@ impl Sessions {
                 session.digest = Some(session.compute_digest(id));
             }
         }
-        let mut sections: BTreeMap<u64, Hasher> = BTreeMap::new();
+        let mut sections: Vec<(u64, Hasher)> = Vec::new();
         for (id, session) in &self.table {
             let number = id / SESSIONS_PER_SECTION;
-            let hasher = sections.remove(&number).unwrap_or_else(|| Hasher::new(Domain::SessionSection));
+            let begun = sections.pop_if(|(last, _)| *last == number);
+            let hasher = begun.map_or_else(|| Hasher::new(Domain::SessionSection), |(_, hasher)| hasher);
             let digest = session.digest.as_ref().expect("stale digests were computed above");
-            sections.insert(number, hasher.digest(digest));
+            sections.push((number, hasher.digest(digest)));
         }
         sections.into_iter().map(|(number, hasher)| (number, hasher.finish())).collect()
     }

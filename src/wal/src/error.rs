@@ -135,8 +135,12 @@ impl WalError {
 
 /// Adds the failed operation and its path to an error of the system.
 pub(crate) fn cannot(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalError {
-    let path = path.to_owned();
-    move |error| WalError::Io { action, path, shortage: shortage_of(&error), why: error.to_string() }
+    move |error| WalError::Io {
+        action,
+        path: path.to_owned(),
+        shortage: shortage_of(&error),
+        why: error.to_string(),
+    }
 }
 
 fn shortage_of(error: &io::Error) -> Option<Shortage> {

@@ -71,6 +71,9 @@ pub(super) fn take_awaited<C, R>(
     answers: &mut Vec<(Ticket, R)>,
     waiting: &mut BTreeMap<Ticket, C>,
 ) -> Option<Vec<(C, R)>> {
+    if answers.is_empty() {
+        return None;
+    }
     let with_channel = |(ticket, reply): (Ticket, R)| Some((waiting.remove(&ticket)?, reply));
     let awaited: Vec<_> = answers.drain(..).filter_map(with_channel).collect();
     (!awaited.is_empty()).then_some(awaited)
