@@ -159,6 +159,7 @@ pub mod text;
 pub mod transport;
 mod trust;
 mod types;
+pub mod vec_map;
 
 pub use backoff::Backoff;
 pub use bytes;
@@ -197,3 +198,4 @@ pub use sha256::Sha256;
 pub use suggested_command::{CommandOption, SuggestedCommand};
 pub use trust::{Distrust, TrustedCheckpoint};
 pub use types::*;
+pub use vec_map::VecMap;

@@ -110,3 +110,25 @@ impl Stats {
         }
     }
 }
+
+/// The number of messages of each kind. There are few kinds, and their names mostly differ in length, so a list is
+/// faster than an ordered map.
+#[derive(Debug, Default)]
+pub(crate) struct KindCounts(Vec<(&'static str, u64)>);
+
+impl KindCounts {
+    /// Counts a message, and returns the new count of its `kind`.
+    pub(crate) fn count(&mut self, kind: &'static str) -> u64 {
+        if let Some((_, count)) = self.0.iter_mut().find(|(known, _)| *known == kind) {
+            *count += 1;
+            return *count;
+        }
+        self.0.push((kind, 1));
+        1
+    }
+
+    /// Each kind that has occurred, with its count.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        self.0.iter().copied()
+    }
+}

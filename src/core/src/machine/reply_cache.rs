@@ -1,13 +1,11 @@
 //! [`ReplyCache`]: the numbers of a client's most recently executed requests, with their replies.
 
-use std::collections::BTreeMap;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use imbl::OrdMap;
 
 use crate::machine::hasher::{Domain, Hasher};
 use crate::machine::snapshot::ascending;
-use crate::{Decode, DecodeError, Digest, Encode, Reader};
+use crate::{Decode, DecodeError, Digest, Encode, Reader, VecMap};
 
 /// The number of consecutive request numbers whose replies are hashed as one block.
 ///
@@ -37,7 +35,7 @@ pub struct ReplyCache {
     kept: OrdMap<u64, Option<Bytes>>,
     bytes: usize,
     /// The digests of the blocks that have not changed since they were hashed.
-    hashed: BTreeMap<u64, Digest>,
+    hashed: VecMap<u64, Digest>,
 }
 
 /// The result of looking up a request number in a reply cache.
@@ -76,7 +74,7 @@ impl ReplyCache {
         self.kept.insert(number, reply);
         self.hashed.remove(&(number / REPLIES_PER_BLOCK));
         while let Some((oldest, reply)) =
-            self.kept.get_min().cloned().filter(|(oldest, _)| self.is_too_old(*oldest, limits))
+            self.kept.get_min().filter(|(oldest, _)| self.is_too_old(*oldest, limits)).cloned()
         {
             self.bytes -= reply.map_or(0, |reply| reply.len());
             self.kept.remove(&oldest);

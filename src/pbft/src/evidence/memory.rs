@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{NodeId, VecMap};
 
 use super::judge::hides;
 use crate::message::{
@@ -25,15 +25,19 @@ pub(crate) struct Memory {
 #[derive(Debug, Default)]
 struct SlotStatements {
     /// The first PRE-PREPARE, PREPARE and COMMIT of each replica in each view.
-    votes: BTreeMap<NodeId, BTreeMap<View, Vec<SignedStatement>>>,
-    certificates: BTreeMap<View, Prepared>,
+    votes: VecMap<NodeId, VecMap<View, Vec<SignedStatement>>>,
+    certificates: VecMap<View, Prepared>,
 }
 
 impl Memory {
     /// Discards the remembered messages for all sequence numbers up to and including `floor`.
     pub(crate) fn forget(&mut self, floor: Sequence) {
-        self.slots = self.slots.split_off(&floor.next());
-        self.checkpoints = self.checkpoints.split_off(&(floor.next(), NodeId(0)));
+        while let Some(slot) = self.slots.first_entry().filter(|slot| *slot.key() <= floor) {
+            slot.remove();
+        }
+        while let Some(checkpoint) = self.checkpoints.first_entry().filter(|it| it.key().0 <= floor) {
+            checkpoint.remove();
+        }
     }
 
     /// Discards the remembered messages of other replicas for all sequence numbers greater than `after`.
@@ -126,7 +130,7 @@ fn uncertified(vote: &SignedStatement, certificate: &Prepared) -> Option<Evidenc
 ///
 /// If the highest view is more than one ahead of the current view `now`, it is removed, because a Byzantine replica may
 /// have made it up. Otherwise, the lowest view is removed.
-fn limit_views<T>(views: &mut BTreeMap<View, T>, now: View) {
+fn limit_views<T>(views: &mut VecMap<View, T>, now: View) {
     if views.len() <= MAX_VIEWS {
         return;
     }

@@ -1,6 +1,8 @@
 //! A cache of valid signatures. A NEW-VIEW repeats most of what a replica has already seen.
 
-use std::collections::BTreeSet;
+#![expect(clippy::disallowed_types, reason = "the sets are never iterated")]
+
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -20,8 +22,8 @@ pub(crate) struct Verified(Arc<Mutex<Entries>>);
 
 #[derive(Default)]
 struct Entries {
-    young: BTreeSet<[u8; 32]>,
-    old: BTreeSet<[u8; 32]>,
+    young: HashSet<[u8; 32]>,
+    old: HashSet<[u8; 32]>,
 }
 
 /// Omits the cached entries, because they are not part of a replica's state.

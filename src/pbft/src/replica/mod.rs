@@ -342,7 +342,7 @@ impl Replica {
             "invariant 3: a replica in a view has its NEW-VIEW"
         );
         assert!(
-            self.slots().keys().next().is_none_or(|first| *first > self.floor()),
+            self.slots().first_key_value().is_none_or(|(first, _)| *first > self.floor()),
             "invariant 7: executed slots that no replica needs are dropped"
         );
     }

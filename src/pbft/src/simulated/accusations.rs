@@ -1,10 +1,10 @@
 //! Checks who is accused and who should be. It looks only at the messages that arrived, not at how the replicas detect
 //! contradictions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{Digest, Lsn, NodeId};
+use consensusctl_core::{Digest, Lsn, NodeId, VecMap};
 
 use crate::message::{Message, Sequence, Signed, View};
 use crate::replica::Replica;
@@ -21,7 +21,7 @@ const MOST_PIECES: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Accusations {
     adversaries: BTreeSet<NodeId>,
-    nodes: BTreeMap<NodeId, ReplicaKnowledge>,
+    nodes: VecMap<NodeId, ReplicaKnowledge>,
 }
 
 /// A PRE-PREPARE, PREPARE or COMMIT.
@@ -40,7 +40,7 @@ struct ReplicaKnowledge {
     /// The digest of each vote that the replica has received, by sequence number, view and signer.
     ///
     /// Used to check that the replica detects contradictory votes.
-    votes: BTreeMap<(Sequence, View, NodeId), Digest>,
+    votes: VecMap<(Sequence, View, NodeId), Digest>,
     /// The replica's high water mark after its last step. It is not expected to remember votes with higher sequence
     /// numbers.
     high_water_mark: Sequence,
@@ -55,7 +55,7 @@ struct ReplicaKnowledge {
 
 impl Accusations {
     pub(super) fn new(adversaries: &[NodeId]) -> Self {
-        Self { adversaries: adversaries.iter().copied().collect(), nodes: BTreeMap::new() }
+        Self { adversaries: adversaries.iter().copied().collect(), nodes: VecMap::new() }
     }
 
     pub(super) fn corrupted(&mut self, node: NodeId) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::text::joined;
-use consensusctl_core::{Configuration, Digest, NodeId};
+use consensusctl_core::{Configuration, Digest, NodeId, VecMap};
 
 use super::promises::{Promise, Promises};
 use super::voter_sets::VoterSets;
@@ -16,12 +16,12 @@ pub(super) struct Certificates {
     voter_sets: VoterSets,
     adversaries: BTreeSet<NodeId>,
     /// The digest of the batch that has a prepared certificate, for each view and sequence number.
-    prepared: BTreeMap<(View, Sequence), Digest>,
+    prepared: VecMap<(View, Sequence), Digest>,
     /// For each certificate, the honest replicas that have it on disk.
     holders: BTreeMap<(Sequence, Digest), BTreeMap<View, BTreeSet<NodeId>>>,
     /// By slot, the view and digest of the batch that all later views must keep. A batch is locked once every possible
     /// quorum includes an honest replica with its prepared certificate on disk.
-    locked: BTreeMap<Sequence, (View, Digest)>,
+    locked: VecMap<Sequence, (View, Digest)>,
 }
 
 impl Certificates {
@@ -29,9 +29,9 @@ impl Certificates {
         Self {
             voter_sets: VoterSets::new(members),
             adversaries: adversaries.iter().copied().collect(),
-            prepared: BTreeMap::new(),
+            prepared: VecMap::new(),
             holders: BTreeMap::new(),
-            locked: BTreeMap::new(),
+            locked: VecMap::new(),
         }
     }
 

@@ -1,10 +1,9 @@
 //! Checks the defences of a replica against floods, and against slow or negligent primaries.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{Input, NodeId, Time};
+use consensusctl_core::{Input, NodeId, Time, VecMap};
 
 use crate::message::{Batch, Message, Sequence, View};
 use crate::replica::Replica;
@@ -24,10 +23,10 @@ const GOOD_SERVICE: u32 = 6;
 /// Checks that replicas bound their memory, leave faulty primaries in time, and reset their timeouts afterwards.
 #[derive(Debug, Default)]
 pub(super) struct Defences {
-    waits: BTreeMap<NodeId, Wait>,
-    services: BTreeMap<NodeId, Service>,
+    waits: VecMap<NodeId, Wait>,
+    services: VecMap<NodeId, Service>,
     /// The number of requests that waited at each replica after its last step.
-    requests: BTreeMap<NodeId, usize>,
+    requests: VecMap<NodeId, usize>,
     /// Whether an input of the current step may have added a CHECKPOINT or VIEW-CHANGE to the replica's votes.
     has_new_vote: bool,
 }

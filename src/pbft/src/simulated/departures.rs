@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{Committed, Configuration, Digest, NodeId, RequestId, Time};
+use consensusctl_core::{Committed, Configuration, Digest, NodeId, RequestId, Time, VecMap};
 
 use super::voter_sets::VoterSets;
 use crate::message::{Batch, Message, Sequence, Status, View};
@@ -43,7 +43,7 @@ pub(super) struct Departures {
     committed: BTreeMap<RequestId, Sequence>,
     /// The requests in each batch.
     batches: BTreeMap<Digest, Vec<RequestId>>,
-    nodes: BTreeMap<NodeId, ObservedReplica>,
+    nodes: VecMap<NodeId, ObservedReplica>,
 }
 
 #[derive(Debug, Default)]
@@ -58,13 +58,13 @@ struct ObservedReplica {
     /// The last slot that was handed to the replica's store.
     executed: Sequence,
     /// The highest view that each other replica has asked for.
-    wanted: BTreeMap<NodeId, View>,
+    wanted: VecMap<NodeId, View>,
     /// How many slots of this view contain a request that had to wait for a long time.
     slow_slots: usize,
     /// When the replica started, and up to which slot the others had executed by then.
     started: (Time, Sequence),
     /// The committed sequence number that each honest peer has reported to this replica in a STATUS message.
-    reported: BTreeMap<NodeId, Sequence>,
+    reported: VecMap<NodeId, Sequence>,
     /// When this replica learned how far the cluster had progressed by the time of the replica's restart; `None` if it
     /// has not learned that yet.
     ///
@@ -72,7 +72,7 @@ struct ObservedReplica {
     informed: Option<Time>,
     /// For each peer: since when it has been waiting for a later view, if it is, and how often this replica has changed
     /// views just to join it.
-    lone_view_changes: BTreeMap<NodeId, (Option<Time>, u32)>,
+    lone_view_changes: VecMap<NodeId, (Option<Time>, u32)>,
     /// The requests that reached the replica in the current simulation step, and have not been given a timestamp yet.
     arrived: Vec<RequestId>,
     statuses: Vec<Status>,
@@ -99,7 +99,7 @@ impl Departures {
             adversaries: adversaries.iter().copied().collect(),
             committed: BTreeMap::new(),
             batches: BTreeMap::new(),
-            nodes: BTreeMap::new(),
+            nodes: VecMap::new(),
         }
     }
 

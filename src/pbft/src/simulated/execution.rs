@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
-use consensusctl_core::{Committed, Index, NodeId, Outcome, Proposal, RequestId};
+use consensusctl_core::{Committed, Index, NodeId, Outcome, Proposal, RequestId, VecMap};
 
 /// Tracks client requests in a simulation, to check that replicas commit the same batches and execute no request twice.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(super) struct Execution {
     /// The fingerprints of all requests from clients of honest replicas.
     sent: BTreeMap<RequestId, u64>,
     /// For each index, the first replica that committed it, and the fingerprint of its batch.
-    committed: BTreeMap<Index, (NodeId, u64)>,
+    committed: VecMap<Index, (NodeId, u64)>,
     /// For each request, the first node that answered it, and that answer.
     ///
     /// This is used to detect a request that is executed twice, because the second execution would give a different

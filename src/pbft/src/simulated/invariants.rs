@@ -1,10 +1,10 @@
 //! [`PbftInvariants`]: passes each event to the checks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker, Violation};
 use consensusctl_core::{
-    Committed, DataId, Input, Lsn, NodeId, Outcome, Proposal, RequestId, SnapshotMeta, Time,
+    Committed, DataId, Input, Lsn, NodeId, Outcome, Proposal, RequestId, SnapshotMeta, Time, VecMap,
 };
 
 use super::accusations::Accusations;
@@ -42,9 +42,9 @@ pub struct PbftInvariants {
     resends: Resends,
     /// The voters with which the cluster began.
     bootstrap: Vec<NodeId>,
-    shadows: BTreeMap<NodeId, Shadow>,
+    shadows: VecMap<NodeId, Shadow>,
     /// The view of each replica after its last step.
-    views: BTreeMap<NodeId, View>,
+    views: VecMap<NodeId, View>,
     /// All views that any honest replica has entered.
     entered: BTreeSet<View>,
     /// The index of the newest configuration.
@@ -102,7 +102,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
             resends: Resends::new(members),
             bootstrap: members.to_vec(),
             shadows: judged.map(|id| (*id, Shadow::new(*id, members))).collect(),
-            views: BTreeMap::new(),
+            views: VecMap::new(),
             entered: BTreeSet::new(),
             config_index: Sequence::ZERO,
         }

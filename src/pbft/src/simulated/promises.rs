@@ -1,10 +1,10 @@
 //! Checks the promises of each honest replica: it never contradicts an earlier message, sends nothing before the
 //! matching record is durable, and never returns to a view that it has left.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
-use consensusctl_core::{Digest, Encode, Index, Lsn, NodeId};
+use consensusctl_core::{Digest, Encode, Index, Lsn, NodeId, VecMap};
 
 use crate::message::{Message, PrePrepare, Sequence, Signed, View};
 use crate::state::record::Record;
@@ -58,19 +58,68 @@ impl Promise {
         Self::Accepted(pre_prepare.view, pre_prepare.sequence, pre_prepare.digest)
     }
 
-    /// What the promise is about: a tag for its kind, its view and its sequence number. Two different promises with the
-    /// same subject contradict each other.
-    fn subject(self) -> (u8, View, Sequence) {
+    /// What the promise is about: the number of its kind, and its view and sequence number. Two different promises with
+    /// the same subject contradict each other.
+    fn subject(self) -> (usize, (View, Sequence)) {
         match self {
-            Self::Accepted(view, sequence, _) => (1, view, sequence),
-            Self::Prepared(view, sequence, _) => (2, view, sequence),
-            Self::Committed(sequence, _) => (3, View::ZERO, sequence),
-            Self::Checkpoint(sequence, _) => (4, View::ZERO, sequence),
-            Self::Stable(sequence, _) => (5, View::ZERO, sequence),
-            Self::ViewChange(view, _) => (6, view, Sequence::ZERO),
-            Self::NewView(view, _) => (7, view, Sequence::ZERO),
-            Self::Members(view, _) => (8, view, Sequence::ZERO),
+            Self::Accepted(view, sequence, _) => (0, (view, sequence)),
+            Self::Prepared(view, sequence, _) => (1, (view, sequence)),
+            Self::Committed(sequence, _) => (2, (View::ZERO, sequence)),
+            Self::Checkpoint(sequence, _) => (3, (View::ZERO, sequence)),
+            Self::Stable(sequence, _) => (4, (View::ZERO, sequence)),
+            Self::ViewChange(view, _) => (5, (view, Sequence::ZERO)),
+            Self::NewView(view, _) => (6, (view, Sequence::ZERO)),
+            Self::Members(view, _) => (7, (view, Sequence::ZERO)),
         }
+    }
+
+    fn kind(self) -> usize {
+        self.subject().0
+    }
+}
+
+/// The number of kinds of promises. The promises of one kind mostly ascend, so each kind has its own [`VecMap`].
+const KINDS: usize = 8;
+
+/// One promise for each subject.
+#[derive(Debug, Default)]
+struct BySubject([VecMap<(View, Sequence), Promise>; KINDS]);
+
+impl BySubject {
+    /// Stores `promise`, and returns the previous promise with the same subject.
+    fn replace(&mut self, promise: Promise) -> Option<Promise> {
+        let (kind, place) = promise.subject();
+        self.0[kind].insert(place, promise)
+    }
+
+    /// Returns the promise with the subject of `promise`. A new subject gets `promise`.
+    fn get_or_insert(&mut self, promise: Promise) -> Promise {
+        let (kind, place) = promise.subject();
+        *self.0[kind].entry(place).or_insert(promise)
+    }
+}
+
+/// A set of promises, which may contradict each other.
+#[derive(Debug, Default)]
+struct PromiseSet([VecMap<Promise, ()>; KINDS]);
+
+impl PromiseSet {
+    /// Adds a promise, and returns whether the promise is new.
+    fn insert(&mut self, promise: Promise) -> bool {
+        self.0[promise.kind()].insert(promise, ()).is_none()
+    }
+
+    fn contains(&self, promise: &Promise) -> bool {
+        self.0[promise.kind()].contains_key(promise)
+    }
+
+    /// The lowest promise of the kind of `first` that is not below `first`.
+    fn at_or_after(&self, first: Promise) -> Option<&Promise> {
+        self.0[first.kind()].range(first..).next().map(|(promise, ())| promise)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Promise> {
+        self.0.iter().flat_map(VecMap::keys)
     }
 }
 
@@ -113,11 +162,11 @@ fn fingerprint(body: &impl Encode) -> u64 {
 struct ReplicaFacts {
     /// The promises (log records that permit the replica to send a message) that it found on disk at startup or has
     /// written since.
-    written: BTreeMap<(u8, View, Sequence), Promise>,
+    written: BySubject,
     /// The promises that the replica must never contradict, because their log records are durable.
-    durable: BTreeSet<Promise>,
+    durable: PromiseSet,
     /// The promises that were durable on the replica's disk before that disk was lost.
-    lost: BTreeSet<Promise>,
+    lost: PromiseSet,
     /// The newest configuration at the time when the replica lost its disk.
     lost_in: Option<Sequence>,
     pending: VecDeque<(Lsn, Promise)>,
@@ -125,7 +174,7 @@ struct ReplicaFacts {
     /// PRE-PREPARE.
     ///
     /// Its later messages must not contradict any of this.
-    sent: BTreeMap<(u8, View, Sequence), Promise>,
+    sent: BySubject,
     /// The promise in the last message that was checked.
     last_sent: Option<Promise>,
     /// The view that the replica is in or wants to enter, according to its records.
@@ -135,7 +184,7 @@ struct ReplicaFacts {
     /// The digest of the replica's own state at each checkpoint.
     ///
     /// The map is cleared on restart, because a state that was wrong may then be correct again.
-    states: BTreeMap<Sequence, Digest>,
+    states: VecMap<Sequence, Digest>,
     /// The checkpoint at which the replica knows that its state differs from that of the others.
     damaged: Option<Sequence>,
 }
@@ -144,7 +193,7 @@ struct ReplicaFacts {
 /// durable.
 #[derive(Debug, Default)]
 pub(super) struct Promises {
-    nodes: BTreeMap<NodeId, ReplicaFacts>,
+    nodes: VecMap<NodeId, ReplicaFacts>,
     /// The replicas whose state was corrupted in memory. Such a replica may send a wrong CHECKPOINT, and a correct one
     /// later.
     memory_errors: BTreeSet<NodeId>,
@@ -166,7 +215,7 @@ impl Promises {
         let had_memory_error = self.had_memory_error(node);
         let state = self.nodes.entry(node).or_default();
         state.pending.push_back((lsn, promise));
-        let earlier = state.written.insert(promise.subject(), promise);
+        let earlier = state.written.replace(promise);
         if earlier == Some(promise) {
             return Ok(false);
         }
@@ -214,7 +263,10 @@ impl Promises {
     pub(super) fn restarted(&mut self, node: NodeId) {
         let state = self.nodes.entry(node).or_default();
         state.pending.clear();
-        state.written = state.durable.iter().map(|promise| (promise.subject(), *promise)).collect();
+        state.written = BySubject::default();
+        for promise in state.durable.iter() {
+            state.written.replace(*promise);
+        }
         state.view = state.durable_view();
         state.states.clear();
         state.damaged = None;
@@ -222,8 +274,10 @@ impl Promises {
 
     /// Records that the replica has lost its disk. `config_index` identifies the newest configuration at that time.
     pub(super) fn lost(&mut self, node: NodeId, config_index: Sequence) {
-        let ReplicaFacts { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
-        lost.append(&mut durable);
+        let ReplicaFacts { mut lost, durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
+        for promise in durable.iter() {
+            lost.insert(*promise);
+        }
         self.nodes.insert(
             node,
             ReplicaFacts { lost, lost_in: Some(config_index), sent, ..ReplicaFacts::default() },
@@ -242,11 +296,9 @@ impl Promises {
         node: NodeId,
         stable: Sequence,
     ) -> impl Iterator<Item = (View, Sequence, Digest)> + '_ {
-        let first = Promise::Prepared(View::ZERO, Sequence::ZERO, Digest::default()).subject();
-        let end = Promise::Committed(Sequence::ZERO, Digest::default()).subject();
-        let written =
-            self.nodes.get(&node).into_iter().flat_map(move |state| state.written.range(first..end));
-        written.filter_map(move |(_, promise)| match promise {
+        let kind = Promise::Prepared(View::ZERO, Sequence::ZERO, Digest::default()).kind();
+        let written = self.nodes.get(&node).into_iter().flat_map(move |state| state.written.0[kind].values());
+        written.filter_map(move |promise| match promise {
             Promise::Prepared(view, sequence, digest) if *sequence > stable => {
                 Some((*view, *sequence, *digest))
             }
@@ -286,7 +338,7 @@ impl Promises {
             return Err(Violation::new("spent-keys-are-unused", detail));
         }
         // A PREPARE and a PRE-PREPARE for the same slot have the same subject, because no replica sends both.
-        let earlier = *state.sent.entry(promise.subject()).or_insert(promise);
+        let earlier = state.sent.get_or_insert(promise);
         if earlier != promise && !(had_memory_error && matches!(promise, Promise::Checkpoint(..))) {
             return Err(broken(node, &format!("sends {promise:?} after {earlier:?}")));
         }
@@ -346,7 +398,7 @@ impl ReplicaFacts {
     /// snapshot.
     fn check_checkpoint(&self, node: NodeId, sequence: Sequence) -> CheckResult {
         let first = Promise::Committed(sequence, Digest([0; 32]));
-        let next = self.durable.range(first..).next();
+        let next = self.durable.at_or_after(first);
         let logged = matches!(next, Some(Promise::Committed(at, _)) if *at == sequence);
         if logged || self.snapshot >= sequence {
             return Ok(());

@@ -1,9 +1,7 @@
 //! Checks that replicas do not keep resending messages that the receiver already has or does not use.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{Configuration, Index, NodeId};
+use consensusctl_core::{Configuration, Index, NodeId, VecMap};
 
 use super::voter_sets::VoterSets;
 use crate::message::{Message, Sequence, Status, ViewChange};
@@ -22,7 +20,7 @@ const MOST_KNOWN: u32 = 20;
 #[derive(Debug)]
 pub(super) struct Resends {
     voter_sets: VoterSets,
-    links: BTreeMap<(NodeId, NodeId), LinkHistory>,
+    links: VecMap<(NodeId, NodeId), LinkHistory>,
 }
 
 #[derive(Debug, Default)]
@@ -31,7 +29,7 @@ struct LinkHistory {
     committed: Sequence,
     /// The slots for which the sender has sent its own COMMIT on this link. This is a set because slots can become
     /// prepared in any order.
-    sent: BTreeSet<Sequence>,
+    sent: VecMap<Sequence, ()>,
     /// Whether the sender has repeated a COMMIT since the last STATUS.
     has_repeated: bool,
     /// How many of the receiver's STATUS messages the sender has answered by resending COMMITs, since the receiver last
@@ -46,7 +44,7 @@ struct LinkHistory {
 
 impl Resends {
     pub(super) fn new(members: &[NodeId]) -> Self {
-        Self { voter_sets: VoterSets::new(members), links: BTreeMap::new() }
+        Self { voter_sets: VoterSets::new(members), links: VecMap::new() }
     }
 
     pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
@@ -73,7 +71,7 @@ impl Resends {
             return Ok(());
         }
         let link = self.links.entry((node, to)).or_default();
-        if link.sent.insert(commit.body.sequence) {
+        if link.sent.insert(commit.body.sequence, ()).is_none() {
             return Ok(());
         }
         link.repeats += u32::from(!std::mem::replace(&mut link.has_repeated, true));

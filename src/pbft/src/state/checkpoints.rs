@@ -7,7 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::{Digest, Index, Lsn, NodeId, Release, SnapshotMeta, SnapshotSize, TraceEvent};
+use consensusctl_core::{
+    Digest, Index, Lsn, NodeId, Release, SnapshotMeta, SnapshotSize, TraceEvent, VecMap,
+};
 
 use super::context::{Out, OwnVote, ReplicaContext};
 use super::record::Record;
@@ -32,7 +34,7 @@ pub(crate) struct Checkpoints {
     /// The CHECKPOINTs above the last stable one that this replica has signed, with their records.
     signed: BTreeMap<Sequence, (Signed<Checkpoint>, Lsn)>,
     /// The latest CHECKPOINTs of each replica. This replica's own are added once they are durable.
-    votes: BTreeMap<NodeId, BTreeMap<Sequence, Signed<Checkpoint>>>,
+    votes: VecMap<NodeId, VecMap<Sequence, Signed<Checkpoint>>>,
     /// The newest state on disk.
     saved: Option<SnapshotMeta>,
     /// The sequence number of the checkpoint that is being saved to disk, if any.
@@ -110,7 +112,7 @@ impl Checkpoints {
 
     /// The highest number of CHECKPOINTs that are kept from any one replica.
     pub(crate) fn most_kept(&self) -> usize {
-        self.votes.values().map(BTreeMap::len).max().unwrap_or_default()
+        self.votes.values().map(VecMap::len).max().unwrap_or_default()
     }
 
     /// The CHECKPOINTs that match `checkpoint`.

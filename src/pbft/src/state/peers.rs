@@ -3,10 +3,10 @@
 //! Each replica reports its progress at regular intervals (TOCS §5.2). The reports also show which others it can hear.
 //! Everything that a replica requests is limited here, so that a flood of requests costs no more than a few of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use consensusctl_core::{NodeId, Time};
+use consensusctl_core::{NodeId, Time, VecMap};
 
 use super::context::{Handled, ReplicaContext};
 use super::transfer::{PIECES_AT_ONCE, PIECES_PER_REPLICA};
@@ -53,7 +53,7 @@ const KEPT_BYTES: usize = 64 << 20;
 /// Tracks the progress and reachability of the other replicas, and rate-limits what is sent at their request.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    others: BTreeMap<NodeId, PeerState>,
+    others: VecMap<NodeId, PeerState>,
     /// When this replica's next STATUS is due.
     status_due: Time,
     /// The last executed slot that this replica has reported in a STATUS.
@@ -181,7 +181,8 @@ impl Peers {
 
     /// The number of voters from which a message has arrived recently. This replica counts too, if it is a voter.
     pub(crate) fn heard(&self, ctx: &ReplicaContext) -> usize {
-        ctx.quorum.members().iter().filter(|id| self.hears(**id, ctx)).count()
+        let recent = ctx.options.status_interval() * HEARD_INTERVALS;
+        ctx.quorum.members().iter().filter(|id| self.heard_within(**id, recent, ctx)).count()
     }
 
     /// Whether messages from a quorum, including this replica, arrive here.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_core::{Index, NodeId, RequestId, Role, Tally, Time, probe};
+use consensusctl_core::{Index, NodeId, RequestId, Role, Tally, Time, VecMap, probe};
 
 use super::election::Elected;
 use super::progress::{Mode, Progress};
@@ -22,7 +22,7 @@ use crate::storage::record::{Entry, Payload};
 pub(crate) struct Leader {
     /// The index of the term's no-op; until it is committed, the commit index may be out of date (Diss. §6.4).
     pub(crate) term_start: Index,
-    pub(crate) peers: BTreeMap<NodeId, Progress>,
+    pub(crate) peers: VecMap<NodeId, Progress>,
     pub(crate) heartbeat_deadline: Time,
     /// The number of the latest heartbeat round with which the leader confirms its leadership for linearizable reads.
     pub(crate) round: u64,

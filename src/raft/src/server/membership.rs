@@ -233,7 +233,7 @@ impl Leading<'_> {
     pub(crate) fn advance_rounds(&mut self) {
         let server = &*self.server;
         let patience = self.server.options.election_timeout_min();
-        for (id, peer) in &mut self.leader.peers {
+        for (id, peer) in self.leader.peers.iter_mut() {
             if !server.configuration().is_voter(*id) {
                 peer.catch_up.advance(peer.match_index, server.log.last_index(), server.now, patience);
             }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use consensusctl_core::simulation::{CheckResult, Simulated as _, Violation};
-use consensusctl_core::{Configuration, DataId, Index, NodeId};
+use consensusctl_core::{Configuration, DataId, Index, NodeId, VecMap};
 
 use super::disk::{DiskWrite, NodeView};
 use super::overhead::Overhead;
@@ -37,7 +37,7 @@ pub struct RaftInvariants {
     /// All votes that were ever durable, by term, voter, and the voter's data directory.
     pub(super) votes: BTreeMap<(Term, NodeId, DataId), NodeId>,
     /// The newest round of read confirmation that each leader has sent in each term.
-    pub(super) rounds: BTreeMap<(Term, NodeId), u64>,
+    pub(super) rounds: VecMap<(Term, NodeId), u64>,
     /// The terms in which each server has asked for votes (`false`) or pre-votes (`true`).
     pub(super) campaigns: BTreeSet<(Term, NodeId, bool)>,
     pub(super) overhead: Overhead,

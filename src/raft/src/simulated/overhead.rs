@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{DataId, Index, NodeId};
+use consensusctl_core::{DataId, Index, NodeId, VecMap};
 
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, InstallSnapshotResponse, Message};
 use crate::options::Options;
@@ -23,7 +23,7 @@ const MOST_STEPS: u32 = 20;
 /// What each leader has sent to each follower, and what the follower has answered.
 #[derive(Debug, Default)]
 pub(super) struct Overhead {
-    links: BTreeMap<(NodeId, NodeId), LinkState>,
+    links: VecMap<(NodeId, NodeId), LinkState>,
     /// The number of simulation steps that leaders have taken so far. Used to tell whether two messages were sent in
     /// the same step.
     leader_steps: u64,

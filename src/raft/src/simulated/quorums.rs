@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::text::joined;
-use consensusctl_core::{Configuration, DataId, NodeId, ReadId, Role};
+use consensusctl_core::{Configuration, DataId, NodeId, ReadId, Role, VecMap};
 
 use crate::message::{Attempt, Body, Message};
 use crate::server::Raft;
@@ -40,7 +40,7 @@ pub(super) fn those(configuration: &Configuration, agrees: impl Fn(NodeId) -> bo
 #[derive(Debug, Default)]
 pub(super) struct Quorums {
     now: Moment,
-    servers: BTreeMap<NodeId, ObservedServer>,
+    servers: VecMap<NodeId, ObservedServer>,
     /// The `ReadIndex` requests that each server sent before its most recent restart.
     earlier_attempts: BTreeSet<(NodeId, Attempt)>,
     /// Whether the message that is being handled is a `TimeoutNow`.
@@ -58,17 +58,17 @@ struct ObservedServer {
     is_removed: bool,
     pre_votes: BTreeSet<(Term, NodeId)>,
     /// When each read of the server's clients arrived.
-    reads: BTreeMap<ReadId, Moment>,
+    reads: VecMap<ReadId, Moment>,
     /// The arrival time of each `ReadIndex` request at this server, keyed by sender and attempt.
     requests: BTreeMap<(NodeId, Attempt), Moment>,
     /// When the server first sent each of its `ReadIndex` requests.
-    attempts: BTreeMap<Attempt, Moment>,
+    attempts: VecMap<Attempt, Moment>,
     /// The send time of the server's newest read index request that has been answered.
     answered: Moment,
     /// When the server first sent each round of read confirmation.
-    rounds: BTreeMap<(Term, u64), Moment>,
+    rounds: VecMap<(Term, u64), Moment>,
     /// For each follower, the start time of the newest heartbeat round that it has acknowledged.
-    confirmed: BTreeMap<(NodeId, DataId), Moment>,
+    confirmed: VecMap<(NodeId, DataId), Moment>,
 }
 
 impl ObservedServer {
@@ -93,7 +93,7 @@ impl Quorums {
     /// Resets what has been observed about the server `node`, which has just started or restarted.
     pub(super) fn started(&mut self, node: NodeId, replica: Option<&Raft>) {
         let before = self.servers.remove(&node).unwrap_or_default();
-        self.earlier_attempts.extend(before.attempts.into_keys().map(|attempt| (node, attempt)));
+        self.earlier_attempts.extend(before.attempts.keys().map(|attempt| (node, *attempt)));
         replica.inspect(|replica| self.note_state(node, replica));
     }
 

@@ -15,8 +15,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The 1st, 4th, 16th, … message of each kind is selected, so rare kinds are covered as well as frequent ones.
     /// Under BFT, the counts are reset with each new configuration.
     pub(crate) fn is_varied(&mut self, message: &P::Message, to_client: bool) -> bool {
-        let count = self.observed.accepted.entry((message.kind(), to_client)).or_default();
-        *count += 1;
+        let count = self.observed.accepted.entry(to_client).or_default().count(message.kind());
         count.is_power_of_two() && count.ilog2().is_multiple_of(2)
     }
 

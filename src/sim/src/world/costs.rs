@@ -4,10 +4,8 @@
 //! written is expensive, so that listings and range deletions take a long time. In others, a few commands and listings
 //! take 50 ms to several seconds, and everything behind them has to wait.
 
-use std::collections::BTreeMap;
-
 use consensusctl_core::simulation::Rng;
-use consensusctl_core::{Committed, Index, State};
+use consensusctl_core::{Committed, Index, State, VecMap};
 
 use super::Workload;
 
@@ -57,7 +55,7 @@ pub(crate) struct Costs {
     prices: Prices,
     /// How long it takes to verify a signature.
     signature: u64,
-    slots: BTreeMap<Index, u64>,
+    slots: VecMap<Index, u64>,
     /// How many commands and listings there were since the last heavy one.
     light: u64,
 }
@@ -74,7 +72,7 @@ impl Costs {
     pub(crate) fn new(mut rng: Rng) -> Self {
         let prices = *rng.pick(&PRICES);
         let signature = *rng.pick(&SIGNATURES);
-        Self { rng, prices, signature, slots: BTreeMap::new(), light: 0 }
+        Self { rng, prices, signature, slots: VecMap::new(), light: 0 }
     }
 
     /// The costs of a fast machine.

@@ -14,7 +14,7 @@ use consensusctl_coordination::{
 };
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::transport::Lane;
-use consensusctl_core::{Configuration, FaultModel, Lsn, NodeId};
+use consensusctl_core::{Configuration, FaultModel, Lsn, NodeId, VecMap};
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 
 use super::event::{SimEvent, StageStep};
@@ -50,7 +50,7 @@ pub(crate) struct NodeLinks {
     /// The connections that this node has opened, keyed by the peer's index in the list of nodes.
     ///
     /// Each value is the number of times the peer had crashed when the connection was opened.
-    connections: BTreeMap<usize, u32>,
+    connections: VecMap<usize, u32>,
     /// The address that each calling peer gave for itself in its handshake, so that it can be called back.
     named: BTreeMap<NodeId, String>,
     /// The durable log position that each peer reported in its last complete handshake. The simulator records this
@@ -81,7 +81,7 @@ impl NodeLinks {
             members,
             cut_off,
             reporting: BTreeSet::new(),
-            connections: BTreeMap::new(),
+            connections: VecMap::new(),
             named: BTreeMap::new(),
             told: BTreeMap::new(),
             ticks: 0,

@@ -24,7 +24,7 @@ use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::simulation::{
     CheckResult, Fingerprint, InvariantChecker as _, Probe, ProbeKind, Rng, Simulated, Violation,
 };
-use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
+use consensusctl_core::{Keys, Message as _, NodeId, VecMap, WallTime};
 use consensusctl_telemetry::MessageId;
 use consensusctl_wal::WalOptions;
 use costs::Costs;
@@ -47,7 +47,7 @@ use crate::nemesis::script::{self, Injected, Scripted};
 use crate::operator::membership::Members;
 use crate::operator::signed_changes::Operator;
 use crate::run::{RunOptions, probes};
-use crate::stats::Stats;
+use crate::stats::{KindCounts, Stats};
 use crate::trace::Trace;
 
 /// How long a sender keeps reaching the same copy of a Byzantine node that runs twice, in microseconds. This spans
@@ -158,10 +158,10 @@ pub(crate) struct RunObservations<P: Simulated> {
     /// follows which.
     pub(crate) reported: BTreeMap<usize, u64>,
     /// How many messages of each kind were sent over each link, by the positions of sender and receiver.
-    pub(crate) traffic: BTreeMap<(usize, usize, &'static str), u64>,
+    pub(crate) traffic: VecMap<(usize, usize), KindCounts>,
     /// The number of valid messages received in the current configuration, by message kind and by whether the receiver
     /// was a client.
-    pub(crate) accepted: BTreeMap<(&'static str, bool), u64>,
+    pub(crate) accepted: VecMap<bool, KindCounts>,
     /// The size of all messages of honest nodes, in bytes.
     pub(crate) bytes: u64,
     /// The number of committed slots, summed over all honest nodes.
@@ -217,8 +217,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             stats: Stats::default(),
             coverage: Coverage::default(),
             reported: BTreeMap::new(),
-            traffic: BTreeMap::new(),
-            accepted: BTreeMap::new(),
+            traffic: VecMap::new(),
+            accepted: VecMap::new(),
             bytes: 0,
             executed: 0,
             syncs: 0,
@@ -450,7 +450,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Counts a message, and sends it if there is a connection.
     pub(crate) fn transmit(&mut self, from: usize, to: usize, message: P::Message) {
-        *self.observed.traffic.entry((from, to, message.kind())).or_default() += 1;
+        self.observed.traffic.entry((from, to)).or_default().count(message.kind());
         if !self.nodes[from].byzantine {
             self.observed.bytes += message.size() as u64;
         }
@@ -485,17 +485,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// This is normally just `to`. If `to` is a Byzantine node that runs as two copies (twins), it is either copy or
     /// both. The choice stays the same for each sender for a while, so that the copies see different parts of the
     /// cluster.
-    pub(crate) fn places(&self, from: usize, to: usize) -> Vec<usize> {
+    pub(crate) fn places(&self, from: usize, to: usize) -> impl Iterator<Item = usize> + use<P, W> {
         let id = self.nodes[to].id;
         let twin = (self.plan.participants.nodes..self.nodes.len()).find(|twin| self.nodes[*twin].id == id);
-        let Some(twin) = twin else { return vec![to] };
+
         let period = self.now / TWINS_PERIOD_US;
         let seed = self.plan.options.seed ^ period << 32 ^ (from as u64) << 8 ^ to as u64;
-        match Rng::new(seed, RngStream::Twins as u64).below(5) {
-            0 | 1 => vec![to],
-            2 | 3 => vec![twin],
-            _ => vec![to, twin],
-        }
+        let places = match twin.map(|_| Rng::new(seed, RngStream::Twins as u64).below(5)) {
+            None | Some(0 | 1) => [Some(to), None],
+            Some(2 | 3) => [twin, None],
+            Some(_) => [Some(to), twin],
+        };
+        places.into_iter().flatten()
     }
 
     /// Schedules the delivery of `node`'s answer to `caller`. Does nothing if `caller` is `ReplyTo::Nobody`.
@@ -530,8 +531,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Describes the link over which the most messages were sent.
     pub(crate) fn busiest_link(&self) -> String {
-        let busiest = self.observed.traffic.iter().max_by_key(|(_, count)| **count);
-        busiest.map_or("no messages were sent".to_owned(), |((from, to, kind), count)| {
+        let links = self.observed.traffic.iter();
+        let counts =
+            links.flat_map(|(link, kinds)| kinds.iter().map(move |(kind, count)| (count, link, kind)));
+        let busiest = counts.max();
+        busiest.map_or("no messages were sent".to_owned(), |(count, (from, to), kind)| {
             let from = &self.nodes[*from].name();
             let to = &self.nodes[*to].name();
             format!(

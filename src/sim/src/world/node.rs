@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_coordination::AssembledNode;
 use consensusctl_core::simulation::{Simulated, Violation};
-use consensusctl_core::{Attack, DataId, Index, Lsn, NodeId, ReadId, RequestId, StateMachine, Ticket, Time};
+use consensusctl_core::{
+    Attack, DataId, Index, Lsn, NodeId, ReadId, RequestId, StateMachine, Ticket, Time, VecMap,
+};
 use consensusctl_engine::{
     ApplyLoop, ApplyOutput, CoreLoop, CoreOutput, Effects, Executed, Executor, ExecutorWork, LogJob, LogLoop,
     Logger, Opened, RequestIds, SegmentLoop, Sequencer, SnapshotLoop, SnapshotStore,
@@ -432,7 +434,7 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) pending: BTreeSet<RequestId>,
     /// For each read that waits for its read point: the last index that was committed on any node when it was
     /// requested.
-    pub(crate) asked_at: BTreeMap<ReadId, Index>,
+    pub(crate) asked_at: VecMap<ReadId, Index>,
     pub(crate) contact: Contact,
 }
 
@@ -447,7 +449,7 @@ pub(crate) struct Arrival<M> {
 #[derive(Debug, Default)]
 pub(crate) struct Contact {
     /// When the last message of each other node arrived, by this node's clock.
-    pub(crate) heard: BTreeMap<NodeId, Time>,
+    pub(crate) heard: VecMap<NodeId, Time>,
     /// How many times in a row this node's timer has expired while it led without a quorum.
     pub(crate) alone: u32,
 }
@@ -467,7 +469,7 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
             unchecked: BTreeMap::new(),
             waiting: BTreeMap::new(),
             pending: BTreeSet::new(),
-            asked_at: BTreeMap::new(),
+            asked_at: VecMap::new(),
             contact: Contact::default(),
         }
     }

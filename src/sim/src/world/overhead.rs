@@ -49,7 +49,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             calls: self.observed.stats.operations + self.observed.stats.retries,
             slots: self.observed.agreement.last().0,
             executed: self.observed.executed,
-            messages: honest.map(|(_, count)| count).sum(),
+            messages: honest.flat_map(|(_, kinds)| kinds.iter()).map(|(_, count)| count).sum(),
             bytes: self.observed.bytes,
             syncs: self.observed.syncs,
         }

@@ -60,7 +60,7 @@ pub(super) struct ReplyTable {
 }
 
 /// The executed requests of all processes that sign with one client key.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 struct Origin {
     /// The highest incarnation number that was evicted from the table, if any.
     ///
@@ -70,6 +70,8 @@ struct Origin {
     /// The number of executions, used as a clock to find the incarnation that was idle the longest.
     uses: u64,
     incarnations: OrdMap<u64, Incarnation>,
+    /// The cached digest of the origin; `None` if the digest must be recomputed.
+    digest: Option<Digest>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -105,18 +107,13 @@ impl ReplyTable {
     ///
     /// An origin is a node or client that proposes requests.
     pub(super) fn section_digests(&mut self) -> BTreeMap<u32, Digest> {
-        let ids: Vec<_> = self.origins.keys().copied().collect();
-        let mut digests = BTreeMap::new();
-        for (number, id) in (0..).zip(ids) {
-            if self.origins.get(&id).is_some_and(Origin::is_stale)
-                && let Some(origin) = self.origins.get_mut(&id)
-            {
-                origin.rehash();
-            }
-            let origin = &self.origins[&id];
-            digests.insert(number, digest(id, origin.dropped, origin.uses, origin.digests()));
+        let stale = self.origins.iter().filter(|(_, origin)| origin.digest.is_none());
+        let stale: Vec<NodeId> = stale.map(|(id, _)| *id).collect();
+        for id in stale {
+            self.origins[&id].rehash(id);
         }
-        digests
+        let digest = |origin: &Origin| origin.digest.expect("stale digests were computed above");
+        (0..).zip(self.origins.values().map(digest)).collect()
     }
 
     /// Encodes one origin for a snapshot, with the digests of its incarnations instead of the incarnations.
@@ -149,14 +146,16 @@ impl ReplyTable {
     /// The caller must have verified the digest of `header`.
     pub(super) fn restore_origin(&mut self, header: &OriginHeader) {
         let OriginHeader { id, dropped, uses, .. } = *header;
-        self.origins.insert(id, Origin { dropped, uses, incarnations: OrdMap::new() });
+        self.origins.insert(id, Origin { dropped, uses, ..Origin::default() });
     }
 
     /// Restores one incarnation of the node or client `id` from a snapshot.
     ///
     /// The entry for `id` must already be restored, and the caller must have verified the digest of `state`.
     pub(super) fn restore_incarnation(&mut self, id: NodeId, incarnation: u64, state: Incarnation) {
-        self.origins.entry(id).or_default().incarnations.insert(incarnation, state);
+        let origin = self.origins.entry(id).or_default();
+        origin.incarnations.insert(incarnation, state);
+        origin.digest = None;
     }
 
     /// Yields the approximate snapshot sizes for each client, in bytes: the size of the client's header, and a list of
@@ -246,6 +245,7 @@ impl Origin {
 
     fn executed(&mut self, incarnation: u64, counter: u64, reply: Bytes) {
         self.uses += 1;
+        self.digest = None;
         let state = self.incarnations.entry(incarnation).or_default();
         state.last_use = self.uses;
         state.digest = None;
@@ -263,11 +263,7 @@ impl Origin {
         self.dropped = self.dropped.max(Some(idlest));
     }
 
-    fn is_stale(&self) -> bool {
-        self.incarnations.values().any(|state| state.digest.is_none())
-    }
-
-    fn rehash(&mut self) {
+    fn rehash(&mut self, id: NodeId) {
         let stale: Vec<u64> = self
             .incarnations
             .iter()
@@ -279,6 +275,7 @@ impl Origin {
                 state.digest = Some(state.compute_digest());
             }
         }
+        self.digest = Some(digest(id, self.dropped, self.uses, self.digests()));
     }
 
     /// Iterates over this client's incarnation numbers, each paired with the digest of that incarnation's state.
@@ -286,6 +283,14 @@ impl Origin {
         self.incarnations.iter().map(|(incarnation, state)| {
             (*incarnation, state.digest.as_ref().expect("stale digests are recomputed first"))
         })
+    }
+}
+
+/// Ignores the cached digest.
+impl PartialEq for Origin {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { dropped, uses, incarnations, digest: _ } = self;
+        *dropped == other.dropped && *uses == other.uses && *incarnations == other.incarnations
     }
 }
 

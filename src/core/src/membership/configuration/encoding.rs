@@ -53,7 +53,7 @@ impl MembershipChange {
 
     fn encode_unsigned(&self, buf: &mut BytesMut) {
         self.base.encode(buf);
-        put_members(buf, &self.members, &self.keys);
+        put_members(buf, self.members.iter(), &self.keys);
     }
 }
 
@@ -84,7 +84,7 @@ impl Encode for Configuration {
             buf.put_u32_le(REMOVED_FIRST);
             self.removed.encode(buf);
         }
-        put_members(buf, &self.members, &self.keys);
+        put_members(buf, self.members.iter(), &self.keys);
     }
 }
 
@@ -103,11 +103,16 @@ impl Decode for Configuration {
             count => (BTreeMap::new(), count),
         };
         let (members, keys) = members(reader, count)?;
+        let members = members.into_iter().collect();
         Ok(Self { index, previous, members, removed: removed.into_keys().collect(), keys })
     }
 }
 
-fn put_members(buf: &mut BytesMut, members: &BTreeMap<NodeId, impl Encode>, keys: &KeyChanges) {
+fn put_members<'a, T: Encode + 'a>(
+    buf: &mut BytesMut,
+    members: impl ExactSizeIterator<Item = (&'a NodeId, &'a T)>,
+    keys: &KeyChanges,
+) {
     buf.put_u32_le(members.len() as u32 | if keys.is_empty() { 0 } else { WITH_KEYS });
     for (id, member) in members {
         id.encode(buf);

@@ -37,7 +37,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DataId, Decode, Encode, Index, KeyChanges, NodeId, PublicKey, SecretKey, Signature};
+use crate::{DataId, Decode, Encode, Index, KeyChanges, NodeId, PublicKey, SecretKey, Signature, VecMap};
 
 /// The members of a cluster, and which of them form quorums.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Configuration {
     /// The index keeps an attacker from omitting a configuration from the signed chain, which would go unnoticed if the
     /// voters were unchanged. Zero in the backups of earlier versions.
     pub previous: Index,
-    members: BTreeMap<NodeId, Member>,
+    members: VecMap<NodeId, Member>,
     /// The ids of all former members.
     removed: BTreeSet<NodeId>,
     /// The keys of clients and of the operator that differ from those that the cluster started with.
@@ -201,6 +201,7 @@ impl Configuration {
     }
 
     /// All members, in ascending order of ids.
+    #[inline]
     pub fn members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         self.members.iter().map(|(id, member)| (*id, member))
     }
@@ -211,6 +212,7 @@ impl Configuration {
     }
 
     /// A member; `None` if there is none with this id.
+    #[inline]
     pub fn get(&self, id: NodeId) -> Option<&Member> {
         self.members.get(&id)
     }
@@ -232,11 +234,13 @@ impl Configuration {
     }
 
     /// Whether the outgoing and the incoming voters differ, so that both have to agree.
+    #[inline]
     pub fn is_joint(&self) -> bool {
         self.members.values().any(|member| member.outgoing != member.incoming)
     }
 
     /// Whether the member `id` votes. During joint consensus, both the old and the new voters do.
+    #[inline]
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(Member::votes)
     }
@@ -251,6 +255,7 @@ impl Configuration {
 
     /// Whether `data` is the data directory on record for the member `id`. A member that runs on another directory may
     /// have forgotten its votes and log entries.
+    #[inline]
     pub fn trusts(&self, id: NodeId, data: DataId) -> bool {
         self.get(id).is_some_and(|member| member.data == Some(data))
     }
@@ -414,7 +419,7 @@ impl Configuration {
 
     /// A copy of this configuration with other members. Current members that are not in `members` count as removed from
     /// now on.
-    fn with_members(&self, members: BTreeMap<NodeId, Member>) -> Self {
+    fn with_members(&self, members: VecMap<NodeId, Member>) -> Self {
         let gone = self.ids().filter(|id| !members.contains_key(id));
         let removed = self.removed.iter().copied().chain(gone).collect();
         Self { members, removed, keys: self.keys.clone(), ..*self }
@@ -507,7 +512,7 @@ impl Configuration {
 
     /// Ends joint consensus, so that only the incoming voters keep their votes.
     fn dissolve_outgoing(&mut self, observe: impl Fn(NodeId) -> Observed) {
-        for (id, member) in &mut self.members {
+        for (id, member) in self.members.iter_mut() {
             if member.outgoing && !member.incoming {
                 // It comes back with the directory that it has now.
                 member.data = observe(*id).data;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{
-    Digest, Encode as _, Input, InstallProgress, Lsn, NodeId, Pressure, SnapshotMeta, Time, probe,
+    Digest, Encode as _, Input, InstallProgress, Lsn, NodeId, Pressure, SnapshotMeta, Time, VecMap, probe,
 };
 
 use super::log::ShadowLog;
@@ -68,7 +68,7 @@ pub(super) struct Facts {
     pub(super) snapshot_bytes: usize,
     pub(super) pressure: Pressure,
     /// The reports that have arrived since the last membership change.
-    pub(super) reports: BTreeMap<NodeId, PeerReport>,
+    pub(super) reports: VecMap<NodeId, PeerReport>,
     /// The members against which the replica holds evidence. `accusations` checks that evidence.
     pub(super) convicted: Vec<NodeId>,
     /// The number of keys against which the replica holds evidence.

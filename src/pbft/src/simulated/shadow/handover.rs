@@ -3,11 +3,10 @@
 //! `departures` checks that a replica leaves no view without a reason. Together, the two checks mean that a resignation
 //! takes exactly one view, unless the next primary is convicted or misses its deadline.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{Input, NodeId, Time, probe};
+use consensusctl_core::{Input, NodeId, Time, VecMap, probe};
 
 use super::facts::{Facts, Standing};
 use crate::message::{Message, View};
@@ -16,7 +15,7 @@ use crate::message::{Message, View};
 #[derive(Debug, Default)]
 pub(super) struct Handover {
     /// The highest view that each other voter has asked for.
-    wanted: BTreeMap<NodeId, View>,
+    wanted: VecMap<NodeId, View>,
     /// What the current input demands from the replica.
     duty: Option<Duty>,
     /// Since when a quorum has wanted the view that the replica waits for, or a later view.

@@ -1,8 +1,8 @@
 //! [`ShadowLog`]: the records that a replica has written, and where in the log each slot is.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use consensusctl_core::{Digest, Lsn};
+use consensusctl_core::{Digest, Lsn, VecMap};
 
 use super::replay::{Entry, Members, Replay};
 use crate::message::Sequence;
@@ -43,9 +43,9 @@ pub(super) struct ShadowLog {
     /// The last slot whose records the replica was entitled to release.
     pub(super) released: Sequence,
     /// The first record of each slot from `released` on.
-    pub(super) starts: BTreeMap<Sequence, Lsn>,
+    pub(super) starts: VecMap<Sequence, Lsn>,
     /// The ends of the latest consecutive executed slots from `released` on.
-    pub(super) ends: BTreeMap<Sequence, SlotEnd>,
+    pub(super) ends: VecMap<Sequence, SlotEnd>,
     /// Whether the log began as an older copy of a disk. The model does not know the records of that copy.
     pub(super) is_copy: bool,
 }

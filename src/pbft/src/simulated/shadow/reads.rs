@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{Input, InstallProgress, NodeId, ReadId, RequestId, Time, probe};
+use consensusctl_core::{Input, InstallProgress, NodeId, ReadId, RequestId, Time, VecMap, probe};
 
 use super::facts::Facts;
 use crate::message::{Message, ReadReport, ReadRound, Sequence};
@@ -41,7 +41,7 @@ struct WaitingRead {
     /// The first round that began after the read arrived.
     round: Option<ReadRound>,
     /// The lowest slot that each current voter has reported for `round` or a later round.
-    reports: BTreeMap<NodeId, Sequence>,
+    reports: VecMap<NodeId, Sequence>,
     /// The first command that the replica was given after the read arrived.
     next_command: Option<RequestId>,
     /// A slot up to which the store has executed `next_command`, or a later command of the replica.

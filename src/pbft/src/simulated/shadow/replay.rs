@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use consensusctl_core::{Configuration, Digest, Lsn, NodeId};
+use consensusctl_core::{Configuration, Digest, Lsn, NodeId, VecMap};
 
 use crate::message::{Sequence, View};
 use crate::simulated::voter_sets::Thresholds;
@@ -109,7 +109,7 @@ pub(super) struct Replay {
     pub(super) stable: Sequence,
     /// The digest of the state at each checkpoint that was stable here.
     pub(super) stable_digests: BTreeMap<Sequence, Digest>,
-    pub(super) slots: BTreeMap<Sequence, LoggedSlot>,
+    pub(super) slots: VecMap<Sequence, LoggedSlot>,
     /// The highest slot that has prepared in the current configuration.
     pub(super) last_prepared: Sequence,
     /// The newest record of everything that the log must keep.

@@ -1,9 +1,7 @@
 //! Checks what a replica sends to peers that lag: its STATUS, proofs, COMMITs, batches, and pieces of states.
 
-use std::collections::BTreeMap;
-
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{Decode as _, Input, Lsn, NodeId, PieceRequest, ReadRecords, Time, probe};
+use consensusctl_core::{Decode as _, Input, Lsn, NodeId, PieceRequest, ReadRecords, Time, VecMap, probe};
 
 use super::facts::{Facts, Standing};
 use super::log::Content;
@@ -28,7 +26,7 @@ const SLIGHTLY_BEHIND: u64 = 8;
 /// What the peers of one replica have asked for.
 #[derive(Debug, Default)]
 pub(super) struct Serving {
-    peers: BTreeMap<NodeId, Demand>,
+    peers: VecMap<NodeId, Demand>,
     /// The peer that the current input is about.
     peer: NodeId,
     /// What the current input entitles `peer` to.

@@ -39,10 +39,10 @@
 //! The request timer limits the harm in all of these cases, because each client sends unanswered requests again, to all
 //! replicas.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use consensusctl_core::Time;
+use consensusctl_core::{Time, VecMap};
 
 use crate::message::Sequence;
 use crate::state::context::{Position, ReplicaContext};
@@ -68,7 +68,7 @@ pub(crate) struct Pace {
     /// How long the last slots took from their PRE-PREPARE to their decision.
     agreements: VecDeque<Duration>,
     /// The time at which each undecided slot was proposed. The log window limits the number of entries.
-    under_way: BTreeMap<Sequence, Time>,
+    under_way: VecMap<Sequence, Time>,
     /// The last slot proposed in this view.
     last: Sequence,
     /// When a slot of this view was last decided.
@@ -145,8 +145,8 @@ impl Pace {
             keep(&mut self.waits, waited, WINDOW_SLOTS);
         }
         let floor = ctx.options.slow_primary();
-        let allowed = self.allowed(floor, ctx.quorum.weak());
-        !floor.is_zero() && waited.is_some_and(|waited| waited > allowed)
+        let allowed = || self.allowed(floor, ctx.quorum.weak());
+        !floor.is_zero() && waited.is_some_and(|waited| waited > floor && waited > allowed())
     }
 
     /// Whether the primary is slower than allowed, as far as this replica can judge.
@@ -154,7 +154,11 @@ impl Pace {
         let floor = ctx.options.slow_primary();
         let judges = self.judges_since.is_some() && at.active && !at.is_primary(ctx) && !floor.is_zero();
         let allowed = || self.allowed(floor, ctx.quorum.weak());
-        judges && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
+        // Usually no wait is long, and the medians are not needed.
+        let has_long_wait = self.waits.iter().any(|waited| *waited > floor);
+        judges
+            && has_long_wait
+            && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
     }
 
     /// Forgets how slow the replaced primaries were, once the current primary has proved to be fast.

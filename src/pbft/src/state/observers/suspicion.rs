@@ -20,7 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_core::{NodeId, Suspicion, Time};
+use consensusctl_core::{NodeId, Suspicion, Time, VecMap};
 
 use crate::state::context::ReplicaContext;
 use crate::state::peers::{CATCH_UP_PERIOD, Peers};
@@ -119,7 +119,7 @@ impl Symptom {
 pub(crate) struct Suspicions {
     observations: BTreeMap<(NodeId, Symptom), Observation>,
     /// The messages from each peer in this status interval.
-    traffic: BTreeMap<NodeId, Traffic>,
+    traffic: VecMap<NodeId, Traffic>,
     /// The time until which duplicate messages are not suspicious, because peers are resending what this replica
     /// missed.
     repeats_until: Time,

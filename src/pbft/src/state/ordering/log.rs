@@ -145,7 +145,9 @@ impl Ordering {
     /// Also drops unexecuted slots that are at least two windows below the low water mark, because a replica that lags
     /// so far has to catch up by other means. The slots that are next to be executed are exempt from this.
     pub(crate) fn forget(&mut self, floor: Sequence, at: &Position) {
-        self.slots = self.slots.split_off(&floor.next());
+        while let Some(slot) = self.slots.first_entry().filter(|slot| *slot.key() <= floor) {
+            slot.remove();
+        }
         let lost = at.lost();
         if self.slots.first_key_value().is_some_and(|(first, _)| *first <= lost) {
             let mut slots = std::mem::take(&mut self.slots);

@@ -1,9 +1,8 @@
 //! What a replica knows about one sequence number.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_core::{Digest, Index, InspectedSlot, Lsn, NodeId, Time};
+use consensusctl_core::{Digest, Index, InspectedSlot, Lsn, NodeId, Time, VecMap};
 
 use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Sequence, Signed, View};
 use crate::proof::Quorum;
@@ -24,8 +23,8 @@ pub(crate) struct Slot {
     /// A PRE-PREPARE of the current or a later view that cannot be accepted yet, because its batch is missing or its
     /// view has not started here.
     pub(super) early: Option<Signed<PrePrepare>>,
-    pub(super) prepares: BTreeMap<NodeId, Signed<Prepare>>,
-    pub(super) commits: BTreeMap<NodeId, Signed<Commit>>,
+    pub(super) prepares: VecMap<NodeId, Signed<Prepare>>,
+    pub(super) commits: VecMap<NodeId, Signed<Commit>>,
     /// P: the certificate from the latest view in which the slot prepared here (TOCS §4.5).
     pub(crate) prepared: Option<Prepared>,
     /// The log record that makes `prepared` durable.
@@ -41,7 +40,7 @@ pub(crate) struct Slot {
     /// Only the last [`MAX_ACCEPTED_BEFORE`] are kept.
     accepted_before: Vec<Digest>,
     /// Batches by digest. Only the batches that the slot's other fields name are kept.
-    batches: BTreeMap<Digest, Stored>,
+    batches: VecMap<Digest, Stored>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -150,11 +149,11 @@ impl Slot {
     /// This decision is final, whatever view this replica is in, because at least f + 1 of the senders are honest and
     /// hold a prepared certificate for it.
     pub(crate) fn decision(&self, quorum: &Quorum) -> Option<(View, Digest)> {
-        let mut votes: BTreeMap<(View, Digest), usize> = BTreeMap::new();
+        let mut votes: VecMap<(View, Digest), usize> = VecMap::new();
         for commit in self.commits.values() {
             *votes.entry((commit.body.view, commit.body.digest)).or_default() += 1;
         }
-        votes.into_iter().find(|(_, count)| *count >= quorum.quorum()).map(|(vote, _)| vote)
+        votes.iter().find(|(_, count)| **count >= quorum.quorum()).map(|(vote, _)| *vote)
     }
 
     /// The replicas whose COMMIT is for this view and digest, in ascending order.

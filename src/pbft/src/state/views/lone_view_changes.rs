@@ -8,10 +8,9 @@
 //! The others do not follow the replica immediately, because Byzantine replicas could then keep the cluster busy with
 //! view changes. Each time a replica is followed, its next wait doubles.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_core::{Backoff, NodeId, Time};
+use consensusctl_core::{Backoff, NodeId, Time, VecMap};
 
 use crate::message::{Status, View};
 use crate::options::Options;
@@ -25,7 +24,7 @@ const LONGEST_WAIT: Duration = Duration::from_hours(1);
 /// Tracks how long each replica has been requesting a view change that the other replicas have not joined.
 #[derive(Debug, Default)]
 pub(super) struct LoneViewChanges {
-    of: BTreeMap<NodeId, LoneViewChange>,
+    of: VecMap<NodeId, LoneViewChange>,
 }
 
 #[derive(Debug, Default)]
@@ -42,9 +41,10 @@ struct LoneViewChange {
 
 impl LoneViewChange {
     fn has_waited(&self, now: Time, options: &Options) -> bool {
+        let Some(since) = self.since else { return false };
         let first = options.request_timer().saturating_mul(FIRST_WAIT);
         let wait = Backoff { first, limit: LONGEST_WAIT }.delay(self.followed);
-        self.since.is_some_and(|since| now.since(since) >= wait)
+        now.since(since) >= wait
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
         for (installed, follows) in [(1, true), (2, false)] {
             let waiting =
                 LoneViewChange { since: Some(Time::ZERO), wanted: Some(Epoch(2).into()), followed: 0 };
-            let mut lone = LoneViewChanges { of: [(NodeId(2), waiting)].into() };
+            let mut lone = LoneViewChanges { of: VecMap::from_iter([(NodeId(2), waiting)]) };
             lone.installed(Epoch(installed).into());
             assert_eq!(lone.follow(Time::ZERO + LONGEST_WAIT, &Options::default(), |_| true), follows);
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{Configuration, Index, Input, NodeId, RequestId, Role, Time, probe};
+use consensusctl_core::{Configuration, Index, Input, NodeId, RequestId, Role, Time, VecMap, probe};
 
 use super::handover::Handover;
 use super::replication::Follower;
@@ -19,7 +19,7 @@ pub(super) struct Tenure {
     /// The index of the term's first entry.
     pub(super) start: Index,
     /// The other members of the configuration in effect.
-    pub(super) followers: BTreeMap<NodeId, Follower>,
+    pub(super) followers: VecMap<NodeId, Follower>,
     pub(super) handover: Option<Handover>,
     /// When the next heartbeat is due.
     heartbeat: Time,

@@ -25,7 +25,7 @@ use consensusctl_check::{CallOutcome, Consistency, Header, Limits, Recorder, Ver
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
-use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId, State, Ticket};
+use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId, State, Ticket, VecMap};
 use consensusctl_kv::{
     Change, ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
 };
@@ -54,6 +54,8 @@ const CHECK_STEPS: u64 = 3_000_000;
 
 pub(crate) struct Kv {
     settings: WorkloadSettings,
+    /// The store with which each node starts. Its clones share one cache of verified delegations.
+    empty_store: Store,
     clients: Vec<KvClient>,
     sessions: BTreeMap<usize, KnownSession>,
     logins: Logins,
@@ -246,12 +248,13 @@ impl Workload for Kv {
             answers: Answers::default(),
             summaries: Summaries::default(),
             unsafe_retry: None,
+            empty_store: Store::with_config(settings.store.clone()),
             settings,
         }
     }
 
     fn machine(&self) -> Store {
-        Store::with_config(self.settings.store.clone())
+        self.empty_store.clone()
     }
 
     fn is_large(&self) -> bool {
@@ -465,7 +468,7 @@ impl Workload for Kv {
 
 /// The store's revision and memory after each slot, and the first node that reported them.
 #[derive(Default)]
-struct Summaries(BTreeMap<Index, ((i64, u64), NodeId)>);
+struct Summaries(VecMap<Index, ((i64, u64), NodeId)>);
 
 impl Summaries {
     /// Checks that `node` has the same `summary` (revision and memory use) as other nodes had at index `applied`.

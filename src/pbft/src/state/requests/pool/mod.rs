@@ -324,7 +324,8 @@ impl Pool {
 impl Pool {
     /// When the oldest request started to wait.
     pub(crate) fn oldest(&self) -> Option<Time> {
-        self.waiting.get(self.timed.values().next()?).map(|waiting| waiting.since)
+        let (_, name) = self.timed.first_key_value()?;
+        self.waiting.get(name).map(|waiting| waiting.since)
     }
 
     /// Returns the commands of the oldest request if it is uncertain whether they were already executed, and otherwise
