@@ -23,8 +23,8 @@ pub(super) type KeySpace = OrdMap<Bytes, KeyValue>;
 
 #[derive(Clone, Debug)]
 pub(super) struct ModelLease {
-    ttl: i64,
-    renewal: u64,
+    pub(super) ttl: i64,
+    pub(super) renewal: u64,
     /// The user towards whose lease limit this lease counts, if any.
     owner: Option<String>,
     pub(super) voters: BTreeSet<NodeId>,

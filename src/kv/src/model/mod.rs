@@ -29,7 +29,7 @@ use crate::session::Owner;
 use crate::{
     Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthResponse, AuthResult, Change, Command, CompactionResponse,
     Credential, Delegation, KvError, LeaseOp, Maintenance, MembershipResponse, Op, OpenSessionResponse,
-    Payload, PinSnapshotResponse, Read, Reply, Response, Setting, StoreConfig, Vote,
+    Payload, PinSnapshotResponse, Read, Renewal, Reply, Response, Setting, Store, StoreConfig, Vote,
 };
 
 /// By how many bytes the model lets a result of the real store exceed the size limit.
@@ -148,6 +148,27 @@ impl Model {
     /// The quota in bytes that a member without a configured quota must adopt, if the cluster has agreed on one.
     pub fn agreed_quota(&self) -> Option<u64> {
         self.agreed_quota
+    }
+
+    /// Compares the lease renewals and the votes of `store`, on which its members act. Names the first that differ.
+    pub fn differing_upkeep(&self, store: &Store) -> Option<&'static str> {
+        let is_known = |renewal: Renewal| {
+            self.leases
+                .get(&renewal.lease)
+                .is_some_and(|lease| (lease.renewal, lease.ttl) == (renewal.number, renewal.ttl))
+        };
+        let known = store
+            .leases()
+            .renewed_after(0)
+            .try_fold(0, |count, renewal| is_known(renewal).then_some(count + 1));
+        if known != Some(self.leases.len()) {
+            return Some("renewals");
+        }
+        let differs = |id: &NodeId| {
+            store.vote_of(*id) != self.votes.get(id).copied().unwrap_or_default()
+                || store.quota_of(*id) != self.quota_votes.get(id).copied()
+        };
+        self.config.members.iter().any(differs).then_some("votes")
     }
 
     /// Models restoring the store as the initial state of a new cluster, like

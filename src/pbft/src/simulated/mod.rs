@@ -53,15 +53,27 @@ mod voter_sets;
 use consensusctl_core::simulation::{Lie, LieSetup, Rng, Simulated};
 use consensusctl_core::{ClientSetup, Index, NodeId, Outcome, RequestId, VotingClient};
 use invariants::PbftInvariants;
+use shadow::SLOTS_AT_ONCE;
+use voter_sets::Thresholds;
 
 use crate::Pbft;
 use crate::adversary::TOLERATED;
 use crate::client::Client;
 use crate::describe;
-use crate::message::{Evidence, Message, REQUEST_SPAN, Signed, largest_record, statement_size};
+use crate::message::{Evidence, Message, REQUEST_SPAN, Signed, statement_size};
 use crate::options::Options;
-use crate::state::peers::SLOTS_AT_ONCE;
 use crate::state::record::Record;
+
+/// The checks' own bound on the size of a record, in bytes: a full batch, or a NEW-VIEW with full windows.
+fn largest_record(options: &Options, nodes: usize) -> usize {
+    const STATEMENT_BYTES: usize = 160;
+    const REQUEST_OVERHEAD: usize = STATEMENT_BYTES + 16;
+    let quorum = Thresholds::of(nodes).quorum;
+    // For the checkpoint and for each slot, a NEW-VIEW has one statement, and a certificate in each VIEW-CHANGE.
+    let statements = (1 + options.window as usize) * (1 + quorum * quorum) + quorum;
+    let commands = options.max_batch_bytes.max(options.max_request_bytes);
+    (statements * STATEMENT_BYTES).max(commands + options.max_batch_requests * REQUEST_OVERHEAD)
+}
 
 impl Simulated for Pbft {
     type InvariantChecker = PbftInvariants;
@@ -137,11 +149,7 @@ impl Simulated for Pbft {
     /// peer that fetches a snapshot. It also allows for the checkpoints within the `SLOTS_AT_ONCE` slots that a lagging
     /// replica executes at once.
     fn most_states(options: &Options, nodes: usize) -> Option<usize> {
-        Some(
-            nodes
-                + 2
-                + (options.window + SLOTS_AT_ONCE as u64).div_ceil(options.checkpoint_interval) as usize,
-        )
+        Some(nodes + 2 + (options.window + SLOTS_AT_ONCE).div_ceil(options.checkpoint_interval) as usize)
     }
 
     /// Returns an upper bound on the size of a replica's log, in bytes.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, Simulated as _, Violation};
 use consensusctl_core::{Configuration, DataId, Index, NodeId, VecMap};
@@ -29,6 +30,8 @@ pub struct RaftInvariants {
     pub(super) shadows: Vec<Shadow>,
     /// The configuration with which the cluster began.
     pub(super) founders: Arc<Configuration>,
+    /// After how long a request of a node's own client must be rejected.
+    pub(super) request_timeout: Duration,
     /// The input of the current step.
     pub(super) stimulus: Option<Stimulus>,
     /// The last known contents of the data directories that nodes have lost, by node id and directory id.
@@ -261,7 +264,9 @@ impl RaftInvariants {
     pub(super) fn voters_may_lead(node: NodeId, replica: &Raft) -> CheckResult {
         let server = &replica.server;
         let committed = replica.configuration_at(replica.commit_index());
-        let votes = committed.is_voter(node) && committed.trusts(node, server.data);
+        let votes = committed
+            .get(node)
+            .is_some_and(|member| member.groups().contains(&true) && member.data == Some(server.data));
         if !votes || server.election.removed.is_some() || server.may_campaign() {
             return Ok(());
         }

@@ -25,6 +25,9 @@ use crate::world::{CLUSTER_ID, DATA_DIR};
 /// The maximum number of inputs that a node may handle in one step of the exhaustive search.
 const MOST_INPUTS: usize = 10_000;
 
+/// After how long a node rejects a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
+
 /// An index into the list of nodes. A Byzantine node that runs as two copies (twins) has one id, but two places.
 pub type Place = usize;
 
@@ -120,7 +123,7 @@ impl<P: Simulated> ClusterSetup<P> {
             started: WallTime(0),
             seed: id.0,
             now,
-            request_timeout: Duration::from_mins(1),
+            request_timeout: REQUEST_TIMEOUT,
             wal: WalOptions::with_segment_bytes((2 * largest).clamp(16 << 10, 64 << 10)),
             piece_bytes: PIECE_BYTES,
             options: self.options.clone(),
@@ -160,9 +163,11 @@ impl<P: Simulated> SteppedCluster<P> {
             let stages = setup.open(*id, &disk, Time::ZERO)?;
             Ok(Host { id: *id, now: Time::ZERO, disk, stages, requests: 0, led: None, history })
         };
+        let mut invariants = P::InvariantChecker::new(&ids, ids.len(), adversaries);
+        invariants.set_request_timeout(REQUEST_TIMEOUT);
         Ok(Self {
             hosts: nodes.iter().enumerate().map(host).collect::<CheckResult<_>>()?,
-            invariants: P::InvariantChecker::new(&ids, ids.len(), adversaries),
+            invariants,
             adversaries: adversaries.to_vec(),
             setup,
         })

@@ -5,5 +5,6 @@ pub(crate) mod difference;
 pub(crate) mod engine;
 pub(crate) mod misfits;
 pub(crate) mod outages;
+pub(crate) mod quorums;
 pub(crate) mod reference;
 pub(crate) mod steps;

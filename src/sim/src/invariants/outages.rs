@@ -1,12 +1,15 @@
 //! [`Outages`]: the simulator's own measure of the time that a node has spent without a working leader.
 //!
-//! Leases do not run during that time. The node has a measure of its own, which this one judges.
+//! Leases do not run during that time. The node has a measure of its own, which this one judges. The
+//! protocol's invariant checker judges the working leader and the deadline on which both measures rest.
 
 use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{FaultModel, Input, NodeId, Output, Time, TraceEvent};
 use consensusctl_engine::StepObserver;
+
+use super::quorums::is_quorum;
 
 /// A node that misses a timer by more than this time was suspended, and has served nobody meanwhile.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(500);
@@ -76,7 +79,9 @@ impl Outages {
 
     /// Compares the working `leader` that a protocol names with the node's messages, and with the step's `decisions`.
     fn judge_claim<P: Simulated>(&mut self, protocol: &P, leader: Option<NodeId>, decisions: &[TraceEvent]) {
-        if !self.isolation.is_zero() && protocol.configuration().has_quorum(|id| id == self.node) {
+        if !self.isolation.is_zero()
+            && is_quorum(protocol.configuration(), P::FAULT_MODEL, |id| id == self.node)
+        {
             self.isolation = Duration::ZERO;
         }
         if leader.is_some() && self.isolation > self.grace_period {

@@ -19,6 +19,7 @@ use consensusctl_telemetry::{FaultFact, Place};
 use super::inject::crash_by;
 use crate::RunOptions;
 use crate::faults::FaultMix;
+use crate::invariants::quorums::quorum_size;
 use crate::world::event::SimEvent;
 use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::{Workload, World};
@@ -316,7 +317,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             view.nodes.push(NodeView { id, process, status });
         }
-        view.leader = view.followed_leader(P::FAULT_MODEL.quorum(self.nodes.len()));
+        view.leader = view.followed_leader(quorum_size(P::FAULT_MODEL, self.nodes.len()));
         view.why.extend(view.leader.is_none().then(|| "there is no leader".to_owned()));
         let honest =
             view.nodes.iter().zip(&self.nodes).filter(|(_, node)| !node.is_lying()).map(|(node, _)| node);

@@ -11,6 +11,7 @@ use consensusctl_core::{
 use consensusctl_wal::FaultyDisk;
 
 use super::requested_changes::MemberCommand;
+use crate::invariants::quorums::max_faulty;
 use crate::world::links::address_of;
 use crate::world::node::{ClientRequest, KeyState, ReplyTo, SimNode, Storage};
 use crate::world::{CLUSTER_ID, Workload, World};
@@ -105,7 +106,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.nodes[n].is_faulty() || !self.is_trusted(*id) || self.is_behind(n)
         };
         let spare = |group: BTreeSet<NodeId>| {
-            P::FAULT_MODEL.max_faulty(group.len()).saturating_sub(group.iter().filter(|id| fails(id)).count())
+            max_faulty(P::FAULT_MODEL, group.len())
+                .saturating_sub(group.iter().filter(|id| fails(id)).count())
         };
         self.groups().into_iter().map(spare).min().unwrap_or(0)
     }
@@ -116,7 +118,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if P::FAULT_MODEL == FaultModel::Byzantine {
             return self.nodes[n].key == KeyState::Valid && !self.is_behind(n);
         }
-        self.observed.members.committed.trusts(id, self.nodes[n].storage.data)
+        self.observed
+            .members
+            .committed
+            .get(id)
+            .is_some_and(|member| member.data == Some(self.nodes[n].storage.data))
     }
 
     /// Whether one more node can lose its data without exceeding the protocol's fault tolerance.
@@ -188,7 +194,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn are_quorum(&self, nodes: &[usize], groups: &[BTreeSet<NodeId>]) -> bool {
         let has = |id: &NodeId| nodes.iter().any(|n| self.nodes[*n].id == *id) && self.is_trusted(*id);
         groups.iter().all(|group| {
-            group.iter().filter(|id| has(id)).count() + P::FAULT_MODEL.max_faulty(group.len()) >= group.len()
+            group.iter().filter(|id| has(id)).count() + max_faulty(P::FAULT_MODEL, group.len()) >= group.len()
         })
     }
 
@@ -212,7 +218,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             |node: &SimNode<P, W>| node.storage.lost_at.is_some_and(|at| self.now < at + UNNOTICED_LOSS_US);
         let nodes = voters.iter().map(|id| &self.nodes[id.position()]);
         let faulty = nodes.filter(|node| node.is_faulty() || has_just_lost(node)).count();
-        if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {
+        if voters.is_empty() || faulty > max_faulty(P::FAULT_MODEL, voters.len()) {
             return Ok(false);
         }
         self.begin_command(voters.iter().map(|id| (*id, true)).chain(self.draw_learners(&voters, rng)));

@@ -1,10 +1,11 @@
 //! Judges the result of `cluster recover`: its state, and its claim to be complete or incomplete.
 
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
-use consensusctl_core::{Configuration, FaultModel, Incomplete, Index, NodeId, RequestStatus};
+use consensusctl_core::{FaultModel, Incomplete, Index, NodeId, RequestStatus};
 use consensusctl_engine::{OpenError, Salvage, Survivor};
 
 use crate::invariants::engine::EngineShadow;
+use crate::invariants::quorums::is_quorum;
 use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -19,14 +20,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Checks the state that was recovered from one node's data. Complete or not, the state must have every slot that
     /// an intact node has committed with durable records.
     pub(super) fn judge_candidate(
-        &self,
+        &mut self,
         id: NodeId,
         candidate: Result<&Salvage<W::Machine>, OpenError>,
     ) -> CheckResult {
         let Some(shadow) = self.intact_shadow(id) else { return Ok(()) };
         let candidate =
             candidate.map_err(|error| loss(id, &format!("is intact, but is refused: {error}")))?;
-        self.check_includes(candidate, shadow.log.durably_committed().max(shadow.snapshots.newest().index))
+        let committed = shadow.log.durably_committed().max(shadow.snapshots.newest().index);
+        self.check_includes(candidate, committed)?;
+        if candidate.state.applied == committed || self.ends_with_agreed_slot(candidate) {
+            self.compare_with_reference(candidate)?;
+        }
+        Ok(())
     }
 
     /// Checks the state that the recovery has chosen.
@@ -40,17 +46,28 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if is_complete {
             self.check_includes(best, self.observed.agreement.last())?;
         }
-        let (epoch, last) = best.last;
-        // Without liars, two logs that have a slot of the same epoch and index agree up to that slot.
-        let ends_with_agreed_slot =
-            P::FAULT_MODEL == FaultModel::Crash && self.observed.agreement.epoch_at(last) == Some(epoch);
         // A Byzantine replica's word is all there is if too few others have the same.
         let is_honest = !self.nodes[best.id.position()].byzantine;
-        if is_complete || (is_honest && (last <= best.committed || ends_with_agreed_slot)) {
-            self.check_state(best.id, &best.state, &best.configuration)?;
-            if self.reference_state(last).is_some_and(|mut state| state.digest() != best.digest) {
-                return Err(loss(best.id, "leads to a digest that the cluster did not have").at(last));
-            }
+        if is_complete || (is_honest && (best.last.1 <= best.committed || self.ends_with_agreed_slot(best))) {
+            self.compare_with_reference(best)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the last recovered slot shows that all recovered slots are the agreed ones.
+    ///
+    /// Without liars, two logs that have a slot of the same epoch and index agree up to that slot.
+    fn ends_with_agreed_slot(&self, recovered: &Salvage<W::Machine>) -> bool {
+        let (epoch, last) = recovered.last;
+        P::FAULT_MODEL == FaultModel::Crash && self.observed.agreement.epoch_at(last) == Some(epoch)
+    }
+
+    /// Checks the state, the members and the digest that were recovered from agreed slots.
+    fn compare_with_reference(&mut self, recovered: &Salvage<W::Machine>) -> CheckResult {
+        let (_, last) = recovered.last;
+        self.check_state(recovered.id, &recovered.state, &recovered.configuration)?;
+        if self.reference_state(last).is_some_and(|mut state| state.digest() != recovered.digest) {
+            return Err(loss(recovered.id, "leads to a digest that the cluster did not have").at(last));
         }
         Ok(())
     }
@@ -110,14 +127,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         Err(Violation::new("recovery-tells-the-truth", format!("the data of node {} {claim}", best.id)))
     }
-}
-
-/// Whether the nodes for which `counts` holds are a quorum of both the outgoing and the incoming voters.
-fn is_quorum(members: &Configuration, fault_model: FaultModel, counts: impl Fn(NodeId) -> bool) -> bool {
-    members.voters().iter().take(2).all(|voters| {
-        let liars = if fault_model == FaultModel::Byzantine { voters.len().saturating_sub(1) / 3 } else { 0 };
-        2 * voters.iter().filter(|id| counts(**id)).count() > voters.len() + liars
-    })
 }
 
 fn loss(node: NodeId, what: &str) -> Violation {

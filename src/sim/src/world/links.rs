@@ -21,6 +21,7 @@ use super::event::{SimEvent, StageStep};
 use super::node::{Availability, NodeCrash};
 use super::{Workload, World};
 use crate::invariants::misfits::check_misfits;
+use crate::invariants::quorums::max_liars;
 
 /// How often a node calls the peers to which it has no connection, in microseconds.
 const TICK_US: u64 = 250_000;
@@ -389,7 +390,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     && (P::FAULT_MODEL == FaultModel::Crash || is_known(self.nodes[**peer].id))
             };
             members.iter().filter(is_witness).count()
-                > P::FAULT_MODEL.max_byzantine(self.plan.participants.nodes)
+                > max_liars(P::FAULT_MODEL, self.plan.participants.nodes)
         };
         let mut removed = self.observed.members.committed.removed().iter().map(|id| id.position());
         let name = self.nodes[removed.find(is_told)?].name();

@@ -40,6 +40,7 @@ pub(crate) use workload::{ReplyOf, Workload, WorkloadSetup};
 use crate::coverage::Coverage;
 use crate::invariants::agreement::Agreement;
 pub(crate) use crate::invariants::engine::files::DATA_DIR;
+use crate::invariants::quorums::max_liars;
 use crate::invariants::reference::Reference;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
@@ -241,7 +242,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             node.is_dormant = plan.participants.starts_weak || lies_later;
             node.attack = plan.participants.attack(node.id, seed);
         }
-        let min_faults = P::FAULT_MODEL.max_byzantine(plan.participants.bootstrap().len());
+        let min_faults = max_liars(P::FAULT_MODEL, plan.participants.bootstrap().len());
         let network = if W::IS_INTERACTIVE { Network::calm } else { Network::new };
         let costs = if W::IS_INTERACTIVE || plan.options.is_realistic() { Costs::lowest } else { Costs::new };
         Self {

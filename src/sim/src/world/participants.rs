@@ -16,6 +16,7 @@ use consensusctl_core::{Attack, AttackKind, FaultModel, Keys, NodeId, Scheme, Se
 use consensusctl_scenario::FaultKind;
 
 use super::voting_clients::CLIENT;
+use crate::invariants::quorums::max_faulty;
 use crate::run::RunOptions;
 
 /// How many of every ten consecutive seeds produce a simulation with a Byzantine node.
@@ -75,7 +76,7 @@ impl Participants {
         let mut malicious =
             options.malicious.clone().unwrap_or_else(|| adversaries::<P>(options.seed, nodes, &rotation));
         malicious.sort();
-        let outside_the_fault_model = malicious.len() > P::FAULT_MODEL.max_faulty(nodes);
+        let outside_the_fault_model = malicious.len() > max_faulty(P::FAULT_MODEL, nodes);
         let changes = P::RECONFIGURABLE && options.faults.has(FaultKind::Members);
         let most_without_faults = P::FAULT_MODEL.nodes_per_fault();
         let mut rng = Rng::new(options.seed, ParticipantStream::Late as u64);
@@ -95,7 +96,7 @@ impl Participants {
             nodes - most_without_faults
         } else if changes {
             let most =
-                (0..nodes).rev().find(|late| P::FAULT_MODEL.max_faulty(nodes - late) >= malicious.len());
+                (0..nodes).rev().find(|late| max_faulty(P::FAULT_MODEL, nodes - late) >= malicious.len());
             let late = rng.below(nodes as u64) as usize;
             if rng.chance(400) { late.min(most.unwrap_or(0)) } else { 0 }
         } else {
@@ -115,7 +116,7 @@ impl Participants {
     pub(crate) fn corrupt<P: Simulated>(&mut self, id: NodeId, attack_kind: &str) {
         self.malicious.push((id, attack_kind.to_owned()));
         self.malicious.sort();
-        self.outside_the_fault_model = self.malicious.len() > P::FAULT_MODEL.max_faulty(self.nodes);
+        self.outside_the_fault_model = self.malicious.len() > max_faulty(P::FAULT_MODEL, self.nodes);
     }
 
     /// The ids of the members that the cluster starts with.
@@ -217,7 +218,7 @@ fn attacks<P: Simulated>() -> Vec<&'static str> {
 
 fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -> Vec<(NodeId, String)> {
     let mut rng = Rng::new(seed, ParticipantStream::Adversaries as u64);
-    let tolerated = P::FAULT_MODEL.max_faulty(nodes) as u64;
+    let tolerated = max_faulty(P::FAULT_MODEL, nodes) as u64;
     let Some((attack_kind, place)) =
         rotation.adversary.filter(|_| !P::TOLERATED_ATTACKS.is_empty() && tolerated > 0)
     else {

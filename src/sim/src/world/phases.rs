@@ -11,6 +11,7 @@ use super::event::{Phase, SimEvent};
 use super::stages::RECORD_OVERHEAD;
 use super::{DATA_DIR, RngStream, Workload, World};
 use crate::invariants::engine::files::newest_snapshot;
+use crate::invariants::quorums::max_faulty;
 
 /// The base time limit for serving every client after the faults have ended, in microseconds.
 ///
@@ -91,7 +92,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The simulated time by which every client must have received an answer after the faults have ended.
     fn served_by(&self) -> u64 {
         let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
-        let faulty = P::FAULT_MODEL.max_faulty(self.plan.participants.nodes) as u64;
+        let faulty = max_faulty(P::FAULT_MODEL, self.plan.participants.nodes) as u64;
         self.plan.options.calm_at()
             + bound
             + self.snapshot_time()
@@ -146,6 +147,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.observed.digest.mix(applied.0);
             self.observed.digest.bytes(&digest.0);
             self.progress.done = true;
+            for &n in &able {
+                if !self.nodes[n].is_faulty() {
+                    self.check_own_state(n)?;
+                }
+            }
             self.overhead_is_bounded()?;
             return self.logs_are_short(&able);
         }

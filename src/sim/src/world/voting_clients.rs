@@ -24,6 +24,7 @@ use super::network::Delivery;
 use super::node::{ClientRequest, ReplyTo};
 use super::stages::REQUEST_TIMEOUT;
 use super::{CLUSTER_ID, ReplyOf, Workload, World};
+use crate::invariants::quorums::max_liars;
 
 /// The client id of the signing key that all BFT client processes share.
 pub(crate) const CLIENT: NodeId = NodeId::FIRST_CLIENT;
@@ -274,7 +275,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             request_timeout: REQUEST_TIMEOUT,
         };
         let client = P::voting_client(setup.clone(), &self.plan.settings)?;
-        let votes = P::FAULT_MODEL.max_byzantine(contacts.len()) + 1;
+        let votes = max_liars(P::FAULT_MODEL, contacts.len()) + 1;
         let calls = QuorumCalls::new(time(self.now), setup, votes, |_| client);
         let process = VotingProcess {
             kind,

@@ -20,6 +20,9 @@ use crate::state::record::Record;
 /// the sample includes every kind of record.
 const MEASURED_EVERY: u64 = 61;
 
+/// How many status intervals a peer counts as reachable after its last message.
+pub(super) const HEARD_INTERVALS: u64 = 5;
+
 /// The progress of a replica at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Standing {
@@ -48,6 +51,8 @@ pub(super) struct PeerReport {
 pub(super) struct Facts {
     pub(super) id: NodeId,
     pub(super) options: Options,
+    /// After how long a read must be rejected.
+    pub(super) read_timeout: Duration,
     /// The time of the current step, by the replica's clock.
     pub(super) now: Time,
     pub(super) log: ShadowLog,
@@ -143,14 +148,17 @@ impl Facts {
 
     /// Forgets everything but the log. `recovery` checks how far the restarted replica claims to have executed.
     pub(super) fn restart(&mut self, replica: &Replica, snapshot: Option<&SnapshotMeta>) {
-        if self.log.is_copy {
+        let saved = snapshot.map_or(Sequence::ZERO, |meta| meta.index.into());
+        if self.has_outgrown_copy(saved) {
+            self.log.adopted = None;
+        } else if self.log.adopted.is_some() {
             self.log.adopt(replica);
         }
         *self = Self {
             id: self.id,
             log: std::mem::take(&mut self.log),
             has_lost_data: self.has_lost_data,
-            saved: snapshot.map_or(Sequence::ZERO, |meta| meta.index.into()),
+            saved,
             last_change: snapshot.map_or(Sequence::ZERO, |meta| meta.configuration.index.into()),
             current: Standing { executed: replica.executed(), ..Standing::default() },
             ..Self::default()
@@ -159,9 +167,20 @@ impl Facts {
         self.follow_keys(replica);
     }
 
-    pub(super) fn begin_step(&mut self, now: Time, options: &Options) {
+    /// Whether a restart with the snapshot `saved` needs no record of an older copy of the disk.
+    ///
+    /// A configuration that knows the replica's new key voids the copy's later slots. The snapshot covers the others.
+    fn has_outgrown_copy(&self, saved: Sequence) -> bool {
+        let begin = self.members().index;
+        !self.is_recovering
+            && begin == self.current.view.config_index()
+            && self.log.adopted.is_some_and(|adopted| adopted < begin && begin <= saved)
+    }
+
+    pub(super) fn begin_step(&mut self, now: Time, options: &Options, read_timeout: Duration) {
         if self.next_tick.is_none() {
             self.options.clone_from(options);
+            self.read_timeout = read_timeout;
         }
         self.now = now;
         self.earlier = self.current;

@@ -149,7 +149,9 @@ impl Transfer {
             let is_next = piece.number == self.stored && piece.data == self.turn.arrived.remove(&self.stored);
             let agreed = facts.log.written.stable_digests.get(&at);
             let is_agreed = piece.meta.index.0 == at.0
-                && agreed.map_or(facts.log.is_copy, |digest| *digest == piece.meta.digest);
+                && agreed.map_or(facts.log.may_have_copied(piece.meta.index.into()), |digest| {
+                    *digest == piece.meta.digest
+                });
             ensure!(
                 facts,
                 is_next && is_agreed && *repair == facts.earlier.diverged.is_some(),

@@ -48,6 +48,8 @@ pub(super) struct ShadowLog {
     pub(super) ends: VecMap<Sequence, SlotEnd>,
     /// Whether the log began as an older copy of a disk. The model does not know the records of that copy.
     pub(super) is_copy: bool,
+    /// The stable checkpoint that the model has taken from the replica; `None` if restarts need no record of a copy.
+    pub(super) adopted: Option<Sequence>,
 }
 
 impl ShadowLog {
@@ -95,6 +97,15 @@ impl ShadowLog {
         }
     }
 
+    pub(super) fn durable_members(&self) -> &Members {
+        &self.synced.members
+    }
+
+    /// Whether the proof of the checkpoint `at` may be among the unknown records of a copy.
+    pub(super) fn may_have_copied(&self, at: Sequence) -> bool {
+        self.adopted.is_some_and(|adopted| at <= adopted)
+    }
+
     pub(super) fn is_synced(&self) -> bool {
         self.unsynced.is_empty()
     }
@@ -113,6 +124,8 @@ impl ShadowLog {
 
     /// Takes the view, the members and the stable checkpoint from a replica whose log began as an older copy.
     pub(super) fn adopt(&mut self, replica: &Replica) {
+        self.is_copy = true;
+        self.adopted = Some(replica.low_water_mark());
         self.synced.members = Members::of(&replica.context().configuration);
         self.synced.view = replica.view();
         self.synced.is_changing = !replica.is_active();

@@ -16,6 +16,7 @@ macro_rules! ensure {
     }};
 }
 
+mod claims;
 mod commands;
 mod facts;
 mod fetching;
@@ -29,7 +30,9 @@ mod retention;
 mod serving;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use claims::Claims;
 use commands::Commands;
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Input, Lsn, NodeId, SnapshotMeta, Time};
@@ -38,8 +41,10 @@ use fetching::Fetching;
 use handover::Handover;
 use patience::Patience;
 use reads::Reads;
+pub(super) use serving::SLOTS_AT_ONCE;
 use serving::Serving;
 
+use crate::Pbft;
 use crate::message::Message;
 use crate::options::Options;
 use crate::replica::Replica;
@@ -56,6 +61,7 @@ pub(super) struct Shadow {
 /// The checks that follow what a replica holds only in memory.
 #[derive(Debug, Default)]
 struct Checks {
+    claims: Claims,
     reads: Reads,
     commands: Commands,
     serving: Serving,
@@ -80,7 +86,7 @@ impl Shadow {
 
     /// Notes that the replica has started from an older copy of its disk.
     pub(super) fn replaced(&mut self, replica: &Replica, snapshot: Option<&SnapshotMeta>) {
-        self.facts.log.is_copy = true;
+        self.facts.log.adopt(replica);
         self.facts.restart(replica, snapshot);
     }
 
@@ -105,9 +111,16 @@ impl Shadow {
     }
 
     /// Notes the input that the replica is about to handle.
-    pub(super) fn before(&mut self, now: Time, options: &Options, input: &Input<Message>) {
+    pub(super) fn before(
+        &mut self,
+        now: Time,
+        options: &Options,
+        read_timeout: Duration,
+        input: &Input<Message>,
+    ) {
         let Self { facts, checks } = self;
-        facts.begin_step(now, options);
+        facts.begin_step(now, options, read_timeout);
+        checks.claims.before(facts, input);
         if facts.is_recovering && matches!(input, Input::Message { .. }) {
             return;
         }
@@ -123,12 +136,14 @@ impl Shadow {
     /// Judges the output with which the replica has answered its input.
     pub(super) fn after(
         &mut self,
-        replica: &Replica,
+        protocol: &Pbft,
         out: &Out,
         adversaries: &BTreeSet<NodeId>,
     ) -> CheckResult {
         let Self { facts, checks } = self;
+        let replica = protocol.replica();
         facts.follow_output(replica, out)?;
+        checks.claims.after(facts, protocol)?;
         retention::check(facts, out)?;
         retention::check_suspicions(facts, replica)?;
         checks.reads.after(facts, out)?;

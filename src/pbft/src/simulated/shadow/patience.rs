@@ -9,13 +9,11 @@ use std::time::Duration;
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Input, InstallProgress, NodeId, RequestId, RequestStatus, Time};
 
-use super::facts::Facts;
+use super::facts::{Facts, HEARD_INTERVALS};
 use crate::message::{Batch, Message, Sequence};
 use crate::state::context::Out;
 use crate::state::record::Record;
 
-/// How many status intervals a peer counts as reachable after its STATUS.
-const HEARD_INTERVALS: u64 = 5;
 /// The number of slots by which a backup may lag without a pause to catch up.
 const SLIGHTLY_BEHIND: u64 = 8;
 /// The longest pause to catch up, in request timeouts.

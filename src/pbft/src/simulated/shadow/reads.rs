@@ -1,7 +1,6 @@
 //! Checks each READ-REPORT against the replica's records, and each read point against the reports that have arrived.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Input, InstallProgress, NodeId, ReadId, RequestId, Time, VecMap, probe};
@@ -10,8 +9,6 @@ use super::facts::Facts;
 use crate::message::{Message, ReadReport, ReadRound, Sequence};
 use crate::state::context::Out;
 
-/// A lower bound on the request timeout of a simulated node.
-const SHORTEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many status intervals reads may wait for one barrier.
 const BARRIER_INTERVALS: u64 = 10;
 
@@ -29,8 +26,6 @@ pub(super) struct Reads {
     wants_barrier: bool,
     /// Until when the replica may wait for its last barrier.
     barrier_until: Time,
-    /// The shortest wait after which a read has timed out. No other read may wait longer.
-    timeout: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -163,7 +158,7 @@ impl Reads {
             let read = read.unwrap_or_default();
             match point {
                 Ok(point) => check_point(facts, &read, (*point).into())?,
-                Err(_) => self.check_rejection(facts, &read)?,
+                Err(_) => Self::check_rejection(facts, &read)?,
             }
         }
         self.check_progress(facts)
@@ -215,17 +210,16 @@ impl Reads {
         Ok(())
     }
 
-    fn check_rejection(&mut self, facts: &Facts, read: &WaitingRead) -> CheckResult {
+    fn check_rejection(facts: &Facts, read: &WaitingRead) -> CheckResult {
         let is_state_wrong = facts.earlier.diverged.or(facts.current.diverged).is_some();
         if read.is_admitted && !is_state_wrong {
             let waited = facts.now.since(read.arrived);
             ensure!(
                 facts,
-                waited >= SHORTEST_TIMEOUT,
+                waited >= facts.read_timeout,
                 "reads-end-once",
                 "rejects a read after only {waited:?}"
             );
-            self.timeout = Some(self.timeout.map_or(waited, |shortest| shortest.min(waited)));
         }
         Ok(())
     }
@@ -252,9 +246,9 @@ impl Reads {
         );
         ensure!(
             facts,
-            self.timeout.is_none_or(|timeout| waited <= timeout),
+            waited < facts.read_timeout,
             "reads-end-once",
-            "lets a read wait for {waited:?}, although another read has timed out sooner"
+            "lets a read wait for {waited:?}, which is beyond its timeout"
         );
         Ok(())
     }

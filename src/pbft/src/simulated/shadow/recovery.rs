@@ -9,7 +9,7 @@ use crate::replica::Replica;
 
 /// Checks that a restarted replica has its view, its votes and its decided slots, each slot with its batch.
 pub(super) fn check(facts: &Facts, replica: &Replica) -> CheckResult {
-    if facts.log.is_copy {
+    if facts.log.adopted.is_some() {
         return Ok(());
     }
     facts.check_standing(replica)?;

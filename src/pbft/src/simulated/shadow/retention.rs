@@ -24,7 +24,7 @@ pub(super) fn check(facts: &mut Facts, out: &Out) -> CheckResult {
         let is_agreed = own.is_some() && own == facts.log.written.stable_digests.get(&at);
         ensure!(
             facts,
-            is_agreed || facts.log.is_copy,
+            is_agreed || facts.log.may_have_copied(at),
             "saved-states-are-stable",
             "saves its state at {at}, which no stable checkpoint confirms"
         );

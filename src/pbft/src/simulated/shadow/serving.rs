@@ -19,7 +19,7 @@ const READS_AT_ONCE: usize = 128;
 /// How many reads of pieces may be in progress for one peer.
 const PIECES_AT_ONCE: usize = 8;
 /// How many slots a peer is sent when it gets stuck, unless the window is smaller.
-const SLOTS_AT_ONCE: u64 = 64;
+pub(crate) const SLOTS_AT_ONCE: u64 = 64;
 /// The number of slots by which a peer that makes progress may trail without being sent slots again.
 const SLIGHTLY_BEHIND: u64 = 8;
 

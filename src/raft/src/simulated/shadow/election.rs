@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{Configuration, Input, NodeId, Role, Time};
+use consensusctl_core::{Configuration, FailureDetection as _, Input, NodeId, Role, Time};
 
 use super::{Shadow, Step};
 use crate::message::{Body, Message, RequestVoteResponse};
@@ -158,7 +158,7 @@ impl Shadow {
         } else if has_expired || stands || self.election.leader == Some(self.id) {
             self.election.leader = None;
         }
-        let leader = step.replica.server.election.leader;
+        let leader = step.replica.working_leader();
         require!(
             leader == self.election.leader,
             "state-follows-the-records",

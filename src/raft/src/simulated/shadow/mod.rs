@@ -108,8 +108,17 @@ impl Shadow {
             pressure: self.disk.pressure,
         };
         self.note_report(stimulus);
-        let Stimulus { now, options, input } = stimulus;
-        let step = Step { now: *now, options, input, out, replica, earlier, disk_lag: self.disk.lag(*now) };
+        let Stimulus { now, request_timeout, options, input } = stimulus;
+        let step = Step {
+            now: *now,
+            request_timeout: *request_timeout,
+            options,
+            input,
+            out,
+            replica,
+            earlier,
+            disk_lag: self.disk.lag(*now),
+        };
         self.judge(&step).map_err(|violation| self.blame(violation))
     }
 
@@ -128,7 +137,24 @@ impl Shadow {
         self.check_requests(step)?;
         self.check_leading(step)?;
         self.check_compaction(step)?;
+        self.check_status(step)?;
         self.check_deadline(step)
+    }
+
+    /// Checks the server's status whenever its term or its leader changes. Leases and maintenance follow the status.
+    fn check_status(&self, step: &Step<'_>) -> CheckResult {
+        let expected = (self.term.0, self.election.leader);
+        if expected == (step.earlier.term.0, step.earlier.leader) {
+            return Ok(());
+        }
+        let status = step.replica.status();
+        let shown = (status.epoch, status.leader);
+        require!(
+            shown == expected,
+            "state-follows-the-records",
+            "shows {shown:?} as its term and leader, instead of {expected:?}"
+        );
+        Ok(())
     }
 
     /// Notes what the engine reports about the disk and the state machine.

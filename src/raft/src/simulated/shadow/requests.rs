@@ -72,7 +72,7 @@ impl Requests {
     }
 
     fn note_new(&mut self, step: &Step<'_>) {
-        let deadline = || step.now + step.replica.server.clients.timeout;
+        let deadline = || step.now + step.request_timeout;
         match step.input {
             Input::Propose(proposals) => {
                 for proposal in proposals {

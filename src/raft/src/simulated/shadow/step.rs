@@ -13,6 +13,7 @@ use crate::storage::record::{Entry, Record, Term};
 #[derive(Debug)]
 pub(crate) struct Stimulus {
     pub(crate) now: Time,
+    pub(crate) request_timeout: Duration,
     pub(crate) options: Options,
     pub(crate) input: Input<Message>,
 }
@@ -31,6 +32,7 @@ pub(super) struct Earlier {
 
 pub(super) struct Step<'a> {
     pub(super) now: Time,
+    pub(super) request_timeout: Duration,
     pub(super) options: &'a Options,
     pub(super) input: &'a Input<Message>,
     pub(super) out: &'a Out,

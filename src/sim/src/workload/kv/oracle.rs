@@ -10,7 +10,7 @@ use bytes::Bytes;
 use consensusctl_check::Witness;
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{
-    Committed, Configuration, Decode as _, Index, Proposal, ReadId, RequestId, State, Ticket,
+    Committed, Configuration, Decode as _, FaultModel, Index, Proposal, ReadId, RequestId, State, Ticket,
 };
 use consensusctl_engine::{ApplyResult, apply_slot};
 use consensusctl_kv::{
@@ -191,6 +191,10 @@ impl Oracle<'_> {
                 format!("index, revision, compacted revision and quota are {found:?}, not {expected:?}");
             return Err(Violation::new("counters-are-right", detail).at(index));
         }
+        if let Some(what) = self.model.differing_upkeep(store) {
+            let detail = format!("the store's {what} differ from those of the model");
+            return Err(Violation::new("counters-are-right", detail).at(index));
+        }
         for (default, chosen) in self.answers.quota_choices.get(&index).into_iter().flatten() {
             let due = self.model.agreed_quota().unwrap_or(*default);
             if *chosen != due {
@@ -210,9 +214,35 @@ impl Oracle<'_> {
         {
             if let ApplyResult::Now { reply, .. } = result {
                 self.judge_command(slot.index, proposal, &reply)?;
+            } else if !self.may_skip(proposal.id, P::FAULT_MODEL) {
+                let detail = format!("request {} is skipped, but was never executed", proposal.id);
+                return Err(Violation::new("only-repeats-are-skipped", detail).at(slot.index));
             }
         }
         Ok(())
+    }
+
+    /// Whether the request `id` was executed, or is so old that the client table need not know.
+    fn may_skip(&self, id: RequestId, fault_model: FaultModel) -> bool {
+        if self.executed.contains(&id) {
+            return true;
+        }
+        let (kept_incarnations, kept_requests) = match fault_model {
+            FaultModel::Crash => (1, 65_536),
+            FaultModel::Byzantine => (32, 1024),
+        };
+        let of_origin = || self.executed.iter().filter(|other| other.origin == id.origin);
+        let incarnations: BTreeSet<u64> =
+            of_origin().map(|other| other.incarnation).chain([id.incarnation]).collect();
+        let may_have_ended = |other: &RequestId| match fault_model {
+            FaultModel::Crash => other.incarnation > id.incarnation,
+            FaultModel::Byzantine => other.incarnation >= id.incarnation,
+        };
+        let is_far_ahead = |other: &RequestId| {
+            other.incarnation == id.incarnation && other.counter.saturating_sub(id.counter) >= kept_requests
+        };
+        of_origin().any(is_far_ahead)
+            || incarnations.len() > kept_incarnations && of_origin().any(may_have_ended)
     }
 
     fn judge_command(&mut self, index: Index, proposal: &Proposal, reply: &Reply) -> CheckResult {

@@ -20,6 +20,7 @@ use consensusctl_telemetry::{DecisionCause, DiskFact, EventKind};
 use super::traces::is_traced;
 use crate::coverage;
 use crate::invariants::agreement::Agreement;
+use crate::invariants::quorums::is_quorum;
 use crate::invariants::steps::StepCheck;
 use crate::world::costs::Costs;
 use crate::world::event::{AttemptResult, Sent, SimEvent, StageStep};
@@ -153,7 +154,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let is_heard = |peer| heard.get(&peer).is_some_and(|heard| now <= *heard + REACHABILITY_WINDOW);
         let configuration = replica.sequencer.protocol().configuration();
         let recent = configuration.ids().filter(|peer| is_heard(*peer)).count();
-        if configuration.has_quorum(|peer| peer == id || is_heard(peer))
+        if is_quorum(configuration, P::FAULT_MODEL, |peer| peer == id || is_heard(peer))
             || !replica.sequencer.protocol().leads()
         {
             replica.core.contact.alone = 0;

@@ -176,7 +176,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.reference.as_mut()?.at(self.observed.agreement.order(), index)
     }
 
-    fn check_own_state(&mut self, n: usize) -> CheckResult {
+    /// Compares the state of the running node `n` with the reference.
+    pub(crate) fn check_own_state(&mut self, n: usize) -> CheckResult {
         let executor = &self.replica(n).executor;
         let state = executor.state().clone();
         let configuration = Configuration::clone(executor.configuration());

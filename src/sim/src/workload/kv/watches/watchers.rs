@@ -305,8 +305,21 @@ impl Expected {
     ) -> impl Iterator<Item = &'a Change> {
         let first = self.changes.partition_point(|change| change.revision() < part.from);
         let inside = self.changes[first..].iter().take_while(|change| change.revision() < part.next);
-        inside.filter(|change| request.selects(change))
+        inside.filter(|change| is_selected(request, change))
     }
+}
+
+/// Whether a watch must be sent `change`, by the rules of etcd's API.
+fn is_selected(request: &WatchRequest, change: &Change) -> bool {
+    let KeyRange { key: first, range_end } = &request.keys;
+    let key = &change.kv.key;
+    let is_watched = match &range_end[..] {
+        [] => key == first,
+        [0] => key >= first,
+        _ => key >= first && key < range_end,
+    };
+    let is_filtered = if change.is_deletion { request.no_delete } else { request.no_put };
+    is_watched && !is_filtered
 }
 
 #[cfg(test)]

@@ -1,0 +1,142 @@
+//! Checks what a replica says about itself, so that leases, the operator and the other checks may rely on these claims.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::{FailureDetection as _, Input, NodeId, Protocol as _, Time};
+
+use super::facts::{Facts, HEARD_INTERVALS, Standing};
+use crate::Pbft;
+use crate::message::{Message, View};
+use crate::replica::Replica;
+
+/// What is needed to judge the claims of one replica.
+#[derive(Debug, Default)]
+pub(super) struct Claims {
+    contacts: BTreeMap<NodeId, Contact>,
+    /// The view, the leader and the need for a key in the last status that was judged.
+    shown: Option<(View, Option<NodeId>, bool)>,
+}
+
+#[derive(Debug, Default)]
+struct Contact {
+    /// Until when the peer's last message shows that the peer is reachable.
+    until: Time,
+    /// Whether a STATUS of the peer has arrived in the current configuration. Only then must the peer count.
+    has_reported: bool,
+}
+
+impl Claims {
+    pub(super) fn before(&mut self, facts: &Facts, input: &Input<Message>) {
+        let Input::Message { from, message } = input else { return };
+        let contact = self.contacts.entry(*from).or_default();
+        contact.until = facts.now + facts.intervals(HEARD_INTERVALS);
+        contact.has_reported |=
+            matches!(message.get(), Message::Status(signed) if signed.body.replica == *from);
+    }
+
+    pub(super) fn after(&mut self, facts: &Facts, protocol: &Pbft) -> CheckResult {
+        if facts.has_reconfigured() || facts.is_recovering {
+            for contact in self.contacts.values_mut() {
+                contact.has_reported = false;
+            }
+        }
+        self.check_working_leader(facts, protocol.working_leader())?;
+        self.check_status(facts, protocol)?;
+        check_exemptions(facts, protocol.replica())?;
+        if !facts.is_tick {
+            return Ok(());
+        }
+        let wakes_up = protocol.deadline().is_some_and(|due| due <= facts.now + facts.intervals(1));
+        ensure!(facts, wakes_up, "claims-are-true", "sleeps beyond its next status interval");
+        check_convictions(facts, protocol.replica())
+    }
+
+    /// Checks that the replica counts on its primary exactly while the view is installed and a quorum is reachable.
+    fn check_working_leader(&self, facts: &Facts, claimed: Option<NodeId>) -> CheckResult {
+        let counts =
+            |contact: &Contact| facts.now < contact.until && (contact.has_reported || claimed.is_some());
+        let is_heard = |id: &&NodeId| **id == facts.id || self.contacts.get(*id).is_some_and(counts);
+        let heard = facts.members().voters.iter().filter(is_heard).count();
+        let works = !facts.current.is_changing && heard >= facts.members().thresholds().quorum;
+        ensure!(
+            facts,
+            claimed == works.then(|| facts.primary()),
+            "claims-are-true",
+            "names {claimed:?} as its working primary, while it hears {heard} voters at {:?}",
+            facts.current
+        );
+        Ok(())
+    }
+
+    /// Checks the replica's status whenever its view, its leader or its need for a key must change.
+    fn check_status(&mut self, facts: &Facts, protocol: &Pbft) -> CheckResult {
+        let leader = (!facts.current.is_changing && !facts.is_recovering).then(|| facts.primary());
+        let expected = (facts.current.view, leader, facts.is_recovering);
+        if self.shown.replace(expected) == Some(expected) {
+            return Ok(());
+        }
+        let status = protocol.status();
+        let found = (View(status.epoch), status.leader, status.needs_key);
+        ensure!(
+            facts,
+            found == expected,
+            "claims-are-true",
+            "shows (view, leader, needs key) = {found:?} instead of {expected:?}"
+        );
+        let durable = facts.log.durable_members().index;
+        ensure!(
+            facts,
+            status.adopted.is_some_and(|adopted| adopted <= durable.0),
+            "claims-are-true",
+            "shows the configuration {:?} as adopted, but its disk has {durable}",
+            status.adopted
+        );
+        Ok(())
+    }
+}
+
+/// Checks the reasons for which the replica may ignore a vote.
+fn check_exemptions(facts: &Facts, replica: &Replica) -> CheckResult {
+    ensure!(
+        facts,
+        facts.has_lost_data || !replica.context().is_recovering(),
+        "claims-are-true",
+        "waits for a new key, but has lost no data"
+    );
+    let Standing { stable, executed, .. } = facts.current;
+    let window = facts.options.window;
+    let horizon = executed.min(facts.previous_stable).0.max(stable.0.saturating_sub(2 * window));
+    let expected = (horizon, stable.0 + window);
+    let found = (replica.horizon().0, replica.high_water_mark().0);
+    ensure!(
+        facts,
+        found == expected,
+        "claims-are-true",
+        "examines the votes between {found:?} instead of {expected:?}"
+    );
+    Ok(())
+}
+
+/// Checks that only evidence convicts, and that evidence convicts each member that still has its first key.
+fn check_convictions(facts: &Facts, replica: &Replica) -> CheckResult {
+    for id in replica.convicted() {
+        ensure!(
+            facts,
+            replica.accused().any(|accused| accused == id),
+            "claims-are-true",
+            "convicts node {id} without evidence"
+        );
+    }
+    for id in replica.accused() {
+        let has_first_key =
+            replica.context().configuration.get(id).is_some_and(|member| member.key.is_none());
+        ensure!(
+            facts,
+            !has_first_key || facts.convicted.contains(&id),
+            "claims-are-true",
+            "does not convict node {id} in spite of evidence"
+        );
+    }
+    Ok(())
+}
