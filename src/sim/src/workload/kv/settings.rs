@@ -56,7 +56,8 @@ pub(crate) struct WorkloadSettings {
     pub(super) usual: StoreLimits,
     /// The member, if any, that is deliberately misconfigured to keep no history and to allow no data.
     pub(super) misconfigured: Option<NodeId>,
-    /// Whether the operator gives the misconfigured member the usual limits when the faults end.
+    /// Whether the operator changes the limits when the faults end: each member gets more memory, and the
+    /// misconfigured member gets the usual limits.
     corrects_limits: bool,
     /// Whether the members at times find their disks nearly full.
     pub(super) has_small_disks: bool,
@@ -164,8 +165,8 @@ impl WorkloadSettings {
 
     /// The limits in the settings of `member`. `is_calm` is whether the faults have ended.
     pub(super) fn limits_of(&self, member: NodeId, is_calm: bool) -> StoreLimits {
-        let memory = self.usual.memory + member.0 * MEMORY_STEP;
         let is_corrected = is_calm && self.corrects_limits;
+        let memory = self.usual.memory + (member.0 + u64::from(is_corrected)) * MEMORY_STEP;
         if self.misconfigured == Some(member) && !is_corrected {
             return StoreLimits {
                 history: HistoryLimits { revisions: Some(1), time: None },
