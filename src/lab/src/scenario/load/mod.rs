@@ -165,14 +165,14 @@ impl ScenarioClients {
                     let caller = self.connect(if self.is_standard { STANDARD } else { PATIENT }).await?;
                     match kind {
                         ClientKind::Writes => {
-                            self.spawn(SharedKeyWriter::new(caller.measured(), self.seed), paced)
+                            self.spawn(SharedKeyWriter::new(caller.measured(), self.seed), paced);
                         }
                         ClientKind::Reads => self.spawn(LinearizableReader { caller }, paced),
                         ClientKind::Transactions if number.is_multiple_of(3) => {
                             self.spawn(LedgerWriter { caller: caller.measured(), rows: 0 }, paced);
                         }
                         ClientKind::Transactions => {
-                            self.spawn(CounterClient { caller: caller.measured() }, paced)
+                            self.spawn(CounterClient { caller: caller.measured() }, paced);
                         }
                         ClientKind::Watches => self.watchers.push(caller.watch()),
                         ClientKind::Leases => self.spawn(LeaseHolder { caller }, None),

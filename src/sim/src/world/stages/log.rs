@@ -171,7 +171,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.log.segment_steps -= 1;
         match replica.loops.segments.next_job(now) {
             Some(SegmentJob::Prepare(preparation)) => self.prepare(n, preparation),
-            Some(SegmentJob::Read(request)) => self.read_records(n, request)?,
+            Some(SegmentJob::Read(request)) => self.read_records(n, &request)?,
             Some(SegmentJob::RetryLog) => self.give_log(n, LogJob::Retry),
             None => {}
         }
@@ -192,10 +192,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.give_log(n, job);
     }
 
-    pub(super) fn read_records(&mut self, n: usize, request: RecordRequest) -> CheckResult {
+    fn read_records(&mut self, n: usize, request: &RecordRequest) -> CheckResult {
         match self.replica(n).logger.reader().read(request.clone()) {
             Ok(records) => {
-                self.check_read(n, &request, &records)?;
+                self.check_read(n, request, &records)?;
                 let bytes = records.records.iter().map(|record| record.len() as u64).sum();
                 let read_at = self.nodes[n].host.disk.carry(self.now, bytes);
                 self.report_at(n, read_at, Input::Records(records));
