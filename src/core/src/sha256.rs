@@ -6,11 +6,11 @@
 use std::cell::RefCell;
 
 use sha2::Digest as _;
-use twox_hash::XxHash3_128;
+use twox_hash::XxHash64;
 
 use crate::Digest;
 
-/// How many digests a simulation remembers, with 64 bytes each.
+/// How many digests a simulation remembers, with 48 bytes each.
 const MEMO_ENTRIES: usize = 8192;
 
 /// The initial capacity for a memoized input, in bytes. Most inputs are shorter.
@@ -18,7 +18,7 @@ const INPUT_CAPACITY: usize = 256;
 
 thread_local! {
     /// A direct-mapped cache of digests, keyed by a fast hash of their inputs. Empty outside a simulation.
-    static MEMO: RefCell<Vec<Option<(u128, Digest)>>> = const { RefCell::new(Vec::new()) };
+    static MEMO: RefCell<Vec<Option<(u64, Digest)>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An incremental SHA-256 hasher (FIPS 180-4).
@@ -76,7 +76,7 @@ impl Sha256 {
             if memo.is_empty() {
                 return compute();
             }
-            let key = XxHash3_128::oneshot(input);
+            let key = XxHash64::oneshot(0, input);
             let entry = &mut memo[key as usize % MEMO_ENTRIES];
             entry.take_if(|(other_key, _)| *other_key != key);
             let (_, digest) = entry.get_or_insert_with(|| (key, compute()));
@@ -86,7 +86,8 @@ impl Sha256 {
 
     /// Runs `simulation`, during which this thread remembers recent digests instead of computing them again.
     ///
-    /// Only for the simulator: inputs are recognized by a 128-bit hash, for which a real attacker could find collisions.
+    /// Only for the simulator: inputs are recognized by a 64-bit hash, for which a real attacker could find collisions.
+    /// By chance, one new input in 2^51 is mistaken for a remembered input.
     pub fn memoized<T>(simulation: impl FnOnce() -> T) -> T {
         /// Ends the memoization, also if the simulation panics.
         struct Scope;
