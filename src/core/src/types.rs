@@ -176,6 +176,19 @@ impl Time {
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
+
+    /// The earliest time at which one of these timers expires; `None` if no timer is set.
+    #[inline]
+    pub fn earliest(timers: &[Option<Self>]) -> Option<Self> {
+        // This runs several times in each step of a protocol, and the compiler does not inline `flatten().min()`.
+        let mut earliest = None;
+        for timer in timers {
+            if earliest.is_none() || timer.is_some() && *timer < earliest {
+                earliest = *timer;
+            }
+        }
+        earliest
+    }
 }
 
 impl std::ops::Add<Duration> for Time {

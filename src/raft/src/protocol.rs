@@ -103,8 +103,9 @@ impl Protocol for Raft {
         let waiting = !server.clients.proposals.is_empty() || !server.clients.reads.is_empty();
         let retry = (waiting && !server.is_leader()).then_some(server.clients.retry_deadline);
         let receiving = server.snapshots.receiving.as_ref().and_then(IncomingSnapshot::deadline);
-        let requests = [server.clients.proposals.deadline(), server.clients.reads.deadline()];
-        [Some(role), retry, receiving].into_iter().chain(requests).flatten().min()
+        let proposals = server.clients.proposals.deadline();
+        let reads = server.clients.reads.deadline();
+        Time::earliest(&[Some(role), retry, receiving, proposals, reads])
     }
 
     fn configuration(&self) -> &Arc<Configuration> {

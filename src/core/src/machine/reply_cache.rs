@@ -103,19 +103,27 @@ impl ReplyCache {
             let numbers = block * REPLIES_PER_BLOCK..=block * REPLIES_PER_BLOCK + (REPLIES_PER_BLOCK - 1);
             let digest = self.hashed.entry(block).or_insert_with(|| {
                 let mut buf = BytesMut::new();
-                for (number, reply) in self.kept.range(numbers.clone()) {
+                for (number, reply) in self.kept.range(numbers) {
                     number.encode(&mut buf);
                     reply.encode(&mut buf);
                 }
                 Hasher::new(Domain::ReplyBlock).bytes(&buf).finish()
             });
             hasher = hasher.u64(block).digest(digest);
-            let after = numbers.end().checked_add(1);
-            next = after
-                .and_then(|after| self.kept.range(after..).next())
-                .map(|(number, _)| number / REPLIES_PER_BLOCK);
+            next = self.block_after(block);
         }
         hasher.finish()
+    }
+
+    /// The first block after `block` that has a request.
+    fn block_after(&self, block: u64) -> Option<u64> {
+        let next = block + 1;
+        // Only blocks with requests have digests, and a digest is found faster.
+        if self.hashed.contains_key(&next) {
+            return Some(next);
+        }
+        let (number, _) = self.kept.range(next.checked_mul(REPLIES_PER_BLOCK)?..).next()?;
+        Some(number / REPLIES_PER_BLOCK)
     }
 
     /// The approximate size in a snapshot, in bytes.

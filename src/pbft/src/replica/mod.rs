@@ -211,7 +211,7 @@ impl Replica {
             self.transfer.deadline(),
             Some(self.peers.status_due()),
         ];
-        timers.into_iter().flatten().min()
+        Time::earliest(&timers)
     }
 
     /// Records that `times` messages from the peer `from` failed validation.

@@ -410,7 +410,8 @@ impl<P: Simulated, M: StateMachine> EngineLoops<P, M> {
 /// The thread that runs the protocol.
 pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) incarnation: u64,
-    pub(crate) effects: Effects<P, W::Machine>,
+    /// The empty lists that the last step has left for the effects of the next step.
+    pub(crate) effects: Option<Box<Effects<P, W::Machine>>>,
     /// The time for which the timer is set.
     pub(crate) timer_at: Option<u64>,
     /// The arrival time of the latest event sent to this thread by the node's other threads.
@@ -458,7 +459,7 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
     fn new(incarnation: u64) -> Self {
         Self {
             incarnation,
-            effects: Effects::default(),
+            effects: None,
             timer_at: None,
             reports_at: 0,
             delayed_reports: 0,

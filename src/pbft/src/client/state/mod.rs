@@ -492,7 +492,7 @@ impl Client {
 
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let first = |times: &BTreeSet<(Time, u64)>| times.first().map(|(at, _)| *at);
-        [first(&self.retries), first(&self.deadlines)].into_iter().flatten().min()
+        Time::earliest(&[first(&self.retries), first(&self.deadlines)])
     }
 }
 

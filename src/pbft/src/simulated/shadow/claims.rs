@@ -1,9 +1,7 @@
 //! Checks what a replica says about itself, so that leases, the operator and the other checks may rely on these claims.
 
-use std::collections::BTreeMap;
-
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{FailureDetection as _, Input, NodeId, Protocol as _, Time};
+use consensusctl_core::{FailureDetection as _, Input, NodeId, Protocol as _, Time, VecMap};
 
 use super::facts::{Facts, HEARD_INTERVALS, Standing};
 use crate::Pbft;
@@ -13,7 +11,7 @@ use crate::replica::Replica;
 /// What is needed to judge the claims of one replica.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    contacts: BTreeMap<NodeId, Contact>,
+    contacts: VecMap<NodeId, Contact>,
     /// The view, the leader and the need for a key in the last status that was judged.
     shown: Option<(View, Option<NodeId>, bool)>,
 }

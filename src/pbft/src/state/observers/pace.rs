@@ -152,13 +152,13 @@ impl Pace {
     /// Whether the primary is slower than allowed, as far as this replica can judge.
     pub(crate) fn is_primary_slow(&self, at: &Position, ctx: &ReplicaContext) -> bool {
         let floor = ctx.options.slow_primary();
+        // Usually no wait is long, so that the medians are not needed.
+        if self.waits.iter().all(|waited| *waited <= floor) {
+            return false;
+        }
         let judges = self.judges_since.is_some() && at.active && !at.is_primary(ctx) && !floor.is_zero();
         let allowed = || self.allowed(floor, ctx.quorum.weak());
-        // Usually no wait is long, and the medians are not needed.
-        let has_long_wait = self.waits.iter().any(|waited| *waited > floor);
-        judges
-            && has_long_wait
-            && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
+        judges && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
     }
 
     /// Forgets how slow the replaced primaries were, once the current primary has proved to be fast.

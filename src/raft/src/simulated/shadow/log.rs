@@ -92,6 +92,16 @@ impl ShadowLog {
         self.configurations.last().expect("a server's log is configured at its start")
     }
 
+    /// Whether `used` equals the newest configuration. If so, both share one allocation from now on, so that the next
+    /// comparison needs only their addresses.
+    pub(super) fn share_newest(&mut self, used: &Arc<Configuration>) -> bool {
+        let Some(newest) = self.configurations.last_mut() else { return false };
+        if !Arc::ptr_eq(newest, used) && **newest == **used {
+            *newest = Arc::clone(used);
+        }
+        Arc::ptr_eq(newest, used)
+    }
+
     /// The configuration that applies at `index`, and all later configurations.
     pub(super) fn configurations_since(&self, index: Index) -> &[Arc<Configuration>] {
         let first = self.configurations.iter().rposition(|configuration| configuration.index <= index);

@@ -35,7 +35,7 @@ mod step;
 use std::sync::Arc;
 
 use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{Configuration, DataId, Index, Input, Lsn, NodeId, Protocol as _, Role};
+use consensusctl_core::{Configuration, DataId, Index, Input, Lsn, NodeId, Protocol as _, Role, Time};
 use election::ShadowElection;
 use follower::Receiving;
 use leader::Tenure;
@@ -185,7 +185,7 @@ impl Shadow {
             self.receiving.as_ref().and_then(Receiving::due),
             self.requests.due(self.tenure.is_some()),
         ];
-        let Some(due) = timers.into_iter().flatten().min() else { return Ok(()) };
+        let Some(due) = Time::earliest(&timers) else { return Ok(()) };
         let deadline = step.replica.deadline();
         require!(
             deadline.is_some_and(|deadline| deadline <= due),

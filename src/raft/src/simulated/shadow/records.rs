@@ -46,7 +46,7 @@ impl ShadowDisk {
     }
 
     fn busy_since(&self) -> Option<Time> {
-        self.waiting.front().map(|(_, since)| *since).into_iter().chain(self.probed).min()
+        Time::earliest(&[self.waiting.front().map(|(_, since)| *since), self.probed])
     }
 
     /// How long the oldest write or health check has been waiting.
@@ -175,7 +175,7 @@ impl Shadow {
     }
 
     /// Compares the server's bookkeeping with the shadow, in constant time.
-    pub(super) fn check_bookkeeping(&self, replica: &Raft) -> CheckResult {
+    pub(super) fn check_bookkeeping(&mut self, replica: &Raft) -> CheckResult {
         let log = &replica.server.log;
         let base = log.base_index();
         let evicted = log.evicted_index();
@@ -212,14 +212,13 @@ impl Shadow {
             "has dropped the entries up to {base} and evicted those up to {evicted}, with snapshot {}",
             self.snapshot
         );
-        let used = replica.server.configuration();
-        let newest = self.log.configuration();
+        let used = replica.server.configurations.latest();
         require!(
-            std::ptr::eq(used, newest) || used == newest,
+            self.log.share_newest(used),
             "newest-configuration-applies",
             "uses configuration {}, which is not its newest configuration {}",
             used.index,
-            newest.index
+            self.log.configuration().index
         );
         self.check_position(replica, evicted)?;
         self.check_position(replica, last)

@@ -64,7 +64,7 @@ impl Requests {
     fn deadline(&self) -> Option<Time> {
         let proposal = self.proposals.first_key_value().map(|(_, pending)| pending.deadline);
         let read = self.reads.first_key_value().map(|(_, pending)| pending.deadline);
-        proposal.into_iter().chain(read).min()
+        Time::earliest(&[proposal, read])
     }
 
     pub(super) fn due(&self, leads: bool) -> Option<Time> {

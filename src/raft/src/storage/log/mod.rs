@@ -120,6 +120,10 @@ impl Log {
     /// The position in `runs` of the group of evicted entries that contains `index`.
     fn run_position(&self, index: Index) -> Option<usize> {
         let is_evicted = self.base_index < index && index <= self.evicted_index();
+        // The last evicted entry is looked up in each step, to measure the entries in memory.
+        if is_evicted && index == self.evicted_index() {
+            return Some(self.runs.len() - 1);
+        }
         is_evicted.then(|| self.runs.partition_point(|run| run.last < index))
     }
 

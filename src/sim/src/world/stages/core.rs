@@ -406,7 +406,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             .measuring(&mut node.outages)
             .shadowed_by(node.shadow.as_deref_mut());
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
-        let mut effects = std::mem::take(&mut replica.core.effects);
+        let mut effects = replica.core.effects.take().unwrap_or_default();
         let cause = coverage::cause(&event);
         replica.sequencer.handle_observed(now, event, &mut effects, &mut check);
         let checked = check.finish();
@@ -429,7 +429,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.check_sequencer(n, &effects)?;
         let replica = self.replica(n);
         replica.loops.core.collect(&mut effects);
-        replica.core.effects = effects;
+        replica.core.effects = Some(effects);
         if is_timeout && P::RESIGNS_WITHOUT_QUORUM && !self.nodes[n].byzantine {
             self.leads_a_quorum(n)?;
         }
