@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use super::faulty::{DirEntry, FaultyDisk, Inode, lock};
 
-/// A file of a [`FaultyDisk`], of which only the synced content can be seen.
+/// A file of a [`FaultyDisk`] whose name is durable.
 #[derive(Clone, Debug)]
 pub struct DurableFile(Arc<Mutex<Inode>>);
 
@@ -13,6 +13,11 @@ impl DurableFile {
     /// Calls `read` with the content that is durable now.
     pub fn read<T>(&self, read: impl FnOnce(&[u8]) -> T) -> T {
         read(&lock(&self.0).durable)
+    }
+
+    /// Calls `read` with the content that a process would see now, durable or not.
+    pub fn read_cached<T>(&self, read: impl FnOnce(&[u8]) -> T) -> T {
+        read(&lock(&self.0).content)
     }
 }
 

@@ -15,6 +15,8 @@ const SNAPSHOT_DIR: &str = "/data/snapshots";
 /// The offset of a segment's first batch.
 pub(super) const FIRST_BATCH: usize = 512;
 const BATCH_HEADER_BYTES: usize = 40;
+/// The offset of the byte that is 1 in a recycled segment.
+const RECYCLED_FLAG: usize = 88;
 
 /// The number in the name of a segment or snapshot; `None` if the name has another ending.
 pub(super) fn number_in(name: &str, ending: &str) -> Option<u64> {
@@ -24,6 +26,15 @@ pub(super) fn number_in(name: &str, ending: &str) -> Option<u64> {
 /// The segments whose names are durable, with their ids, oldest first.
 pub(super) fn segments(disk: &FaultyDisk) -> Vec<(u64, DurableFile)> {
     disk.durable_files(Path::new(LOG_DIR), |name| number_in(name, ".wal"))
+}
+
+/// Whether a recovery has erased a segment from `offset` on.
+///
+/// The padding of a batch whose sync has failed can hide the former content of a recycled segment. A recovery cannot
+/// see that content, which is harmless because its checksums belong to another segment.
+pub(super) fn is_erased_from(file: &DurableFile, offset: usize) -> bool {
+    let is_erased = |segment: &[u8]| segment[offset..].iter().fold(0, |bits, byte| bits | byte) == 0;
+    file.read(is_erased) || file.read_cached(|segment| segment[RECYCLED_FLAG] == 1 && is_erased(segment))
 }
 
 /// The durable content of each segment.

@@ -76,9 +76,7 @@ impl LogShadow {
             return Err(Violation::new("restarts-find-the-disk", detail));
         }
         for (id, file) in &log.open {
-            if file.read(|segment| segment[log.next_offset(*id)..].iter().fold(0, |bits, byte| bits | byte))
-                != 0
-            {
+            if !files::is_erased_from(file, log.next_offset(*id)) {
                 let detail = format!("leaves old bytes after the end of its log, in segment {id}");
                 return Err(Violation::new("restarts-find-the-disk", detail));
             }
