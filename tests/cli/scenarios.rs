@@ -139,6 +139,15 @@ fn the_documented_scenario_runs_on_both_protocols_in_the_simulator_and_on_etcd()
 }
 
 #[test]
+fn only_the_simulator_runs_a_scenario_that_limits_hosts() {
+    let temp = tempfile::tempdir().unwrap();
+    let mine = file(temp.path(), "my.toml", "steps = 'wait 5 writes'\n[hosts]\nuplink = 2_500_000");
+    run(temp.path(), &["sim", "--scenario", &mine, "--seed", "1"]).ok();
+    let refused = run(temp.path(), &["test", &mine, "--protocol", "raft"]);
+    assert!(refused.stderr.contains("only the simulator can limit hosts"), "{refused:#?}");
+}
+
+#[test]
 fn a_failed_scenario_names_its_step_and_keeps_its_logs_and_history() {
     let temp = tempfile::tempdir().unwrap();
     let mine = file(

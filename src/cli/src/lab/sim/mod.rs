@@ -14,7 +14,7 @@ use consensusctl_core::simulation::ProbeKind;
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{NodeId, Scheme};
 use consensusctl_lab::scenario::Subject;
-use consensusctl_scenario::{Invalid, Scenario};
+use consensusctl_scenario::{HostLimits, Invalid, Scenario};
 use consensusctl_server::registry;
 use consensusctl_sim::{
     Failure, FaultMix, Link, Participants, RunOptions, RunReport, Shrunk, Simulator, Stats, Sweep,
@@ -425,7 +425,10 @@ fn options_for(
     let checked = simulator.options_for(scenario).and_then(|own| {
         // Only the registry can check the settings.
         if scenario.replay.is_none() {
-            Subject::Protocol(entry).check(scenario).map(|()| own)
+            // The check is the one for real clusters, which refuse limits on their hosts.
+            let mut unlimited = scenario.clone();
+            unlimited.hosts = HostLimits::default();
+            Subject::Protocol(entry).check(&unlimited).map(|()| own)
         } else {
             Ok(own)
         }
