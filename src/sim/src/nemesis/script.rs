@@ -230,7 +230,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
                 Next::Wait => break,
                 Next::Done => {
-                    self.plan.options.time_us = (self.now / 2 + 1) * 3;
+                    let faults_end = self.lift_host_limits();
+                    self.plan.options.time_us = (faults_end / 2 + 1) * 3;
                     self.schedule_phases();
                     return Ok(());
                 }

@@ -132,6 +132,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
+    /// Ends the limits of a scenario's section `[hosts]`. Returns when the hosts are done with the transfers that began
+    /// under those limits, and so keep the limited rate.
+    pub(crate) fn lift_host_limits(&mut self) -> u64 {
+        let mut done_at = self.now;
+        if self.plan.options.script().is_some_and(|scenario| scenario.hosts.first_key().is_some()) {
+            for host in self.nodes.iter_mut().map(|node| &mut node.host) {
+                host.lift_limits();
+                done_at = done_at.max(host.disk.busy_until()).max(host.uplink.interface.busy_until());
+            }
+        }
+        done_at
+    }
+
     /// Applies the section `[hosts]` of the run's scenario, if there is one.
     pub(super) fn limit_hosts(&mut self) {
         let Some(limits) = self.plan.options.script().map(|scenario| scenario.hosts) else { return };
