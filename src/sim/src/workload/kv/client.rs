@@ -197,6 +197,14 @@ impl<P: Simulated> World<P, Kv> {
             };
             tag = Some(SessionTag { session: *session, sequence: numbers.start });
         }
+        if let Some((position, tag)) = client.session.zip(tag)
+            && let Some(previous) = self.workload.newest_tags.insert(position, tag)
+            && previous.session == tag.session
+            && previous.sequence >= tag.sequence
+        {
+            let detail = format!("a new write gets {tag:?}, but an earlier write had {previous:?}");
+            self.workload.unsafe_retry.get_or_insert(Violation::new("retries-are-safe", detail));
+        }
         let retry = Retry::of(&op, tag.is_some());
         let (first, whole) = client.behaviour.timeouts(is_slow, &mut client.rng);
         let attempts = Attempts::new(retry, time(self.now + whole), Duration::from_micros(first));

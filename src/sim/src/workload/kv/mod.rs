@@ -27,7 +27,8 @@ use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
 use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId, State, Ticket, VecMap};
 use consensusctl_kv::{
-    Change, ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
+    Change, ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, SessionTag,
+    Store,
 };
 use consensusctl_scenario::{Failure, Writer};
 use keepers::Keepers;
@@ -58,6 +59,8 @@ pub(crate) struct Kv {
     empty_store: Store,
     clients: Vec<KvClient>,
     sessions: BTreeMap<usize, KnownSession>,
+    /// The tag of the newest write in each of the `sessions`.
+    newest_tags: BTreeMap<usize, SessionTag>,
     logins: Logins,
     /// For each node, the simulated clients and tasks that run there, such as its watcher, lease holder and lock
     /// client.
@@ -67,7 +70,7 @@ pub(crate) struct Kv {
     recorder: Recorder,
     answers: Answers,
     summaries: Summaries,
-    /// The first unsafe decision of a client after a failed attempt. The next task of any node reports the decision.
+    /// The first unsafe decision of a client about a write. The next task of any node reports the decision.
     unsafe_retry: Option<Violation>,
 }
 
@@ -248,6 +251,7 @@ impl Workload for Kv {
             answers: Answers::default(),
             summaries: Summaries::default(),
             unsafe_retry: None,
+            newest_tags: BTreeMap::new(),
             empty_store: Store::with_config(settings.store.clone()),
             settings,
         }
