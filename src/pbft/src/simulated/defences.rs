@@ -17,7 +17,7 @@ const MOST_VIEW_CHANGES: usize = 3;
 /// The memory that a waiting command takes in addition to its request, in bytes.
 const COMMAND_OVERHEAD: usize = 256;
 
-/// The length of prompt service after which a replica has to reset its timers, in multiples of the request timeout.
+/// How long a view serves requests promptly before a replica must reset its timers, in request timeouts.
 const GOOD_SERVICE: u32 = 6;
 
 /// Checks that replicas bound their memory, leave faulty primaries in time, and reset their timeouts afterwards.
@@ -69,7 +69,8 @@ impl Defences {
     /// request time out.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let requests = replica.waiting_requests().len();
-        if self.requests.insert(node, requests) < Some(requests) && too_many_requests(replica) {
+        let has_more_requests = self.requests.insert(node, requests).is_none_or(|before| before < requests);
+        if has_more_requests && too_many_requests(replica) {
             return Err(Violation::new("queues-bounded", format!("node {node} keeps too many requests")));
         }
         if let Some((slots, most)) = too_many_slots(replica) {

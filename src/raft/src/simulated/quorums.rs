@@ -19,6 +19,7 @@ type Moment = u64;
 
 /// Whether a majority of the outgoing voters agrees, and also a majority of the incoming voters (§6).
 pub(super) fn is_quorum(configuration: &Configuration, agrees: impl Fn(NodeId) -> bool) -> bool {
+    // For each of the two groups, the number of voters that agree minus the number of the other voters.
     let mut margins = [0_i32; 2];
     for (id, member) in configuration.members().filter(|(_, member)| member.votes()) {
         let vote = if agrees(id) { 1 } else { -1 };

@@ -5,7 +5,7 @@ use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{NodeId, Time};
 use consensusctl_telemetry::WireVersions;
 
-/// Checks that `handshake` refuses each variant of the greeting that it has just `accepted` from `peer`.
+/// Checks that `handshake` refuses flawed variants of the greeting that it has just `accepted` from `peer`.
 ///
 /// `own` is the node's own greeting. The variants are first greetings, of which a handshake remembers nothing.
 pub(crate) fn check_misfits(

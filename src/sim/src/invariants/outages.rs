@@ -1,6 +1,6 @@
 //! [`Outages`]: the simulator's own measure of the time that a node has spent without a working leader.
 //!
-//! Leases do not run during that time. The node has a measure of its own, which this one judges. The
+//! Leases do not run during that time. The node measures that time too, and must get the same result. The
 //! protocol's invariant checker judges the working leader and the deadline on which both measures rest.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! [`Reference`]: the state that the agreed slots lead to, against which every state from a snapshot or a log is compared.
+//! [`Reference`]: the state that the agreed slots lead to. Every state from a snapshot or a log must equal that state.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Committed, FaultModel, Index, State, StateMachine};
 use consensusctl_engine::apply_slot;
 
-/// The number of slots between two states that the reference keeps, and so the most slots that it executes twice.
+/// The most slots between two states that the reference keeps. One comparison repeats at most this many slots.
 const KEPT_EVERY: u64 = 64;
 
 /// The most bytes that a piece may grow by if it names the parts that it leaves out.
@@ -83,7 +83,7 @@ pub(crate) fn check_shared(
     Err(Violation::new("shared-parts-are-exact", detail).at(incoming))
 }
 
-/// Tries a partial transfer of `incoming` to a replica that has `own`. The `equal` parts must stay at home, and the
+/// Tries a partial transfer of `incoming` to a replica that has `own`. The `equal` parts must not be sent, and the
 /// replica must still get every piece.
 pub(crate) fn check_partial_transfer<M: StateMachine>(
     [mut own, mut incoming]: [State<M>; 2],

@@ -8,6 +8,9 @@ use crate::Pbft;
 use crate::message::{Message, View};
 use crate::replica::Replica;
 
+/// How far below its stable checkpoint a replica examines votes at most, in windows.
+const EXAMINED_WINDOWS: u64 = 2;
+
 /// What is needed to judge the claims of one replica.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
@@ -20,7 +23,8 @@ pub(super) struct Claims {
 struct Contact {
     /// Until when the peer's last message shows that the peer is reachable.
     until: Time,
-    /// Whether a STATUS of the peer has arrived in the current configuration. Only then must the peer count.
+    /// Whether a STATUS of the peer has arrived in the current configuration. Until then, the replica may choose
+    /// whether the peer counts as reachable.
     has_reported: bool,
 }
 
@@ -104,7 +108,8 @@ fn check_exemptions(facts: &Facts, replica: &Replica) -> CheckResult {
     );
     let Standing { stable, executed, .. } = facts.current;
     let window = facts.options.window;
-    let horizon = executed.min(facts.previous_stable).0.max(stable.0.saturating_sub(2 * window));
+    let lowest = stable.0.saturating_sub(EXAMINED_WINDOWS * window);
+    let horizon = executed.min(facts.previous_stable).0.max(lowest);
     let expected = (horizon, stable.0 + window);
     let found = (replica.horizon().0, replica.high_water_mark().0);
     ensure!(

@@ -72,7 +72,8 @@ impl Commands {
 
     pub(super) fn after(&mut self, facts: &Facts, out: &Out) -> CheckResult {
         for (id, answer) in &out.answers {
-            let votes = self.end(facts, *id)?.answers.iter().filter(|(_, given)| given == answer).count();
+            let command = self.end(facts, *id)?;
+            let votes = command.answers.iter().filter(|(_, given)| given == answer).count();
             ensure!(
                 facts,
                 votes > facts.members().thresholds().f || facts.has_reconfigured(),
@@ -102,7 +103,12 @@ impl Commands {
 
     fn end(&mut self, facts: &Facts, id: RequestId) -> CheckResult<OpenCommand> {
         let command = self.0.remove(&id);
-        ensure!(facts, command.is_some(), "commands-end-once", "ends {id}, which does not wait");
+        ensure!(
+            facts,
+            command.is_some(),
+            "commands-end-once",
+            "answers or rejects {id}, which is not pending"
+        );
         Ok(command.unwrap_or_default())
     }
 
@@ -121,7 +127,7 @@ impl Commands {
                 facts,
                 id.counter < oldest + KEPT_ANSWERS,
                 "requests-can-be-repeated",
-                "sends {id} while its command {oldest} is outstanding"
+                "sends {id}, which may displace the answer to its pending command {oldest}"
             );
         }
         Ok(())

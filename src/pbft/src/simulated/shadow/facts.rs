@@ -16,9 +16,19 @@ use crate::replica::Replica;
 use crate::state::context::Out;
 use crate::state::record::Record;
 
-/// The distance between two records whose estimated size is compared with their encoding. The number is prime, so that
-/// the sample includes every kind of record.
+/// One in this many records is encoded, to check the estimate of its size. The number is prime, so that the sample
+/// does not always hit the same kind of record.
 const MEASURED_EVERY: u64 = 61;
+/// The factor by which the estimate of a record's size may be too low.
+const MAX_UNDERESTIMATE: usize = 2;
+/// The factor by which the estimate of a record's size may be too high. An estimate adds a fixed overhead for each
+/// statement, and a signed statement is larger than a quarter of that overhead.
+const MAX_OVERESTIMATE: usize = 4;
+/// How many bytes an estimate may have in addition to what [`MAX_OVERESTIMATE`] allows.
+const ESTIMATE_SLACK: usize = 256;
+
+/// The number of slots by which a replica may trail without counting as lagging.
+pub(super) const SLIGHTLY_BEHIND: u64 = 8;
 
 /// How many status intervals a peer counts as reachable after its last message.
 pub(super) const HEARD_INTERVALS: u64 = 5;
@@ -82,7 +92,7 @@ pub(super) struct Facts {
     pub(super) is_tick: bool,
     next_tick: Option<Time>,
     pub(super) has_lost_data: bool,
-    /// Whether the replica waits for a new key. Only a replica that has lost data is believed to do so.
+    /// Whether the replica waits for a new key. Always false unless the replica has lost data.
     pub(super) is_recovering: bool,
 }
 
@@ -146,7 +156,8 @@ impl Facts {
         Duration::from_millis(self.options.status_interval_ms * count)
     }
 
-    /// Forgets everything but the log. `recovery` checks how far the restarted replica claims to have executed.
+    /// Forgets what the replica held only in memory. Takes the last executed slot from the restarted replica, because
+    /// the module `recovery` checks that slot.
     pub(super) fn restart(&mut self, replica: &Replica, snapshot: Option<&SnapshotMeta>) {
         let saved = snapshot.map_or(Sequence::ZERO, |meta| meta.index.into());
         if self.has_outgrown_copy(saved) {
@@ -231,7 +242,7 @@ impl Facts {
         }
     }
 
-    /// Follows the records and slots in `out`, and checks that the replica stands where these lead.
+    /// Follows the records and slots in `out`, and checks that the replica's memory agrees with them.
     pub(super) fn follow_output(&mut self, replica: &Replica, out: &Out) -> CheckResult {
         for (lsn, record) in &out.records {
             self.check_record(*lsn, record)?;
@@ -303,7 +314,7 @@ impl Facts {
                     self,
                     is_in_window && pre_prepare.body.view == view && !is_changing,
                     "votes-stay-in-bounds",
-                    "accepts {:?} at {:?}",
+                    "accepts {:?} outside its window or its installed view: {:?}",
                     pre_prepare.body,
                     self.current
                 );
@@ -313,7 +324,7 @@ impl Facts {
                     self,
                     prepared.view() == view && !is_changing,
                     "votes-stay-in-bounds",
-                    "prepares {:?} at {:?}",
+                    "prepares {:?} outside its installed view: {:?}",
                     prepared.pre_prepare.body,
                     self.current
                 );
@@ -329,14 +340,14 @@ impl Facts {
             }
             _ => {}
         }
-        // The settings that limit the log count estimated sizes, so the model does too. An estimate adds a fixed
-        // overhead to each statement, and a statement with its signature is more than a quarter of that overhead.
+        // The settings that limit the log count estimated sizes, so the model does too.
         if lsn.0.is_multiple_of(MEASURED_EVERY) && record.slot().is_some() {
             let encoded = record.to_bytes().len();
             let estimate = record.size();
+            let realistic = encoded / MAX_UNDERESTIMATE..=MAX_OVERESTIMATE * encoded + ESTIMATE_SLACK;
             ensure!(
                 self,
-                (encoded / 2..=4 * encoded + 256).contains(&estimate),
+                realistic.contains(&estimate),
                 "record-sizes-are-realistic",
                 "counts {estimate} bytes for record {lsn}, which has {encoded}"
             );

@@ -22,8 +22,10 @@ const SILENT_INTERVALS: u64 = 10;
 const TURN_INTERVALS: u64 = 50;
 /// How many status intervals a replica that lags must wait for messages before it fetches a state.
 const GAP_INTERVALS: u64 = 4;
-/// How many status intervals a replica may lag without executing or fetching anything. The replica may finish a wait in
-/// which it has made progress, and then wait once more. The third wait covers the intervals that have only begun.
+/// How many status intervals a replica may lag without executing or fetching anything.
+///
+/// The replica may finish a wait of [`GAP_INTERVALS`] in which it has made progress, and then wait once more. The rest
+/// is a margin, because the check also counts intervals that have only begun.
 const STALLED_INTERVALS: u64 = 3 * GAP_INTERVALS;
 
 /// The state transfers to one replica.
@@ -41,7 +43,7 @@ pub(super) struct Fetching {
 #[derive(Debug, Default)]
 struct Transfer {
     sequence: Sequence,
-    /// The number of pieces, as the first source has announced it.
+    /// The number of pieces in the state; `None` until a piece arrives, and again after the pieces are lost.
     pieces: Option<u32>,
     /// The number of pieces that the replica has handed to its snapshot store, and that are still of use.
     stored: u32,
@@ -74,8 +76,11 @@ struct Turn {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Duty {
+    /// The replica must compare the stored manifest with its own state.
     Compare,
+    /// The replica must request all pieces that it may request.
     RequestMore,
+    /// The replica must switch to its stable checkpoint, because all peers have refused the older state.
     TakeNewerState,
 }
 
@@ -100,9 +105,8 @@ impl Transfer {
         let Some(data) = &state.data else {
             self.refusals += 1;
             self.turn.failed = Some(facts.now);
-            if self.refusals.is_multiple_of(facts.peers().count().max(1))
-                && self.sequence < facts.current.stable
-            {
+            let have_all_refused = self.refusals.is_multiple_of(facts.peers().count().max(1));
+            if have_all_refused && self.sequence < facts.current.stable {
                 self.duty = Some(Duty::TakeNewerState);
             }
             return;
@@ -218,7 +222,13 @@ impl Transfer {
         let expected = self.shared.as_deref().unwrap_or_default();
         ensure!(
             facts,
-            shared[..] == *expected && (is_first || self.duty == Some(Duty::RequestMore)),
+            is_first || self.duty == Some(Duty::RequestMore),
+            "transfers-are-partial",
+            "requests piece {number} of the state at {sequence} before it has the last answer or comparison"
+        );
+        ensure!(
+            facts,
+            shared[..] == *expected,
             "transfers-are-partial",
             "requests piece {number} of the state at {sequence} without naming exactly the parts that it can reuse"
         );

@@ -96,7 +96,7 @@ impl Handover {
             .then_some(Duty::Enter(view))
     }
 
-    /// Judges a step, after which the replica gives requests the time `request_timeout`.
+    /// Judges a step. `request_timeout` is the replica's request timeout after the step.
     pub(super) fn after(&mut self, facts: &Facts, request_timeout: Duration) -> CheckResult {
         let view = facts.current.view;
         if facts.has_reconfigured() {
@@ -166,9 +166,8 @@ impl Handover {
             return Ok(());
         }
         let own = usize::from(facts.log.written.left_at <= facts.log.durable);
-        if own + self.wanted.values().filter(|wanted| **wanted >= view).count()
-            < facts.members().thresholds().quorum
-        {
+        let others = self.wanted.values().filter(|wanted| **wanted >= view).count();
+        if own + others < facts.members().thresholds().quorum {
             return Ok(());
         }
         let waited = facts.now.since(*self.quorum_since.get_or_insert(facts.now));

@@ -48,7 +48,8 @@ pub(super) struct ShadowLog {
     pub(super) ends: VecMap<Sequence, SlotEnd>,
     /// Whether the log began as an older copy of a disk. The model does not know the records of that copy.
     pub(super) is_copy: bool,
-    /// The stable checkpoint that the model has taken from the replica; `None` if restarts need no record of a copy.
+    /// The stable checkpoint that the model has taken from the replica unchecked, because the log began as an older
+    /// copy. `None` if a restart no longer needs any record of such a copy.
     pub(super) adopted: Option<Sequence>,
 }
 

@@ -9,16 +9,14 @@ use std::time::Duration;
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Input, InstallProgress, NodeId, RequestId, RequestStatus, Time};
 
-use super::facts::{Facts, HEARD_INTERVALS};
+use super::facts::{Facts, HEARD_INTERVALS, SLIGHTLY_BEHIND};
 use crate::message::{Batch, Message, Sequence};
 use crate::state::context::Out;
 use crate::state::record::Record;
 
-/// The number of slots by which a backup may lag without a pause to catch up.
-const SLIGHTLY_BEHIND: u64 = 8;
 /// The longest pause to catch up, in request timeouts.
 const CATCH_UP_TIMEOUTS: u32 = 2;
-/// The number of slots of which the median delay counts.
+/// A primary is judged by the median delay of this many slots.
 const MEASURED_SLOTS: usize = 8;
 /// How long a primary may take for a proposal, as a multiple of the time that the agreement on a slot takes.
 const AGREEMENT_FACTOR: u32 = 4;
@@ -94,7 +92,8 @@ impl Patience {
             self.keeps_up = false;
             self.pace = Pace::default();
         }
-        self.keeps_up = self.keeps_up && facts.earlier.diverged.is_none() || !may_lag(facts);
+        let still_keeps_up = self.keeps_up && facts.earlier.diverged.is_none();
+        self.keeps_up = still_keeps_up || !may_lag(facts);
         if !self.keeps_up {
             self.pauses_until = self.pauses_until.max(facts.now + timeout * CATCH_UP_TIMEOUTS);
         }
@@ -128,7 +127,13 @@ impl Patience {
         }
         // After f + 1 primaries, the limit also depends on how slow these primaries were.
         let is_slow = self.ended_views <= facts.members().thresholds().f && self.pace.is_slow(facts);
-        ensure!(facts, !is_slow, "slow-primaries-left", "stays in view {view} in spite of {:?}", self.pace);
+        ensure!(
+            facts,
+            !is_slow,
+            "slow-primaries-left",
+            "stays in view {view}, whose primary is slow: {:?}",
+            self.pace
+        );
         Ok(())
     }
 
@@ -189,8 +194,9 @@ impl Pace {
 /// Whether f + 1 voters may have reported that they are well ahead of the replica.
 fn may_lag(facts: &Facts) -> bool {
     let reach = facts.earlier.executed.min(facts.current.executed).0 + SLIGHTLY_BEHIND;
-    let may_lead = |id: &NodeId| facts.reports.get(id).is_none_or(|report| report.status.committed.0 > reach);
-    facts.other_voters().filter(may_lead).count() > facts.members().thresholds().f
+    let may_be_ahead =
+        |id: &NodeId| facts.reports.get(id).is_none_or(|report| report.status.committed.0 > reach);
+    facts.other_voters().filter(may_be_ahead).count() > facts.members().thresholds().f
 }
 
 /// Whether the replica is a backup that has had no local cause for a delay during the whole step.

@@ -154,7 +154,13 @@ impl Reads {
         self.follow_round(facts, out)?;
         for (id, point) in &out.reads {
             let read = self.waiting.remove(id);
-            ensure!(facts, read.is_some(), "reads-end-once", "ends read {}, which does not wait", id.0);
+            ensure!(
+                facts,
+                read.is_some(),
+                "reads-end-once",
+                "serves or rejects read {}, which is not pending",
+                id.0
+            );
             let read = read.unwrap_or_default();
             match point {
                 Ok(point) => check_point(facts, &read, (*point).into())?,
@@ -260,7 +266,7 @@ fn check_point(facts: &Facts, read: &WaitingRead, point: Sequence) -> CheckResul
         facts,
         is_fresh && read.is_admitted && point <= facts.current.executed,
         "reads-rest-on-reports",
-        "grants the read point {point} at {:?}, but neither a quorum nor a barrier confirms {read:?}",
+        "grants a read point {point} that is not confirmed or not executed: {:?}, {read:?}",
         facts.current
     );
     ensure!(

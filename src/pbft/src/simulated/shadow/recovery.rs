@@ -29,7 +29,7 @@ pub(super) fn check(facts: &Facts, replica: &Replica) -> CheckResult {
         facts,
         (facts.saved..=furthest).contains(&executed),
         "restarts-match-the-log",
-        "restarts at {executed}, but its disk leads from {} to {furthest}",
+        "restarts at {executed}, but its disk allows only the slots from {} to {furthest}",
         facts.saved
     );
     for at in (executed.0 + 1..=decided.0).map(Sequence) {

@@ -14,6 +14,8 @@ use crate::state::context::Out;
 const TRANSFER_PATIENCE: Duration = Duration::from_secs(3);
 /// How many bytes the log may grow before a replica may give up on a peer's state transfer.
 const TRANSFER_BYTES: usize = 64 << 20;
+/// The records that a replica keeps before its snapshot have at least the snapshot's size, divided by this number.
+const TAIL_DIVISOR: usize = 8;
 /// How long a replica may remember a sign of a faulty peer that does not occur again.
 const SUSPICION_LIFETIME: Duration = Duration::from_secs(30);
 
@@ -52,7 +54,7 @@ fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
             facts,
             *lsn >= first,
             "releases-lose-nothing",
-            "releases record {lsn}, its last of {subject:?}"
+            "releases record {lsn}, which is its newest record of {subject:?}"
         );
     }
     let before_tail = before_tail(facts);
@@ -74,25 +76,25 @@ fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
             facts,
             *lsn >= first,
             "log-is-kept-for-peers",
-            "releases record {lsn} of slot {at}, but the slots after {last} spare its peers a state of {} bytes",
+            "releases record {lsn} of slot {at}, but must keep the slots after {last} (snapshot: {} bytes)",
             facts.snapshot_bytes
         );
     }
     Ok(())
 }
 
-/// The last slot before the tail of the log that stays although the snapshot covers it.
+/// The last slot before the log's *tail*: the slots that the replica keeps although its snapshot covers them.
 fn before_tail(facts: &Facts) -> Sequence {
     let Some(saved) = facts.log.ends.get(&facts.saved) else { return facts.saved };
-    let tail = facts.options.keep_bytes.max(facts.snapshot_bytes / 8);
+    let tail = facts.options.keep_bytes.max(facts.snapshot_bytes / TAIL_DIVISOR);
     let first =
         facts.log.ends.range(..=facts.saved).find(|(_, end)| saved.bytes.saturating_sub(end.bytes) < tail);
     first.map_or(facts.saved, |(at, _)| at.prev())
 }
 
-/// The slot after which the log must stay for a peer; `None` if a state is cheaper than what the peer has missed.
+/// The slot after which the log must stay for a peer; `None` if the records after that slot are gone or too large.
 ///
-/// With this rule, a peer is never sent a state that is larger than the records that the peer has missed.
+/// The records are too large if a state is cheaper to send. During a state transfer, the limit is [`TRANSFER_BYTES`].
 fn needed_after(facts: &Facts, report: &PeerReport) -> Option<Sequence> {
     let reached = report.status.committed.max(report.status.fetching);
     let limit = if is_transferring(facts, report) { TRANSFER_BYTES } else { facts.snapshot_bytes };

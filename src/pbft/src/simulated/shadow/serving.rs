@@ -3,7 +3,7 @@
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Decode as _, Input, Lsn, NodeId, PieceRequest, ReadRecords, Time, VecMap, probe};
 
-use super::facts::{Facts, Standing};
+use super::facts::{Facts, SLIGHTLY_BEHIND, Standing};
 use super::log::Content;
 use crate::describe;
 use crate::message::{Batch, FetchBatch, FetchState, Message, Sequence, State, Status};
@@ -20,8 +20,9 @@ const READS_AT_ONCE: usize = 128;
 const PIECES_AT_ONCE: usize = 8;
 /// How many slots a peer is sent when it gets stuck, unless the window is smaller.
 pub(crate) const SLOTS_AT_ONCE: u64 = 64;
-/// The number of slots by which a peer that makes progress may trail without being sent slots again.
-const SLIGHTLY_BEHIND: u64 = 8;
+/// For how many keys of one peer reads may be in progress. A peer that gets a new key starts with fresh limits, while
+/// the reads for its old key continue.
+const KEYS_PER_PEER: usize = 2;
 
 /// What the peers of one replica have asked for.
 #[derive(Debug, Default)]
@@ -160,15 +161,13 @@ impl Serving {
             demand.stuck_at = demand.stuck_at.max(status.committed);
         }
         let may_read = demand.reads < READS_AT_ONCE && status.fetching == Sequence::ZERO;
-        if demand
-            .last_status
-            .replace(facts.now)
-            .is_some_and(|last| facts.now.since(last) < facts.intervals(1) / 2)
-        {
+        let last_status = demand.last_status.replace(facts.now);
+        let is_too_soon = last_status.is_some_and(|last| facts.now.since(last) < facts.intervals(1) / 2);
+        if is_too_soon {
             return;
         }
         self.owe_proofs(facts, status);
-        // In a smaller quorum, the only COMMITs of a slot may be those that the peer itself has signed.
+        // With a quorum of one or two, the only COMMITs of a slot may be those that the peer itself has signed.
         let has_commits =
             facts.members().thresholds().quorum > 2 && status.committed >= facts.members().index;
         if is_newly_stuck && may_read && has_commits {
@@ -269,7 +268,6 @@ impl Serving {
         }
         let lookup = self.lookup.take();
         check_records_read(facts, lookup, out)?;
-        // A peer that gets a new key starts with fresh limits, while the reads for its old key are still in progress.
         for request in &out.read_records {
             ensure!(
                 facts,
@@ -281,7 +279,7 @@ impl Serving {
             self.demand().reads += 1;
             ensure!(
                 facts,
-                self.demand().reads <= 2 * READS_AT_ONCE,
+                self.demand().reads <= KEYS_PER_PEER * READS_AT_ONCE,
                 "queues-bounded",
                 "reads too many records for node {peer}"
             );
@@ -297,7 +295,7 @@ impl Serving {
             self.demand().pieces += 1;
             ensure!(
                 facts,
-                self.demand().pieces <= 2 * PIECES_AT_ONCE,
+                self.demand().pieces <= KEYS_PER_PEER * PIECES_AT_ONCE,
                 "queues-bounded",
                 "reads too many pieces for node {peer}"
             );
@@ -331,7 +329,7 @@ fn check_records_read(facts: &Facts, lookup: Option<Lookup>, out: &Out) -> Check
             facts,
             is_wanted && lsn <= facts.log.durable,
             "log-serves-what-was-decided",
-            "reads record {lsn} with {found:?} for {wanted:?}; its log is durable up to {}",
+            "reads record {lsn} with {found:?}, but needs {wanted:?} from the durable records up to {}",
             facts.log.durable
         );
     }
@@ -359,7 +357,12 @@ fn check_messages(facts: &Facts, lookup: Option<Lookup>, out: &Out) -> CheckResu
                     && (earlier.stable..=current.stable).contains(&status.stable)
                     && ((earlier.executed..=current.executed).contains(&status.committed)
                         || earlier.diverged.is_some());
-                ensure!(facts, is_true, "statuses-are-true", "sends {status:?} at {current:?}");
+                ensure!(
+                    facts,
+                    is_true,
+                    "statuses-are-true",
+                    "sends {status:?}, which does not match {current:?}"
+                );
             }
             _ => {}
         }

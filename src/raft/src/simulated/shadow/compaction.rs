@@ -9,6 +9,11 @@ use super::replication::Follower;
 use super::sending::RETRIES;
 use super::{Shadow, Step};
 
+/// The entries that a server keeps before its snapshot have at least the snapshot's size, divided by this number.
+const TAIL_DIVISOR: usize = 8;
+/// How much log a leader keeps for a follower that catches up after a snapshot, in multiples of the snapshot's size.
+const CATCH_UP_FACTOR: usize = 4;
+
 impl Shadow {
     pub(super) fn check_compaction(&mut self, step: &Step<'_>) -> CheckResult {
         self.check_checkpoint(step)?;
@@ -42,7 +47,8 @@ impl Shadow {
         {
             return Ok(());
         }
-        let due = step.options.snapshot_log_bytes.max(self.snapshot_bytes.unwrap_or(0) / 3 * 2);
+        let two_thirds_of_snapshot = self.snapshot_bytes.unwrap_or(0) / 3 * 2;
+        let due = step.options.snapshot_log_bytes.max(two_thirds_of_snapshot);
         let grown = self.log.bytes(self.snapshot, self.commit);
         if step.out.checkpoint.is_some() {
             require!(
@@ -52,9 +58,9 @@ impl Shadow {
             );
             self.taking = step.out.checkpoint;
         }
-        let is_free = self.taking.is_none() && self.snapshot_bytes.is_some();
+        let can_begin = self.taking.is_none() && self.snapshot_bytes.is_some();
         require!(
-            !is_free || grown < due + step.size_error(),
+            !can_begin || grown < due + step.size_error(),
             "snapshots-are-punctual",
             "takes no snapshot after {grown} bytes of entries, but one is due after {due}"
         );
@@ -63,10 +69,10 @@ impl Shadow {
 
     /// How many bytes of the entries before its snapshot every server keeps.
     fn promised_tail(&self, step: &Step<'_>) -> usize {
-        step.options.keep_log_bytes.max(self.snapshot_bytes.unwrap_or(0) / 8)
+        step.options.keep_log_bytes.max(self.snapshot_bytes.unwrap_or(0) / TAIL_DIVISOR)
     }
 
-    /// The index after which `follower` needs the log, and up to how many bytes the leader keeps for the follower.
+    /// The index after which `follower` needs the log, and the most bytes that the leader must keep for the follower.
     /// `None` if the needed entries are already gone.
     fn promise_to(&self, step: &Step<'_>, follower: &Follower) -> Option<(Index, usize)> {
         let needed = match &follower.sending {
@@ -78,7 +84,8 @@ impl Shadow {
         let is_catching_up = follower.has_needed_snapshot
             && !follower.is_full
             && step.now < follower.heard + RETRIES * step.patience();
-        let limit = if is_catching_up { step.options.catch_up_log_bytes.max(4 * size) } else { size };
+        let limit =
+            if is_catching_up { step.options.catch_up_log_bytes.max(CATCH_UP_FACTOR * size) } else { size };
         (needed >= self.base).then_some((needed, limit))
     }
 
@@ -91,7 +98,7 @@ impl Shadow {
         let tail = self.log.bytes(base, self.snapshot);
         let promised = self.promised_tail(step);
         require!(
-            tail + 2 * step.size_error() >= promised,
+            tail + step.range_error() >= promised,
             "logs-are-kept-for-followers",
             "keeps {tail} bytes of entries before its snapshot instead of {promised}"
         );
@@ -102,7 +109,7 @@ impl Shadow {
             require!(
                 base <= needed || missed + step.size_error() > limit,
                 "logs-are-kept-for-followers",
-                "drops the entries up to {base}, although node {} lacks only {missed} of at most {limit} bytes",
+                "drops the entries up to {base}, although node {} lacks only {missed} bytes (limit: {limit})",
                 follower.id
             );
         }
@@ -126,9 +133,9 @@ impl Shadow {
         }
         let tail = self.log.bytes(base.next(), self.snapshot);
         require!(
-            tail <= self.promised_tail(step) + 2 * step.size_error(),
+            tail <= self.promised_tail(step) + step.range_error(),
             "records-are-released",
-            "keeps {tail} bytes of entries before its snapshot for nobody"
+            "keeps {tail} bytes of entries before its snapshot, although no follower needs that many"
         );
         Ok(())
     }

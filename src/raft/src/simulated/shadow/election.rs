@@ -9,6 +9,9 @@ use consensusctl_core::{Configuration, FailureDetection as _, Input, NodeId, Rol
 use super::{Shadow, Step};
 use crate::message::{Body, Message, RequestVoteResponse};
 
+/// After a message of its leader, a server draws its election timeout from the lowest third of the configured range.
+const FOLLOWER_SPREAD_DIVISOR: u32 = 3;
+
 /// Whom a server follows, and when the server must campaign.
 #[derive(Debug, Default)]
 pub(super) struct ShadowElection {
@@ -35,6 +38,7 @@ impl ShadowElection {
 }
 
 impl Shadow {
+    /// Whether the server leads, or has heard from its leader within the shortest election timeout.
     fn hears_leader(&self, step: &Step<'_>) -> bool {
         let is_recent = step.now < self.election.heard + step.shortest_timeout();
         self.election.leader.is_some_and(|leader| leader == self.id || is_recent)
@@ -65,7 +69,8 @@ impl Shadow {
             require!(
                 is_told == is_request || step.has_slow_disk(),
                 "terms-spread",
-                "answers a message of node {from} from the past term {term} wrongly"
+                "{} node {from} that term {term} is over",
+                if is_told { "needlessly tells" } else { "does not tell" }
             );
         } else if *term > self.term {
             let disrupts =
@@ -102,10 +107,12 @@ impl Shadow {
             return Ok(false);
         };
         let configurations = self.log.configurations_since(self.commit);
-        let granted = (request.transfer || !self.hears_leader(step))
-            && (request.last_term, request.last_index) >= (self.log.last_term(), self.log.last_index())
-            && (request.pre_vote || self.voted_for.is_none_or(|candidate| candidate == from))
-            && configurations.iter().any(|configuration| self.is_named_in(configuration));
+        let may_replace_leader = request.transfer || !self.hears_leader(step);
+        let is_up_to_date =
+            (request.last_term, request.last_index) >= (self.log.last_term(), self.log.last_index());
+        let has_vote_left = request.pre_vote || self.voted_for.is_none_or(|candidate| candidate == from);
+        let is_member = configurations.iter().any(|configuration| self.is_named_in(configuration));
+        let granted = may_replace_leader && is_up_to_date && has_vote_left && is_member;
         let committed = &configurations[0];
         let due = if !granted && committed.index.0 > 0 && committed.get(from).is_none() {
             Body::Removed(committed.index)
@@ -128,6 +135,7 @@ impl Shadow {
     /// Checks whom the server follows, and when the server campaigns.
     pub(super) fn check_election(&mut self, step: &Step<'_>, has_voted: bool) -> CheckResult {
         let role = step.replica.role();
+        // A server "stands" in the step in which it becomes the candidate of a new term.
         let stands = role == Role::Candidate && self.term > step.earlier.term;
         let campaigns = stands || role == Role::PreCandidate;
         let has_expired = step.earlier.role != Role::Leader
@@ -238,12 +246,13 @@ impl Shadow {
         let before = self.election.deadline.replace(deadline);
         if follows || restarts {
             let shortest = step.shortest_timeout();
-            let spread = step.longest_timeout().saturating_sub(shortest) / if follows { 3 } else { 1 };
+            let whole_spread = step.longest_timeout().saturating_sub(shortest);
+            let spread = if follows { whole_spread / FOLLOWER_SPREAD_DIVISOR } else { whole_spread };
             let timeout = deadline.since(step.now);
             require!(
                 (shortest..=shortest + spread).contains(&timeout),
                 "timers-are-punctual",
-                "has {timeout:?} left of an election timeout that should start now"
+                "must restart its election timer, but the timer expires in {timeout:?}"
             );
         } else {
             require!(

@@ -40,7 +40,7 @@ struct Duty<'a> {
     abandons: bool,
     /// The piece to store.
     piece: Option<&'a InstallSnapshot>,
-    /// The answer to entries, unless the state machine is far behind.
+    /// The answer to entries. A follower whose state machine is far behind acknowledges fewer entries.
     outcome: Option<AppendOutcome>,
     /// The answer about a snapshot, with the answer's receiver and the snapshot's index.
     report: Option<(NodeId, Index, InstallOutcome)>,
@@ -122,7 +122,8 @@ impl Shadow {
         }
         probe!(Rare, "matching entries arrive during an installation", if self.is_installing());
         let last = append.entries.last().map_or(prev_index, |entry| entry.index);
-        let offered = &append.entries[append.entries.partition_point(|entry| entry.index <= self.base)..];
+        let compacted = append.entries.partition_point(|entry| entry.index <= self.base);
+        let offered = &append.entries[compacted..];
         let needs_room =
             last > self.log.last_index() && offered.iter().any(|entry| entry.proposal().is_some());
         if needs_room && self.disk.pressure.is_full() {
@@ -229,10 +230,11 @@ impl Shadow {
             return Ok(());
         };
         if let AppendOutcome::Matched(index) = due {
+            // With a large backlog to execute, a follower acknowledges only the entries that it has applied.
             let backlog = self.log.bytes(self.applied.max(self.base), self.commit);
             let limit = step.options.max_log_bytes / 2;
             let withheld = AppendOutcome::Matched(index.min(self.applied));
-            let is_unclear = backlog.abs_diff(limit) <= 2 * step.size_error();
+            let is_unclear = backlog.abs_diff(limit) <= step.range_error();
             let withholds = if is_unclear { response.outcome == withheld } else { backlog > limit };
             if withholds {
                 due = withheld;
@@ -243,9 +245,9 @@ impl Shadow {
                 "does not hold back the acknowledgement of entry {index} until the entry is durable"
             );
         }
+        require!(append.reply, "followers-obey", "answers an AppendEntries that asks for no answer");
         require!(
-            append.reply
-                && (response.outcome, response.round, response.data) == (due, append.round, self.data),
+            (response.outcome, response.round, response.data) == (due, append.round, self.data),
             "followers-obey",
             "answers round {} with {response:?} instead of {due:?}",
             append.round

@@ -17,7 +17,7 @@ pub(super) struct Handover {
 }
 
 impl Shadow {
-    /// Checks that a handover begins exactly for a cause, has the right target, and keeps its deadline.
+    /// Checks that a handover begins if and only if there is a cause. Also checks the handover's target and deadline.
     pub(super) fn check_handover(
         &self,
         step: &Step<'_>,
@@ -52,7 +52,7 @@ impl Shadow {
             require!(
                 actual.is_some_and(|it| it.deadline == step.now + step.longest_timeout()),
                 "handovers-end",
-                "has {actual:?} at {:?}, which does not last an election timeout",
+                "begins {actual:?} at {:?}, but the deadline must be one election timeout later",
                 step.now
             );
         }
@@ -67,7 +67,7 @@ impl Shadow {
             require!(
                 asked == ready,
                 "handovers-go-to-who-can-win",
-                "asks node {to} to take over, which is not a target with all entries"
+                "asks node {to} to take over, but that node is not the target or lacks entries"
             );
         }
         require!(

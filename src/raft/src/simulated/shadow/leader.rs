@@ -44,7 +44,7 @@ pub(super) struct Occasion {
     pub(super) is_heartbeat: bool,
     /// Whether a handover has reached its deadline.
     pub(super) ends_handover: bool,
-    /// The follower whose response to entries counts, and that response's outcome.
+    /// The sender and the outcome of the input, if the input is a response to entries that the leader must use.
     pub(super) answer: Option<(NodeId, AppendOutcome)>,
 }
 
@@ -89,11 +89,15 @@ impl Shadow {
         let leads = step.replica.role() == Role::Leader;
         let tenure = self.tenure.take().filter(|_| self.term == step.earlier.term);
         let is_elected = tenure.is_none();
-        let Some(mut tenure) = tenure.or_else(|| leads.then(|| Box::new(self.new_tenure(step)))) else {
-            return Ok(());
+        let mut tenure = match tenure {
+            Some(tenure) => tenure,
+            None if leads => Box::new(self.new_tenure(step)),
+            None => return Ok(()),
         };
         let answer = step.received().and_then(|(from, body)| {
-            Some((from, tenure.followers.get_mut(&from)?.on_response(self, step, body)?))
+            let follower = tenure.followers.get_mut(&from)?;
+            let outcome = follower.on_response(self, step, body)?;
+            Some((from, outcome))
         });
         let occasion = Occasion {
             is_elected,
@@ -134,7 +138,8 @@ impl Shadow {
         Tenure { start, uncommitted: inherited.filter_map(Entry::id).collect(), ..Tenure::default() }
     }
 
-    /// Checks that a leader resigns exactly if it has lost its quorum, or has failed to hand over although it must go.
+    /// Checks that a leader resigns in exactly two cases: the leader has lost its quorum, or a handover has failed
+    /// while the leader has a stalled disk or no vote.
     fn check_resignation(&self, step: &Step<'_>, tenure: &Tenure, occasion: Occasion) -> CheckResult {
         let configuration = self.log.configuration();
         let is_heard = |follower: &Follower| step.now < follower.heard + step.longest_timeout();
@@ -154,7 +159,11 @@ impl Shadow {
                 "leaders-have-a-quorum",
                 "leads, but no quorum has answered for an election timeout"
             );
-            require!(!must_go, "handovers-end", "still leads after a failed handover, although it must go");
+            require!(
+                !must_go,
+                "handovers-end",
+                "still leads after a failed handover, with a stalled disk or without a vote"
+            );
         } else {
             require!(
                 is_alone || must_go,
@@ -237,7 +246,7 @@ impl Shadow {
             require!(
                 !step.written().filter_map(Entry::id).any(|id| is_refused(&id)),
                 "rejections-are-true",
-                "appends a proposal of node {from} that it refuses"
+                "both appends and refuses a proposal of node {from}"
             );
             let ids = forward.proposals.iter().map(|proposal| proposal.id);
             missing = ids.filter(is_missing).find(|id| !is_refused(id) && !step.has_slow_disk());

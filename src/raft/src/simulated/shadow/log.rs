@@ -38,6 +38,7 @@ impl ShadowLog {
         self.slots.get(index.0.checked_sub(self.origin.0 + 1)? as usize)
     }
 
+    /// The index at which the first `count` entries end.
     fn index_after(&self, count: usize) -> Index {
         Index(self.origin.0 + count as u64)
     }

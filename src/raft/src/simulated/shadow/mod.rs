@@ -9,7 +9,7 @@
 //!
 //! Each file has the rules of one concern, as in `server`.
 
-/// Returns a violation of the invariant `$name` unless `$holds`. The text continues the words "node N".
+/// Returns a violation of the invariant `$name` unless `$holds`. The shadow puts "node N" before the text.
 macro_rules! require {
     ($holds:expr, $name:literal, $($detail:tt)+) => {{
         let holds: bool = $holds;
@@ -57,7 +57,7 @@ pub(super) struct Shadow {
     bootstrap: Arc<Configuration>,
     /// All records that the server has written and not lost in a crash, including the released records.
     journal: Vec<(Lsn, Record)>,
-    /// The record below which the disk may have deleted records.
+    /// The first record that the disk must keep.
     released: Lsn,
 
     term: Term,
@@ -88,7 +88,9 @@ pub(super) struct Shadow {
 }
 
 impl Shadow {
-    /// The shadow of a server with an empty data directory. Only a cluster's first directories know `founders`.
+    /// The shadow of a server with an empty data directory.
+    ///
+    /// `founders` is the cluster's first configuration. A server that has lost its first directory starts without one.
     pub(super) fn new(id: NodeId, data: DataId, founders: &Arc<Configuration>) -> Self {
         let bootstrap = if data == DataId::BOOTSTRAP { Arc::clone(founders) } else { Arc::default() };
         let mut log = ShadowLog::default();
@@ -123,7 +125,7 @@ impl Shadow {
     }
 
     fn judge(&mut self, step: &Step<'_>) -> CheckResult {
-        // These rules need the log as the input has found it.
+        // These rules need the log as it was before the step.
         self.check_term(step)?;
         let has_voted = self.check_vote(step)?;
         let outcome = self.check_following(step)?;
@@ -178,7 +180,7 @@ impl Shadow {
         }
     }
 
-    /// Checks that the server asks to be woken when its first timer expires.
+    /// Checks that the server asks to be woken no later than its earliest timer expires.
     fn check_deadline(&self, step: &Step<'_>) -> CheckResult {
         let timers = [
             self.tenure.as_ref().map_or_else(|| self.election.due(), |tenure| Some(tenure.due())),

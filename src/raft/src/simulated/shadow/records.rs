@@ -18,7 +18,7 @@ pub(super) struct ShadowDisk {
     pub(super) durable: Lsn,
     /// The newest record of term and vote.
     pub(super) hard_state: Lsn,
-    /// The commit index that a restart would find.
+    /// The commit index that a restart would find if all records were durable.
     pub(super) recorded_commit: Index,
     /// Whether the disk still has a log that recovery has discarded.
     pub(super) needs_reset: bool,
@@ -27,6 +27,7 @@ pub(super) struct ShadowDisk {
     waiting: VecDeque<(Lsn, Time)>,
     /// When the pending health check was requested.
     probed: Option<Time>,
+    /// When the disk last answered a write or a health check.
     answered: Time,
     /// The record that has replaced a configuration, until that record is durable.
     replaces_configuration: Option<Lsn>,
@@ -62,8 +63,9 @@ impl ShadowDisk {
 
 impl Shadow {
     pub(super) fn apply_records(&mut self, step: &Step<'_>) -> CheckResult {
+        let needs_reset = std::mem::take(&mut self.disk.needs_reset);
         require!(
-            !std::mem::take(&mut self.disk.needs_reset) || step.resets_log(),
+            !needs_reset || step.resets_log(),
             "recovery-equals-replay",
             "leaves a log on its disk that does not continue its snapshot"
         );
@@ -116,9 +118,9 @@ impl Shadow {
         );
         let unrecorded = self.log.bytes(self.disk.recorded_commit.max(self.base), self.commit);
         require!(
-            unrecorded < step.options.max_append_bytes + 2 * step.size_error(),
+            unrecorded < step.options.max_append_bytes + step.range_error(),
             "commits-are-recorded",
-            "writes entry {index}, but not that {unrecorded} bytes of entries are committed"
+            "writes entry {index} without recording that {unrecorded} bytes of entries are committed"
         );
         let has_undurable = self.log.durable_index() < self.log.last_index();
         let replaced = self.log.put(lsn, entry);
@@ -134,13 +136,13 @@ impl Shadow {
         if replaced.iter().any(|entry| entry.configuration().is_some()) {
             self.disk.replaces_configuration = Some(lsn);
         }
-        // Few servers ever read these records back for a follower, so each server rehearses the read.
+        // Few servers ever read these records back for a follower, so the check tries the read at each server.
         let on_disk = replaced.into_iter().chain(step.written().cloned());
         let picked: Vec<Entry> = step.replica.server.log.pick(index, on_disk).collect();
         require!(
             picked.iter().eq(step.written()),
             "entries-equal-the-log",
-            "would not tell the new entries from {index} on from the replaced entries on its disk"
+            "would confuse new and replaced entries if it read its disk from entry {index} on"
         );
         Ok(())
     }
@@ -174,7 +176,7 @@ impl Shadow {
         Ok(())
     }
 
-    /// Compares the server's bookkeeping with the shadow, in constant time.
+    /// Compares the server's bookkeeping with the shadow, without visiting each entry.
     pub(super) fn check_bookkeeping(&mut self, replica: &Raft) -> CheckResult {
         let log = &replica.server.log;
         let base = log.base_index();

@@ -25,7 +25,7 @@ impl Shadow {
         })
     }
 
-    /// Continues with what the server has read from an older copy of its disk, on which no promise rests.
+    /// Continues with what the server has read from an older copy of its disk, without checking that state.
     ///
     /// `entries` are the entries in the copy. The numbers of their records are unknown.
     pub(crate) fn adopt(&mut self, replica: &Raft, snapshot: Option<&SnapshotMeta>, entries: Vec<Entry>) {

@@ -31,6 +31,7 @@ pub(super) struct Follower {
     pub(super) has_needed_snapshot: bool,
     /// Whether the follower's answers show where the logs match, so that entries must flow without a pause.
     pub(super) is_in_step: bool,
+    /// The newest data directory from which the follower has answered.
     data: Option<DataId>,
     /// Whether the leader waits for records from its disk.
     is_reading: bool,
@@ -57,7 +58,7 @@ impl Shadow {
             require!(
                 is_excerpt,
                 "entries-equal-the-log",
-                "sends node {to} {count} entries after {prev}@{} that are not in its log",
+                "sends {count} entries after {prev}@{} to node {to}, but its own log differs",
                 append.prev_term
             );
             require!(
@@ -72,7 +73,7 @@ impl Shadow {
             require!(
                 fits && count <= step.options.max_append_entries,
                 "messages-under-way-are-bounded",
-                "sends node {to} all entries after {prev} up to {last} in one message"
+                "sends node {to} too much in one message: the entries after {prev} up to {last}"
             );
         }
         Ok(())
@@ -90,7 +91,8 @@ impl Follower {
         Self { id, heard: step.now, position: step.earlier.last, ..Self::default() }
     }
 
-    /// Whether the follower has not answered from another data directory than `configuration` names (invariant 10).
+    /// Whether the follower may count towards a quorum (invariant 10): the follower answers from the data directory
+    /// that `configuration` names, or has not answered yet.
     pub(super) fn counts(&self, configuration: &Configuration) -> bool {
         self.data.is_none() || configuration.get(self.id).is_some_and(|member| member.data == self.data)
     }
@@ -99,7 +101,8 @@ impl Follower {
         step.now < self.heard + step.shortest_timeout()
     }
 
-    /// Notes a message of the follower. Returns the outcome if the message is a response to entries that counts.
+    /// Notes a message of the follower. Returns the outcome of a response to entries, unless the response comes from
+    /// an earlier data directory.
     pub(super) fn on_response(
         &mut self,
         leader: &Shadow,
@@ -265,11 +268,8 @@ impl Follower {
     ) -> CheckResult {
         let id = self.id;
         probe!(Trigger, "a leader reads entries back from its disk");
-        require!(
-            !std::mem::replace(&mut self.is_reading, true),
-            "log-reads-serve-the-follower",
-            "begins a second read for node {id}"
-        );
+        let was_reading = std::mem::replace(&mut self.is_reading, true);
+        require!(!was_reading, "log-reads-serve-the-follower", "begins a second read for node {id}");
         let next = step.next_index(id).unwrap_or_default();
         let Some(lsn) = leader.log.lsn_at(next) else { return Ok(()) };
         let end = request.ranges.last().map_or(lsn, |range| *range.end());
@@ -285,7 +285,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Checks that the leader leaves no entry unused that the leader has read and the follower can take.
+    /// Checks that the leader does not stay silent after it has read the entry that the follower can take next.
     fn check_read_records(&mut self, leader: &Shadow, step: &Step<'_>, records: &[Bytes]) -> CheckResult {
         let id = self.id;
         let was_reading = std::mem::take(&mut self.is_reading);

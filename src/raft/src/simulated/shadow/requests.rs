@@ -165,9 +165,9 @@ impl Shadow {
         }
         for (id, rejection) in &step.out.rejected {
             require!(
-                self.is_true(step, *id, rejection),
+                self.is_justified(step, *id, rejection),
                 "rejections-are-true",
-                "rejects {id} with {rejection:?}, but has {:?}",
+                "rejects {id} with {rejection:?}, which is not true of the proposal {:?}",
                 self.requests.proposals.get(id)
             );
         }
@@ -190,8 +190,9 @@ impl Shadow {
         Ok(())
     }
 
-    /// Whether the rejection of a proposal has its stated reason, and says "never executed" only if no copy is left.
-    fn is_true(&self, step: &Step<'_>, id: RequestId, rejection: &Rejection) -> bool {
+    /// Whether the reason in the rejection of a proposal is true. The rejection may say "never executed" only if no
+    /// copy of the proposal can still be committed.
+    fn is_justified(&self, step: &Step<'_>, id: RequestId, rejection: &Rejection) -> bool {
         let Some(pending) = self.requests.proposals.get(&id) else { return false };
         if let Some((_, Body::ForwardRejected(refusal))) = step.received() {
             return pending.copies == 1 && refusal.ids.contains(&id) && refusal.reason == rejection.reason;
@@ -237,7 +238,7 @@ impl Shadow {
                 Err(rejection) => require!(
                     is_crowded || read.is_some_and(|read| step.fires(read.deadline)),
                     "rejections-are-true",
-                    "rejects read {id} with {rejection:?}"
+                    "rejects read {id} with {rejection:?}, although the read has time left and the queue has room"
                 ),
             }
         }
@@ -252,7 +253,8 @@ impl Shadow {
             "reads-move-on",
             "does not serve a read that its leader has answered"
         );
-        if resend.is_none() && !(matches!(step.input, Input::Read(_)) && step.out.reads.is_empty()) {
+        let has_new_reads = matches!(step.input, Input::Read(_)) && step.out.reads.is_empty();
+        if resend.is_none() && !has_new_reads {
             return Ok(());
         }
         let request = step.sent().find_map(|(to, body)| match body {

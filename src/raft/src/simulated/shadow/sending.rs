@@ -47,6 +47,7 @@ impl Sending {
             InstallOutcome::Next(_) => {}
             InstallOutcome::Failed => {
                 self.confirmed = 0;
+                // No piece is due until the next retry.
                 self.next = self.pieces;
                 self.since = now;
             }
@@ -123,7 +124,7 @@ impl Follower {
         require!(
             !sending.is_over && !sending.has_room(step) && !needs_retry,
             "snapshots-move-on",
-            "leaves node {id} waiting, with {sending:?}"
+            "does not continue its snapshot for node {id}: {sending:?}"
         );
         Ok(())
     }
@@ -163,7 +164,7 @@ impl Follower {
         require!(
             (request.index, request.number) == (sending.index, sending.next) && sending.has_room(step),
             "only-missed-bytes-are-sent",
-            "reads piece {} of snapshot {} for node {id}, with {sending:?}",
+            "reads piece {} of snapshot {} for node {id}, but that piece is not due: {sending:?}",
             request.number,
             request.index
         );

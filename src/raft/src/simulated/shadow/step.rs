@@ -30,6 +30,7 @@ pub(super) struct Earlier {
     pub(super) pressure: Pressure,
 }
 
+/// One input of a server, with the server's output and its state before and after the input.
 pub(super) struct Step<'a> {
     pub(super) now: Time,
     pub(super) request_timeout: Duration,
@@ -117,5 +118,10 @@ impl Step<'_> {
     /// The server interpolates within a run of entries, and a run of several entries fits into one message.
     pub(super) fn size_error(&self) -> usize {
         if self.options.max_append_entries == 1 { 0 } else { self.options.max_append_bytes }
+    }
+
+    /// By how many bytes the server may misjudge the size of a range of entries, of which both ends may be evicted.
+    pub(super) fn range_error(&self) -> usize {
+        2 * self.size_error()
     }
 }

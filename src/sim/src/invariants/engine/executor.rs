@@ -22,6 +22,7 @@ pub(crate) struct ExecutorShadow {
     will_continue: bool,
     /// The state's largest size since the state last halved, in bytes.
     peak_bytes: usize,
+    /// The results that the current work must have.
     due: Results,
 }
 
@@ -40,7 +41,7 @@ struct Results {
 }
 
 impl ExecutorShadow {
-    /// Creates the model of an executor that has loaded a state of `loaded_bytes`, and has replayed its log up to `applied`.
+    /// Creates the model of an executor that has loaded `loaded_bytes` of state, and replayed its log up to `applied`.
     pub(crate) fn new(origin: Option<(NodeId, u64)>, applied: Index, loaded_bytes: usize) -> Self {
         Self { origin, applied, peak_bytes: loaded_bytes, ..Self::default() }
     }
@@ -99,8 +100,11 @@ impl ExecutorShadow {
         }
         let has_work = !self.checkpoints.is_empty() || state.has_background_work();
         if done.unfinished != (has_work && !self.will_continue) {
-            let detail =
-                "does not queue exactly one step for as long as a checkpoint or a cleanup is unfinished";
+            let detail = if done.unfinished {
+                "asks to continue, although no work is left or it has already asked"
+            } else {
+                "does not ask to continue an unfinished checkpoint or cleanup"
+            };
             return Err(Violation::new("executor-does-its-work", detail));
         }
         self.will_continue |= done.unfinished;

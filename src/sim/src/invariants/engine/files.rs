@@ -1,5 +1,8 @@
-//! Reads the durable files of a data directory as `docs/reference/wal-format.md` describes them, without the log's code.
+//! Reads and damages the durable files of a data directory, without the log's code.
+//!
+//! `docs/reference/wal-format.md` describes the files.
 
+use std::ops::Range;
 use std::path::Path;
 
 use consensusctl_core::simulation::{CheckResult, Violation};
@@ -17,6 +20,20 @@ pub(super) const FIRST_BATCH: usize = 512;
 const BATCH_HEADER_BYTES: usize = 40;
 /// The offset of the byte that is 1 in a recycled segment.
 const RECYCLED_FLAG: usize = 88;
+/// Where a segment's header has the segment's id and salt.
+const ID_AND_SALT: Range<usize> = 32..48;
+/// Where a batch's header has the checksum, which covers [`ID_AND_SALT`] and the rest of the batch.
+const CHECKSUM: Range<usize> = 4..8;
+/// Where a batch's header has the number of the first record.
+const FIRST_RECORD: Range<usize> = 16..24;
+/// Where a batch's header has the length of the payload.
+const PAYLOAD_LENGTH: Range<usize> = 24..28;
+/// Each batch is padded to a multiple of this many bytes.
+const BATCH_ALIGNMENT: usize = 8;
+/// The size of the length that precedes each record.
+const RECORD_LENGTH_BYTES: usize = 4;
+/// The mask of the bit that is flipped in a damaged byte.
+const DAMAGED_BIT: u8 = 1;
 
 /// The number in the name of a segment or snapshot; `None` if the name has another ending.
 pub(super) fn number_in(name: &str, ending: &str) -> Option<u64> {
@@ -42,7 +59,7 @@ pub(crate) fn log_content(disk: &FaultyDisk) -> Vec<Vec<u8>> {
     segments(disk).iter().map(|(_, file)| file.read(<[u8]>::to_vec)).collect()
 }
 
-/// Damages the first batch of the newest segment in which another batch follows. Returns whether there is such a segment.
+/// Damages the first batch of the newest segment that has several batches. Returns whether such a segment exists.
 pub(crate) fn damage_first_batch(disk: &FaultyDisk) -> bool {
     let has_two = |segment: &[u8]| {
         Batch::at(segment, FIRST_BATCH).is_some_and(|first| Batch::at(segment, first.end).is_some())
@@ -50,11 +67,8 @@ pub(crate) fn damage_first_batch(disk: &FaultyDisk) -> bool {
     let Some((id, _)) = segments(disk).into_iter().rfind(|(_, file)| file.read(has_two)) else {
         return false;
     };
-    disk.rot(
-        &Path::new(LOG_DIR).join(format!("{id:016x}.wal")),
-        (FIRST_BATCH + BATCH_HEADER_BYTES) as u64,
-        1,
-    );
+    let path = Path::new(LOG_DIR).join(format!("{id:016x}.wal"));
+    disk.rot(&path, (FIRST_BATCH + BATCH_HEADER_BYTES) as u64, DAMAGED_BIT);
     true
 }
 
@@ -62,7 +76,8 @@ pub(crate) fn damage_first_batch(disk: &FaultyDisk) -> bool {
 pub(crate) fn damage_snapshot(disk: &FaultyDisk) -> bool {
     let SnapshotFile { index, bytes } = newest_snapshot(disk);
     if bytes > 0 {
-        disk.rot(&Path::new(SNAPSHOT_DIR).join(format!("{:016x}.snap", index.0)), bytes as u64 / 2, 1);
+        let path = Path::new(SNAPSHOT_DIR).join(format!("{:016x}.snap", index.0));
+        disk.rot(&path, bytes as u64 / 2, DAMAGED_BIT);
     }
     bytes > 0
 }
@@ -109,21 +124,21 @@ impl<'a> Batch<'a> {
     pub(super) fn at(segment: &'a [u8], offset: usize) -> Option<Self> {
         let header =
             segment.get(offset..offset + BATCH_HEADER_BYTES).filter(|header| header.starts_with(b"BTCH"))?;
-        let payload =
-            segment[offset + BATCH_HEADER_BYTES..].get(..little_endian(&header[24..28]) as usize)?;
-        let end = (offset + BATCH_HEADER_BYTES + payload.len()).next_multiple_of(8);
+        let length = little_endian(&header[PAYLOAD_LENGTH]) as usize;
+        let payload = segment[offset + BATCH_HEADER_BYTES..].get(..length)?;
+        let end = (offset + BATCH_HEADER_BYTES + length).next_multiple_of(BATCH_ALIGNMENT);
         let mut checksum = Digest::new(CrcAlgorithm::Crc32Iscsi);
-        checksum.update(&segment[32..48]); // The segment's id and salt.
-        checksum.update(segment.get(offset + 8..end)?);
-        let first = Lsn(little_endian(&header[16..24]));
-        (checksum.finalize() == little_endian(&header[4..8])).then_some(Self { first, end, payload })
+        checksum.update(&segment[ID_AND_SALT]);
+        checksum.update(segment.get(offset + CHECKSUM.end..end)?);
+        let first = Lsn(little_endian(&header[FIRST_RECORD]));
+        (checksum.finalize() == little_endian(&header[CHECKSUM])).then_some(Self { first, end, payload })
     }
 
     /// The batch's records, with their numbers.
     pub(super) fn records(&self) -> impl Iterator<Item = (Lsn, &'a [u8])> {
         let mut unread = self.payload;
         (self.first.0..).map_while(move |lsn| {
-            let (length, rest) = unread.split_at_checked(4)?;
+            let (length, rest) = unread.split_at_checked(RECORD_LENGTH_BYTES)?;
             let (record, rest) = rest.split_at_checked(little_endian(length) as usize)?;
             unread = rest;
             Some((Lsn(lsn), record))

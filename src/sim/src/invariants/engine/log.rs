@@ -99,7 +99,10 @@ impl LogShadow {
         self.committed.current = before.committed.current;
         let mut numbers = (before.first_needed().0..=before.durable.max(self.durable).0).map(Lsn);
         let Some(lsn) = numbers.find(|lsn| self.get(*lsn) != before.get(*lsn)) else { return Ok(()) };
-        Err(Violation::new("promises-survive", format!("restarts without record {lsn} as it was written")))
+        Err(Violation::new(
+            "promises-survive",
+            format!("loses, changes or invents record {lsn} in a restart"),
+        ))
     }
 
     /// Notes what a step of the protocol means for the log.
@@ -152,7 +155,7 @@ impl LogShadow {
         if batches > 1 {
             return Err(Violation::new(
                 "one-batch-at-a-time",
-                format!("had {batches} batches that were not durable"),
+                format!("writes {batches} batches without a sync between them"),
             ));
         }
         Ok(())
@@ -239,7 +242,9 @@ impl LogShadow {
         })
     }
 
-    /// Checks the answer to a read. Only the ranges that begin before the needed records may be left out, oldest first.
+    /// Checks the answer to a read.
+    ///
+    /// The answer may omit a range that begins with a released record, but must then omit all older ranges too.
     pub(crate) fn check_read(&self, request: &RecordRequest, read: &ReadRecords) -> CheckResult {
         let RecordRequest { peer, ranges } = request;
         if let Some(range) = ranges.iter().find(|range| *range.end() > self.durable) {

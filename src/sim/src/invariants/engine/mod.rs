@@ -1,9 +1,9 @@
 //! Shadows of a node's engine: a small model of each stage, which knows what the stage owes.
 //!
 //! A shadow sees the work that its stage gets, the results, and the simulated disk. The shadow never asks the stage.
-//! Each check goes both ways: a result must not come too early, and must not stay out.
+//! Each check goes both ways: a result must not come too early, and must not be missing.
 //!
-//! The detail of each violation is a predicate, such as "loses record 7". The caller puts the node's name in front.
+//! The detail of each violation has no subject, as in "loses record 7". The caller puts the node's name in front.
 
 pub(crate) mod executor;
 pub(crate) mod files;

@@ -13,7 +13,9 @@ pub(crate) struct SequencerShadow {
     durable: Lsn,
     /// For each message that waits for the disk: the record that the message waits for, and the message's mark.
     held: Vec<(Lsn, u64)>,
+    /// The messages that have become due since the last check.
     messages: Messages,
+    /// The work that has become due since the last check.
     work: Work,
 }
 
@@ -97,7 +99,7 @@ impl SequencerShadow {
         }
         if sent != due {
             let detail = format!(
-                "releases {} messages instead of the {} that are due with record {} durable",
+                "releases {} messages that differ from the {} due messages; its log is durable up to {}",
                 sent.count, due.count, self.durable
             );
             return Err(Violation::new("messages-leave-when-durable", detail));

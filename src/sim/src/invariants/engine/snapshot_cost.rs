@@ -24,7 +24,9 @@ pub(crate) struct SnapshotCost {
     pub(crate) was_disk_full: bool,
     /// The last index at which the state has halved. An older snapshot may be replaced early, to free its space.
     pub(crate) shrunk_at: Index,
+    /// The total size of the replaced snapshots that count towards the limit.
     replaced_bytes: usize,
+    /// How many of the next snapshots do not count.
     excused: u32,
 }
 
@@ -38,7 +40,7 @@ impl SnapshotCost {
         self.excused = EXCUSED_SNAPSHOTS;
     }
 
-    /// Checks that the log has paid for a snapshot of the node's own state, which has replaced `previous`.
+    /// Checks that the node has logged enough to justify replacing `previous` with a snapshot of its own state.
     pub(crate) fn on_saved(&mut self, previous: SnapshotFile) -> CheckResult {
         if self.excused == 0 && previous.index >= self.shrunk_at {
             self.replaced_bytes += previous.bytes;

@@ -15,7 +15,7 @@ use super::files::{self, SnapshotFile};
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotShadow {
     newest: SnapshotFile,
-    /// The states that the store has in memory once it has worked off its queue.
+    /// The states that the store has in memory once its queue is empty.
     kept: BTreeMap<Index, Arc<dyn Snapshot>>,
     /// The index of the last state that the store was asked to save.
     to_save: Index,
@@ -168,7 +168,8 @@ impl SnapshotShadow {
         Err(Violation::new("durable-means-on-disk", detail).at(index))
     }
 
-    /// Checks a piece for a peer. The content is left to the peer's digests, and to the comparison of the peer's state.
+    /// Checks a piece for a peer. The content is compared only if the piece omits parts of a state in memory. Other
+    /// wrong content shows when the peer's state is checked.
     fn check_piece(&mut self, piece: &SnapshotPiece, is_full: bool) -> CheckResult {
         let SnapshotPiece { peer, meta, number, data } = piece;
         let violation = |what: &str| {
@@ -186,9 +187,9 @@ impl SnapshotShadow {
             self.readers.values().any(|(index, saves)| *index == meta.index && self.saves <= saves + 1);
         let is_on_disk = meta.index == self.newest.index && self.newest.bytes > 0 && !is_full;
         let is_found = meta.pieces > 0;
-        if data.is_some() != (*number < meta.pieces)
-            || (!is_found && (kept.is_some() || is_open || is_on_disk))
-        {
+        let must_be_found = kept.is_some() || is_open || is_on_disk;
+        let is_in_range = *number < meta.pieces;
+        if data.is_some() != is_in_range || (must_be_found && !is_found) {
             return violation("does not find");
         }
         if kept.is_none() && is_found {
@@ -196,7 +197,7 @@ impl SnapshotShadow {
         }
         match kept.filter(|_| !request.shared.is_empty()) {
             Some(state) if state.piece_without(*number, &request.shared) != *data => {
-                violation("does not abridge")
+                violation("does not omit exactly the shared parts of")
             }
             _ => Ok(()),
         }
@@ -211,7 +212,7 @@ impl SnapshotShadow {
         Err(Violation::new("pieces-are-stored", detail))
     }
 
-    /// Works off `incoming` up to the first item that has an answer, and returns the answer if nothing fails.
+    /// Processes `incoming` up to the first item that has an answer. Returns the answer that a success would give.
     fn next_receipt(&mut self) -> Option<Receipt> {
         loop {
             match self.incoming.pop_front()? {
