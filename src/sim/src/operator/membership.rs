@@ -218,7 +218,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             |node: &SimNode<P, W>| node.storage.lost_at.is_some_and(|at| self.now < at + UNNOTICED_LOSS_US);
         let nodes = voters.iter().map(|id| &self.nodes[id.position()]);
         let faulty = nodes.filter(|node| node.is_faulty() || has_just_lost(node)).count();
-        if voters.is_empty() || faulty > max_faulty(P::FAULT_MODEL, voters.len()) {
+        if voters.len() < self.plan.participants.fewest_voters
+            || faulty > max_faulty(P::FAULT_MODEL, voters.len())
+        {
             return Ok(false);
         }
         self.begin_command(voters.iter().map(|id| (*id, true)).chain(self.draw_learners(&voters, rng)));

@@ -30,6 +30,11 @@ const SEVERAL_PER_MILLE: u64 = 400;
 /// This applies only to runs with at most one Byzantine node.
 const GROWING_PER_MILLE: u64 = 200;
 
+/// How many runs in a thousand may have a single voter although they have several nodes.
+///
+/// A removed node never returns, so a cluster that has shrunk to one member usually stays that small.
+const SINGLE_VOTER_PER_MILLE: u64 = 50;
+
 /// The name of the attack in which a node runs twice.
 pub(crate) const TWIN: &str = "twin";
 
@@ -54,6 +59,8 @@ pub struct Participants {
     pub malicious: Vec<(NodeId, String)>,
     /// How many nodes join only later. The cluster starts with the others.
     pub late: usize,
+    /// The fewest voters that the cluster starts with, and that a random membership change asks for.
+    pub(crate) fewest_voters: usize,
     /// Whether the bootstrap members are too few to tolerate an adversary. If so, the adversary lies only once the
     /// cluster has grown.
     pub(crate) starts_weak: bool,
@@ -92,12 +99,14 @@ impl Participants {
                 [(_, attack)] => grows && attack != TWIN,
                 _ => false,
             };
+        let fewest_voters = if rng.chance(SINGLE_VOTER_PER_MILLE) { 1 } else { nodes.min(2) };
         let late = if starts_weak {
             nodes - most_without_faults
         } else if changes {
             let most =
                 (0..nodes).rev().find(|late| max_faulty(P::FAULT_MODEL, nodes - late) >= malicious.len());
-            let late = rng.below(nodes as u64) as usize;
+            let drawn = rng.below(nodes as u64) as usize;
+            let late = if fewest_voters == 1 { nodes - 1 } else { drawn.min(nodes - fewest_voters) };
             if rng.chance(400) { late.min(most.unwrap_or(0)) } else { 0 }
         } else {
             0
@@ -106,6 +115,7 @@ impl Participants {
             nodes,
             malicious,
             late,
+            fewest_voters,
             starts_weak,
             is_bft: !P::TOLERATED_ATTACKS.is_empty(),
             outside_the_fault_model,
