@@ -5,6 +5,7 @@
 //! each caller was told, and each read at the index at which it was served.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::{Discriminant, discriminant};
 
 use bytes::Bytes;
 use consensusctl_check::Witness;
@@ -24,9 +25,13 @@ use super::restores::FormerCluster;
 use super::watches::eavesdroppers::OpenSights;
 use super::watches::watchers::Expected;
 use crate::invariants::difference::first_difference;
+use crate::invariants::reference::check_digests;
 use crate::world::event::AttemptResult;
 use crate::world::node::ClientRequest;
 use crate::world::{CLUSTER_ID, World};
+
+/// For how many votes of each kind a run checks that the digest covers the vote.
+const HASHED_VOTES: usize = 3;
 
 /// A record of the commands and reads that simulated clients sent to honest nodes, with the answers that they got.
 #[derive(Debug, Default)]
@@ -142,6 +147,34 @@ fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expect
     let detail =
         format!("in the answer to `{request}` at index {index}, {}", first_difference(found, expected));
     Err(Violation::new(invariant, detail).at(index))
+}
+
+/// The kind of the member's vote in `proposal`; `None` if the proposal is no vote on the store as a whole.
+fn kind_of_vote(proposal: &Proposal) -> Option<Discriminant<Maintenance>> {
+    let Ok(Payload::Maintenance(vote)) = Payload::from_bytes(proposal.command.clone()) else { return None };
+    let is_other = matches!(
+        vote,
+        Maintenance::ExpireLeases(_) | Maintenance::ContinueCompaction | Maintenance::Raise(_)
+    );
+    (!is_other).then(|| discriminant(&vote))
+}
+
+/// Checks that the digest covers the effect of `slot` on `store`, if the slot has one of the first votes of its kind.
+///
+/// Votes are so rare that a random sample of slots misses them. `checked` has the kind of each vote checked so far.
+fn check_digest_of_vote(
+    store: &mut State<Store>,
+    slot: &Committed,
+    checked: &mut Vec<Discriminant<Maintenance>>,
+) -> CheckResult {
+    let Some(kind) = slot.proposals.iter().find_map(kind_of_vote) else { return Ok(()) };
+    if checked.iter().filter(|other| **other == kind).count() >= HASHED_VOTES {
+        return Ok(());
+    }
+    checked.push(kind);
+    // The copies of the store inherit its cached hashes.
+    let _ = store.digest();
+    check_digests(store.clone(), std::slice::from_ref(slot), FaultModel::Crash)
 }
 
 /// Replays the agreed slots on the model, to judge the answers.
@@ -331,7 +364,12 @@ impl<P: Simulated> World<P, Kv> {
         oracle.judge_reads(store.applied)?;
         let mut sights =
             OpenSights::new(self.workload.programs.iter().flat_map(|it| &it.eavesdropper.sights));
+        let mut checked_votes = Vec::new();
         for slot in order {
+            // Under BFT, the digest also covers the replies, so every command changes the digest.
+            if P::FAULT_MODEL == FaultModel::Crash {
+                check_digest_of_vote(&mut store, slot, &mut checked_votes)?;
+            }
             oracle.judge_slot::<P>(&mut store, slot)?;
             oracle.judge_state(&store)?;
             oracle.judge_reads(slot.index)?;

@@ -18,6 +18,9 @@ pub(super) const WATCHES_PER_CLIENT: usize = 4;
 /// How much more memory each member has than the member before it, in bytes. So the default quotas of members differ.
 const MEMORY_STEP: u64 = 8000;
 
+/// A size of memory in bytes whose default quota no run reaches. The quota is still so small that members vote at once.
+const AMPLE_MEMORY: u64 = 1 << 30;
+
 /// How often the clients of a scenario about performance send each kind of request, as weights. None of these requests
 /// is invalid, so each failure is the cluster's.
 #[derive(Clone, Copy, Debug)]
@@ -119,7 +122,8 @@ impl WorkloadSettings {
             usual: match rng.below(12) {
                 0 => StoreLimits { quota: Some(small_quota), ..unconfigured },
                 1 | 2 => StoreLimits { memory: 8 * small_quota, ..unconfigured },
-                3..7 => StoreLimits { quota: Some(u64::MAX), ..unconfigured },
+                3..6 => StoreLimits { memory: AMPLE_MEMORY, ..unconfigured },
+                6..8 => StoreLimits { quota: Some(u64::MAX), ..unconfigured },
                 _ => unconfigured,
             },
             corrects_limits: rng.chance(500),
