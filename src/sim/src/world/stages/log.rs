@@ -16,6 +16,12 @@ const SLOW_READS_PER_MILLE: u64 = 30;
 /// The longest time of a slow read of the log, in microseconds: more than an election timeout.
 const SLOWEST_READ_US: u64 = 800_000;
 
+/// How many preparations of a segment in a thousand are slow.
+const SLOW_PREPARATIONS_PER_MILLE: u64 = 50;
+
+/// The longest time of a slow preparation of a segment, in microseconds.
+const SLOWEST_PREPARATION_US: u64 = 4_000_000;
+
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_log(&mut self, n: usize, job: LogJob) {
         self.replica(n).log.jobs.push(job);
@@ -78,15 +84,30 @@ impl<P: Simulated, W: Workload> World<P, W> {
     ///
     /// While disks may be slow, a few reads take so long that the log or the leader changes before they end.
     pub(super) fn read_delay(&mut self, n: usize) -> u64 {
-        let has_random_faults =
-            !W::IS_INTERACTIVE && self.plan.options.script().is_none() && self.progress.calm.is_none();
-        if has_random_faults
-            && self.plan.options.faults.has(FaultKind::SlowSync)
-            && self.handover.chance(SLOW_READS_PER_MILLE)
-        {
+        if self.is_job_slow(SLOW_READS_PER_MILLE) {
             return self.handover.below(SLOWEST_READ_US);
         }
         self.sync_delay(n) / 4
+    }
+
+    /// How long a node takes to prepare its next segment, in microseconds.
+    ///
+    /// While disks may be slow, a few preparations take so long that the log runs out of room, and records must wait.
+    fn preparation_delay(&mut self) -> u64 {
+        if self.is_job_slow(SLOW_PREPARATIONS_PER_MILLE) {
+            let until_calm = self.plan.options.calm_at().saturating_sub(self.now);
+            return self.handover.below(SLOWEST_PREPARATION_US).min(until_calm);
+        }
+        self.handover.between(100, 5000)
+    }
+
+    /// Draws whether a job of the segment thread is slow. Jobs are slow only while random faults may slow down disks.
+    fn is_job_slow(&mut self, per_mille: u64) -> bool {
+        let has_random_faults =
+            !W::IS_INTERACTIVE && self.plan.options.script().is_none() && self.progress.calm.is_none();
+        has_random_faults
+            && self.plan.options.faults.has(FaultKind::SlowSync)
+            && self.handover.chance(per_mille)
     }
 
     /// Completes the pending log sync of node `n`, which makes the written records durable.
@@ -144,7 +165,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let more = !replica.log.jobs.is_empty();
         if let Some(preparation) = replica.logger.preparation() {
             replica.log.preparing = true;
-            let delay = self.handover.between(100, 5000);
+            let delay = self.preparation_delay();
             self.give_segments(n, delay, SegmentJob::Prepare(preparation));
         }
         if more {
