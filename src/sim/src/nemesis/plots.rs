@@ -17,7 +17,7 @@ use super::schedule::{Injection, Target, trigger_delay};
 /// When the first opening begins, in microseconds. A new cluster has a leader by then.
 const FIRST_OPENING_US: u64 = 1_000_000;
 
-/// How long an opening has the cluster to itself, in microseconds.
+/// The shortest time for which an opening has the cluster to itself, in microseconds.
 const OPENING_US: u64 = 4_000_000;
 
 /// The nodes that a fault of a plot hits.
@@ -91,6 +91,19 @@ const LONG_LOG_IS_DISCARDED: &[Move] = &[
     Move::new(0, PowerLoss, Victim::Reaching("a snapshot replaces a longer log"), 200),
 ];
 
+/// A follower disappears with the first piece of a snapshot. The leader's log then grows by more than the whole state.
+const RECEIVER_DISAPPEARS: &[Move] = &[
+    Move::new(0, Isolate, Victim::Any, 3000),
+    Move::new(2500, Isolate, Victim::Reaching(FIRST_PIECE), 9500),
+];
+
+/// A replica's log stalls while its snapshots go on. The replica then restarts, and hears of no stable checkpoint.
+const SNAPSHOT_OVERTAKES_LOG: &[Move] = &[
+    Move::new(0, StallSync, Victim::Reaching("a replica's durable CHECKPOINT becomes stable"), 2500),
+    Move::new(0, PowerLoss, Victim::Reaching(SNAPSHOT_IS_AHEAD), 100),
+    Move::new(0, Isolate, Victim::Reaching(SNAPSHOT_IS_AHEAD), 1000),
+];
+
 /// A replica falls behind, and its first source disappears. The replica then restarts with half of a state.
 const SOURCE_DISAPPEARS: &[Move] = &[
     Move::new(0, Isolate, Victim::Any, 2000),
@@ -132,11 +145,13 @@ const REPAIR_IS_SLOW: &[Move] = &[
 ];
 
 /// The openings, each with its relative frequency. An opening that seldom succeeds is more frequent.
-const OPENINGS: [(&[Move], u32); 9] = [
+const OPENINGS: [(&[Move], u32); 11] = [
     (OLD_ENTRIES_RETURN, 4),
     (CONFIGURATION_IS_REPLACED, 1),
     (HANDOVER_FAILS, 1),
     (LONG_LOG_IS_DISCARDED, 2),
+    (RECEIVER_DISAPPEARS, 2),
+    (SNAPSHOT_OVERTAKES_LOG, 1),
     (SOURCE_DISAPPEARS, 1),
     (TRANSFER_IS_OVERTAKEN, 1),
     (REPORTS_ARRIVE_LATE, 1),
@@ -144,6 +159,7 @@ const OPENINGS: [(&[Move], u32); 9] = [
     (REPAIR_IS_SLOW, 2),
 ];
 
+const SNAPSHOT_IS_AHEAD: &str = "a snapshot is ahead of a CHECKPOINT that is not stable on disk";
 const FIRST_PIECE: &str = "a follower gets the first piece of a snapshot";
 const PART_CONFIRMED: &str = "a follower has confirmed a part of a snapshot";
 const LAST_PIECE: &str = "a follower gets the last piece of a snapshot";
@@ -198,16 +214,17 @@ pub(super) fn draw(
         faults.iter().any(|(fault, weight)| *fault == step.fault && *weight > 0)
             && step.trigger().is_none_or(|trigger| triggers.contains(&trigger))
     };
-    let weights = OPENINGS.map(|(plot, weight)| if plot.iter().all(is_possible) { weight } else { 0 });
     let room = (end / 3).saturating_sub(FIRST_OPENING_US) / OPENING_US;
     let openings = if nodes >= 3 && rng.chance(500) { room } else { 0 };
     let mut injections = Vec::new();
     let mut over = 0;
-    for position in 0..openings {
+    for _ in 0..openings {
+        let start = FIRST_OPENING_US.max(over);
+        let fits = |plot: &[Move]| plot.iter().all(is_possible) && start + length(plot) <= end / 3;
+        let weights = OPENINGS.map(|(plot, weight)| if fits(plot) { weight } else { 0 });
         let Some(drawn) = rng.weighted(&weights) else { break };
-        let start = FIRST_OPENING_US + position * OPENING_US;
         add(rng, OPENINGS[drawn].0, start, nodes, &mut injections);
-        over = start + OPENING_US;
+        over = start + length(OPENINGS[drawn].0);
     }
     for plot in AMBUSHES {
         if room > 0 && plot.iter().all(is_possible) && rng.chance(AMBUSH_PER_MILLE) {
@@ -216,6 +233,11 @@ pub(super) fn draw(
         }
     }
     (injections, over)
+}
+
+/// How long `opening` has the cluster to itself, in microseconds.
+fn length(opening: &[Move]) -> u64 {
+    opening.iter().map(|step| (step.after_ms + step.lasts_ms) * 1000).fold(OPENING_US, u64::max)
 }
 
 /// Appends the faults of a plot that begins at the time `start` to `injections`.

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use consensusctl_core::{Digest, Lsn, VecMap};
+use consensusctl_core::{Digest, Lsn, VecMap, probe};
 
-use super::replay::{Entry, Members, Replay};
+use super::replay::{Entry, Lasting, Members, Replay};
 use crate::message::Sequence;
 use crate::replica::Replica;
 use crate::state::record::Record;
@@ -65,6 +65,9 @@ impl ShadowLog {
         self.last = lsn;
         self.bytes += size;
         self.unsynced_bytes += size;
+        if let Entry::Stable(at, _) = entry {
+            probe!(Trigger, "a replica's durable CHECKPOINT becomes stable", if self.is_unstable_below(at.next()));
+        }
         self.written.read(lsn, &entry);
         if let Entry::Accepted(at, ..) | Entry::Prepared(at, ..) | Entry::Decided(at, _) = entry {
             self.starts.entry(at).or_insert(lsn);
@@ -96,6 +99,16 @@ impl ShadowLog {
             self.synced.read(lsn, &entry);
             self.unsynced_bytes -= size;
         }
+    }
+
+    /// Whether the durable records have a CHECKPOINT of the replica below `end`, but no proof that covers it.
+    pub(super) fn is_unstable_below(&self, end: Sequence) -> bool {
+        end > self.synced.stable
+            && self
+                .synced
+                .lasting
+                .keys()
+                .any(|subject| matches!(subject, Lasting::Checkpoint(at) if *at < end))
     }
 
     pub(super) fn durable_members(&self) -> &Members {

@@ -31,6 +31,10 @@ pub(super) fn check(facts: &mut Facts, out: &Out) -> CheckResult {
             "saves its state at {at}, which no stable checkpoint confirms"
         );
     }
+    probe!(
+        Trigger, "a snapshot is ahead of a CHECKPOINT that is not stable on disk",
+        if facts.log.is_unstable_below(facts.saved)
+    );
     if let Some(first) = out.retain_from {
         release_records(facts, first)?;
     }
