@@ -107,9 +107,9 @@ pub(crate) struct SimArgs {
     /// The approximate number of operations that all clients together begin per simulated second
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     rate: u64,
-    /// The faults to inject: `all`, `none`, or a list of groups (links, partitions, crashes, nodes, disks, resources) and
-    /// single faults. `all` leaves out resources. `NAME=WEIGHT` sets how often a fault occurs, `-NAME` excludes it; see
-    /// docs/reference/simulator.md
+    /// The faults to inject: `all`, `none`, or a list of groups (links, partitions, crashes, nodes, disks, resources)
+    /// and single faults. `all` leaves out the group `resources`. `NAME=WEIGHT` sets how often a fault occurs, `-NAME`
+    /// excludes it; see docs/reference/simulator.md
     #[arg(long, value_name = "LIST", default_value = "all", value_parser = FaultMix::parse, allow_hyphen_values = true)]
     faults: FaultMix,
     /// How long clients send requests in each run, in simulated time
