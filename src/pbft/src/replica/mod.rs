@@ -316,6 +316,11 @@ impl Replica {
         self.pool.requests()
     }
 
+    /// How many requests have entered the pool so far. Used by the simulator.
+    pub(crate) fn admitted_requests(&self) -> u64 {
+        self.pool.admitted()
+    }
+
     /// The highest numbers of CHECKPOINTs and of VIEW-CHANGEs that are kept from any one replica. Used by the
     /// simulator.
     pub(crate) fn votes_kept(&self) -> (usize, usize) {

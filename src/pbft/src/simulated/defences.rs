@@ -25,8 +25,8 @@ const GOOD_SERVICE: u32 = 6;
 pub(super) struct Defences {
     waits: VecMap<NodeId, Wait>,
     services: VecMap<NodeId, Service>,
-    /// The number of requests that waited at each replica after its last step.
-    requests: VecMap<NodeId, usize>,
+    /// The number of requests that each replica had admitted after its last step.
+    admitted: VecMap<NodeId, u64>,
     /// Whether an input of the current step may have added a CHECKPOINT or VIEW-CHANGE to the replica's votes.
     has_new_vote: bool,
 }
@@ -68,9 +68,9 @@ impl Defences {
     /// Its queues must be within their limits. It must not stay in a view whose primary is too slow, or has let a
     /// request time out.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
-        let requests = replica.waiting_requests().len();
-        let has_more_requests = self.requests.insert(node, requests).is_none_or(|before| before < requests);
-        if has_more_requests && too_many_requests(replica) {
+        let admitted = replica.admitted_requests();
+        let has_new_request = self.admitted.insert(node, admitted) != Some(admitted);
+        if has_new_request && too_many_requests(replica) {
             return Err(Violation::new("queues-bounded", format!("node {node} keeps too many requests")));
         }
         if let Some((slots, most)) = too_many_slots(replica) {
@@ -148,6 +148,7 @@ impl Defences {
 
     /// Discards the measurements for a replica that has restarted.
     pub(super) fn restarted(&mut self, node: NodeId) {
+        self.admitted.remove(&node);
         self.waits.remove(&node);
         self.services.remove(&node);
     }

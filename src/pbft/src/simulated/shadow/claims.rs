@@ -136,7 +136,7 @@ fn check_convictions(facts: &Facts, replica: &Replica) -> CheckResult {
             replica.context().configuration.get(id).is_some_and(|member| member.key.is_none());
         ensure!(
             facts,
-            !has_first_key || facts.convicted.contains(&id),
+            !has_first_key || replica.convicted().any(|convicted| convicted == id),
             "claims-are-true",
             "does not convict node {id} in spite of evidence"
         );

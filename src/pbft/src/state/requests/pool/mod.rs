@@ -45,6 +45,8 @@ pub(crate) struct Pool {
     /// them.
     unordered: BTreeMap<StartTag, Signature>,
     tickets: u64,
+    /// How many requests have entered the pool so far.
+    admitted: u64,
     fair_queue: FairQueue,
     /// A clock that runs only while this replica sees that the primary is free to propose another batch. It measures
     /// the delays for which the primary is to blame: see `observers::pace`.
@@ -183,6 +185,7 @@ impl Pool {
         let waiting =
             Waiting { request, open, asked, results, ticket: None, tag, since, room, relayed, certainty };
         self.waiting.insert(name, waiting);
+        self.admitted += 1;
         if is_new {
             self.make_ready(&name, now);
             return Admission::Waits;
@@ -359,6 +362,10 @@ impl Pool {
 
     pub(crate) fn requests(&self) -> impl ExactSizeIterator<Item = &Signed<Request>> {
         self.waiting.values().map(|waiting| &waiting.request)
+    }
+
+    pub(crate) fn admitted(&self) -> u64 {
+        self.admitted
     }
 
     pub(crate) fn len(&self) -> usize {
