@@ -33,7 +33,7 @@ pub(super) struct Tenure {
     queued_reads: usize,
     /// The followers' requests for a read point that the leader must answer.
     reads: Vec<(NodeId, Attempt)>,
-    /// Whether the leader may have dropped messages because of its disk.
+    /// Whether the leader may have dropped messages because of its disk, and its reads may still be affected.
     had_slow_disk: bool,
 }
 
@@ -279,7 +279,10 @@ impl Shadow {
 
     /// Checks that read points are committed in the leader's term, and that no read waits without an open round.
     fn check_rounds(&self, step: &Step<'_>, tenure: &mut Tenure, occasion: Occasion) -> CheckResult {
-        tenure.had_slow_disk |= step.has_slow_disk();
+        if step.has_slow_disk() {
+            tenure.had_slow_disk = true;
+            tenure.reads.clear();
+        }
         let mut asks = occasion.resumes() || matches!(step.input, Input::Read(_));
         if let Some((from, Body::ReadIndex(attempt))) = step.received() {
             asks = true;
@@ -292,7 +295,10 @@ impl Shadow {
             match body {
                 Body::AppendEntries(append) if append.round > tenure.round => {
                     tenure.round = append.round;
-                    tenure.queued_reads = 0;
+                    // With a slow disk, the round may have begun unseen, before some of the queued requests.
+                    if !tenure.had_slow_disk {
+                        tenure.queued_reads = 0;
+                    }
                 }
                 Body::ReadIndexResponse(response) => {
                     require!(
@@ -305,6 +311,10 @@ impl Shadow {
                 }
                 _ => {}
             }
+        }
+        // A heartbeat shows the current round. The leader's own reads may still wait for a retry.
+        if occasion.is_heartbeat && !step.has_slow_disk() && !self.requests.has_reads() {
+            tenure.had_slow_disk = false;
         }
         let has_reads = !tenure.reads.is_empty() || self.requests.has_reads();
         let has_news = occasion.answer.is_some() || !step.out.committed.is_empty();
