@@ -184,6 +184,7 @@ mod tests {
     fn faults_of_resources_must_be_named() {
         assert_eq!(FaultMix::parse("all").unwrap(), FaultMix::default());
         assert!(!FaultMix::default().has(FaultKind::NarrowUplink));
+        assert_eq!(FaultMix::parse("resources,none").unwrap(), FaultMix::none());
         assert!(FaultMix::parse("resources,all").unwrap().has(FaultKind::NarrowUplink));
     }
 

@@ -15,15 +15,21 @@ pub(crate) fn check_misfits(
     own: &Greeting,
     now: Time,
 ) -> CheckResult {
+    let flawless = Greeting { is_first: true, remembered: None, ..accepted.clone() };
+    if let Err(why) = handshake.verify(peer, "", &flawless, now) {
+        let detail = format!("node {peer} is refused even without a flaw: {why:?}");
+        return Err(Violation::new("misfits-are-refused", detail));
+    }
     let mut offer = |flaw: &str, change: &dyn Fn(&mut Greeting)| {
-        let mut variant = Greeting { is_first: true, remembered: None, ..accepted.clone() };
+        let mut variant = flawless.clone();
         change(&mut variant);
         if handshake.verify(peer, "", &variant, now).is_err() {
             return Ok(());
         }
         Err(Violation::new("misfits-are-refused", format!("node {peer} is accepted with {flaw}")))
     };
-    for version in [own.versions.oldest - 1, own.versions.newest + 1] {
+    let unsupported = [own.versions.oldest.checked_sub(1), own.versions.newest.checked_add(1)];
+    for version in unsupported.into_iter().flatten() {
         offer("another wire version", &|it| it.versions = WireVersions { oldest: version, newest: version })?;
     }
     for (name, value) in &own.shared_options {

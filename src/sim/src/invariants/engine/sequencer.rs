@@ -33,10 +33,10 @@ impl Messages {
     }
 }
 
-/// A hash of a message's receiver and of the length of the message's name.
+/// A hash of a message's receiver and kind.
 fn mark(to: NodeId, message: &impl Message) -> u64 {
     let mut mark = Fingerprint::seeded(to.0);
-    mark.mix(message.kind().len() as u64);
+    mark.bytes(message.kind().as_bytes());
     mark.value()
 }
 
