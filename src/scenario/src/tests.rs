@@ -159,6 +159,7 @@ fn mistakes_are_reported_with_their_lines() {
         ("measure\nmeasure\nend\nend", "[expect]\nmin_goodput = 1", "line 3: this `measure` is inside"),
         ("start writer --at all", "", "line 2: a writer calls only one node"),
         ("start writer --bytes 2000000", "", "line 2: invalid value '2000000' for '--bytes <N>'"),
+        ("start writer --bytes 1000000 --count 257", "", "line 2: a writer can send at most"),
         ("start writer --bytes 1000000 --keys 17", "", "line 2: a writer can store at most"),
     ] {
         let mistake = scenario(steps, sections).unwrap_err().to_string();

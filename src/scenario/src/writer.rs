@@ -12,6 +12,9 @@ const MAX_VALUE_BYTES: u64 = 1_500_000;
 /// The most bytes of values that one writer may leave in the store. A scenario reads the whole store back in one call.
 const MAX_STORED_BYTES: u64 = 16_000_000;
 
+/// The most bytes of values that one writer may send. The history keeps each value in memory, even if the put fails.
+const MAX_SENT_BYTES: u64 = 256_000_000;
+
 /// The client that the step `start writer` describes. The client calls a single node, without a session, and makes one
 /// put at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Args)]
@@ -40,12 +43,21 @@ impl Writer {
             let why = Invalid::new(format!("a writer can store at most {MAX_STORED_BYTES} bytes"));
             return Err(why.hint("lower --keys or --bytes"));
         }
+        if self.count.is_some_and(|count| self.exceeds_history(count)) {
+            let why = Invalid::new(format!("a writer can send at most {MAX_SENT_BYTES} bytes"));
+            return Err(why.hint("lower --count or --bytes"));
+        }
         Ok(())
     }
 
-    /// Whether the writer stops after this number of acknowledged puts.
-    pub fn is_done(&self, acknowledged: u64) -> bool {
-        self.count.is_some_and(|count| acknowledged >= count)
+    /// Whether the values of this number of puts are too large for the history.
+    fn exceeds_history(&self, puts: u64) -> bool {
+        puts.saturating_mul(self.bytes) > MAX_SENT_BYTES
+    }
+
+    /// Whether the writer stops after these numbers of attempted and acknowledged puts.
+    pub fn is_done(&self, attempted: u64, acknowledged: u64) -> bool {
+        self.count.is_some_and(|count| acknowledged >= count) || self.exceeds_history(attempted + 1)
     }
 
     /// The key and the value of the put with this `number`. `client` is the writer's id in the history.

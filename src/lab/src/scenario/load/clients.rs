@@ -69,7 +69,7 @@ pub(super) async fn run_client(
 pub(super) async fn run_writer(writer: Writer, caller: RecordingClient, mut stopped: watch::Receiver<bool>) {
     let mut attempted = 0;
     let mut acknowledged = 0;
-    while !writer.is_done(acknowledged) && !*stopped.borrow() {
+    while !writer.is_done(attempted, acknowledged) && !*stopped.borrow() {
         let (key, value) = writer.put(caller.id(), attempted);
         let answer = caller.put(put(caller.key(&key), value.into())).await;
         attempted += 1;

@@ -60,9 +60,10 @@ impl Behaviour {
         match self {
             Self::Erratic => Some(drawn),
             Self::Steady => Some(drawn.saturating_sub(took).max(1)),
-            Self::Writer { writer, acknowledged, .. } => {
+            Self::Writer { writer, attempted, acknowledged, .. } => {
                 *acknowledged += u64::from(has_succeeded);
-                (!writer.is_done(*acknowledged)).then_some((writer.pause.as_micros() as u64).max(1))
+                (!writer.is_done(*attempted, *acknowledged))
+                    .then_some((writer.pause.as_micros() as u64).max(1))
             }
         }
     }
