@@ -210,7 +210,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             // The log may grow by two thirds of the snapshot, and a peer may have missed as much as the whole snapshot.
             let most = most.saturating_add(2 * size / 3 + size);
             let bytes = replica.log.logged_bytes - replica.log.logged.len() * RECORD_OVERHEAD;
-            if bytes > most && !replica.apply.snapshotting && connected.contains(&n) {
+            // A snapshot ends when the protocol has handled the report about the snapshot.
+            let has_reports = replica.core.delayed_reports > 0 || replica.core.waking;
+            if bytes > most && !replica.apply.snapshotting && !has_reports && connected.contains(&n) {
                 let detail = format!(
                     "node {} still needs {bytes} bytes of records, but only {most} are expected",
                     node.id
