@@ -84,7 +84,8 @@ class Bug:
         for path, new in self.files.items():
             old = lines_of(ROOT / path)
             ranges = list(bodies(old))
-            for kind, start, end, new_start, new_end in reversed(difflib.SequenceMatcher(None, old, new).get_opcodes()):
+            edits = difflib.SequenceMatcher(None, old, new, autojunk=False).get_opcodes()
+            for kind, start, end, new_start, new_end in reversed(edits):
                 if kind == "equal":
                     continue
                 body = next(((first, last) for first, last in ranges if first <= start and end <= last), None)
