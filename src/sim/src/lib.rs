@@ -80,8 +80,6 @@ mod search;
 mod session;
 mod simulator;
 mod stats;
-#[cfg(test)]
-mod tests;
 mod trace;
 mod workload;
 mod world;

@@ -1,5 +1,7 @@
 //! The options and the output of `sim`.
 
+mod runs;
+
 use std::process::Command;
 
 use serde_json::Value;

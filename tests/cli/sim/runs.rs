@@ -1,4 +1,4 @@
-//! Tests of whole runs.
+//! Whole simulated runs, through the library.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -9,15 +9,21 @@ use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
 use consensusctl_scenario::{Engine, Scenario};
 use consensusctl_telemetry::{EventKind, Fact};
+use consensusctl_protocols::BUILT_IN;
+use consensusctl_sim::{FaultMix, RunOptions, RunReport, Shrunk, SimulatedMachine, Simulator, Sweep, Tracing, sweep};
 
-use super::*;
+/// The program's simulator of a protocol. `Simulator::of` would compile the simulator once more, which takes minutes.
+fn built_in(protocol: &str) -> Simulator {
+    let (_, simulator) = BUILT_IN.iter().find(|(entry, _)| entry.name == protocol).unwrap();
+    simulator.unwrap()
+}
 
 fn short(seed: u64) -> RunOptions {
     RunOptions { seed, time_us: 15_000_000, ..RunOptions::default() }
 }
 
 fn passes(options: &RunOptions) -> RunReport {
-    let report = Simulator::of::<Raft>().run(options);
+    let report = built_in("raft").run(options);
     let failure = report.failure.as_ref().map(|failure| format!("{}: {}", failure.invariant, failure.detail));
     assert_eq!((failure, report.unknown.clone()), (None, None), "{}", options.command("raft"));
     report
@@ -40,7 +46,7 @@ fn a_seed_gives_the_same_run_twice_with_or_without_a_trace() {
 fn the_number_of_jobs_changes_nothing() {
     let runs = |jobs| {
         let outcome = sweep(
-            Simulator::of::<Raft>(),
+            built_in("raft"),
             &Sweep { options: short(10), seeds: 6, jobs, guided: false },
             &|_| {},
         );
@@ -55,7 +61,7 @@ fn a_guided_sweep_varies_seeds_and_gives_the_same_results_with_any_number_of_job
     let options = || RunOptions { time_us: 6_000_000, ..short(1) };
     let runs = |jobs| {
         let outcome = sweep(
-            Simulator::of::<Raft>(),
+            built_in("raft"),
             &Sweep { options: options(), seeds: 40, jobs, guided: true },
             &|_| {},
         );
@@ -65,7 +71,7 @@ fn a_guided_sweep_varies_seeds_and_gives_the_same_results_with_any_number_of_job
     let guided = runs(1);
     assert_eq!(guided, runs(3));
     let plain = sweep(
-        Simulator::of::<Raft>(),
+        built_in("raft"),
         &Sweep { options: options(), seeds: 40, jobs: 1, guided: false },
         &|_| {},
     );
@@ -89,7 +95,7 @@ fn a_variant_has_the_same_cluster_and_faults() {
 fn faults_are_injected_and_counted() {
     let options = RunOptions { faults: FaultMix::parse("crashes,partitions,links").unwrap(), ..short(1) };
     let outcome =
-        sweep(Simulator::of::<Raft>(), &Sweep { options, seeds: 60, jobs: 1, guided: false }, &|_| {});
+        sweep(built_in("raft"), &Sweep { options, seeds: 60, jobs: 1, guided: false }, &|_| {});
     let stats = outcome.stats;
     assert!(outcome.failure.is_none());
     assert!(stats.injected.len() > 12, "{:?}", stats.injected);
@@ -100,7 +106,7 @@ fn faults_are_injected_and_counted() {
 
 #[test]
 fn probes_have_different_names() {
-    for probes in [Simulator::of::<Raft>().probes(), Simulator::of::<Pbft>().probes()] {
+    for probes in [built_in("raft").probes(), built_in("pbft").probes()] {
         let names: std::collections::BTreeSet<_> = probes.iter().map(|probe| probe.name).collect();
         assert!(names.len() == probes.len() && names.len() > 20, "{probes:?}");
     }
@@ -130,7 +136,7 @@ fn with_adversaries(seed: u64, adversaries: &[(u64, &str)]) -> RunOptions {
 }
 
 fn pbft_passes(options: &RunOptions) -> RunReport {
-    let report = Simulator::of::<Pbft>().run(options);
+    let report = built_in("pbft").run(options);
     let failure = report.failure.as_ref().map(|failure| format!("{}: {}", failure.invariant, failure.detail));
     assert_eq!(failure, None, "{} ({})", options.command("pbft"), report.participants);
     report
@@ -175,7 +181,7 @@ fn two_colluding_replicas_of_four_break_agreement_and_one_of_them_does_not() {
     let run = |seed, adversaries: &[(u64, &str)]| {
         let options =
             RunOptions { nodes: Some(4), faults: FaultMix::none(), ..with_adversaries(seed, adversaries) };
-        Simulator::of::<Pbft>().run(&options)
+        built_in("pbft").run(&options)
     };
     let colluders = [(1, "equivocate"), (2, "accomplice")];
     let broken = (1..=10).map(|seed| run(seed, &colluders)).filter(|report| {
@@ -313,7 +319,7 @@ fn another_state_machine_runs_on_both_protocols_and_its_mistakes_are_found() {
 /// scenario passes.
 fn failure_of(steps: &str, seed: u64) -> Option<String> {
     let scenario = Scenario::parse("test", &format!("steps = \"\"\"\n{steps}\n\"\"\"")).unwrap();
-    let simulator = Simulator::of::<Raft>();
+    let simulator = built_in("raft");
     let report = simulator.run(&RunOptions { seed, ..simulator.options_for(&scenario).unwrap() });
     report.failure.map(|failure| failure.detail)
 }
@@ -339,8 +345,8 @@ fn each_fault_of_a_scenario_has_its_effect_until_it_is_healed() {
     assert!(failure_of("kill 1\nexpect served all", 1).unwrap().contains("each of [1] serves a client"));
 }
 
-const NARROW_LARGE_VALUE: &str = include_str!("../../../tests/weaknesses/narrow-large-value.toml");
-const SLOW_CATCH_UP: &str = include_str!("../../../tests/weaknesses/slow-catch-up.toml");
+const NARROW_LARGE_VALUE: &str = include_str!("../../weaknesses/narrow-large-value.toml");
+const SLOW_CATCH_UP: &str = include_str!("../../weaknesses/slow-catch-up.toml");
 
 fn run_scenario(simulator: Simulator, text: &str, tracing: Tracing) -> RunReport {
     let scenario = Scenario::parse("test", text).unwrap();
@@ -352,7 +358,7 @@ fn known_weakness_large_values_on_narrow_links_disrupt_the_cluster() {
     let narrow = NARROW_LARGE_VALUE.replace("wait 20s", "wait 5s");
     let wide = narrow.replace("uplink =", "# uplink =");
     let symptoms =
-        [(Simulator::of::<Raft>(), "the leader changed"), (Simulator::of::<Pbft>(), "the goodput was")];
+        [(built_in("raft"), "the leader changed"), (built_in("pbft"), "the goodput was")];
     for (simulator, symptom) in symptoms {
         let failure = run_scenario(simulator, &narrow, Tracing::Off).failure.unwrap();
         assert!(failure.detail.contains(symptom), "{failure:?}");
@@ -363,7 +369,7 @@ fn known_weakness_large_values_on_narrow_links_disrupt_the_cluster() {
 #[test]
 fn known_weakness_a_pbft_replica_on_narrow_links_fetches_each_batch_many_times() {
     let narrow = SLOW_CATCH_UP.replace("20s", "12s");
-    let report = run_scenario(Simulator::of::<Pbft>(), &narrow, Tracing::All);
+    let report = run_scenario(built_in("pbft"), &narrow, Tracing::All);
     let failure = report.failure.unwrap();
     assert!(failure.detail.contains("wait caught-up 4"), "{failure:?}");
     let is_fetch = |fact: &Fact| matches!(fact, Fact::Send(message) if message.name == "FetchBatch");
@@ -371,21 +377,21 @@ fn known_weakness_a_pbft_replica_on_narrow_links_fetches_each_batch_many_times()
     assert!(fetches > 1000, "{fetches} requests for 100 batches");
 
     let wide = narrow.replace("link set", "# link set");
-    assert_eq!(run_scenario(Simulator::of::<Pbft>(), &wide, Tracing::Off).failure, None);
-    assert_eq!(run_scenario(Simulator::of::<Raft>(), &narrow, Tracing::Off).failure, None);
+    assert_eq!(run_scenario(built_in("pbft"), &wide, Tracing::Off).failure, None);
+    assert_eq!(run_scenario(built_in("raft"), &narrow, Tracing::Off).failure, None);
 }
 
 #[test]
 fn a_scenario_with_a_removed_setting_is_refused() {
     let text = "steps = 'wait 1s'\n[cluster.settings]\nrollback_protection = 'strict'";
     let scenario = Scenario::parse("test", text).unwrap();
-    let mistake = Simulator::of::<Raft>().options_for(&scenario).unwrap_err();
+    let mistake = built_in("raft").options_for(&scenario).unwrap_err();
     assert!(format!("{mistake:?}").contains("was removed: delete the setting"), "{mistake:?}");
 }
 
 #[test]
 fn a_saved_run_has_the_digest_of_the_original() {
-    let simulator = Simulator::of::<Raft>();
+    let simulator = built_in("raft");
     for seed in 1..=6 {
         let report = simulator.run(&short(seed));
         let digest = report.digest;
