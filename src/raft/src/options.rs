@@ -175,11 +175,31 @@ impl Options {
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_core::OptionRules as _;
+
     use super::*;
+    use crate::Raft;
 
     #[test]
     fn defaults_are_valid() {
         assert_eq!(Options::default().validate(), Ok(()));
+    }
+
+    #[test]
+    fn settings_at_their_limits_are_valid() {
+        let options = Options {
+            election_timeout_min_ms: 150,
+            max_request_bytes: MIB,
+            max_pending_bytes: MIB,
+            ..Options::default()
+        };
+        assert_eq!(options.validate(), Ok(()));
+    }
+
+    #[test]
+    fn the_largest_record_is_slightly_larger_than_the_largest_command() {
+        let options = Options { max_request_bytes: 1_000_000, ..Options::default() };
+        assert!((1_000_100..1_010_000).contains(&Raft::largest_record(&options, 3)));
     }
 
     #[test]
@@ -199,7 +219,7 @@ mod tests {
         for (name, change) in cases {
             let mut options = Options::default();
             change(&mut options);
-            let error = options.validate().unwrap_err();
+            let error = Raft::check_options(&options).unwrap_err();
             assert_eq!(error.name, name, "{error}");
         }
     }

@@ -292,3 +292,6 @@ impl consensusctl_core::Message for Message {
         outline.of(self.term.0)
     }
 }
+
+#[cfg(test)]
+mod tests;

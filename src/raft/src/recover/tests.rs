@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{Configuration, DataId, Digest, Epoch, Input, Keys, Output, Protocol as _, Time};
+use consensusctl_core::{
+    Configuration, DataId, Digest, DisasterRecovery as _, Epoch, Input, Keys, Output, Protocol as _, Time,
+};
 
 use super::*;
 use crate::{Options, Payload, Raft};
@@ -19,6 +21,22 @@ fn reset(index: u64, term: u64) -> Record {
     Record::Reset { index: Index(index), term: Epoch(term) }
 }
 
+fn setup() -> Setup<Options> {
+    Setup {
+        cluster_id: 1,
+        keys: Keys::default(),
+        id: NodeId(1),
+        configuration: Configuration::without_addresses((1..=3).map(NodeId)),
+        data: DataId::BOOTSTRAP,
+        incarnation: 1,
+        key_is_spent: false,
+        seed: 1,
+        now: Time::ZERO,
+        request_timeout: Duration::from_secs(5),
+        options: Options::default(),
+    }
+}
+
 fn run(snapshot: Option<(u64, u64)>, records: Vec<Record>) -> Result<Raft, RecoverError> {
     replay(snapshot, records, &mut Vec::new())
 }
@@ -28,29 +46,16 @@ fn replay(
     records: Vec<Record>,
     executed: &mut Vec<u64>,
 ) -> Result<Raft, RecoverError> {
-    let configuration = Configuration::without_addresses((1..=3).map(NodeId));
+    let setup = setup();
     let snapshot = snapshot.map(|(index, term)| SnapshotMeta {
         index: Index(index),
         epoch: Epoch(term),
-        configuration: configuration.clone(),
+        configuration: setup.configuration.clone(),
         digest: Digest::default(),
         pieces: 1,
     });
     let records: Vec<_> = (5..).map(Lsn).zip(records).collect();
     let next_lsn = records.last().map_or(Lsn(1), |(lsn, _)| lsn.next());
-    let setup = Setup {
-        cluster_id: 1,
-        keys: Keys::default(),
-        id: NodeId(1),
-        configuration,
-        data: DataId::BOOTSTRAP,
-        incarnation: 1,
-        key_is_spent: false,
-        seed: 1,
-        now: Time::ZERO,
-        request_timeout: Duration::from_secs(5),
-        options: Options::default(),
-    };
     let records = Box::new(records.into_iter());
     let execute = Box::new(|slot: Committed| executed.push(slot.index.0));
     Raft::recover(setup, Recovered { snapshot, records, next_lsn, execute, ..Recovered::default() })
@@ -128,6 +133,9 @@ fn contradictions_are_reported() {
         (Some((3, 1)), vec![hard(1, 1), entry(5, 1)], "begins after index 4"),
         (Some((3, 1)), vec![hard(1, 1), reset(5, 1)], "begins after index 5"),
         (Some((3, 1)), vec![hard(1, 1), reset(3, 1), entry(6, 1)], "reset to 3"),
+        (Some((3, 1)), vec![hard(1, 1), reset(3, 1), entry(3, 1)], "reset to 3"),
+        (Some((3, 2)), vec![hard(2, 1), entry(4, 1)], "follows a snapshot of a later term"),
+        (None, vec![hard(1, 1), entry(0, 1)], "there is no entry 0"),
     ];
     for (snapshot, records, why) in cases {
         let error = run(snapshot, records).expect_err(why).to_string();
@@ -167,4 +175,44 @@ fn a_log_that_contradicts_its_commit_records_is_refused() {
     assert_eq!(why(entry(2, 2)), "entry 2 replaces one that was committed");
     assert_eq!(why(Record::Commit(Index(3))), "entry 3 is committed, but the log ends at 2");
     assert_eq!(why(reset(0, 0)), "the log is reset to 0, but entry 2 was committed");
+}
+
+#[test]
+fn a_server_that_does_not_count_yet_infers_a_lost_term_and_writes_it() {
+    for (stored, written) in [(hard(1, 3), Some(hard(2, 0))), (hard(2, 3), None), (hard(3, 3), None)] {
+        let records = Box::new((1..).map(Lsn).zip([stored, entry(1, 2)]));
+        let recovered = Recovered { records, next_lsn: Lsn(3), ..Recovered::default() };
+        let mut raft = Raft::recover(Setup { data: DataId(7), ..setup() }, recovered).unwrap();
+        let mut out = Output::default();
+        raft.handle(Time::ZERO, Input::Timeout, &mut out);
+        assert_eq!(out.records.pop().map(|(_, record)| record), written);
+    }
+}
+
+#[test]
+fn a_record_number_that_repeats_is_refused() {
+    let error = entries_after(None, vec![(Lsn(4), hard(1, 0)); 2]).unwrap_err();
+    assert_eq!(error.why, "it follows record 4");
+}
+
+#[test]
+fn a_salvaged_log_is_complete_only_if_a_quorum_of_intact_logs_would_elect_it() {
+    let trusted =
+        TrustedCluster { cluster_id: 1, members: [1, 2, 3].map(NodeId).into(), keys: Keys::default() };
+    let remains = |id, intact, last| {
+        let records = (1..=last).map(|index| (Lsn(index), entry(index, 1))).collect();
+        Remains { id: NodeId(id), intact, key: None, snapshot: None, records }
+    };
+    let intact = Some(DataId::BOOTSTRAP);
+    for (case, other, is_complete) in [
+        ("a shorter log", remains(2, intact, 1), true),
+        ("an equal log", remains(2, intact, 2), true),
+        ("a longer log", remains(2, intact, 3), false),
+        ("a damaged log", remains(2, None, 1), false),
+        ("another data directory", remains(2, Some(DataId(7)), 1), false),
+        ("no member", remains(4, intact, 1), false),
+    ] {
+        let salvaged = Raft::salvage(&trusted, vec![remains(1, intact, 2), other]).remove(0).unwrap();
+        assert_eq!((salvaged.slots.len(), salvaged.incomplete.is_none()), (2, is_complete), "{case}");
+    }
 }

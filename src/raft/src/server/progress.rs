@@ -204,3 +204,44 @@ impl CatchUp {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_are_in_flight_until_they_are_confirmed_or_given_up() {
+        let options = Options { max_inflight_bytes: 100, ..Options::default() };
+        let mut peer = Progress::new(Index::ZERO, Time::ZERO);
+        peer.on_matched(Index::ZERO, Index::ZERO);
+        peer.on_sent(Index(1), 60);
+        peer.on_sent(Index(2), 40);
+        assert!(!peer.has_room(&options));
+        peer.on_matched(Index(1), Index::ZERO);
+        assert!(peer.has_room(&options));
+        peer.on_sent(Index(3), 60);
+        assert!(!peer.has_room(&options));
+        peer.become_probe(Index(2), false);
+        peer.on_matched(Index::ZERO, Index::ZERO);
+        assert_eq!(peer.state(), "probing", "a late answer ends no probe");
+        peer.on_matched(Index(1), Index::ZERO);
+        assert!(peer.has_room(&options));
+    }
+
+    #[test]
+    fn a_member_has_caught_up_while_its_rounds_are_short() {
+        let mut catch_up = CatchUp::default();
+        for (case, seconds, matched, last, done) in [
+            ("the first round begins", 0, 0, 10, false),
+            ("the first round goes on", 1, 9, 15, false),
+            ("a long round ends", 3, 10, 20, false),
+            ("a short round ends", 5, 20, 30, true),
+            ("the next round is still short", 7, 25, 30, true),
+            ("the round has become long", 8, 29, 30, false),
+        ] {
+            let now = Time::ZERO + Duration::from_secs(seconds);
+            catch_up.advance(Index(matched), Index(last), now, Duration::from_secs(3));
+            assert_eq!(catch_up.done, done, "{case}");
+        }
+    }
+}

@@ -1,9 +1,10 @@
 //! Clients' commands: forwarded, repeated, refused.
 
-use consensusctl_core::{Input, Pressure, RejectReason, Role};
+use consensusctl_core::{Input, Message as _, Pressure, RejectReason, Role};
 
 use super::cluster::{Cluster, Envelope};
 use crate::Body;
+use crate::storage::record::HEADER_BYTES;
 
 fn rejections(cluster: &Cluster, id: u64) -> Vec<(RejectReason, bool)> {
     cluster.node(id).rejected.iter().map(|(_, r)| (r.reason, r.never_executed)).collect()
@@ -167,4 +168,28 @@ fn a_deposed_leaders_own_proposals_reach_the_new_one() {
     cluster.advance(500);
     assert_eq!(cluster.commands(leader), ["a"]);
     assert!(rejections(&cluster, 1).is_empty());
+}
+
+/// The size with which a proposal of a one-byte command counts towards limits.
+const SMALL_PROPOSAL_BYTES: usize = HEADER_BYTES + 1;
+
+#[test]
+fn waiting_proposals_are_limited_by_size_until_they_are_committed() {
+    let mut cluster = Cluster::led_with(3, |options| {
+        options.max_request_bytes = 1;
+        options.max_pending_bytes = 2 * SMALL_PROPOSAL_BYTES;
+    });
+    for round in 1..=3 {
+        cluster.propose_batch(2, 3);
+        cluster.settle();
+        assert_eq!(rejections(&cluster, 2), vec![(RejectReason::TooManyRequests, true); round]);
+    }
+}
+
+#[test]
+fn forwarded_proposals_fill_each_message_up_to_its_limit() {
+    let mut cluster = Cluster::led_with(3, |options| options.max_append_bytes = 3 * SMALL_PROPOSAL_BYTES);
+    cluster.propose_batch(2, 7);
+    let counts: Vec<_> = cluster.sent(2, 1).iter().filter_map(|message| message.outline().number).collect();
+    assert_eq!(counts, [3, 3, 1]);
 }

@@ -1,6 +1,6 @@
 //! A server restarts with an older copy of its disk, and nobody can tell.
 
-use consensusctl_core::{DisasterRecovery as _, Index, LostCommit};
+use consensusctl_core::{CommitPoint, DisasterRecovery as _, Epoch, Index, LostCommit};
 
 use super::cluster::Cluster;
 use crate::message::AppendEntries;
@@ -58,5 +58,35 @@ fn a_server_reports_a_leader_that_lacks_what_was_committed() {
         assert_eq!(append(Vec::new()), None);
         let lost = append(vec![Entry { index: Index(2), term: new, payload: Payload::Noop }]);
         assert_eq!(lost, Some(LostCommit { index: 2, is_executed: !restarts }));
+    }
+}
+
+#[test]
+fn a_loss_is_reported_exactly_if_no_log_can_hold_both_entries() {
+    // The server has executed entry 1@1, and remembers that 5@2 was committed.
+    for (index, term, is_executed) in [
+        (4, 2, None),
+        (5, 2, None),
+        (6, 2, None),
+        (4, 3, Some(false)),
+        (5, 1, Some(false)),
+        (6, 1, Some(false)),
+        (1, 3, Some(true)),
+    ] {
+        let mut cluster = Cluster::led(3);
+        cluster.raft_mut(2).remember(CommitPoint { epoch: Epoch(2), index: Index(5) });
+        let heartbeat = AppendEntries {
+            prev_index: Index(index),
+            prev_term: Epoch(term),
+            commit: Index(0),
+            round: 0,
+            reply: true,
+            entries: Vec::new(),
+        };
+        (0..2).for_each(|_| cluster.inject(3, 2, 3, Body::AppendEntries(heartbeat.clone())));
+        let status = cluster.node(2).status();
+        assert_eq!(status.lost.map(|lost| lost.is_executed), is_executed, "{index}@{term}");
+        assert_eq!(status.abstains, is_executed == Some(true));
+        assert_eq!(status.why.concat().contains("acknowledged writes were lost"), status.abstains);
     }
 }

@@ -1,10 +1,11 @@
 //! Snapshots: §7, Diss. §5.
 
 use consensusctl_core::{
-    Configuration, Digest, Epoch, Index, Input, NodeId, Role, SnapshotMeta, SnapshotSize,
+    Configuration, Digest, Epoch, Index, Input, InstallProgress, NodeId, Role, SnapshotMeta, SnapshotSize,
 };
 
 use super::cluster::{Cluster, Envelope, PIECES};
+use super::invariants::complaint;
 use crate::{Body, InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Options, Record};
 
 /// Take a snapshot after every few entries, and keep no entries below it.
@@ -428,4 +429,116 @@ fn late_answers_do_not_pile_up_reads_of_pieces() {
     }
     cluster.advance(200);
     assert_eq!(cluster.commit(3), cluster.commit(1), "the transfer continues without a retry");
+}
+
+/// Removes the messages in flight, and returns the answers to pieces among them.
+fn take_answers(cluster: &mut Cluster) -> Vec<InstallOutcome> {
+    let answer = |envelope: Envelope| match envelope.message.body {
+        Body::InstallSnapshotResponse(response) => Some(response.outcome),
+        _ => None,
+    };
+    cluster.network.drain(..).filter_map(answer).collect()
+}
+
+/// A cluster whose server 2 has received the first `pieces` of a snapshot at index 9, and has not installed it.
+fn receiving(pieces: u32) -> Cluster {
+    let mut cluster = Cluster::led(3);
+    cluster.node_mut(2).install_on = false;
+    (0..pieces).for_each(|number| cluster.inject(1, 2, 1, piece(&meta(9, 1), number)));
+    cluster.network.clear();
+    cluster
+}
+
+#[test]
+fn a_follower_reports_only_on_the_snapshot_that_it_receives() {
+    let stored = |index, next| InstallProgress::Stored { index: Index(index), next };
+    let failed = |index| InstallProgress::Failed { index: Index(index), why: String::new() };
+    for (progress, answer) in [
+        (stored(9, 2), Some(InstallOutcome::Next(2))),
+        (stored(9, PIECES), None),
+        (stored(8, 2), None),
+        (failed(9), Some(InstallOutcome::Failed)),
+        (failed(8), None),
+    ] {
+        let mut cluster = receiving(PIECES);
+        cluster.handle(2, Input::Install(progress));
+        assert_eq!(take_answers(&mut cluster), answer.as_slice());
+    }
+}
+
+#[test]
+fn an_unexpected_piece_is_answered_with_the_needed_number() {
+    for (index, needed) in [(9, 1), (12, 0)] {
+        let mut cluster = receiving(1);
+        cluster.inject(1, 2, 1, piece(&meta(index, 1), 2));
+        assert_eq!(take_answers(&mut cluster), [InstallOutcome::Next(needed)]);
+    }
+}
+
+#[test]
+fn nothing_disturbs_an_installation() {
+    let mut cluster = receiving(PIECES);
+    cluster.inject(1, 2, 1, piece(&meta(9, 1), 0));
+    cluster.inject(1, 2, 1, piece(&meta(12, 1), 0));
+    let complaint = complaint(cluster.raft_mut(2), |raft, out| {
+        out.committed.push(raft.entry(Index(1)).unwrap().to_committed());
+    });
+    assert!(complaint.starts_with("invariant 8"), "{complaint:?}");
+    cluster.finish_install(2);
+    assert_eq!(take_answers(&mut cluster), [InstallOutcome::Done]);
+}
+
+#[test]
+fn a_follower_waits_long_for_the_next_piece_but_not_forever() {
+    let mut cluster = receiving(1);
+    cluster.crash(1);
+    cluster.crash(3);
+    for (millis, gave_up) in [(9_000, false), (1_000, true)] {
+        cluster.advance(millis);
+        assert_eq!(cluster.journal.contains("n2: gave up receiving a snapshot"), gave_up);
+    }
+}
+
+#[test]
+fn an_own_snapshot_counts_only_if_it_is_newer_and_committed() {
+    let mut cluster = Cluster::led(3);
+    write(&mut cluster, 1, 2);
+    for (saved, newest) in [(2, 2), (1, 2), (4, 2), (3, 3)] {
+        cluster.handle(1, Input::Saved(meta(saved, 1)));
+        assert_eq!(cluster.node(1).status().snapshot, newest, "after {saved}");
+    }
+}
+
+#[test]
+fn each_answer_of_a_follower_selects_the_next_piece() {
+    let mut cluster = one_behind();
+    cluster.raft_mut(1).server.options.max_inflight_pieces = 1;
+    cluster.heal();
+    cluster.timeout(1);
+    while !cluster.deliver_kind("InstallSnapshot") {
+        assert!(cluster.deliver_if(|_| true));
+    }
+    let current = Index(cluster.node(1).status().snapshot);
+    for (case, index, outcome, expected) in [
+        ("nothing is stored yet", current, InstallOutcome::Next(0), None),
+        ("another snapshot", current.prev(), InstallOutcome::Next(1), None),
+        ("more than was sent", current, InstallOutcome::Next(2), None),
+        ("the first piece", current, InstallOutcome::Next(1), Some(1)),
+        ("the second piece", current, InstallOutcome::Next(2), Some(2)),
+        ("a late answer", current, InstallOutcome::Next(1), None),
+        ("a restart", current, InstallOutcome::Next(0), Some(0)),
+        ("a failure", current, InstallOutcome::Failed, None),
+    ] {
+        cluster.network.clear();
+        cluster.inject(3, 1, 1, Body::InstallSnapshotResponse(InstallSnapshotResponse { index, outcome }));
+        let sent = cluster.sent(1, 3).into_iter().find_map(|message| match &message.body {
+            Body::InstallSnapshot(piece) => Some(piece.number),
+            _ => None,
+        });
+        assert_eq!(sent, expected, "{case}");
+    }
+    assert_eq!(
+        cluster.node(1).status().peers[1].why.as_deref(),
+        Some("is receiving a snapshot: 0 of 3 pieces")
+    );
 }

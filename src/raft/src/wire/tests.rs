@@ -140,6 +140,7 @@ fn body() -> impl Strategy<Value = Body> {
             InstallSnapshotResponse { index, outcome }
         )),
         Just(Body::TimeoutNow),
+        (1..u64::MAX).prop_map(|index| Body::Removed(Index(index))),
         proptest::sample::select(&[Rpc::RequestVote, Rpc::AppendEntries, Rpc::InstallSnapshot][..])
             .prop_map(Body::TermOver),
         (attempt(), vec(proposal(), 0..5))
@@ -278,4 +279,12 @@ fn the_lanes_are_the_rpcs_of_the_proto_file() {
     );
     let (package, service) = Raft::SERVICE.rsplit_once('.').unwrap();
     assert!(proto.contains(&format!("package {package};\n\nservice {service} {{")));
+}
+
+#[test]
+fn a_message_with_too_many_fields_is_refused_before_it_is_decoded() {
+    let term_field = pb::TimeoutNowRequest { term: 1 }.encode_to_vec();
+    let decode = |fields| Raft::decode(Lane::Request(TIMEOUT_NOW), Bytes::from(term_field.repeat(fields)));
+    assert!(decode(MAX_MESSAGE_ITEMS + 16).is_ok(), "the longest list leaves room for other fields");
+    assert_eq!(decode(MAX_FIELDS + 1).unwrap_err().to_string(), "field message has too many fields");
 }

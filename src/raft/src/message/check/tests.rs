@@ -1,9 +1,9 @@
 //! Messages that are refused before they reach the server.
 
-use consensusctl_core::{Configuration, Digest, Epoch, NodeId, SnapshotMeta};
+use consensusctl_core::{Configuration, DataId, Digest, Epoch, NodeId, SnapshotMeta};
 
 use super::*;
-use crate::{Entry, InstallSnapshot, Payload, RequestVote};
+use crate::{AppendEntriesResponse, Entry, InstallSnapshot, Payload, RequestVote};
 
 fn verdict(body: Body) -> Result<(), &'static str> {
     let checker = Checker { max_entries: 2, max_proposals: 2 };
@@ -56,6 +56,7 @@ fn pieces_and_votes() {
     assert_eq!(verdict(piece(meta(7, 5, members(0)), 2)), Err("there is no such piece"));
     assert_eq!(verdict(piece(meta(7, 6, members(0)), 1)), Err("the snapshot is from a later term"));
     assert_eq!(verdict(piece(meta(0, 0, members(0)), 1)), Err("the snapshot has index 0"));
+    assert_eq!(verdict(piece(meta(NUMBERS_END, 5, members(0)), 1)), Err("the snapshot's index is too high"));
     assert_eq!(
         verdict(piece(meta(7, 5, members(8)), 1)),
         Err("its configuration is newer than the snapshot")
@@ -68,4 +69,20 @@ fn pieces_and_votes() {
     };
     assert_eq!(verdict(Body::RequestVote(request(5))), Ok(()));
     assert_eq!(verdict(Body::RequestVote(request(6))), Err("its last entry is from a later term"));
+}
+
+#[test]
+fn numbers_that_could_overflow_are_refused() {
+    let accepts = |term, body| Checker::new().check(&Message { term: Epoch(term), body }).is_ok();
+    assert!(accepts(NUMBERS_END - 1, Body::TimeoutNow) && !accepts(NUMBERS_END, Body::TimeoutNow));
+    let Body::AppendEntries(mut heartbeat) = append(&[], 0) else { unreachable!() };
+    heartbeat.prev_index = Index(u64::MAX);
+    assert_eq!(verdict(Body::AppendEntries(heartbeat)), Err("its indices overflow"));
+}
+
+#[test]
+fn a_hint_after_its_conflict_is_refused() {
+    let outcome = AppendOutcome::Conflict { prev_index: Index(3), index: Index(4), term: Epoch(1) };
+    let response = AppendEntriesResponse { round: 0, data: DataId::BOOTSTRAP, outcome };
+    assert_eq!(verdict(Body::AppendEntriesResponse(response)), Err("its hint is after the conflict"));
 }

@@ -140,3 +140,23 @@ fn entries_that_were_replaced_are_not_picked() {
     let read = [entry(4, 1), entry(5, 1), entry(6, 1), entry(5, 2), entry(5, 2), entry(6, 2)];
     assert!(evicted().pick(Index(5), read.into_iter()).eq([entry(5, 2), entry(6, 2)]));
 }
+
+#[test]
+fn a_run_ends_where_a_message_would_be_full() {
+    let mut log = log(0, &[1; 6]);
+    log.on_durable(Lsn(15));
+    log.evict(Index(6), 0, &Options { max_append_bytes: 2 * entry(1, 1).size(), ..Options::default() });
+    let records = [1, 3, 5].map(|index| log.records_around(Index(index)).unwrap());
+    assert_eq!(records, [Lsn(10)..=Lsn(11), Lsn(12)..=Lsn(13), Lsn(14)..=Lsn(15)]);
+}
+
+#[test]
+fn memory_is_released_only_when_a_long_tail_has_become_short() {
+    for (entries, left, capacity) in [(8192, 2048, 8192), (8192, 2000, 4000), (4096, 10, 4096)] {
+        let mut log = log(0, &vec![1; entries]);
+        log.slots.shrink_to_fit();
+        log.on_durable(Lsn(u64::MAX));
+        log.evict(log.last_index(), left * entry(1, 1).size(), &Options::default());
+        assert_eq!((log.slots.len(), log.slots.capacity()), (left, capacity));
+    }
+}

@@ -1,0 +1,97 @@
+//! Membership changes: §6, Diss. §4.
+
+use consensusctl_core::{
+    Configuration, Index, MembershipError, NodeId, Protocol as _, Reconfiguration as _, RejectReason, Role,
+};
+
+use super::cluster::Cluster;
+use crate::Body;
+use crate::server::membership::Configurations;
+
+fn assert_abstains(cluster: &Cluster, id: u64, reason: &str) {
+    let status = cluster.node(id).status();
+    assert_eq!((status.abstains, status.why), (true, vec![reason.to_owned()]));
+}
+
+#[test]
+fn a_change_is_refused_while_it_could_block_the_cluster() {
+    type Obstacle = fn(&mut Cluster);
+    let cases: [(MembershipError, Obstacle); 3] = [
+        (MembershipError::NewLeader, |cluster| {
+            cluster.campaign(1);
+            while cluster.role(1) != Role::Leader {
+                assert!(cluster.deliver_if(|_| true));
+            }
+        }),
+        (MembershipError::InProgress, |cluster| {
+            cluster.elect(1);
+            cluster.change_voters(1, &[1, 2, 3, 4]);
+        }),
+        (MembershipError::NoQuorum, |cluster| {
+            cluster.elect(1);
+            cluster.crash(2);
+            cluster.advance(300);
+        }),
+    ];
+    for (error, obstacle) in cases {
+        let mut cluster = Cluster::new(3);
+        obstacle(&mut cluster);
+        cluster.change_voters(1, &[1, 2]);
+        assert_eq!(cluster.node(1).rejected[0].1.reason, RejectReason::MembershipChange(error));
+    }
+}
+
+#[test]
+fn a_new_server_abstains_until_it_has_caught_up() {
+    let mut cluster = Cluster::led(3);
+    cluster.join(4);
+    assert_abstains(&cluster, 4, "waits for the cluster to add it: it has no data yet");
+    cluster.change_voters(1, &[1, 2, 3, 4]);
+    assert_eq!(cluster.raft(1).decided_configuration().index, Index(1));
+    cluster.advance(50);
+    assert_abstains(&cluster, 4, "does not vote until it has caught up");
+    cluster.advance(200);
+    assert!(cluster.raft(1).configuration().is_voter(NodeId(4)) && !cluster.node(4).status().abstains);
+}
+
+#[test]
+fn a_server_that_missed_its_removal_learns_of_it_and_falls_silent() {
+    let mut cluster = Cluster::led(3);
+    cluster.inject(2, 3, 1, Body::Removed(Index(1)));
+    assert!(!cluster.node(3).status().abstains, "the server is a member of configuration 1");
+    cluster.isolate(3);
+    cluster.change_voters(1, &[1, 2]);
+    cluster.settle();
+    assert_eq!(cluster.node(1).status().peers.len(), 1);
+    cluster.heal();
+    cluster.advance(1_500);
+    assert_abstains(&cluster, 3, "was removed from the cluster");
+    cluster.timeout(3);
+    assert!(cluster.network.is_empty());
+}
+
+#[test]
+fn the_configurations_follow_the_log() {
+    type Edit = fn(&mut Configurations);
+    fn at(index: u64) -> Configuration {
+        let mut configuration = Configuration::default();
+        configuration.index = Index(index);
+        configuration
+    }
+    // The configurations in effect at the indices 1, 4 and 7.
+    let cases: [(Edit, [u64; 3]); 6] = [
+        (|all| all.truncate_from(Index(7)), [1, 4, 4]),
+        (|all| all.truncate_from(Index(1)), [1, 1, 1]),
+        (|all| all.compact_to(Index(3)), [1, 4, 7]),
+        (|all| all.compact_to(Index(4)), [4, 4, 7]),
+        (|all| all.install(&at(4), Index(5)), [4, 4, 7]),
+        (|all| all.install(&at(6), Index(7)), [6, 6, 6]),
+    ];
+    for (edit, expected) in cases {
+        let mut configurations = Configurations::new(at(1));
+        configurations.push(at(4).into());
+        configurations.push(at(7).into());
+        edit(&mut configurations);
+        assert_eq!([1, 4, 7].map(|index| configurations.at(Index(index)).index.0), expected);
+    }
+}
