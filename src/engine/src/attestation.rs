@@ -34,3 +34,23 @@ impl Attestation {
         keys.iter().filter(has_signed).map(|(id, _)| *id).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::{Scheme, SecretKey};
+
+    use super::*;
+
+    #[test]
+    fn a_signature_counts_only_for_its_signer_cluster_and_state() {
+        let key = |id: u8| SecretKey::from_seed(Scheme::Tag, [id; 32]);
+        let statement = |cluster_id, state| Attestation::statement(cluster_id, &Digest([state; 32]));
+        let keys = [1, 2, 3].map(|id| (NodeId(u64::from(id)), key(id).public())).into();
+        let signature = key(1).sign(&statement(7, 1));
+        let signatures = [(NodeId(1), signature), (NodeId(2), signature)].into();
+        let attestation = Attestation { members: Bytes::new(), signatures };
+        assert_eq!(attestation.signers(&statement(7, 1), &keys), [NodeId(1)].into());
+        assert!(attestation.signers(&statement(8, 1), &keys).is_empty());
+        assert!(attestation.signers(&statement(7, 2), &keys).is_empty());
+    }
+}

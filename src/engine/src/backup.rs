@@ -366,4 +366,15 @@ mod tests {
             Err(BackupError::UnknownProtocol(_))
         ));
     }
+
+    #[test]
+    fn only_a_backup_without_a_quorum_comes_with_a_warning() {
+        for may_be_behind in [false, true] {
+            let origin = BackupOrigin { cluster_id: 7, protocol: "known".to_owned(), may_be_behind };
+            let mut bytes = Vec::new();
+            write_backup(&origin, &*State::<Store>::default().snapshot(), &mut bytes).unwrap();
+            let warning = Backup::read(&bytes[..], Store::new(), model).unwrap().origin.warning();
+            assert_eq!(warning.map(|text| text.contains("may lack")), may_be_behind.then_some(true));
+        }
+    }
 }

@@ -85,4 +85,17 @@ mod tests {
             assert_eq!(time.total.as_millis(), total, "at {ms} ms");
         }
     }
+
+    #[test]
+    fn a_leader_is_frozen_only_if_both_its_last_input_and_its_deadline_are_long_past() {
+        let me = NodeId(1);
+        let at = |ms| Time::from_origin(Duration::from_millis(ms));
+        for (now, due, outage) in [(1500, 0, 0), (1501, 1001, 0), (1501, 1000, 501)] {
+            let mut time = Leaderless::new(me, at(1000));
+            time.observe(at(1000), Some(me), None);
+            time.wake(at(now), || Some(at(due)));
+            time.observe(at(now), Some(me), None);
+            assert_eq!(time.total.as_millis(), outage, "at {now} ms, due at {due} ms");
+        }
+    }
 }

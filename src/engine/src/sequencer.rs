@@ -429,3 +429,71 @@ impl<K: Ord + Copy> Backlog<K> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use consensusctl_core::testing::SingleNode;
+    use consensusctl_core::{Install, NoOptions};
+    use consensusctl_kv::Store;
+    use consensusctl_wal::FaultyDisk;
+
+    use super::*;
+    use crate::tests::{config, votes};
+
+    fn sequencer() -> Sequencer<SingleNode, Store> {
+        crate::open(Arc::new(FaultyDisk::new()), config(NoOptions::default()), Store::new())
+            .unwrap()
+            .sequencer
+    }
+
+    #[test]
+    fn storage_is_slow_while_either_backlog_exceeds_its_limit() {
+        for (undurable, unexecuted) in [(1, 0), (0, 1)] {
+            let mut sequencer = sequencer();
+            let effects = &mut Effects::default();
+            sequencer.last_lsn = Lsn(2);
+            sequencer.undurable.add(Lsn(1), undurable);
+            sequencer.undurable.add(Lsn(2), MAX_UNDURABLE_BYTES);
+            sequencer.unexecuted.add(Index(1), unexecuted);
+            sequencer.unexecuted.add(Index(2), MAX_UNEXECUTED_BYTES);
+            sequencer.handle(Time::ZERO, Input::Timeout, effects);
+            assert_eq!(sequencer.pressure(), Pressure::Slow);
+            sequencer.handle(Time::ZERO, Input::Durable(Lsn(1)), effects);
+            sequencer.handle(Time::ZERO, Input::Applied { index: Index(1), outcomes: Vec::new() }, effects);
+            assert_eq!(sequencer.pressure(), Pressure::Ok);
+        }
+    }
+
+    #[test]
+    fn the_log_hears_of_a_full_disk_and_of_the_protocols_probes() {
+        for (shortage, size) in [(Shortage::Disk, Some(SnapshotSize::NO_ROOM)), (Shortage::Memory, None)] {
+            let mut sequencer = sequencer();
+            let mut effects = Effects::default();
+            sequencer.out.probe = true;
+            sequencer.handle(Time::ZERO, Input::Storage(Pressure::Full(shortage)), &mut effects);
+            assert_eq!((effects.log.snapshot_size, effects.log.probe), (size, true));
+        }
+    }
+
+    #[test]
+    fn the_status_counts_each_received_piece_once_until_the_snapshot_is_installed() {
+        let mut sequencer = sequencer();
+        let now = Time::from_origin(Duration::from_secs(3));
+        let mut meta = votes::right().remove(0).meta;
+        meta.pieces = 9;
+        for (index, number, pieces) in [(5, 0, 1), (5, 1, 2), (5, 0, 2), (5, 3, 2), (5, 2, 3), (8, 0, 1)] {
+            meta.index = Index(index);
+            let piece =
+                SnapshotPiece { peer: NodeId(2), meta: meta.clone(), number, data: Some("data".into()) };
+            sequencer.out.install.push(Install { piece, repair: false });
+            sequencer.handle(now, Input::Timeout, &mut Effects::default());
+            let expected = Receiving { index, bytes: 4 * u64::from(pieces), pieces, total: 9 };
+            assert_eq!(sequencer.status().receiving, Some(expected));
+        }
+        sequencer.handle(now, Event::Installed(Installed { meta, repair: false }), &mut Effects::default());
+        assert_eq!(sequencer.status().receiving, None);
+    }
+}

@@ -1,6 +1,6 @@
 //! The decisions of the loops that affect only latency, so that no invariant of the simulator judges them.
 
-use consensusctl_core::{Pressure, RecordRequest, Shortage};
+use consensusctl_core::{Pressure, RecordRequest, Role, Shortage, SnapshotSize, TraceEvent};
 
 use super::*;
 
@@ -15,7 +15,7 @@ impl ReplyChannel for Channel {
     }
 }
 
-fn at_ms(ms: u64) -> Time {
+pub(super) fn at_ms(ms: u64) -> Time {
     Time::from_origin(Duration::from_millis(ms))
 }
 
@@ -94,4 +94,84 @@ fn saving_a_snapshot_rests_in_proportion_to_each_step() {
         snapshots.on_stepped(at_ms(100), Duration::from_millis(took_ms), 0, &snapshot_store);
         assert_eq!(snapshots.deadline(&snapshot_store), Some(at_ms(next_ms)));
     }
+}
+
+/// The outputs of a batch whose only step has these effects.
+fn outputs(mut step: Effects<Raft, Store>) -> Vec<CoreOutput<Raft, Store, Ticket>> {
+    let mut core = CoreLoop::<_, _, _, ()>::new(RequestIds::new(NodeId(1), 1));
+    let mut outputs = Vec::new();
+    core.collect(&mut step);
+    core.finish_batch(|output| outputs.push(output));
+    outputs
+}
+
+#[test]
+fn each_kind_of_work_reaches_the_log_on_its_own() {
+    assert!(outputs(Effects::default()).is_empty());
+    for (log, is_idle) in [
+        (LogWork { records: vec![(Lsn(1), Bytes::new())], ..LogWork::default() }, false),
+        (LogWork { retain_from: Some(Lsn(1)), ..LogWork::default() }, false),
+        (LogWork { probe: true, ..LogWork::default() }, false),
+        (LogWork { snapshot_size: Some(SnapshotSize(1)), ..LogWork::default() }, true),
+    ] {
+        let Some(CoreOutput::Log(work)) = outputs(Effects { log, ..Effects::default() }).pop() else {
+            panic!("the work is lost")
+        };
+        let mut logger = Replica::open(&FaultyDisk::new()).unwrap().stages.logger;
+        logger.push(work);
+        assert_eq!(logger.is_idle(), is_idle);
+    }
+}
+
+#[test]
+fn each_leader_and_epoch_is_announced_once() {
+    let follows = |leader, epoch| TraceEvent::Follows { leader: NodeId(leader), epoch: Epoch(epoch) };
+    let leads = || TraceEvent::Became { role: Role::Leader, epoch: Epoch(1), why: "elected" };
+    for (trace, changes) in [
+        (vec![leads()], 1),
+        (vec![leads(), follows(1, 1)], 1),
+        (vec![follows(2, 1), follows(2, 2), follows(3, 2)], 3),
+        (vec![TraceEvent::EntriesReplaced { index: Index(1) }], 0),
+    ] {
+        let outputs = outputs(Effects { trace, ..Effects::default() });
+        assert_eq!(
+            outputs.iter().filter(|output| matches!(output, CoreOutput::LeaderChanged)).count(),
+            changes
+        );
+    }
+}
+
+#[test]
+fn commands_and_reads_are_each_counted_from_one_across_clones() {
+    let ids = RequestIds::new(NodeId(2), 5);
+    for (ids, expected) in [(ids.clone(), 1), (ids, 2)] {
+        assert_eq!(ids.propose(WallTime(0), Bytes::new()).id.counter, expected);
+        assert_eq!(ids.next_read().0, expected);
+    }
+}
+
+#[test]
+fn a_segment_that_found_no_room_is_retried_after_a_pause() {
+    let disk = FaultyDisk::new();
+    let mut logger = Replica::open(&disk).unwrap().stages.logger;
+    let mut segments = SegmentLoop::default();
+    disk.set_capacity(Some(0));
+    segments.on_prepared(at_ms(100), logger.preparation().unwrap().run());
+    assert_eq!(segments.deadline(), Some(at_ms(600)));
+    assert!(segments.next_job(at_ms(599)).is_none());
+    assert!(matches!(segments.next_job(at_ms(600)), Some(SegmentJob::RetryLog)));
+}
+
+#[test]
+fn records_wait_for_their_segment_but_a_failed_write_is_final() {
+    let disk = FaultyDisk::new();
+    let mut logger = Replica::open(&disk).unwrap().stages.logger;
+    let preparation = logger.preparation().unwrap();
+    let records = (1..=2).map(|lsn| (Lsn(lsn), vec![1; 12 << 10].into())).collect();
+    logger.push(LogWork { records, ..LogWork::default() });
+    assert!(logger.write().unwrap());
+    assert_eq!(logger.counters().records, 1);
+    logger.prepared(preparation.run()).unwrap();
+    disk.fail_next_write();
+    logger.write().unwrap_err();
 }

@@ -2,7 +2,9 @@
 //! test can stop between any two effects.
 
 mod loops;
-mod votes;
+mod recovering;
+mod snapshots;
+pub(crate) mod votes;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,6 +22,29 @@ use consensusctl_wal::{Crash, FaultyDisk, WalOptions};
 
 use super::*;
 
+/// The settings of the only member of a new cluster.
+pub(crate) fn config<P: consensusctl_core::Protocol>(options: P::Options) -> EngineConfig<P> {
+    EngineConfig {
+        keys: Keys::default(),
+        id: NodeId(1),
+        cluster_id: 7,
+        configuration: Configuration::without_addresses([NodeId(1)]),
+        data_dir: PathBuf::from("/node"),
+        create: Some(DataId::BOOTSTRAP),
+        known: None,
+        set_aside: None,
+        committed: None,
+        started: WallTime::default(),
+        seed: 1,
+        now: Time::ZERO,
+        request_timeout: Duration::from_secs(5),
+        wal: WalOptions::with_segment_bytes(16 << 10),
+        piece_bytes: PIECE_BYTES,
+        options,
+        attack: None,
+    }
+}
+
 struct Replica {
     stages: Opened<Raft, Store>,
     effects: Effects<Raft, Store>,
@@ -31,29 +56,7 @@ struct Replica {
 impl Replica {
     fn open(disk: &FaultyDisk) -> Result<Self, OpenError> {
         let options = Options { snapshot_log_bytes: 4096, keep_log_bytes: 1024, ..Options::default() };
-        let stages = open::<Raft, _>(
-            Arc::new(disk.clone()),
-            EngineConfig {
-                keys: Keys::default(),
-                id: NodeId(1),
-                cluster_id: 7,
-                configuration: Configuration::without_addresses([NodeId(1)]),
-                data_dir: PathBuf::from("/node"),
-                create: Some(DataId::BOOTSTRAP),
-                known: None,
-                set_aside: None,
-                committed: None,
-                started: WallTime::default(),
-                seed: 1,
-                now: Time::ZERO,
-                request_timeout: Duration::from_secs(5),
-                wal: WalOptions::with_segment_bytes(16 << 10),
-                piece_bytes: PIECE_BYTES,
-                options,
-                attack: None,
-            },
-            Store::default(),
-        )?;
+        let stages = open::<Raft, _>(Arc::new(disk.clone()), config(options), Store::default())?;
         Ok(Self { stages, effects: Effects::default(), answers: Vec::new(), now: Time::ZERO, counter: 0 })
     }
 
@@ -345,4 +348,26 @@ fn a_replica_does_not_start_from_an_interrupted_restore() {
     consensusctl_wal::restore_into(&disk, &dir, &owner, consensusctl_core::Digest::default(), || Ok(()))
         .unwrap();
     assert!(Replica::open(&disk).is_ok());
+}
+
+#[test]
+fn the_status_has_the_time_without_a_leader() {
+    let mut replica = Replica::open(&FaultyDisk::new()).unwrap();
+    replica.now = Time::from_origin(Duration::from_secs(3));
+    replica.give(Input::Timeout);
+    assert_eq!(replica.stages.sequencer.status().leaderless, Duration::from_secs(3));
+}
+
+#[test]
+fn a_read_for_a_peer_survives_a_shortage_but_not_damage() {
+    let disk = FaultyDisk::new();
+    let reader = Replica::leading(&disk).stages.logger.reader();
+    let read =
+        || reader.read(consensusctl_core::RecordRequest { peer: NodeId(2), ranges: vec![Lsn(1)..=Lsn(1)] });
+    for (is_short, records) in [(true, 0), (false, 1)] {
+        disk.refuse_opens(is_short);
+        assert_eq!(read().unwrap().records.len(), records);
+    }
+    disk.rot("/node/wal/0000000000000001.wal".as_ref(), 520, 1);
+    assert!(read().is_err());
 }

@@ -1,52 +1,31 @@
 //! The engine under BFT: kept states, repairs, outcomes.
 
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::testing::SingleNode;
 use consensusctl_core::{
-    Committed, Configuration, DataId, Encode, Epoch, Index, Input, Install, InstallProgress, Keys, NoOptions,
-    NodeId, Outcome, PieceRequest, Proposal, ReadId, Release, RequestId, RequestStatus, SnapshotMeta,
-    SnapshotPiece, Ticket, Time, WallTime,
+    Committed, Configuration, Encode, Epoch, Index, Input, Install, InstallProgress, NoOptions, NodeId,
+    Outcome, PieceRequest, Proposal, ReadId, Release, RequestId, RequestStatus, SnapshotMeta, SnapshotPiece,
+    Ticket, Time, WallTime,
 };
 use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, Reply, Response, Store};
-use consensusctl_wal::{FaultyDisk, WalOptions};
+use consensusctl_wal::FaultyDisk;
 
 use crate::*;
 
-struct Replica {
-    stages: Opened<SingleNode, Store>,
+pub(super) struct Replica {
+    pub(super) stages: Opened<SingleNode, Store>,
     effects: Effects<SingleNode, Store>,
 }
 
 impl Replica {
-    fn open(disk: &FaultyDisk) -> Self {
+    pub(super) fn open(disk: &FaultyDisk) -> Self {
         Self::with_steps_of(consensusctl_kv::COMPACTION_STEP, disk)
     }
 
     fn with_steps_of(background_step: usize, disk: &FaultyDisk) -> Self {
-        let config = EngineConfig {
-            keys: Keys::default(),
-            id: NodeId(1),
-            cluster_id: 7,
-            configuration: Configuration::without_addresses([NodeId(1)]),
-            data_dir: PathBuf::from("/node"),
-            create: Some(DataId::BOOTSTRAP),
-            known: None,
-            set_aside: None,
-            committed: None,
-            started: WallTime::default(),
-            seed: 1,
-            now: Time::ZERO,
-            request_timeout: Duration::from_secs(5),
-            wal: WalOptions::with_segment_bytes(16 << 10),
-            piece_bytes: PIECE_BYTES,
-            options: NoOptions::default(),
-            attack: None,
-        };
+        let config = super::config(NoOptions::default());
         let stages = open::<SingleNode, _>(
             Arc::new(disk.clone()),
             config,
@@ -56,18 +35,18 @@ impl Replica {
         Self { stages, effects: Effects::default() }
     }
 
-    fn do_work(&mut self, work: ExecutorWork<Store>) -> Executed<Store> {
+    pub(super) fn do_work(&mut self, work: ExecutorWork<Store>) -> Executed<Store> {
         let mut done = Executed::default();
         self.stages.executor.handle(work, &mut (), &mut done);
         done
     }
 
-    fn commit(&mut self, indices: std::ops::RangeInclusive<u64>, value: &str) -> Executed<Store> {
+    pub(super) fn commit(&mut self, indices: std::ops::RangeInclusive<u64>, value: &str) -> Executed<Store> {
         self.do_work(ExecutorWork::Commit(indices.map(|index| slot(index, value)).collect()))
     }
 
     /// Takes a checkpoint at `index`, passes its state to the snapshot store, and returns its digest.
-    fn keep(&mut self, index: u64) -> consensusctl_core::Digest {
+    pub(super) fn keep(&mut self, index: u64) -> consensusctl_core::Digest {
         let done = self.do_work(ExecutorWork::Checkpoint(Index(index)));
         done.snapshot_store.into_iter().for_each(|work| self.stages.snapshot_store.push(work));
         let (at, digest) = done.checkpointed.unwrap();
@@ -75,12 +54,12 @@ impl Replica {
         digest
     }
 
-    fn snapshot_store(&mut self, work: SnapshotWork) -> Vec<SnapshotResult<Store>> {
+    pub(super) fn snapshot_store(&mut self, work: SnapshotWork) -> Vec<SnapshotResult<Store>> {
         self.stages.snapshot_store.push(work);
         self.settle()
     }
 
-    fn settle(&mut self) -> Vec<SnapshotResult<Store>> {
+    pub(super) fn settle(&mut self) -> Vec<SnapshotResult<Store>> {
         let mut results = Vec::new();
         while !self.stages.snapshot_store.is_idle() {
             results.extend(self.stages.snapshot_store.step().unwrap());
@@ -88,7 +67,7 @@ impl Replica {
         results
     }
 
-    fn read(&mut self, index: u64, number: u32) -> SnapshotPiece {
+    pub(super) fn read(&mut self, index: u64, number: u32) -> SnapshotPiece {
         let request = PieceRequest { to: NodeId(2), index: Index(index), number, shared: Bytes::new() };
         match self.snapshot_store(SnapshotWork::Read(request)).pop() {
             Some(SnapshotResult::Piece(piece)) => piece,
@@ -103,7 +82,7 @@ impl Replica {
     }
 
     /// Receives a peer's snapshot and lets it replace the state.
-    fn install(&mut self, pieces: Vec<SnapshotPiece>, repair: bool) -> Executed<Store> {
+    pub(super) fn install(&mut self, pieces: Vec<SnapshotPiece>, repair: bool) -> Executed<Store> {
         let receive = |piece| self.snapshot_store(SnapshotWork::Receive(Install { piece, repair })).pop();
         match pieces.into_iter().filter_map(receive).last() {
             Some(SnapshotResult::Received { meta, state, repair }) => {
@@ -207,7 +186,7 @@ fn a_snapshot_that_failed_on_a_full_disk_is_retried_even_after_its_state_was_rel
 }
 
 /// The snapshot pieces of the correct state after three slots, as a healthy peer would send them.
-fn right() -> Vec<SnapshotPiece> {
+pub(crate) fn right() -> Vec<SnapshotPiece> {
     let mut other = Replica::open(&FaultyDisk::new());
     other.commit(1..=3, "right");
     other.keep(3);

@@ -155,3 +155,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_batch_with_valid_checksums_must_hold_as_many_records_as_it_claims() {
+    use crate::log::segment::{Parsed, Salt, SegmentHeader, crc32c, encode_batch, parse_batch};
+
+    let salt = Salt::of(&SegmentHeader { identity: identity(), id: 0, salt: 0, bytes: 0, recycled: false });
+    for count in 0..4 {
+        let mut batch = Vec::new();
+        encode_batch(&mut batch, salt, 1, &[record(1, 4, 0), record(2, 4, 0)]);
+        batch[28] = count;
+        for (field, covered) in [(32..36, 8..32), (4..8, 8..batch.len())] {
+            let checksum = crc32c(&[&[0; 16], &batch[covered]]);
+            batch[field].copy_from_slice(&checksum.to_le_bytes());
+        }
+        assert_eq!(matches!(parse_batch(&batch, 0, salt), Parsed::Valid(_)), count == 2);
+    }
+}

@@ -298,3 +298,115 @@ fn a_log_that_is_set_aside_stays_on_disk() {
     drop(dir);
     clean(&disk, Path::new(HOME)).unwrap();
 }
+
+#[test]
+fn a_directory_holds_data_if_it_has_any_file_of_a_node_but_the_lock() {
+    for (name, expected) in [
+        ("lock", false),
+        ("notes", false),
+        ("wal/notes", false),
+        ("boots", true),
+        ("wal/0000000000000001.wal", true),
+        ("snapshots/0000000000000001.snap", true),
+    ] {
+        let disk = FaultyDisk::new();
+        let path = Path::new(HOME).join(name);
+        crate::directory::create_with_parents(&disk, path.parent().unwrap()).unwrap();
+        disk.open(&path, OpenMode::Create).unwrap();
+        assert_eq!(holds_data(&disk, Path::new(HOME)), expected, "{name}");
+    }
+}
+
+fn marker(incarnation: u64, last_lsn: u64) -> RollbackMarker {
+    RollbackMarker { data_id: DataId::new(70, 1), incarnation, last_lsn: Lsn(last_lsn) }
+}
+
+#[test]
+fn a_start_lacks_any_later_incarnation_or_record() {
+    let disk = FaultyDisk::new();
+    drop(open_dir(&disk, true).unwrap());
+    let run = IncarnationStart::new(&open_dir(&disk, false).unwrap(), Lsn(5));
+    assert!(!run.is_first());
+    for (incarnation, lsn, lacks) in [(70, 4, false), (71, 5, false), (72, 5, true), (71, 6, true)] {
+        assert_eq!(run.lacks(&marker(incarnation, lsn)), lacks, "{incarnation}, {lsn}");
+    }
+    assert_eq!([run.marker(Lsn(0)), run.marker(Lsn(9))], [marker(72, 5), marker(72, 9)]);
+}
+
+#[test]
+fn a_lineage_includes_what_the_next_start_has_found_and_forgets_its_oldest_starts() {
+    let mut lineage = Lineage::default();
+    for start in 1..=1025 {
+        lineage.begin(&IncarnationStart { incarnation: 10 * start, found: marker(0, start) });
+    }
+    assert_eq!([10, 20, 25].map(|incarnation| lineage.has(incarnation)), [false, true, false]);
+    for (incarnation, lsn, included) in
+        [(10, 2, true), (20, 3, true), (20, 4, false), (25, 1, false), (10_250, 1, false)]
+    {
+        assert_eq!(lineage.includes(&marker(incarnation, lsn)), included, "{incarnation}, {lsn}");
+    }
+}
+
+#[test]
+fn the_marker_of_another_node_is_refused_with_the_name_of_that_node() {
+    let disk = FaultyDisk::new();
+    let path = Path::new("/marker");
+    marker(1, 1).write(&disk, path, &identity()).unwrap();
+    let error = RollbackMarker::read(&disk, path, &Identity { node: NodeId(4), ..identity() }).unwrap_err();
+    assert!(error.to_string().contains("node 3 of the raft cluster 00000000000000c1"), "{error}");
+}
+
+#[test]
+fn only_the_marked_key_is_spent() {
+    use consensusctl_core::{Scheme, SecretKey};
+
+    let disk = FaultyDisk::new();
+    let dir = open_dir(&disk, true).unwrap();
+    let keys = [1, 2].map(|seed| SecretKey::from_seed(Scheme::Tag, [seed; 32]).public());
+    mark_spent(&disk, dir.path(), dir.owner(), &keys[0]).unwrap();
+    assert_eq!(keys.map(|key| is_spent(&disk, Path::new(HOME), &key).unwrap()), [true, false]);
+}
+
+#[test]
+fn a_replaced_file_is_durable_and_a_failed_replacement_leaves_nothing() {
+    let disk = FaultyDisk::new();
+    let path = Path::new("/file");
+    replace_file(&disk, path, b"old").unwrap();
+    disk.fail_next_sync();
+    replace_file(&disk, path, b"new").unwrap_err();
+    assert_eq!(disk.list(Path::new("/")).unwrap(), ["file"]);
+    assert_eq!(disk::read_file(&disk.crash(&Crash::Lose), path).unwrap(), b"old");
+}
+
+#[test]
+fn a_temporary_name_loses_only_its_suffix_and_its_random_part() {
+    for (name, expected) in [
+        ("a.toml", "a.toml"),
+        ("a.toml.0123456789abcdef.tmp", "a.toml"),
+        ("a.abc.tmp", "a.abc"),
+        ("a.sixteen-letters-.tmp", "a.sixteen-letters-"),
+    ] {
+        assert_eq!(final_name(name), expected);
+    }
+}
+
+#[test]
+fn cleaning_spares_the_entries_of_the_system() {
+    let home = tempfile::tempdir().unwrap();
+    let entries = [".snapshot", "lost+found"].map(|name| home.path().join(name));
+    for entry in &entries {
+        RealDisk.create_dir(entry).unwrap();
+    }
+    clean(&RealDisk, home.path()).unwrap();
+    assert!(entries.iter().all(|entry| entry.exists()));
+}
+
+#[test]
+fn the_space_on_disk_includes_subdirectories() {
+    let home = tempfile::tempdir().unwrap();
+    RealDisk.create_dir(&home.path().join("wal")).unwrap();
+    // Random bytes, because the file system may compress.
+    let content: Vec<u8> = (0..64 << 10).map(|_| rand::random()).collect();
+    disk::write_file(&RealDisk, &home.path().join("wal/file"), &content).unwrap();
+    assert!((64 << 10..256 << 10).contains(&bytes_on_disk(home.path())));
+}

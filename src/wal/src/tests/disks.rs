@@ -165,3 +165,70 @@ fn only_the_owner_can_access_a_data_directory_even_one_that_was_open_to_all() {
         open_up(&home);
     }
 }
+
+/// Runs `test` in an empty directory of the real disk, and of each wrapper around the real disk.
+fn on_real_disks(test: impl Fn(&dyn Disk, &Path)) {
+    let switched = DiskFaults::default().wrap(Arc::new(RealDisk));
+    let guarded = GuardedDisk::new(PathBuf::new(), identity());
+    for disk in [&RealDisk, &*switched, &guarded] {
+        test(disk, tempfile::tempdir().unwrap().path());
+    }
+}
+
+#[test]
+fn every_real_disk_reads_writes_and_resizes_files() {
+    on_real_disks(|disk, home| {
+        let path = home.join("file");
+        assert!(disk.open(&path, OpenMode::Write).is_err());
+        let file = disk.open(&path, OpenMode::Create).unwrap();
+        assert!(file.is_empty().unwrap());
+        file.write_at(1, b"abcdef").unwrap();
+        file.set_len(5).unwrap();
+        assert_eq!((file.len().unwrap(), file.is_empty().unwrap()), (5, false));
+        let mut buf = [0; 5];
+        assert_eq!(file.read_at(2, &mut buf).unwrap(), 3);
+        assert_eq!(&buf, b"bcd\0\0");
+        assert!(disk.open(&path, OpenMode::Read).unwrap().write_at(0, b"x").is_err());
+        assert!(disk.open(home, OpenMode::Read).unwrap().read_at(0, &mut buf).is_err());
+    });
+}
+
+#[test]
+fn every_real_disk_manages_names_links_and_permissions() {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    on_real_disks(|disk, home| {
+        let path = |name| home.join(name);
+        disk.create_dir(&path("dir")).unwrap();
+        disk.open(&path("old"), OpenMode::Create).unwrap();
+        disk.rename(&path("old"), &path("new")).unwrap();
+        symlink("new", path("link")).unwrap();
+        assert_eq!(disk.list(home).unwrap(), ["dir", "link", "new"]);
+        assert_eq!(
+            ["old", "new", "link"].map(|name| disk.is_link(&path(name)).unwrap()),
+            [false, false, true]
+        );
+        assert!(disk.is_link(&path("new/below")).is_err());
+
+        std::fs::set_permissions(path("new"), PermissionsExt::from_mode(0o664)).unwrap();
+        disk.make_private(&path("new")).unwrap();
+        assert_eq!(path("new").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+
+        disk.remove(&path("link")).unwrap();
+        disk.remove_dir(&path("dir")).unwrap();
+        assert_eq!(
+            ["dir", "link", "new"].map(|name| disk.exists(&path(name)).unwrap()),
+            [false, false, true]
+        );
+        assert!(disk.sync_dir(&path("dir")).is_err());
+    });
+}
+
+#[test]
+fn a_disk_that_is_switched_to_full_lets_files_shrink_but_not_grow() {
+    let faults = DiskFaults::default();
+    let file = file(&*faults.wrap(as_disk(&FaultyDisk::new())), "/a");
+    file.set_len(10).unwrap();
+    faults.set(DiskFault::Full);
+    assert_eq!([11, 10, 9].map(|bytes| file.set_len(bytes).is_ok()), [false, true, true]);
+}

@@ -190,3 +190,59 @@ fn a_restore_does_not_remove_the_interrupted_restore_of_another_cluster() {
     assert_eq!(restore(&identity()), Err(WalError::Unprepared));
     assert!(matches!(restore(&Identity { cluster_id: 9, ..identity() }), Err(WalError::OtherOwner { .. })));
 }
+
+#[test]
+fn the_check_of_names_tells_how_a_file_has_changed() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Running::create(home.path(), &identity());
+    let path = home.path().join("boots");
+    let content = fs::read(&path).unwrap();
+    let damaged = |defect| Err(WalError::Damaged { path: path.clone(), defect });
+    fs::write(&path, "x").unwrap();
+    assert_eq!(
+        node.disk.check_names(),
+        damaged(Defect::Resized { found: 1, expected: content.len() as u64 })
+    );
+    replace_file(&RealDisk, &path, &content).unwrap();
+    assert_eq!(node.disk.check_names(), damaged(Defect::Replaced));
+    fs::remove_file(&path).unwrap();
+    assert_eq!(node.disk.check_names(), Err(WalError::FileMissing { path: path.clone() }));
+    std::os::unix::fs::symlink("boots", &path).unwrap();
+    assert!(matches!(node.disk.check_names(), Err(WalError::Io { .. })));
+}
+
+#[test]
+fn an_unchanged_file_is_reread_only_after_a_long_time_and_within_the_budget() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Running::create(home.path(), &identity());
+    let file = home.path().join("boots");
+    fs::write(&file, "rot").unwrap();
+    let mut scrubber = Scrubber::new(node.disk.clone(), node.wal.reader().clone(), Time::ZERO);
+    let after = |minutes| Time::ZERO + Duration::from_mins(minutes);
+    scrubber.step(after(9), u64::MAX).unwrap();
+    scrubber.step(after(10), 0).unwrap();
+    assert_names(scrubber.step(after(10), 1).err(), &file, "rotten");
+}
+
+#[test]
+fn damage_is_found_in_a_last_batch_and_in_a_segment_that_is_no_longer_needed() {
+    for (needed_from, offset) in [(1, 1200), (6, 700)] {
+        let home = tempfile::tempdir().unwrap();
+        let mut node = Running::create(home.path(), &identity());
+        node.wal.retain_from(Lsn(needed_from));
+        let file = home.path().join("wal/0000000000000001.wal");
+        fs::File::options().write(true).open(&file).unwrap().write_all_at(b"rot", offset).unwrap();
+        assert_names(node.check().err(), &file, "changed");
+    }
+}
+
+#[test]
+fn a_listed_snapshot_may_be_missing_only_if_a_newer_one_exists() {
+    for (index, is_accepted) in [(0, false), (2, true)] {
+        let home = tempfile::tempdir().unwrap();
+        Running::create(home.path(), &identity());
+        let snapshot = |index: u64| home.path().join(format!("snapshots/{index:016x}.snap"));
+        fs::rename(snapshot(1), snapshot(index)).unwrap();
+        assert_eq!(crate::directory::inventory::check(&RealDisk, home.path()).is_ok(), is_accepted);
+    }
+}

@@ -75,7 +75,7 @@ fn each_entry_is_one_json_object() {
     assert!(lines[2].ends_with(r#""state":"ok"}"#));
 }
 
-fn data_dir() -> FaultyDisk {
+pub(super) fn data_dir() -> FaultyDisk {
     let disk = FaultyDisk::new();
     let dir = DataDir::open(
         as_disk(&disk),
@@ -121,5 +121,28 @@ fn damage_in_any_file_is_reported_with_the_file_name() {
         disk.rot(&Path::new("/d").join(name), offset, 2);
         let problems = verify(&disk, Path::new("/d")).unwrap().problems;
         assert!(problems.len() == 1 && problems[0].to_string().contains(name), "{name}: {problems:?}");
+    }
+}
+
+#[test]
+fn each_damaged_range_is_shown_with_its_place_and_length() {
+    for (id, flipped, expected) in [
+        (1, 900, (1, 872, 560, Some(2))),
+        (1, 1000, (1, 872, 560, Some(2))),
+        (1, 1500, (1, 1432, 0, Some(3))),
+        (2, 600, (2, 512, 0, Some(4))),
+        (3, 1700, (3, 1624, 77, Some(7))),
+    ] {
+        let mut model = log();
+        model.batch(&[1000]).unwrap();
+        model.batch(&[20]).unwrap();
+        model.disk.rot(&segment(id), flipped, 1);
+        let mut shown = Vec::new();
+        for entry in inspect_from(&model.disk, u64::MAX) {
+            if let InspectedEntry::Batch(bad) = entry {
+                shown.push((bad.segment, bad.offset, bad.bytes, bad.batch));
+            }
+        }
+        assert_eq!(shown, [expected]);
     }
 }

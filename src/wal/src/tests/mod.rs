@@ -7,6 +7,7 @@ mod disks;
 mod guarding;
 mod inspecting;
 mod reading;
+mod repairing;
 mod snapshots;
 mod writing;
 

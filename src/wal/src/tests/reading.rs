@@ -58,3 +58,22 @@ fn released_segments_are_kept_for_recycling_up_to_a_limit() {
     }
     model.crash(&Crash::Lose);
 }
+
+#[test]
+fn small_batches_are_reread_together_and_only_for_their_segment() {
+    use crate::log::segment::HEADER_BYTES;
+
+    // A span has at most 128 bytes with these options. The first segment keeps its length.
+    let options = WalOptions::with_segment_bytes(16 << 10);
+    let disk = disk_with_log();
+    let (mut wal, _) = Wal::open(as_disk(&disk), Path::new(DIR), identity(), options).unwrap();
+    for bytes in [20, 20, 20, 2004, 20] {
+        append(&mut wal, bytes);
+    }
+    let spans = |id| wal.reader().reread(id).collect::<Result<Vec<_>, _>>();
+    assert_eq!([1, 2, 3].map(|id| spans(id).unwrap()), [vec![128, 64], vec![2048, 64], vec![]]);
+    let offset = HEADER_BYTES + 64;
+    disk.rot(&segment(1), offset, 1);
+    let defect = Defect::RecordUnreadable { lsn: Lsn(2), offset };
+    assert_eq!(spans(1), Err(WalError::Damaged { path: segment(1), defect }));
+}

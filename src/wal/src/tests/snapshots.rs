@@ -174,3 +174,25 @@ fn a_snapshot_named_after_another_index_is_refused() {
     let error = open_snapshots(&disk).unwrap_err();
     assert!(error.to_string().contains("its index is 5"), "{error}");
 }
+
+#[test]
+fn the_size_of_a_snapshot_is_that_of_its_file_also_after_a_restart() {
+    let disk = disk();
+    let snapshots = open_snapshots(&disk).unwrap();
+    write(&snapshots, 5, 3).unwrap();
+    assert_eq!(snapshots.size().0 as u64, disk.used());
+    assert_eq!(open_snapshots(&disk).unwrap().size(), snapshots.size());
+}
+
+#[test]
+fn a_snapshot_is_synced_after_each_mebibyte_and_may_have_empty_pieces() {
+    let disk = disk();
+    let snapshots = open_snapshots(&disk).unwrap();
+    let mut writer = snapshots.begin(meta(5, 4)).unwrap();
+    for (number, bytes, syncs) in [(0, 9, 0), (1, 1 << 20, 1), (2, 0, 1), (3, 1 << 20, 2)] {
+        writer.put(number, &vec![0; bytes]).unwrap();
+        assert_eq!((writer.bytes(), disk.counters().syncs), (disk.used(), syncs));
+    }
+    writer.finish().unwrap();
+    assert!(snapshots.reader().unwrap().unwrap().piece(2).unwrap().is_empty());
+}

@@ -330,3 +330,52 @@ fn segments_are_long_enough_for_the_longest_record() {
     assert_eq!(longer.salt, 3);
     assert!((10_512..10_600).contains(&longer.segment_bytes), "{longer:?}");
 }
+
+#[test]
+fn the_margins_scale_with_the_length_of_a_segment() {
+    for (options, expected) in [
+        (WalOptions::with_segment_bytes(0), [1024, 256, 64, 128]),
+        (options().with_room_for(3540), [4096, 1024, 256, 128]),
+        (WalOptions::default(), [8 << 20, 2 << 20, 512 << 10, 4096]),
+    ] {
+        assert_eq!([options.segment_bytes, options.full_below, options.reserve, options.small], expected);
+    }
+}
+
+#[test]
+fn a_full_disk_is_reported_below_the_margin_and_a_small_batch_may_take_the_last_byte() {
+    let mut model = Model::new();
+    model.disk.set_capacity(Some(2048));
+    model.prepare().unwrap();
+    model.batch(&[980]).unwrap();
+    assert_eq!(model.wal.pressure(), Pressure::Ok, "exactly the margin is left");
+    for _ in 0..4 {
+        model.batch(&[84]).unwrap();
+        assert_eq!(model.wal.pressure(), Pressure::Full(Shortage::Disk));
+    }
+    assert_eq!(model.batch(&[5, 5]), Err(WalError::Full { needed: 64, room: 0 }));
+}
+
+#[test]
+fn a_batch_is_padded_to_the_end_of_its_page() {
+    let disk = disk_with_log();
+    let options = WalOptions::with_segment_bytes(16 << 10);
+    let (mut wal, _) = Wal::open(as_disk(&disk), Path::new(DIR), identity(), options).unwrap();
+    append(&mut wal, 3540); // Fills the first page of a new segment.
+    let before = disk.counters().bytes;
+    append(&mut wal, 10);
+    assert_eq!(disk.counters().bytes - before, 4096);
+}
+
+#[test]
+fn a_segment_that_cannot_be_opened_now_is_recycled_later() {
+    let mut model = Model::new();
+    model.batch(&[1000, 1000]).unwrap();
+    model.retain_from(model.durable);
+    model.disk.refuse_opens(true);
+    model.prepare().unwrap();
+    model.disk.refuse_opens(false);
+    let before = model.disk.counters().bytes;
+    model.prepare().unwrap();
+    assert_eq!(model.disk.counters().bytes - before, 512, "only the header is written");
+}
