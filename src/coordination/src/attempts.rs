@@ -163,6 +163,8 @@ pub fn next_endpoint(from: usize, leader: Option<usize>, endpoints: usize) -> us
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_kv::RangeRequest;
+
     use super::AttemptFailure::{Final, NotExecuted, TimedOut};
     use super::*;
 
@@ -192,5 +194,37 @@ mod tests {
             after(Retry::InSession, &[TimedOut, Final(Some(KvError::LeaseNotFound))]),
             AfterFailure::Refused
         );
+    }
+
+    #[test]
+    fn an_operation_is_repeated_freely_only_if_that_is_harmless() {
+        let revoke = Op::Lease(LeaseOp::Revoke(1));
+        assert_eq!(Retry::of(&Op::Range(RangeRequest::default()), true), Retry::Always);
+        assert_eq!(Retry::of(&Op::OpenSession, false), Retry::Always);
+        assert_eq!(Retry::of(&revoke, true), Retry::InSession);
+        assert_eq!(Retry::of(&revoke, false), Retry::IfNotExecuted);
+    }
+
+    #[test]
+    fn a_rejection_is_final_only_if_every_node_would_repeat_it() {
+        assert_eq!(AttemptFailure::rejected(RejectReason::TooLarge, true), Final(None));
+        assert_eq!(AttemptFailure::rejected(RejectReason::NoLeader, true), NotExecuted);
+        assert_eq!(AttemptFailure::rejected(RejectReason::NoLeader, false), AttemptFailure::Unknown);
+    }
+
+    #[test]
+    fn timeouts_and_pauses_grow_until_too_little_time_is_left() {
+        let mut attempts = Attempts::new(Retry::Always, at(1000), Duration::from_millis(100));
+        for (now, times_out, again) in [(0, 100, 0), (0, 200, 10), (0, 400, 0), (960, 1000, 980)] {
+            assert_eq!(attempts.times_out(at(now)), at(times_out));
+            assert_eq!(attempts.on_failure(at(now), TimedOut, 2), AfterFailure::Again(at(again)));
+        }
+        assert_eq!(attempts.on_failure(at(981), NotExecuted, 2), AfterFailure::Unknown);
+    }
+
+    #[test]
+    fn a_client_turns_to_the_leader_unless_the_leader_has_just_failed() {
+        assert_eq!([0, 1, 2].map(|from| next_endpoint(from, None, 3)), [1, 2, 0]);
+        assert_eq!([0, 1, 2].map(|from| next_endpoint(from, Some(2), 3)), [2, 2, 0]);
     }
 }

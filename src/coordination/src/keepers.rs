@@ -206,3 +206,56 @@ impl Maintainer {
         self.is_proposing.then_some(Maintenance::ContinueCompaction)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_kv::{LeaseOp, Op, StoreConfig};
+
+    use super::*;
+
+    const ME: NodeId = NodeId(1);
+
+    /// A fault model, the leader, and whether node 1 must act.
+    const DUTIES: [(FaultModel, NodeId, bool); 3] = [
+        (FaultModel::Crash, ME, true),
+        (FaultModel::Crash, NodeId(2), false),
+        (FaultModel::Byzantine, NodeId(2), true),
+    ];
+
+    fn led_by(leader: NodeId) -> Leadership {
+        Leadership::of(ME, &Status { leader: Some(leader), ..Status::default() })
+    }
+
+    #[test]
+    fn a_lease_is_voted_out_when_due_and_starts_anew_if_the_vote_fails() {
+        let ttl = Duration::from_mins(1);
+        let mut store = Store::new();
+        store.execute(&Op::Lease(LeaseOp::Grant { id: 1, ttl: 60 })).unwrap();
+        let renewal = store.leases().renewed_after(0).next().unwrap();
+        for (fault_model, leader, acts) in DUTIES {
+            let mut keeper = LeaseKeeper::new(fault_model, Duration::ZERO, 10);
+            assert_eq!(keeper.check(Time::ZERO, store.leases(), led_by(leader)), None);
+            assert_eq!(keeper.check(Time::ZERO + ttl, store.leases(), led_by(leader)).is_some(), acts);
+            for is_ordered in [true, false] {
+                assert_eq!(keeper.on_outcome(is_ordered), is_ordered);
+                assert_eq!(keeper.remaining(renewal, Time::ZERO + ttl) < ttl, is_ordered);
+            }
+        }
+    }
+
+    #[test]
+    fn a_member_votes_for_its_new_limits_and_leaves_compactions_only_to_a_trusted_leader() {
+        let store = Store::with_config(StoreConfig { members: [ME].into(), ..StoreConfig::default() });
+        let limits = StoreLimits { memory: 8000, ..StoreLimits::default() };
+        assert_eq!(limits.initial_quota(), 1000);
+        let unfinished = Ok(Response::Compact(CompactionResponse { revision: 1, pending: true }));
+        for (fault_model, leader, acts) in DUTIES {
+            let mut maintainer = Maintainer::new(ME, fault_model, StoreLimits::default());
+            let leadership = led_by(leader);
+            let conditions =
+                MemberConditions { now: Time::ZERO, wall: WallTime(0), leadership, space: None, limits };
+            assert_eq!(maintainer.check(&store, &conditions).proposal, Some(Maintenance::Quota(1000)));
+            assert_eq!(maintainer.on_outcome(Some(&unfinished)).is_some(), acts);
+        }
+    }
+}

@@ -74,3 +74,37 @@ impl PagedRead {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::AfterPageError::{Fail, Overtaken, Retry};
+    use super::*;
+
+    fn read(revision: i64, serializable: bool) -> PagedRead {
+        PagedRead::new(RangeRequest { revision, ..RangeRequest::default() }, serializable)
+    }
+
+    #[test]
+    fn a_linearizable_read_catches_up_once_if_a_later_page_meets_an_older_state() {
+        assert_eq!(read(0, true).on_error(KvError::FutureRevision), Fail);
+        let mut read = read(0, false);
+        read.on_page(RangeResponse::default());
+        assert!(read.is_local());
+        assert_eq!(read.on_error(KvError::FutureRevision), Retry);
+        assert!(!read.is_local());
+        assert_eq!(read.on_error(KvError::FutureRevision), Fail);
+    }
+
+    #[test]
+    fn a_page_shrinks_only_so_often() {
+        let mut read = read(0, false);
+        assert_eq!(read.on_error(KvError::ResultTooLarge), Retry);
+        assert!((0..20).any(|_| read.on_error(KvError::ResultTooLarge) == Fail));
+    }
+
+    #[test]
+    fn only_a_caller_who_chose_the_revision_hears_of_a_compaction() {
+        assert_eq!(read(5, false).on_error(KvError::Compacted), Fail);
+        assert_eq!(read(0, false).on_error(KvError::Compacted), Overtaken);
+    }
+}

@@ -85,4 +85,10 @@ mod tests {
         let unbumped = Restoration { bump: Some(0), mark_compacted: None, created_ms: Some(now) };
         assert_eq!(unbumped.first_revision(50), 50);
     }
+
+    #[test]
+    fn skipped_revisions_count_as_compacted_by_default() {
+        let compacts = |bump| Restoration { bump, ..Restoration::default() }.marks_compacted();
+        assert_eq!([None, Some(0), Some(1)].map(compacts), [true, false, true]);
+    }
 }

@@ -47,3 +47,19 @@ impl SequenceNumbers {
         self.in_use.remove(&sequence);
     }
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn the_oldest_open_command_keeps_the_others_within_half_a_window() {
+        let mut numbers = SequenceNumbers::new(10);
+        assert_eq!([6, 2, 3, 1].map(|count| numbers.allocate(count)), [None, Some(1..3), Some(3..6), None]);
+        numbers.release(2);
+        assert_eq!(numbers.allocate(1), None);
+        numbers.release(1);
+        assert_eq!([3, 2].map(|count| numbers.allocate(count)), [None, Some(6..8)]);
+    }
+}

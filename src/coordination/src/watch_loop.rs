@@ -109,3 +109,26 @@ impl WatchLoop {
         self.access.before_advancing(&self.watches, events).is_none()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_kv::{KeyRange, Update};
+
+    use super::*;
+
+    #[test]
+    fn a_change_of_permissions_causes_a_check_even_of_a_watch_that_was_being_admitted() {
+        let mut events = EventBuffer::new(100);
+        let mut stream = WatchLoop::new(WatchLimits::default(), &events);
+        let admission = WatchAccess::before_creating(KeyRange::default(), &events);
+        assert!(matches!(stream.step(|| events.clone()), WatchStep::Wait));
+        assert!(WatchLoop::sleep_through(&mut stream.watches, &events, 0));
+        events.push(Update::Permissions);
+        assert!(!WatchLoop::sleep_through(&mut stream.watches, &events, 0));
+        assert!(matches!(stream.step(|| events.clone()), WatchStep::Authorize(_)));
+        stream.on_authorized();
+        assert!(stream.is_authorized(&events));
+        stream.on_admitted(&admission);
+        assert!(!stream.is_authorized(&events));
+    }
+}

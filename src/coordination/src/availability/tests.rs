@@ -73,3 +73,44 @@ fn a_gateway_ends_watches_that_it_cannot_feed() {
     assert_eq!(stalled.refuses(GET), None);
     assert!(observe(22, None).keeps_up());
 }
+
+#[test]
+fn each_obstacle_has_a_description_and_ends_only_the_calls_that_it_hinders() {
+    use CallKind::{Auth, KeepAlive, Login, Maintenance, Store, Waiting};
+    for (obstacle, text, is_immediate, hindered) in [
+        (Obstacle::Corrupt, "data differs", true, &[Store, KeepAlive, Waiting][..]),
+        (Obstacle::Quarantined, "quarantined", true, &[Auth, Store, KeepAlive, Waiting]),
+        (Obstacle::Behind, "behind", true, &[Login, Auth, Store, KeepAlive, Waiting]),
+        (Obstacle::FullDisk, "full", false, &[KeepAlive, Waiting]),
+        (Obstacle::StalledDisk, "stalled", false, &[KeepAlive, Waiting]),
+        (Obstacle::NoLeader, "no leader", false, &[KeepAlive, Waiting]),
+        (Obstacle::StalledFeed, "changes", true, &[Waiting]),
+    ] {
+        assert!(obstacle.to_string().contains(text), "{obstacle}");
+        let [fresh, lasting] =
+            [false, true].map(|is_lasting| Availability { obstacles: vec![obstacle], is_lasting });
+        assert_eq!(fresh.ends(WATCH).is_some(), is_immediate, "{obstacle}");
+        for kind in [Maintenance, Login, Auth, Store, KeepAlive, Waiting] {
+            let is_ended = lasting.ends(CallNeeds { kind, ..GET }).is_some();
+            assert_eq!(is_ended, hindered.contains(&kind), "{obstacle}: {kind:?}");
+        }
+    }
+}
+
+#[test]
+fn corrupt_data_is_no_obstacle_for_a_replica_that_repairs_itself() {
+    let obstacle = |fault_model| Obstacle::of(ProblemKind::Corrupt, &NodeStatus::default(), fault_model);
+    assert_eq!([FaultModel::Crash, FaultModel::Byzantine].map(obstacle), [Some(Obstacle::Corrupt), None]);
+}
+
+#[test]
+fn under_crash_faults_the_word_of_a_leader_that_is_heard_puts_a_node_behind() {
+    for (leader, silent_ms, expected) in [(2, 0, &[Obstacle::Behind][..]), (3, 0, &[]), (2, 9000, &[])] {
+        let mut status = status(7, [8, 7, 7]);
+        status.replica.leader = Some(NodeId(leader));
+        status.measurements.links[0].silent_ms = silent_ms;
+        let mut judge = AvailabilityJudge::default();
+        judge.node(at(0), &status, FaultModel::Crash, true);
+        assert_eq!(judge.node(at(4), &status, FaultModel::Crash, true).obstacles(), expected);
+    }
+}

@@ -77,3 +77,21 @@ impl AddressBook {
         true
     }
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn a_node_calls_back_strangers_but_neither_itself_nor_former_members() {
+        let mut book = AddressBook::new(NodeId(1), [(NodeId(2), "hint".to_owned())].into());
+        book.follow(&Configuration::bootstrap((1..=4).map(|id| (NodeId(id), "member".to_owned()))));
+        book.cut_off(&[NodeId(3)].into());
+        book.forget(NodeId(4));
+        assert_eq!(book.peers().values().collect::<Vec<_>>(), [&["member", "hint"]]);
+        let mut calls_back = |id, lane| book.call_back(NodeId(id), lane, || Some("named".to_owned()));
+        assert!(!calls_back(4, Lane::Response(0)));
+        assert_eq!([1, 2, 3, 4].map(|id| calls_back(id, Lane::Request(0))), [false, false, false, true]);
+    }
+}

@@ -73,3 +73,43 @@ impl MarkerKeeper {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::NodeId;
+    use consensusctl_wal::FaultyDisk;
+
+    use super::*;
+    use crate::HandshakeSetup;
+
+    #[test]
+    fn each_occasion_saves_its_part_and_only_a_shortage_can_wait() {
+        let disk = FaultyDisk::new();
+        let dir = PathBuf::from("/data");
+        disk.create_dir(&dir).unwrap();
+        let on_disk = || PeerMarkers::read(&disk, &dir).map(|it| (it.floor, it.reached.is_some())).unwrap();
+        let mut keeper = MarkerKeeper {
+            disk: Arc::new(disk.clone()),
+            dir: dir.clone(),
+            owner: Identity { cluster_id: 7, node: NodeId(1), protocol: "toy".to_owned() },
+            incarnation: 9,
+            has_own_file: false,
+            reached_before: None,
+            saved: PeerMarkers { floor: Some(3), ..PeerMarkers::default() },
+        };
+        let handshake = Handshake::new(HandshakeSetup::default(), PeerMarkers::default());
+        let current = keeper.current(&handshake, Commits::default());
+        keeper.save_start().unwrap();
+        assert_eq!(on_disk(), (Some(3), false));
+        keeper.save_for_stop(&current).unwrap();
+        assert_eq!(on_disk(), (Some(3), true));
+        keeper.save_for_restart(current.clone(), Some(20)).unwrap();
+        assert_eq!(on_disk(), (Some(20), true));
+
+        disk.set_capacity(Some(0));
+        assert_eq!(keeper.save_round(current.clone()).unwrap().floor, Some(20));
+        disk.set_capacity(None);
+        disk.fail_next_sync();
+        assert!(keeper.save_round(current).is_err());
+    }
+}

@@ -162,6 +162,12 @@ impl Markers {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use consensusctl_core::testing::Toy;
+    use consensusctl_core::{Configuration, Epoch, Keys, Proposal, RequestId, Time};
+    use consensusctl_wal::WalOptions;
+
     use super::*;
 
     /// Simulates a node learning that its data directory is an outdated copy. Returns the fields `set_aside` and `lost`
@@ -194,5 +200,70 @@ mod tests {
         let (_, commits) =
             Markers { own: None, of_peers: of_peers.clone() }.begin(HandshakeSetup::default(), None);
         assert_eq!(commits.add_to(PeerMarkers::default(), 9), of_peers);
+    }
+
+    const POINT: Option<CommitPoint> = Some(CommitPoint { epoch: Epoch(1), index: Index(2) });
+
+    #[test]
+    fn a_node_notes_its_own_last_command_once_its_commit_point_changes() {
+        let slots = [(3, 9), (4, 8)].map(|(index, incarnation)| {
+            let id = RequestId { origin: NodeId(1), incarnation, counter: 1 };
+            let proposal = Proposal { id, time: WallTime(0), command: "put".into() };
+            Committed::new(Index(index), Epoch(1), vec![proposal])
+        });
+        for (point, lost) in [(None, None), (POINT, Some(Index(3)))] {
+            let (_, mut commits) = Markers::default().begin(HandshakeSetup::default(), point);
+            assert_eq!(commits.add_to(PeerMarkers::default(), 9).committed, point);
+            commits.on_commit((NodeId(1), 9), &Toy, &slots);
+            assert_eq!(exposed(commits), (lost.is_some(), lost));
+        }
+    }
+
+    #[test]
+    fn a_copy_with_a_wrong_clock_loses_only_what_it_has_just_committed_alone() {
+        for (run, was_alone, lost) in [(4, true, Some(Index(3))), (4, false, None), (3, true, None)] {
+            let known = PeerMarkers { old_copy: Some(DataId(1)), floor: Some(5), ..PeerMarkers::default() };
+            let commits = Commits { answered: Some((run, Index(3))), was_alone, ..Commits::default() };
+            let written = commits.add_to(known, 4);
+            assert_eq!((written.lost, written.answered), (lost, None));
+        }
+    }
+
+    #[test]
+    fn an_exposed_copy_starts_above_all_incarnations_that_it_may_have_used() {
+        let id = DataId::new(1, 1);
+        let of_peers = PeerMarkers {
+            old_copy: Some(id),
+            floor: Some(50),
+            set_aside: true,
+            committed: POINT,
+            ..PeerMarkers::default()
+        };
+        let markers = Markers { own: None, of_peers };
+        for (clock, floor) in [(51, 50), (50, 50), (49, 50 + UNSEEN_INCARNATIONS + 7)] {
+            let config = EngineConfig::<Toy> {
+                id: NodeId(1),
+                cluster_id: 7,
+                keys: Keys::default(),
+                configuration: Configuration::default(),
+                data_dir: "/data".into(),
+                create: Some(id),
+                known: None,
+                set_aside: None,
+                committed: None,
+                started: WallTime(clock),
+                seed: 7,
+                now: Time::ZERO,
+                request_timeout: Duration::ZERO,
+                wal: WalOptions::default(),
+                piece_bytes: 1,
+                options: (),
+                attack: None,
+            };
+            let config = markers.inform(config, id);
+            assert_eq!((config.started, config.create), (WallTime(floor + 1), Some(id.above(floor))));
+            assert_eq!(config.known, Some((RollbackMarker::beyond(id), id.above(floor))));
+            assert_eq!((config.set_aside, config.committed), (Some(id), POINT));
+        }
     }
 }

@@ -208,4 +208,43 @@ mod tests {
             assert_eq!(monitor.report(at(ms)).packets_arrive, arrive);
         }
     }
+
+    #[test]
+    fn an_echo_leaves_out_the_time_at_the_peer_and_ends_with_silence() {
+        let mut monitor = LinkMonitor::default();
+        monitor.on_heartbeat(at(1000), WallTime(0), Heartbeat { sent: at(50), ..Heartbeat::default() });
+        let answer = Heartbeat { echo: monitor.echo(at(1030)), ..Heartbeat::default() };
+        assert_eq!(
+            LinkMonitor::default().on_heartbeat(at(87), WallTime(0), answer),
+            Some(Duration::from_millis(7))
+        );
+        assert_eq!(monitor.report(at(1030)).silent_ms, 30);
+        assert_eq!(monitor.echo(at(1000) + SILENCE_TIMEOUT), None);
+        monitor.on_connected();
+        assert_eq!(monitor.echo(at(1030)), None);
+    }
+
+    #[test]
+    fn a_peer_is_deaf_after_several_heartbeats_without_echo_that_are_no_backlog() {
+        let mut monitor = measure(|_| Some(1));
+        assert!(!monitor.report(at(11_000)).is_deaf);
+        let first_deaf = (20_000..22_000).step_by(100).find(|ms| {
+            monitor.on_heartbeat(at(*ms), WallTime(0), Heartbeat::default());
+            monitor.report(at(*ms)).is_deaf
+        });
+        assert_eq!(first_deaf, Some(20_800));
+    }
+
+    #[test]
+    fn samples_are_limited_by_age_and_by_number() {
+        for (interval_ms, kept) in [(1000, 11), (300, 34), (10, MAX_SAMPLES)] {
+            let mut monitor = LinkMonitor::default();
+            for number in 0..200 {
+                monitor.on_heartbeat(at(number * interval_ms), WallTime(0), Heartbeat::default());
+            }
+            assert_eq!(monitor.samples.len(), kept);
+        }
+        let stale = measure(|n| (n % 2 == 1).then_some(1)).report(at(10_900) + RECENT_WINDOW);
+        assert_eq!((stale.round_trip, stale.loss_per_mille), (None, 0));
+    }
 }

@@ -231,3 +231,30 @@ fn an_empty_node_is_exposed_by_a_marker_from_before_the_first_record() {
     greet(&mut lost, &mut peer, Time::ZERO).unwrap();
     assert_eq!(greet(&mut unproven(), &mut peer, Time::ZERO).unwrap_err().to_string(), OLD_COPY);
 }
+
+#[test]
+fn nodes_need_the_same_shared_options() {
+    let greet = |theirs| {
+        let [mut node, mut witness] = [theirs, 8].map(|window| {
+            let mut handshake = run(None, DataId::BOOTSTRAP, (0, 0), 10);
+            handshake.setup.shared_options.insert("window".to_owned(), window);
+            handshake
+        });
+        greet(&mut node, &mut witness, Time::ZERO)
+    };
+    assert_eq!(greet(8), Ok(()));
+    assert!(greet(9).unwrap_err().to_string().starts_with("node 1 has window = 9, but this replica has 8"));
+}
+
+#[test]
+fn a_node_restarts_on_the_word_of_a_peer_unless_its_successor_is_running() {
+    let directory = DataId::new(5, 1);
+    for (data_id, exposed_by) in [(directory, Some(WITNESS)), (DataId::new(6, 1), None)] {
+        let mut node = run(None, directory, (19, 40), 20);
+        let mut message = witness(None, Time::ZERO).greeting(NODE, Time::ZERO, false);
+        message.remembered.as_mut().unwrap().marker =
+            RollbackMarker { data_id, incarnation: 20, last_lsn: Lsn(51) };
+        assert!(node.verify(WITNESS, "b", &message, Time::ZERO).is_err());
+        assert_eq!(node.witness(), exposed_by);
+    }
+}

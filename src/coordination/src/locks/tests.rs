@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use consensusctl_kv::{
-    KeyValue, LeaseOp, Op, PutRequest, RangeRequest, Response, Store, TxnRequest, TxnResponse,
+    Change, Changes, EventBuffer, KeyValue, LeaseOp, Op, PutRequest, RangeRequest, Response, Store,
+    TxnRequest, TxnResponse, Update,
 };
 
 use crate::{QueueCall, QueueStep, WaitQueue};
@@ -241,4 +242,54 @@ fn a_call_at_a_node_that_is_cut_off_leaves_nothing_behind() {
         world.cancel();
         assert!(world.leftovers.is_empty(), "{method:?}");
     }
+}
+
+#[test]
+fn the_size_of_a_request_counts_every_copy_of_the_key() {
+    let key = queue().key_of(CLIENT);
+    let length = key.len();
+    assert_eq!(QueueCall::acquire(&queue(), CLIENT, "value".into()).request_bytes(), 3 * length + 5);
+    assert_eq!(QueueCall::proclaim(key.clone(), 1, "value".into()).request_bytes(), 2 * length + 5);
+    assert_eq!(QueueCall::unlock(key).request_bytes(), 3 * length);
+}
+
+#[test]
+fn a_waiter_wakes_only_if_its_predecessor_may_have_changed() {
+    let write = |lease, through| {
+        let kv = KeyValue { key: queue().key_of(lease), mod_revision: through, ..KeyValue::default() };
+        Update::Changes(Changes { through, changes: vec![Change { is_deletion: false, kv, prev_kv: None }] })
+    };
+    let mut world = World::new(true, 1, 0);
+    world.begin(Method::Acquire);
+    for _ in 0..3 {
+        world.advance();
+    }
+    let now = world.store.revision();
+    for (update, wakes) in [
+        (write(RIVAL, now + 1), true),
+        (write(CLIENT, now + 1), false),
+        (Update::Permissions, false),
+        (Update::Jump(now), false),
+        (Update::Jump(now + 1), true),
+        (Update::Jump(now - 1), true),
+    ] {
+        let (_, mut call) = world.current.clone().unwrap();
+        let mut events = EventBuffer::new(1000);
+        events.push(write(RIVAL, now));
+        assert!(!call.on_changes(&events), "the waiter has read this revision");
+        events.push(update);
+        assert_eq!(call.on_changes(&events), wakes, "{events:?}");
+    }
+}
+
+#[test]
+fn a_queue_is_read_by_age_one_key_at_a_time() {
+    let mut store = Store::new();
+    for key in ["a", "lock/3", "lock/1", "lock/2"] {
+        store.execute(&Op::Put(PutRequest { key: key.into(), ..PutRequest::default() })).unwrap();
+    }
+    let keys = |read| store.range(&read).unwrap().kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>();
+    assert_eq!(keys(queue().first()), ["lock/3"]);
+    assert_eq!(keys(queue().last_before(store.revision())), ["lock/1"]);
+    assert_eq!(queue().keys().key, "lock/");
 }

@@ -159,4 +159,17 @@ pub(super) mod tests {
             "which should vote now"
         );
     }
+
+    #[test]
+    fn scaling_skips_former_ids_and_removes_the_highest_voters() {
+        let mut now = members(7, &[(1, MemberRole::Voter), (2, MemberRole::Learner)]);
+        now.removed.insert(NodeId(3));
+        let mut desired = DesiredMembers::from(&now);
+        desired.scale(3, &now).unwrap();
+        desired.scale(2, &now).unwrap();
+        assert_eq!(desired.voters(), [1, 4].map(NodeId).into());
+        assert_eq!(desired.reused_id(&now), None);
+        desired.add(Some(NodeId(3)), None, true, &now).unwrap();
+        assert_eq!(desired.reused_id(&now), Some(NodeId(3)));
+    }
 }

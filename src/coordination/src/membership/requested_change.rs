@@ -101,4 +101,12 @@ mod tests {
         assert_eq!(change.next_step(&before), RequestStep::Wait);
         assert_eq!(change.next_step(&members(9, &[(1, MemberRole::Voter)])), RequestStep::Superseded);
     }
+
+    #[test]
+    fn a_change_is_superseded_if_the_new_voter_ends_up_as_a_learner() {
+        let (mut change, before) = adding();
+        change.on_begun(&before);
+        let after = members(9, &[(1, MemberRole::Voter), (2, MemberRole::Learner)]);
+        assert_eq!(change.next_step(&after), RequestStep::Superseded);
+    }
 }

@@ -323,6 +323,8 @@ impl CurrentMembers {
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_core::{Scheme, SecretKey};
+
     use super::*;
 
     fn roles(voters: &[u64], learners: &[u64]) -> BTreeMap<NodeId, bool> {
@@ -395,5 +397,66 @@ mod tests {
         let leave = |up| members(roles(&[2, 3, 4, 5], &[1]), up).next_step(&desired(&[2, 3, 4, 5], &[]));
         assert_eq!(leave(&[2, 3]), waits_for(&[4, 5]));
         assert!(matches!(leave(&[2, 3, 5]), ChangeStep::Take(_)), "a quorum has everything");
+    }
+
+    fn checkpoint(index: u64, min_faults: usize) -> TrustedCheckpoint {
+        TrustedCheckpoint { index: Index(index), min_faults, ..TrustedCheckpoint::default() }
+    }
+
+    #[test]
+    fn a_search_ends_at_the_newest_proof_once_a_quorum_is_there() {
+        for (claimed, provers, is_found) in [([7, 7, 7, 99], 4, true), ([7, 7, 0, 5], 3, false)] {
+            let mut now = members(roles(&[1, 2, 3, 4], &[]), &[1, 2, 3, 4]);
+            for (claim, index) in now.claims.values_mut().zip(claimed) {
+                claim.configuration = Index(index);
+            }
+            let mut search = MemberSearch::new(checkpoint(1, 1), Configuration::default(), 4, now.claims);
+            assert_eq!(search.provers().len(), provers);
+            for index in [5, 7, 6] {
+                let mut configuration = now.configuration.clone();
+                configuration.index = Index(index);
+                search.on_proof(Ok(ProvenMembers { configuration, checkpoint: checkpoint(index, 1) }));
+            }
+            assert_eq!(search.is_done(), is_found);
+            assert_eq!(search.finish().is_ok(), is_found);
+        }
+    }
+
+    #[test]
+    fn the_file_demands_a_higher_f_only_once_every_member_has_adopted_it() {
+        for (up, f_before, f_after, step) in [
+            (&[1, 2, 3][..], 0, 0, ChangeStep::Spread([NodeId(4)].into())),
+            (&[1, 2, 3, 4], 0, 1, ChangeStep::Done),
+            (&[1, 2, 3], 1, 1, ChangeStep::Done),
+        ] {
+            let mut now = members(roles(&[1, 2, 3, 4], &[]), up);
+            now.checkpoint = checkpoint(7, 1);
+            now.trusted = checkpoint(3, f_before);
+            assert_eq!(now.next_step(&desired(&[1, 2, 3, 4], &[])), step);
+            assert_eq!(now.new_checkpoint(now.trusted), Some(checkpoint(7, f_after)));
+            assert_eq!(now.new_checkpoint(checkpoint(8, 1)), None, "another command got further");
+        }
+    }
+
+    #[test]
+    fn the_file_accepts_a_lower_f_before_the_change_is_signed() {
+        let specs = (1..=4).map(|id| (NodeId(id), MemberSpec::new(String::new(), true)));
+        let change = MembershipChange::new(Index(7), specs.collect());
+        let lowered = |min_faults| CurrentMembers::checkpoint_before(&change, checkpoint(7, min_faults));
+        assert_eq!([0, 1, 2].map(lowered), [None, None, Some(checkpoint(7, 1))]);
+    }
+
+    #[test]
+    fn a_key_or_an_address_needs_a_step_only_if_it_is_new() {
+        let id = NodeId(1);
+        let now = members(roles(&[1], &[]), &[1]);
+        let file = [(id, (String::new(), None))].into();
+        let key = Some(SecretKey::from_seed(Scheme::Ed25519, [1; 32]).public());
+        assert_eq!(now.key_change((id, None), &file), Ok(None));
+        assert_eq!(now.key_change((id, key), &file).unwrap().unwrap().members[&id].key, key);
+        for (address, step) in [("", ChangeStep::Done), ("moved", ChangeStep::Take(now.roles()))] {
+            let members = [(id, (Some(address.to_owned()), true))].into();
+            assert_eq!(now.next_step(&DesiredMembers { members, ..DesiredMembers::default() }), step);
+        }
     }
 }

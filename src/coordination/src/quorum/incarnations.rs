@@ -69,4 +69,14 @@ mod tests {
         let next = numbers.next(NOW, ahead, u64::MAX);
         assert!(next > ahead && next - ahead < 2 * (TICKS_IN_AN_HOUR << PROCESS_BITS), "{ahead} {next}");
     }
+
+    #[test]
+    fn a_number_follows_the_clock_unless_the_replicas_refuse_that_tick() {
+        let number = |tick: u64| (tick << PROCESS_BITS) + 7;
+        let next = |above, random| Incarnations::new(7).next(Duration::from_nanos(number(50)), above, random);
+        assert_eq!(next(number(49), 5), number(50));
+        assert_eq!(next(number(50), 0), number(51));
+        assert_eq!(next(number(50), TICKS_IN_AN_HOUR + 5), number(56));
+        assert!(Duration::from_nanos(next(number(50), u64::MAX) - number(50)) <= Duration::from_hours(1));
+    }
 }

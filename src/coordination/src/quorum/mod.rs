@@ -3,4 +3,6 @@
 pub(crate) mod calls;
 pub(crate) mod incarnations;
 pub(crate) mod read;
+#[cfg(test)]
+mod tests;
 pub(crate) mod watch;

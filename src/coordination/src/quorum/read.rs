@@ -266,4 +266,31 @@ mod tests {
             assert_eq!(steps.find(|step| !matches!(step, ReadStep::Ask(..))), Some(ReadStep::Order));
         }
     }
+
+    #[test]
+    fn a_read_of_one_key_is_not_worth_a_second_round_trip() {
+        for (end, qualifies) in [("", false), ("z", true)] {
+            let range = RangeRequest { range_end: end.into(), ..RangeRequest::default() };
+            let command = Command { session: None, op: Op::Range(range.clone()) };
+            assert_eq!(ReadAgreement::range_of(&command), qualifies.then_some(&range));
+        }
+    }
+
+    #[test]
+    fn a_result_that_is_too_large_is_not_read_again() {
+        let limit = ReadSummary::MAX_WHOLE_BYTES;
+        let (mut read, _) = start(7, limit);
+        let summary = Some(ReadSummary::of(Err(KvError::ResultTooLarge), limit));
+        read.on_answer(3, limit, summary.clone());
+        assert_eq!(read.on_answer(2, limit, summary), ReadStep::Done(Err(KvError::ResultTooLarge)));
+    }
+
+    #[test]
+    fn a_signed_summary_fits_no_other_read() {
+        let [signed, others @ ..] = [(1, 2, "a", "b"), (9, 2, "a", "b"), (1, 9, "a", "b"), (1, 2, "ab", "")]
+            .map(|(cluster, nonce, range, summary)| {
+                ReadSummary::statement(cluster, nonce, &range.into(), &summary.into())
+            });
+        assert!(!others.contains(&signed));
+    }
 }

@@ -335,4 +335,43 @@ mod tests {
         assert_eq!(agreement.accept(), Some(changes(3, &[(3, "b")])));
         assert!(agreement.listens_to(0), "what the others have contradicted is dropped");
     }
+
+    #[test]
+    fn a_watch_ends_only_for_a_reason_that_an_honest_replica_gives() {
+        use ReportEnd::{Compacted, Refused, TooLarge};
+        for (reports, expected) in [
+            (&[Compacted(99), Compacted(3)][..], Some(Compacted(3))),
+            (&[Compacted(2), Compacted(2)], None),
+            (&[TooLarge(5), TooLarge(5), Refused], Some(TooLarge(5))),
+            (&[TooLarge(5), Compacted(9), Refused], Some(Refused)),
+        ] {
+            let mut agreement = agreement();
+            let mut ends: Vec<_> = (0..)
+                .zip(reports)
+                .map(|(replica, end)| agreement.on_report(replica, Err(*end)).end)
+                .collect();
+            assert_eq!(ends.pop(), Some(expected), "{reports:?}");
+            assert!(ends.iter().all(Option::is_none), "{reports:?}");
+        }
+    }
+
+    #[test]
+    fn false_compactions_cause_one_restart_per_accepted_revision() {
+        let mut agreement = agreement();
+        for revision in 2..5 {
+            assert_eq!(agreement.next_revision(), revision);
+            assert!(agreement.on_report(0, Err(ReportEnd::Compacted(revision))).restart.is_empty());
+            agreement.on_report(3, Err(ReportEnd::Compacted(revision + 1)));
+            agreement.add(1, changes(revision, &[]));
+            assert_eq!(agreement.on_report(2, Ok(changes(revision, &[]))).restart, [0, 3]);
+        }
+    }
+
+    #[test]
+    fn changes_that_go_back_are_not_kept() {
+        let mut reports = Reports::default();
+        reports.add(changes(4, &[(2, "accepted"), (4, "a"), (3, "out of order")]), 2);
+        reports.add(changes(4, &[(4, "repeated")]), 2);
+        assert_eq!(reports.changes, [(4, changes(4, &[(4, "a")]).changes)]);
+    }
 }
