@@ -352,3 +352,6 @@ impl Replica {
         );
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -12,3 +12,6 @@ pub(crate) mod record;
 pub(crate) mod requests;
 pub(crate) mod transfer;
 pub(crate) mod views;
+
+#[cfg(test)]
+pub(crate) mod tests;

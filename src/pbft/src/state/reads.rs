@@ -260,4 +260,14 @@ mod tests {
         assert_eq!(reads.on_executed(at(11), id(2)), [ReadId(1)]);
         assert!(reads.needs_barrier(at(11)), "the next read does not wait");
     }
+
+    #[test]
+    fn the_next_round_starts_once_a_quorum_has_answered_and_is_repeated_in_each_interval() {
+        let (mut reads, round) = with_one_read();
+        reads.add(at(0), vec![ReadId(2)]);
+        assert_eq!((reads.ask(at(0), 3), reads.deadline()), (None, Some(at(1))));
+        report(&mut reads, round, &[5, 5, 5]);
+        let asked = [0, 0, 1].map(|time| reads.ask(at(time), 3).map(|round| round.number));
+        assert_eq!(asked, [Some(2), None, Some(2)]);
+    }
 }

@@ -2,6 +2,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::message::{Batch, REQUEST_SPAN};
+use crate::state::tests::at;
 use crate::testing::{CLIENT, Signers};
 
 fn id(counter: u64) -> RequestId {
@@ -301,4 +302,34 @@ fn only_a_full_slot_is_a_reason_to_make_the_next_request_wait() {
     assert_eq!(ordered(&second, 20, 2), Some(millis(20)), "it had to wait for the first slot");
     assert_eq!(ordered(&Batch::default(), 300, 3), None);
     assert_eq!(ordered(&third, 1, 4), Some(millis(301)), "the null request left space for it");
+}
+
+#[test]
+fn a_request_is_relayed_with_growing_pauses_until_it_is_ordered() {
+    let (mut pool, signers) = pool();
+    let request = signers.request([2]);
+    let name = request.signature;
+    let pause = Duration::from_millis(2);
+    pool.admit(request.clone(), Time::ZERO, &Options::default());
+    assert_eq!(pool.first_unordered(9), [name]);
+    assert_eq!([1, 2].map(|now| pool.neglected(at(now), pause, 9).len()), [0, 1]);
+    let relayed: Vec<u64> = (0..20).filter(|now| pool.relay(&name, at(*now), pause).is_some()).collect();
+    assert_eq!(relayed, [0, 2, 6, 14]);
+    pool.note_ordered(&Batch(vec![request]), Sequence(1), &Options::default());
+    assert!(pool.relay(&name, at(99), pause).is_none() && pool.neglected(at(99), pause, 9).is_empty());
+}
+
+#[test]
+fn a_single_request_may_fill_the_pool_exactly_and_leaves_with_its_client() {
+    let (mut pool, signers) = pool();
+    let request = signers.request([2, 3, 4]);
+    let size = request.size() + 3 * COMMAND_BYTES;
+    for (max_pending_bytes, admitted) in [(size - 1, 0), (size, 1)] {
+        pool.admit(request.clone(), Time::ZERO, &Options { max_pending_bytes, ..Options::default() });
+        assert_eq!((pool.admitted(), pool.requests().len() as u64), (admitted, admitted));
+    }
+    for is_known in [true, false] {
+        pool.retain_clients(|_| is_known);
+        assert_eq!(pool.is_empty(), !is_known);
+    }
 }
