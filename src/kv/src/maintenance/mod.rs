@@ -7,3 +7,6 @@ pub(crate) mod quota;
 pub(crate) mod space;
 pub(crate) mod voter;
 pub(crate) mod votes;
+
+#[cfg(test)]
+mod tests;

@@ -322,4 +322,20 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn interpolation_leaves_only_a_few_slots_to_search() {
+        let mut bucket = Bucket::new();
+        let content =
+            Content { at: Moment { revision: 1, sub: 0 }, create: 1, count: 1, value: None, lease: 0 };
+        for key in (0..1100_u32).map(u32::to_be_bytes) {
+            let mut hash = HashPrefix::hash(&key);
+            hash.0[0] = 7;
+            hash.0[1] &= 0x0f;
+            bucket.push(&hash, &key, |_| content);
+            assert!(bucket.slots.capacity() <= bucket.slots.len() * 17 / 16, "the bucket wastes memory");
+        }
+        let searched: usize = bucket.slots.iter().map(|slot| bucket.around(slot.name).len()).sum();
+        assert!(searched < 5 * bucket.slots.len(), "{searched}");
+    }
 }

@@ -203,3 +203,31 @@ impl Deleted {
         (&self.keys.entries[position], Moment { sub: self.at.sub + before, ..self.at })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A leaf of one-byte keys, of which every third is deleted.
+    fn leaf(keys: impl Iterator<Item = u8>) -> Leaf {
+        let entry = |key: &[u8]| IndexEntry { key: key.into(), name: HashPrefix::of(key), lease: 0 };
+        keys.map(|key| (entry(&[key]), key % 3 > 0)).collect()
+    }
+
+    #[test]
+    fn a_deletion_of_few_keys_does_not_keep_the_other_entries_in_memory() {
+        let kept = |positions| leaf(0..12).delete(positions).entries.len();
+        assert_eq!([0b110, 0b1_0110].map(kept), [2, 12]);
+    }
+
+    #[test]
+    fn a_cut_divides_the_keys_and_shrinks_a_leaf_that_is_mostly_empty() {
+        for (end, capacity) in [(8, 16), (14, 16), (15, 3)] {
+            let mut rest = leaf(0..16);
+            let cut = rest.cut((Bound::Included(&[2]), Bound::Excluded(&[end])));
+            assert_eq!(cut.existing, leaf(2..end).existing);
+            assert_eq!(rest.existing, leaf((0..2).chain(end..16)).existing);
+            assert_eq!(rest.entries.capacity(), capacity);
+        }
+    }
+}

@@ -349,3 +349,6 @@ impl Writer<'_> {
         current
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -247,3 +247,6 @@ fn numbered<N: Decode + Ord + Copy + Into<u64>>(
     }
     Ok(items)
 }
+
+#[cfg(test)]
+mod tests;

@@ -473,3 +473,59 @@ fn a_backup_replaces_only_the_pinned_snapshot_of_its_own_user() {
     });
     assert_eq!(digests.map(|digest| store.pinned_snapshot(&digest).is_some()), [true, false, true]);
 }
+
+#[test]
+fn the_store_manages_and_authorizes_users_as_the_model_does() {
+    let generator = Generator::default();
+    let rng = &mut consensusctl_core::simulation::Rng::new(1, 0);
+    let mut store = Store::default();
+    let mut model = Model::default();
+    let mut compare = |user: &str, op| {
+        let payload =
+            Payload::Client(Credential::Certificate(user.to_owned()), Command { session: None, op });
+        let reply = propose(&mut store, 1, &payload);
+        model.begin_slot(store.applied());
+        assert_eq!(reply, model.apply(NodeId(1), &payload, &reply), "{payload:?}");
+    };
+    for _ in 0..400 {
+        for op in
+            [add_user(ROOT, 0), role(ROOT, ROOT), Op::Auth(AuthOp::Enable), Op::Auth(generator.auth_op(rng))]
+        {
+            compare(ROOT, op);
+        }
+        for user in Generator::USERS {
+            compare(user, generator.key_op(rng));
+            compare(user, Op::Lease(generator.lease_op(rng)));
+            compare(user, Op::Auth(generator.auth_op(rng)));
+        }
+    }
+}
+
+#[test]
+fn a_user_may_do_with_a_lease_what_they_may_do_with_its_keys() {
+    let [root, alice] = [ROOT, "alice"].map(|name| Credential::Certificate(name.to_owned()));
+    for (key, reads, writes) in
+        [("a", true, false), ("b", true, true), ("x", false, true), ("z", false, false)]
+    {
+        let store = &mut protected(StoreConfig::default());
+        let attach = |key| Op::Put(PutRequest { lease: 7, ..super::put(key, "") });
+        by(store, &root, Op::Lease(LeaseOp::Grant { id: 7, ttl: 9 })).unwrap();
+        by(store, &root, attach(key)).unwrap();
+        for (op, is_allowed) in [
+            (Op::Lease(LeaseOp::List), reads),
+            (Op::Lease(LeaseOp::Show { id: 7, keys: true }), reads),
+            (Op::Lease(LeaseOp::Show { id: 7, keys: false }), reads || writes),
+            (attach("d"), writes),
+            (Op::Lease(LeaseOp::Revoke(7)), writes),
+        ] {
+            assert_eq!(by(store, &alice, op.clone()).is_ok(), is_allowed, "{op}, with the key {key}");
+        }
+    }
+}
+
+#[test]
+fn an_operator_who_has_lost_the_password_can_disable_auth() {
+    let mut store = protected(StoreConfig::default());
+    store.disable_auth();
+    store.execute(&write("z")).unwrap();
+}

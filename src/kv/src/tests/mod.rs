@@ -7,8 +7,9 @@ mod deletions;
 mod etcd;
 mod generate;
 mod leases;
+mod limits;
 mod model;
-mod pinned;
+pub(crate) mod pinned;
 mod requests;
 mod sessions;
 mod size;
@@ -44,24 +45,24 @@ fn restored(empty: Store, snapshot: &dyn Snapshot) -> Store {
     restore.finish().unwrap()
 }
 
-fn put(key: &str, value: &str) -> PutRequest {
+pub(crate) fn put(key: &str, value: &str) -> PutRequest {
     PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }
 }
 
-fn get(key: &str) -> RangeRequest {
+pub(crate) fn get(key: &str) -> RangeRequest {
     RangeRequest { key: bytes(key), ..RangeRequest::default() }
 }
 
-fn delete(key: &str, range_end: &str) -> DeleteRangeRequest {
+pub(crate) fn delete(key: &str, range_end: &str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: bytes(key), range_end: bytes(range_end), prev_kv: false }
 }
 
-fn bytes(text: &str) -> Bytes {
+pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
 /// A store with the given keys, written one after the other.
-fn store_with(keys: &[(&str, &str)]) -> Store {
+pub(crate) fn store_with(keys: &[(&str, &str)]) -> Store {
     let mut store = Store::default();
     for (key, value) in keys {
         store.execute(&Op::Put(put(key, value))).unwrap();

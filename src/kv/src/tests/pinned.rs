@@ -19,7 +19,7 @@ fn permission(access: Access) -> Permission {
     Permission { keys: KeyRange { key: bytes("a"), range_end: bytes("b") }, access }
 }
 
-fn txn() -> TxnRequest {
+pub(crate) fn txn() -> TxnRequest {
     let compare = |(result, target)| Compare { result, target, key: bytes("a"), range_end: bytes("b") };
     let compares = [
         (CompareResult::Equal, CompareTarget::Version(1)),
@@ -96,7 +96,7 @@ fn auth_ops() -> Vec<AuthOp> {
     ops
 }
 
-fn ops() -> Vec<Op> {
+pub(crate) fn ops() -> Vec<Op> {
     let mut ops = vec![
         Op::Range(get("k")),
         Op::Put(put("k", "v")),
@@ -141,7 +141,7 @@ fn payloads(token: &Token) -> Vec<Payload> {
     payloads
 }
 
-fn replies() -> Vec<Reply> {
+pub(crate) fn replies() -> Vec<Reply> {
     let revision = 9;
     let key = bytes("k");
     let value = bytes("v");

@@ -46,4 +46,5 @@ fn the_size_follows_puts_deletes_and_compactions() {
     let revision = store.revision();
     execute(&mut store, &Op::Compact(CompactionRequest { revision }));
     assert_eq!(store.bytes(), 3 + 1, "only readable versions count");
+    assert_eq!(store.machine.size_hint() as u64, store.memory());
 }

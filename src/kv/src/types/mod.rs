@@ -16,3 +16,6 @@ pub(crate) mod response;
 pub(crate) mod settings;
 pub(crate) mod token;
 pub(crate) mod validate;
+
+#[cfg(test)]
+mod tests;

@@ -166,4 +166,13 @@ mod tests {
         assert_eq!(revisions(&buffer, 0), [3, 4, 5]);
         assert!(buffer.has_all_from(3) && !buffer.has_all_from(2));
     }
+
+    #[test]
+    fn changes_of_permissions_are_counted_across_jumps() {
+        let mut buffer = EventBuffer::default();
+        for update in [Update::Permissions, Update::Jump(4), Update::Permissions] {
+            buffer.push(update);
+        }
+        assert_eq!(buffer.permissions(), 2);
+    }
 }

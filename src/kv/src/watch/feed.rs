@@ -69,3 +69,27 @@ impl Observer<Store> for ChangeFeed {
 fn position(store: &Store) -> (i64, u64) {
     (store.revision(), store.auth_status().version())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{delete, put};
+    use crate::{AuthOp, Op, StoreConfig};
+
+    #[test]
+    fn small_changes_are_merged_and_large_ones_are_reported_as_jumps() {
+        let mut store = Store::with_config(StoreConfig { max_reported_changes: 1, ..StoreConfig::default() });
+        let mut feed = ChangeFeed::default();
+        let add_role = Op::Auth(AuthOp::AddRole("role".to_owned()));
+        for op in [Op::Put(put("a", "")), Op::Put(put("b", "")), add_role, Op::DeleteRange(delete("a", "z"))]
+        {
+            feed.set_watched(true, &store);
+            store.execute(&op).unwrap();
+            feed.on_applied(&store);
+        }
+        let both_puts = Update::Changes(store.changes(&KeyRange::ALL, 2, 400).unwrap());
+        assert!(feed.drain().eq([Update::Jump(1), both_puts, Update::Permissions, Update::Jump(4)]));
+        feed.on_replaced(&Store::new());
+        assert!(feed.drain().eq([Update::Permissions, Update::Jump(1)]));
+    }
+}

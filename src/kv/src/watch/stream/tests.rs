@@ -334,3 +334,125 @@ fn a_watch_of_a_future_revision_is_told_of_no_earlier_progress() {
         node.put("a", "2");
     }
 }
+
+/// A node at revision 1, and a stream with these watches whose creation has been confirmed.
+fn watching(limits: WatchLimits, requests: &[WatchRequest]) -> (Node, Watches) {
+    let mut node = Node::default();
+    let mut watches = Watches::new(limits);
+    node.jump();
+    for request in requests {
+        watches.create(request.clone(), &node.buffer);
+    }
+    node.serve(&mut watches);
+    (node, watches)
+}
+
+#[test]
+fn each_limit_divides_the_changes_into_responses() {
+    let usual = WatchLimits::default();
+    // A change takes 201 bytes.
+    for (limits, expected) in [
+        (usual, &[5][..]),
+        (WatchLimits { response_bytes: 402, ..usual }, &[3, 2]),
+        (WatchLimits { max_compared: 2, ..usual }, &[3, 2]),
+        (WatchLimits { max_queued: 2, ..usual }, &[3, 2]),
+        (WatchLimits { fragment_bytes: 402, ..usual }, &[2, 2, 1]),
+        (WatchLimits { fragment_bytes: 1, ..usual }, &[1; 5]),
+    ] {
+        let request = WatchRequest { fragment: true, ..watch(KeyRange::ALL, 0) };
+        let (mut node, mut watches) = watching(limits, &[request]);
+        for key in ["a", "b", "c", "d", "e"] {
+            node.put(key, "");
+        }
+        let sizes: Vec<_> = node.serve(&mut watches).chunks(1).map(|one| changes(one).len()).collect();
+        assert_eq!(sizes, expected, "{limits:?}");
+    }
+}
+
+#[test]
+fn watches_beyond_twice_the_limit_of_the_queue_read_the_revision_later() {
+    let limits = WatchLimits { max_queued: 3, ..WatchLimits::default() };
+    let (mut node, mut watches) = watching(limits, &vec![watch(KeyRange::ALL, 0); 9]);
+    for _ in 0..2 {
+        node.put("a", "");
+        watches.advance(&node.buffer);
+        assert_eq!(watches.responses.len(), 7);
+        assert_eq!(changes(&node.serve(&mut watches)).len(), 9);
+    }
+}
+
+#[test]
+fn a_stream_skips_only_a_few_changes_and_only_if_nobody_watches_them() {
+    let requests = [keys("a", ""), keys("b", "c"), keys("d", ""), keys("d", "e")].map(|keys| watch(keys, 0));
+    for (key, count, skips) in [("a", 1, false), ("b", 1, false), ("d", 32, true), ("d", 33, false)] {
+        let (mut node, mut watches) = watching(WatchLimits::default(), &requests);
+        watches.cancel(2);
+        watches.cancel(3);
+        (0..count).for_each(|_| node.put(key, ""));
+        assert_eq!(watches.skip(&node.buffer), skips, "{count} changes of {key}");
+        node.serve(&mut watches);
+        node.put("z", "");
+        assert!(watches.skip(&node.buffer), "earlier changes do not count");
+    }
+}
+
+#[test]
+fn a_stream_follows_revisions_without_changes_and_notices_when_the_store_goes_back() {
+    let (mut node, mut watches) = watching(WatchLimits::default(), &[watch(KeyRange::ALL, 0)]);
+    node.put("a", "1");
+    node.buffer.push(Update::Changes(Changes { through: 5, changes: Vec::new() }));
+    assert!(!watches.advance(&node.buffer));
+    assert_eq!(watches.next_response().unwrap().revision, 5);
+    for revision in [6, 5, 4] {
+        node.buffer.push(Update::Jump(revision));
+        assert_eq!(watches.are_ahead_of(&node.buffer), revision == 4);
+    }
+}
+
+#[test]
+fn a_failed_read_or_a_cancellation_ends_only_its_own_watch() {
+    let (mut node, mut watches) = watching(WatchLimits::default(), &KEYS.map(|key| watch(keys(key, ""), 0)));
+    node.put("c", "1");
+    node.jump();
+    watches.advance(&node.buffer);
+    watches.next_read().unwrap();
+    watches.cancel(1);
+    watches.on_failed_read("broken".to_owned());
+    let responses = node.serve(&mut watches);
+    assert_eq!((responses[0].id, &responses[0].what), (1, &WatchResponseKind::Cancelled));
+    assert_eq!((responses[1].id, &responses[1].what), (0, &WatchResponseKind::Failed("broken".to_owned())));
+    assert_eq!(changes(&responses), ["2 c=1"]);
+    assert!(watches.keys().eq([&keys("c", "")]));
+}
+
+#[test]
+fn a_watch_that_is_behind_reports_progress_on_request_and_takes_the_rest_from_the_buffer() {
+    let mut node = Node::default();
+    let mut watches = Watches::default();
+    (0..3).for_each(|_| node.put("other", ""));
+    node.jump();
+    node.put("a", "1");
+    watches.create(watch(keys("a", ""), 2), &node.buffer);
+    watches.next_response().unwrap();
+    for (through, reported) in [(2, None), (3, Some(3)), (4, Some(5))] {
+        assert_eq!(watches.next_read().unwrap().from, through);
+        watches.on_read(Ok(Changes { through, changes: Vec::new() }), &node.buffer);
+        assert_eq!(watches.next_response().map(|response| response.revision), reported);
+        watches.request_progress();
+    }
+    assert_eq!(watches.next_read(), None);
+}
+
+#[test]
+fn a_filter_leaves_out_puts_or_deletions() {
+    for (no_put, expected) in [(false, ["2 a=1"]), (true, ["4 a"])] {
+        let request = WatchRequest { no_put, no_delete: !no_put, ..watch(keys("a", ""), 0) };
+        let (mut node, mut watches) = watching(WatchLimits::default(), std::slice::from_ref(&request));
+        node.put("a", "1");
+        node.put("b", "2");
+        node.delete("a");
+        assert_eq!(changes(&node.serve(&mut watches)), expected);
+        let selected = node.buffer.from(0).filter(|change| request.selects(change));
+        assert!(selected.map(|change| text(change)).eq(expected));
+    }
+}
