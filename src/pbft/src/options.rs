@@ -280,4 +280,30 @@ mod tests {
         let some: Options = serde_json::from_str(r#"{"window": 512}"#).unwrap();
         assert_eq!((some.window, some.checkpoint_interval), (512, 128));
     }
+
+    #[test]
+    fn settings_may_reach_their_limits() {
+        let defaults = Options::default();
+        let options = Options {
+            window: MAX_WINDOW,
+            max_in_flight: MAX_WINDOW,
+            max_timer_ms: defaults.view_change_timer_ms,
+            max_pending_bytes: defaults.max_request_bytes,
+            max_pending_requests: defaults.max_client_requests,
+            ..defaults
+        };
+        assert_eq!(options.validate(), Ok(()));
+    }
+
+    #[test]
+    fn a_timer_above_the_maximum_is_named() {
+        let options = Options { request_timer_ms: 60_000, ..Options::default() };
+        assert_eq!(options.validate().unwrap_err().other, Some("request_timer_ms"));
+    }
+
+    #[test]
+    fn a_primary_counts_as_slow_before_a_request_times_out() {
+        let options = Options { request_timer_ms: 100, ..Options::default() };
+        assert_eq!(options.slow_primary(), Duration::from_millis(50));
+    }
 }

@@ -1,11 +1,12 @@
 //! Replicas and clients that sign messages for tests.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Configuration, Digest, Index, Keys, MemberSpec, MembershipChange, NodeId, PublicKey, Scheme, SecretKey,
-    WallTime,
+    Configuration, Digest, Index, Keys, MemberSpec, MembershipChange, NodeId, Outcome, PublicKey, Scheme,
+    SecretKey, WallTime,
 };
 
 use crate::message::*;
@@ -152,9 +153,98 @@ impl Signers {
         let pre_prepares = again.collect();
         self.signer(replica.0).sign(NewView { view, view_changes, pre_prepares, replica })
     }
+
+    /// A REPLY to the test client, with a different answer for each of `counters`.
+    pub(crate) fn reply(&self, replica: u64, view: View, counters: &[u64]) -> Signed<Reply> {
+        let answer = |counter: &u64| (*counter, Outcome::Answered(format!("answer {counter}").into()));
+        self.signer(replica).sign(Reply {
+            view,
+            client: NodeId(CLIENT),
+            incarnation: 1,
+            results: counters.iter().map(answer).collect(),
+            replica: NodeId(replica),
+            history: Digest::default(),
+        })
+    }
+
+    /// One message of each kind from replica `id`, about a slot above 4. The replica signs both as primary and as
+    /// backup, so not all messages pass the check.
+    pub(crate) fn one_of_each(&self, id: u64, view: View, sequence: Sequence) -> Vec<Message> {
+        let signer = self.signer(id);
+        let replica = NodeId(id);
+        let counters = [0, 1, 2].map(|offset| 10 * sequence.0 + offset);
+        let batch = Batch(counters.map(|counter| self.request([counter])).into());
+        let digest = batch.digest();
+        let state = Digest([8; 32]);
+        let stable = self.stable(Sequence(sequence.0 - 4), state);
+        let prepared = vec![
+            self.prepared(View(0), Sequence(sequence.0 - 2), Digest([9; 32])),
+            self.prepared(View(0), sequence, digest),
+        ];
+        let view_change = |id| self.view_change(id, view, stable.clone(), prepared.clone());
+        let mut new_view = self.new_view(view, [1, 2, 3].map(view_change).into()).body;
+        for pre_prepare in &mut new_view.pre_prepares {
+            *pre_prepare = signer.sign(PrePrepare { replica, ..pre_prepare.body });
+        }
+        let commit = signer.sign(Commit { view, sequence, digest, replica });
+        let status = Status {
+            view,
+            active: true,
+            view_changes: 0,
+            stable: stable.sequence(),
+            committed: sequence,
+            fetching: Sequence::ZERO,
+            replica,
+        };
+        let certificate = SignedStatement::Certificate(self.prepared(view, sequence, Digest([9; 32])));
+        let members = self.config_certificate([1, 2, 3], &[2, 3, 4], sequence);
+        let round = ReadRound { incarnation: 1, number: 5 };
+        vec![
+            Message::Request(self.request(counters)),
+            Message::PrePrepare {
+                pre_prepare: signer.sign(PrePrepare { view, sequence, digest, replica }),
+                batch: batch.clone(),
+            },
+            Message::Prepare(self.prepare(id, view, sequence, digest)),
+            Message::Commit(commit),
+            Message::Reply(self.reply(id, view, &counters)),
+            Message::Disputed(self.reply(4, view, &counters)),
+            Message::Checkpoint(self.checkpoint(id, sequence, state)),
+            Message::Stable(stable.clone()),
+            Message::ViewChange(view_change(id)),
+            Message::NewView(signer.sign(NewView { replica, ..new_view })),
+            Message::Status(signer.sign(status)),
+            Message::FetchBatch(FetchBatch { sequence, digest }),
+            Message::Batch { sequence, batch },
+            Message::FetchState(FetchState { sequence, number: 1, shared: "parts".into() }),
+            Message::State(State { sequence, pieces: 3, number: 1, data: Some(digest.0.repeat(3).into()) }),
+            Message::Evidence(Evidence::pair(SignedStatement::Commit(commit), certificate)),
+            Message::FetchMembers(FetchMembers { after: sequence }),
+            Message::Members(vec![members.clone()]),
+            Message::Successors(vec![members]),
+            Message::Read(round),
+            Message::ReadReport(ReadReport { round, configuration: Sequence::ZERO, prepared: sequence }),
+        ]
+    }
 }
 
-fn secret(id: u64) -> SecretKey {
+/// Compares `lines` with the golden file `testscripts/tables/NAME`. `UPDATE_GOLDENFILES=1` rewrites the file.
+pub(crate) fn assert_golden(name: &str, lines: &[String]) {
+    struct Table(String);
+
+    impl goldenscript::Runner for Table {
+        type Command = goldenscript::Command;
+
+        fn run(&mut self, _: &Self::Command, _: &goldenscript::Context) -> Result<String, Box<dyn Error>> {
+            Ok(self.0.clone())
+        }
+    }
+
+    let path = format!("{}/testscripts/tables/{name}", env!("CARGO_MANIFEST_DIR"));
+    goldenscript::run(&mut Table(lines.join("\n")), path).unwrap();
+}
+
+pub(crate) fn secret(id: u64) -> SecretKey {
     let mut seed = [0; 32];
     seed[..8].copy_from_slice(&id.to_le_bytes());
     SecretKey::from_seed(Scheme::Tag, seed)

@@ -289,3 +289,50 @@ fn only_the_new_signatures_of_a_new_view_are_checked() {
     assert!(checker.clone().check(NodeId(2), new_view).is_ok());
     assert_eq!(checker.configurations().latest().verifier.checks(), seen + new);
 }
+
+#[test]
+fn a_message_is_not_held_against_its_sender_if_other_members_may_explain_it() {
+    let signers = Signers::new(5);
+    let checker = checker(&Signers::new(4));
+    let current =
+        checker.configurations().add(signers.config_certificate([1, 2, 3], &[2, 3, 4, 5], Sequence(8)));
+    let prepare = |after| {
+        Message::Prepare(signers.prepare(3, View::first_after(Sequence(after)), Sequence(30), digest()))
+    };
+    let checkpoint = |sequence, configuration| {
+        let body =
+            Checkpoint { sequence: Sequence(sequence), digest: digest(), configuration, replica: NodeId(6) };
+        Message::Checkpoint(signers.signer(6).sign(body))
+    };
+    let batch = |sequence, client| {
+        let request =
+            signers.signer(client).sign(Request { client: NodeId(client), ..signers.request([1]).body });
+        Message::Batch { sequence: Sequence(sequence), batch: Batch(vec![request]) }
+    };
+    let cases = [
+        ("a view of later members", prepare(20), true),
+        ("a view that no members had", prepare(4), false),
+        ("a stranger names other members", checkpoint(12, digest()), true),
+        ("a stranger names the current members", checkpoint(12, current.digest), false),
+        ("a stranger signs for a slot of former members", checkpoint(4, digest()), false),
+        ("a request of a former member", batch(9, 1), true),
+        ("a request of a stranger", batch(9, 6), false),
+        ("a request from before its member joined", batch(4, 5), false),
+    ];
+    for (case, message, is_excused) in cases {
+        let expected = is_excused.then_some(Message::Successors(Vec::new()));
+        assert_eq!(checker.check(NodeId(3), message).ok(), expected, "{case}");
+    }
+}
+
+#[test]
+fn the_limits_of_numbers_and_shared_parts_are_exact() {
+    let fetch = |sequence| {
+        let shared = vec![0; MAX_SHARED_BYTES].into();
+        verdict(1, Message::FetchState(FetchState { sequence: Sequence(sequence), number: 0, shared }))
+    };
+    assert_eq!(fetch(NUMBERS_END - 1), Ok(()));
+    assert_eq!(fetch(NUMBERS_END), Err("its sequence number is too high"));
+    let prepare = Signers::new(4).prepare(2, View(NUMBERS_END), Sequence(1), digest());
+    assert_eq!(verdict(2, Message::Prepare(prepare)), Err("its view is too high"));
+}

@@ -86,3 +86,39 @@ impl Congestion {
         is_admitted
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RETRY: Duration = Duration::from_millis(100);
+
+    #[test]
+    fn the_window_halves_after_a_slow_answer_and_grows_after_a_fast_one_within_limits() {
+        let mut congestion = Congestion::new(RETRY);
+        for (latency, answers, requests) in
+            [(RETRY, 1, 2), (RETRY, 5, 1), (RETRY / 2, 4, 3), (RETRY / 4, 40, 16)]
+        {
+            (0..answers).for_each(|_| congestion.on_ended(0, Some(latency)));
+            assert_eq!(congestion.window, requests * REQUEST_BYTES, "{answers} answers after {latency:?}");
+        }
+    }
+
+    #[test]
+    fn the_timer_grows_only_when_most_answers_are_slow() {
+        let mut congestion = Congestion::new(RETRY);
+        for timer in [RETRY, RETRY, 4 * RETRY] {
+            congestion.on_ended(0, Some(2 * RETRY));
+            assert_eq!(congestion.timer(0), timer);
+        }
+    }
+
+    #[test]
+    fn each_interval_has_a_budget_for_retries_that_only_the_oldest_request_may_exceed() {
+        let mut congestion = Congestion::new(RETRY);
+        for now in [Time::ZERO, Time::ZERO + RETRY] {
+            let admit = |is_oldest| congestion.admit_retry(now, REQUEST_BYTES / 2, is_oldest);
+            assert_eq!([false, false, false, true].map(admit), [true, true, false, true]);
+        }
+    }
+}

@@ -75,3 +75,30 @@ impl Queue {
         self.bytes
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::{NodeId, RequestId, WallTime};
+
+    use super::*;
+
+    #[test]
+    fn commands_fill_the_queue_to_the_last_byte_and_free_it_when_they_leave() {
+        let options = Options { max_request_bytes: 8, max_pending_bytes: 10, ..Options::default() };
+        let proposal = |counter, length| Proposal {
+            id: RequestId { origin: NodeId(1), incarnation: 1, counter },
+            time: WallTime(0),
+            command: vec![0; length].into(),
+        };
+        let room = |queue: &Queue| {
+            (1..20).filter(|length| queue.refusal(&proposal(9, *length), &options).is_none()).count()
+        };
+        let mut queue = Queue::default();
+        assert_eq!((room(&queue), queue.has_any()), (8, false));
+        queue.insert(Time::ZERO, proposal(1, 3));
+        queue.insert(Time::ZERO, proposal(2, 4));
+        assert_eq!((room(&queue), queue.has_any()), (3, true));
+        queue.remove(1);
+        assert_eq!(room(&queue), 6);
+    }
+}

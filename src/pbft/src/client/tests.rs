@@ -35,7 +35,7 @@ impl Process {
             incarnation: id.incarnation,
             cluster_id: CLUSTER,
             bootstrap: Configuration::without_addresses(BOOTSTRAP.map(NodeId)),
-            contacts: Vec::new(),
+            contacts: vec![NodeId(2)],
             keys: signers.keys(CLIENT).trusting(checkpoint),
             retry: Duration::from_secs(1),
             request_timeout: Duration::from_secs(5),
@@ -50,6 +50,19 @@ impl Process {
             self.client.on_message(Time::ZERO, NodeId(from), checked, &mut out);
         }
         !out.answers.is_empty()
+    }
+
+    /// Lets the client act, and returns the replicas that it asks for later members.
+    fn asked(&mut self, act: impl FnOnce(&mut Client, &mut ClientOutput<Message>)) -> Vec<u64> {
+        let mut out = ClientOutput::default();
+        act(&mut self.client, &mut out);
+        out.messages.retain(|(_, message)| matches!(message, Message::FetchMembers(_)));
+        out.messages.iter().map(|(to, _)| to.0).collect()
+    }
+
+    fn proposal(&mut self, length: usize) -> Vec<Proposal> {
+        self.id.counter += 1;
+        vec![Proposal { id: self.id, time: WallTime(1), command: vec![0; length].into() }]
     }
 
     fn show(&mut self, chain: &[ConfigurationCertificate]) {
@@ -191,4 +204,71 @@ fn a_later_configuration_can_neither_skip_an_earlier_one_nor_conflict_with_it() 
     process.show(&[first]);
     process.show(&second);
     assert!(process.believes(&[1, 2], 20));
+}
+
+#[test]
+fn contacts_are_asked_for_members_with_the_first_command_and_on_demand() {
+    let mut process = Process::new(ONE_FAULT);
+    assert!(process.asked(|client, out| client.on_timeout(Time::ZERO, out)).is_empty());
+    for expected in [&[2][..], &[]] {
+        let proposal = process.proposal(1);
+        assert_eq!(process.asked(|client, out| client.propose(Time::ZERO, proposal, out)), expected);
+    }
+    process.client.start_incarnation(2);
+    assert_eq!(process.asked(|client, out| client.look_for_members(Time::ZERO, out)), [2]);
+}
+
+#[test]
+fn hints_at_later_members_are_followed_once_per_interval() {
+    let mut process = Process::new(ONE_FAULT);
+    for (millis, expected) in [(0, &[3][..]), (99, &[]), (100, &[3])] {
+        let now = Time::from_origin(Duration::from_millis(millis));
+        let hint = Checked::new::<Pbft>(&process.links, NodeId(3), Message::Successors(Vec::new())).unwrap();
+        assert_eq!(process.asked(|client, out| client.on_message(now, NodeId(3), hint, out)), expected);
+    }
+}
+
+#[test]
+fn a_new_incarnation_keeps_the_size_limit_and_the_timers_of_the_setup() {
+    let mut process = Process::new(ONE_FAULT);
+    process.id.incarnation += 1;
+    process.client.start_incarnation(process.id.incarnation);
+    let proposals = [process.proposal(1), process.proposal((1 << 20) + 1)].concat();
+    let mut out = ClientOutput::default();
+    process.client.propose(Time::ZERO, proposals, &mut out);
+    assert_eq!(out.rejected.len(), 1, "the second command is too large");
+    assert_eq!(process.client.deadline(), Some(Time::from_origin(Duration::from_secs(1))));
+    process.client.on_timeout(Time::from_origin(Duration::from_secs(5)), &mut out);
+    assert_eq!((out.rejected.len(), process.client.deadline()), (2, None));
+}
+
+#[test]
+fn a_checkpoint_that_contradicts_the_known_history_stops_all_incarnations() {
+    let chain = shrunk_and_grown();
+    let mut process = Process::new(TrustedCheckpoint::default());
+    process.show(&chain);
+    let other = TrustedCheckpoint { digest: Digest([1; 32]), ..process.client.checkpoint() };
+    process.client.trust(Time::ZERO, other, Vec::new(), &mut ClientOutput::default());
+    process.client.start_incarnation(2);
+    assert_eq!(process.client.distrust(), Some(Distrust::Conflict { index: Index(20) }));
+    assert_ne!(process.client.checkpoint(), other);
+}
+
+#[test]
+fn an_older_checkpoint_changes_only_the_number_of_faults_to_tolerate() {
+    let mut process = Process::new(TrustedCheckpoint::default());
+    process.show(&shrunk_and_grown());
+    let before = process.client.checkpoint();
+    assert_eq!((before.index, before.min_faults), (Index(20), 0));
+    process.client.trust(Time::ZERO, ONE_FAULT, Vec::new(), &mut ClientOutput::default());
+    assert_eq!(process.client.checkpoint(), TrustedCheckpoint { min_faults: 1, ..before });
+    assert_eq!(process.client.distrust(), None);
+}
+
+#[test]
+fn a_fork_by_weaker_members_does_not_stop_the_client() {
+    let mut process = Process::new(TrustedCheckpoint::default());
+    process.show(&shrunk_and_grown());
+    process.show(&[process.signers.config_certificate([1, 2], &[1, 2, 3, 6], Sequence(20))]);
+    assert_eq!(process.client.distrust(), None);
 }

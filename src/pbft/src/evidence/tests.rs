@@ -2,16 +2,19 @@
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Configuration, Digest, Encode as _, Keys, NodeId, PublicKey, Scheme, SecretKey, TrustedCluster,
+    Configuration, Digest, Encode as _, FieldValue, Judgement, Keys, NodeId, PublicKey, Scheme, SecretKey,
+    TrustedCluster,
 };
 
 use super::describe::judge_bytes;
 use super::judge::Kind;
+use super::memory::Memory;
+use super::pool::{Added, EvidencePool};
 use crate::message::{
     Commit, Evidence, NewView, Prepare, Prepared, Sequence, Signed, SignedStatement, Stable, View,
 };
 use crate::proof::{ConfigurationChain, Signer};
-use crate::testing::{CLUSTER, Signers};
+use crate::testing::{CLUSTER, Signers, assert_golden};
 
 const A: Digest = Digest([1; 32]);
 const B: Digest = Digest([2; 32]);
@@ -266,4 +269,123 @@ fn evidence_against_a_later_member_needs_the_proof_that_it_is_one() {
     let judgement = judge_bytes(&trusted, &chain, &piece).unwrap();
     assert_eq!(judgement.accused, NodeId(5));
     assert!(judge_bytes(&trusted, &Bytes::new(), &piece).unwrap_err().contains("not known"));
+}
+
+#[test]
+fn golden_wording_of_judgements() {
+    let signers = Signers::new(4);
+    let trusted =
+        TrustedCluster { cluster_id: CLUSTER, members: NodeId::up_to(4).collect(), keys: signers.keys(1) };
+    let certificate = signers.prepared(view(1), at(5), A);
+    let leave = |id| signers.view_change(id, view(3), signers.stable(at(4), B), vec![certificate.clone()]);
+    let committed = |n| SignedStatement::Commit(commit(&signers, BYZANTINE, (view(1), at(n)), B));
+    let checkpoint = |digest| SignedStatement::Checkpoint(signers.checkpoint(BYZANTINE, at(8), digest));
+    let pieces = [
+        Evidence::pair(checkpoint(A), checkpoint(B)),
+        Evidence::pair(committed(5), SignedStatement::Certificate(certificate.clone())),
+        Evidence::pair(committed(6), SignedStatement::ViewChange(leave(BYZANTINE).into())),
+        Evidence::single(SignedStatement::NewView(signers.new_view(view(3), vec![leave(1)]).into())),
+    ];
+    let mut lines = Vec::new();
+    for piece in pieces {
+        let Judgement { accused, charge, epoch, index, provided, statements } =
+            judge_bytes(&trusted, &Bytes::new(), &piece.to_bytes()).unwrap();
+        lines.push(format!("{accused} signed {charge} ({epoch:?}, {index:?})"));
+        lines.extend(provided.map(|condition| format!("  provided that {condition}")));
+        for statement in statements {
+            lines.extend(statement.fields.into_iter().map(|field| {
+                let value = match field.value {
+                    FieldValue::One(value) => value,
+                    FieldValue::List(values) => format!("{values:?}"),
+                };
+                format!("  {} {}: {value}", statement.title, field.name)
+            }));
+        }
+    }
+    assert_golden("judgements", &lines);
+}
+
+#[test]
+fn the_members_in_a_file_must_be_sorted_distinct_and_limited() {
+    let (trusted, piece) = real_evidence();
+    let piece = Bytes::from(piece);
+    let refusal = |ids: Vec<u64>| {
+        let trusted = TrustedCluster { members: ids.into_iter().map(NodeId).collect(), ..trusted.clone() };
+        judge_bytes(&trusted, &Bytes::new(), &piece).err()
+    };
+    assert_eq!(refusal((1..=1024).collect()), None);
+    for ids in [vec![], vec![4, 1], vec![4, 4], (1..=1025).collect()] {
+        assert_eq!(refusal(ids).as_deref(), Some("the list of members is invalid"));
+    }
+}
+
+#[test]
+fn a_new_view_convicts_if_any_one_rule_for_its_v_is_broken() {
+    let signers = Signers::new(4);
+    let charge = |signer, changes: [(u64, u64); 3]| {
+        let prepared = vec![signers.prepared(view(0), at(7), A)];
+        let leave = |(id, v)| signers.view_change(id, view(v), signers.stable(at(4), B), prepared.clone());
+        let body = signers.new_view(view(3), changes.map(leave).into()).body;
+        let new_view = signers.signer(signer).sign(NewView { replica: NodeId(signer), ..body });
+        let evidence = Evidence::single(SignedStatement::NewView(new_view.into()));
+        evidence.judge(&signers.configurations()).map(|verdict| verdict.charge)
+    };
+    assert_eq!(charge(4, [(1, 3), (2, 3), (4, 3)]), Err("the NEW-VIEW is valid"));
+    let convicted = Ok("a NEW-VIEW for view 3 whose V proves nothing".to_owned());
+    assert_eq!(charge(2, [(1, 3), (2, 3), (4, 3)]), convicted, "not from the primary");
+    assert_eq!(charge(4, [(1, 3), (1, 3), (4, 3)]), convicted, "a duplicate");
+    assert_eq!(charge(4, [(1, 3), (2, 2), (4, 3)]), convicted, "another view");
+}
+
+#[test]
+fn only_statements_between_the_forgotten_slots_can_still_be_contradicted() {
+    let signers = Signers::new(4);
+    let certificate = |n| signers.prepared(view(0), at(n), A);
+    let checkpoint = |n, digest| signers.checkpoint(BYZANTINE, at(n), digest);
+    let mut memory = Memory::default();
+    for n in 1..=3 {
+        memory.add_certificate(&certificate(n), view(0));
+        memory.add_checkpoint(checkpoint(n, A));
+    }
+    memory.forget(at(1));
+    memory.forget_above(at(2));
+    for n in 1..=3 {
+        let vote = SignedStatement::Commit(commit(&signers, BYZANTINE, (view(0), at(n)), B));
+        assert_eq!(memory.knows(&certificate(n)), n == 2);
+        assert_eq!(memory.add_vote(vote, view(0)).is_some(), n == 2);
+        assert_eq!(memory.add_checkpoint(checkpoint(n, B)).is_some(), n == 2);
+    }
+}
+
+#[test]
+fn views_beyond_the_next_one_are_forgotten_first_and_otherwise_the_oldest() {
+    let signers = Signers::new(4);
+    let certificate = |v| signers.prepared(view(v), at(1), A);
+    for (now, expected) in [(2, [0, 1, 2, 3]), (3, [1, 2, 3, 4]), (4, [1, 2, 3, 4])] {
+        let mut memory = Memory::default();
+        for v in 0..5 {
+            memory.add_certificate(&certificate(v), view(now));
+        }
+        let known: Vec<_> = (0..5).filter(|v| memory.knows(&certificate(*v))).collect();
+        assert_eq!(known, expected, "in view {now}");
+    }
+}
+
+#[test]
+fn redundant_evidence_costs_no_signature_checks_and_a_former_member_stays_accused() {
+    let signers = Signers::new(4);
+    let chain = signers.configurations();
+    let mut pool = EvidencePool::new(chain.clone());
+    let vote = |n, digest| SignedStatement::Prepare(signers.prepare(BYZANTINE, view(0), at(n), digest));
+    let piece = |n| Evidence::pair(vote(n, A), vote(n, B));
+    assert!(matches!(pool.add(&piece(1)), Ok(Added::First(_))));
+    assert!(matches!(pool.add(&piece(2)), Ok(Added::Another(_))));
+    let checks = chain.latest().verifier.checks();
+    assert_eq!(pool.add(&piece(3)), Ok(Added::Redundant));
+    assert_eq!(chain.latest().verifier.checks(), checks);
+    assert_eq!([Kind::Votes, Kind::Hidden].map(|kind| pool.wants(NodeId(BYZANTINE), kind)), [false, true]);
+
+    chain.add(signers.config_certificate([1, 2, 3], &[1, 2, 3], at(8)));
+    assert_eq!(pool.convicted().count(), 0);
+    assert!(pool.accused().eq([NodeId(BYZANTINE)]));
 }

@@ -208,6 +208,7 @@ mod tests {
             let of = |id| signers.view_change(id, View(1), stable.clone(), prepared.clone());
             let quorum = signers.quorum.quorum() as u64;
             let new_view = signers.new_view(View(1), (1..=quorum).map(of).collect());
+            assert_eq!(largest_record(&options, members as usize), new_view_size(&new_view.body));
             let record = Record::NewView(new_view).to_bytes();
             let limit = largest_record(&options, members as usize);
             assert!(record.len() <= limit, "{} of {limit} bytes with {members} members", record.len());

@@ -125,4 +125,10 @@ mod tests {
         );
         assert!(members.contains(NodeId(5)) && !members.contains(NodeId(4)));
     }
+
+    #[test]
+    fn each_member_has_its_own_bit_and_a_stranger_has_none() {
+        let members = Quorum::new(&[2, 3, 5].map(NodeId));
+        assert_eq!([2, 3, 4, 5].map(|id| members.bit(NodeId(id))), [1, 2, 0, 4]);
+    }
 }

@@ -247,3 +247,34 @@ fn after_a_restart_a_replica_still_leaves_a_convicted_primary() {
     cluster.advance(500);
     assert_eq!((cluster.view(3), cluster.is_active(3)), (1, true));
 }
+
+#[test]
+fn a_replica_notices_contradictions_between_view_changes_new_views_and_proofs() {
+    let signers = Signers::new(4);
+    let leave = |id, stable| signers.view_change(id, view(3), stable, Vec::new());
+    let new_view = |ids: [u64; 3]| {
+        Message::NewView(signers.new_view(view(3), ids.map(|id| leave(id, Stable::default())).into()))
+    };
+    let stable = signers.stable(at(4), A);
+    let cases = [
+        (
+            "two VIEW-CHANGEs for view 3",
+            [Stable::default(), stable.clone()].map(|stable| Message::ViewChange(leave(BYZANTINE, stable))),
+        ),
+        ("two NEW-VIEWs for view 3", [[1, 3, 4], [1, 2, 4]].map(new_view)),
+        (
+            "two CHECKPOINTs for sequence 4",
+            [Message::Checkpoint(signers.checkpoint(3, at(4), B)), Message::Stable(stable)],
+        ),
+    ];
+    for (charge, [first, second]) in cases {
+        let mut cluster = Cluster::new(4);
+        cluster.inject(BYZANTINE, 2, first.clone());
+        cluster.inject(BYZANTINE, 2, first);
+        assert!(!cluster.node(2).traced("Evidence"), "a repetition is not examined as evidence");
+        cluster.inject(BYZANTINE, 2, second);
+        let charges: Vec<_> =
+            convicted(&cluster, 2).into_iter().map(|conviction| conviction.newest).collect();
+        assert_eq!(charges, [charge]);
+    }
+}

@@ -6,6 +6,7 @@ mod cluster;
 mod durability;
 mod evidence;
 mod golden;
+mod interface;
 mod normal;
 mod notation;
 mod pace;

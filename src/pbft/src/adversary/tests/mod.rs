@@ -1,5 +1,7 @@
 //! The messages that each attack sends.
 
+mod golden;
+mod members;
 mod messages;
 mod view_change;
 
@@ -15,6 +17,7 @@ use crate::message::{
     ViewChange,
 };
 use crate::proof::ConfigurationChain;
+use crate::testing::{CLIENT, Signers};
 
 fn keys(of: u64, n: u64) -> Keys {
     let secret = |id: u64| SecretKey::from_seed(Scheme::Tag, [id as u8; 32]);
@@ -84,6 +87,20 @@ fn batch(counters: &[u64]) -> Batch {
 fn tampered(adversary: &mut Adversary, honest: Vec<Outgoing<Message>>) -> Vec<Outgoing<Message>> {
     let mut sent = Vec::new();
     adversary.tamper(honest, &mut sent);
+    sent
+}
+
+/// The messages that the adversary sends in response to a message.
+fn observed(adversary: &mut Adversary, from: u64, message: &Message) -> Outbox {
+    let mut sent = Vec::new();
+    adversary.observe(NodeId(from), message, &mut sent);
+    sent
+}
+
+/// The messages that the adversary sends on its own.
+fn due(adversary: &mut Adversary) -> Outbox {
+    let mut sent = Vec::new();
+    adversary.on_timeout(&mut sent);
     sent
 }
 
@@ -205,7 +222,8 @@ fn an_equivocating_primary_sends_each_side_a_batch_and_a_matching_commit() {
     let mut again = adversary("equivocate", 4);
     let mut splits = std::collections::BTreeSet::new();
     for sequence in 1..40 {
-        let message = pre_prepare(sequence, &batch(&[sequence * 10, sequence * 10 + 1]));
+        let one_or_two: Vec<_> = (sequence * 10..=sequence * 10 + sequence % 2).collect();
+        let message = pre_prepare(sequence, &batch(&one_or_two));
         let honest: Vec<_> = (2..=4).map(|id| to(id, message.clone())).collect();
         let proposals = proposed(&tampered(&mut byzantine, honest.clone()));
         assert!(proposals.values().all(|(proposed, committed, _)| proposed == committed));
@@ -356,4 +374,37 @@ fn a_flood_comes_in_equal_bursts_of_valid_and_invalid_messages() {
     byzantine.update(byzantine.deadline().unwrap(), View(0));
     byzantine.on_timeout(&mut sent);
     assert_eq!(sent.len(), burst * 2);
+}
+
+#[test]
+fn a_censored_key_hides_only_its_own_answers_even_if_another_replica_proposed_it() {
+    let signers = Signers::new(4);
+    let attack = Attack::new("censor", 7).aimed_at("key=put");
+    let mut byzantine =
+        Adversary::new(&attack, signers.signer(1), signers.quorum.clone(), Options::default()).unwrap();
+    let mut harmless = signers.request([3]);
+    harmless.body.commands[0].1 = "get".into();
+    let proposal = pre_prepare(1, &Batch(vec![signers.request([1, 2]), harmless]));
+    assert!(byzantine.strategy.delivers(&byzantine.me, NodeId(2), &proposal));
+    let reply = |counters| vec![to(CLIENT, Message::Reply(signers.reply(1, View(0), counters)))];
+    assert_eq!(tampered(&mut byzantine, reply(&[1, 2, 3])), reply(&[3]));
+}
+
+#[test]
+fn a_censor_does_not_choose_its_own_callers_as_the_victim() {
+    let mut byzantine = adversary("censor", 4);
+    let own = signer(1).sign(Request { client: NodeId(1), ..request(1).body });
+    assert!(delivers(&mut byzantine, Message::Request(own)));
+    assert!(!delivers(&mut byzantine, Message::Request(request(1))));
+}
+
+#[test]
+fn unprompted_messages_go_to_the_current_members_from_the_first_view_of_the_attack() {
+    for (view, expected) in [(2, &[][..]), (3, &[5, 6]), (4, &[5, 6])] {
+        let mut byzantine = with_attack(&Attack { from_epoch: 3, ..Attack::new("usurp", 7) }, 4).unwrap();
+        byzantine.set_members(&Quorum::new(&[1, 5, 6].map(NodeId)));
+        byzantine.update(Time::ZERO, View(view));
+        let receivers: Vec<_> = due(&mut byzantine).iter().map(|sent| sent.to.0).collect();
+        assert_eq!(receivers, expected, "view {view}");
+    }
 }

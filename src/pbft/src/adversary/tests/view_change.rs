@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::message::Status;
-use crate::testing::Signers;
 
 /// Creates an adversary that runs the `bad-view-change` attack as replica 1 of a four-replica cluster.
 fn byzantine(signers: &Signers) -> Adversary {

@@ -470,3 +470,22 @@ fn large_commands_wait_for_the_window_and_their_retries_for_the_budget() {
     assert_eq!(harness.counters(), [[2], [3], [4], [5]]);
     assert_eq!(harness.receivers(), [2; 4], "the next primary gets the others at once");
 }
+
+/// Otherwise, a faulty primary could make the client more patient by delaying requests.
+#[test]
+fn latency_counts_only_if_the_backups_of_the_same_view_saw_the_request() {
+    for (is_broadcast, views_per_request, timer) in
+        [(true, 0, 4 * RETRY), (false, 0, RETRY), (true, 1, RETRY)]
+    {
+        let mut harness = Harness::new(4);
+        for counter in 1..=5 {
+            harness.client.last_broadcast = (!is_broadcast).then_some(harness.now);
+            harness.propose([counter]);
+            harness.wait(2 * RETRY);
+            for replica in [1, 2] {
+                harness.reply(replica, counter * views_per_request, &[(counter, Some("a"))]);
+            }
+        }
+        assert_eq!(harness.client.congestion.timer(0), timer);
+    }
+}

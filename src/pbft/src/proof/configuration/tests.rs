@@ -1,10 +1,12 @@
 //! Who proves later members, and whose keys count when.
 
+use consensusctl_core::MemberSpec;
+
 use super::*;
 use crate::check::Checker;
 use crate::message::Message;
 use crate::options::Options;
-use crate::testing::{CLUSTER, Signers};
+use crate::testing::{CLIENT, CLUSTER, Signers, secret};
 
 /// The ids of the test cluster's initial members. Later configurations replace node 1 with node 5, and then node 2 with
 /// node 6.
@@ -122,4 +124,49 @@ fn a_replica_that_joins_takes_nothing_but_the_chain_from_members_before_its_chec
     joiner.add(grown);
     let genuine = Message::Stable(Signers::new(4).stable(Sequence(16), Digest([1; 32])));
     assert!(matches!(check(genuine), Message::Stable(_)));
+}
+
+#[test]
+fn a_batch_changes_the_members_only_if_the_change_keeps_every_rule() {
+    type Edit = fn(&mut MembershipChange);
+    const OPERATOR: u64 = NodeId::OPERATOR.0;
+    let mut signers = Signers::new(6);
+    signers.public.insert(NodeId::OPERATOR, secret(OPERATOR).public());
+    let chain = founded(&signers);
+    chain.add(signers.config_certificate_of(&chain.latest().configuration, [1, 2, 3], &SECOND, Sequence(8)));
+    let next_index = |sequence, signer, edit: Edit| {
+        let spec =
+            |id| MemberSpec { address: format!("host:{id}"), votes: true, key: Some(secret(id).public()) };
+        let mut change = MembershipChange::new(Index(8), (2..=6).map(|id| (NodeId(id), spec(id))).collect());
+        edit(&mut change);
+        let mut request = signers.request([1]);
+        request.body.commands[0].1 = change.sign(CLUSTER, &secret(signer)).to_command();
+        chain.configuration_after(Sequence(sequence), &Batch(vec![request])).map(|next| next.index.0)
+    };
+    assert_eq!(next_index(9, OPERATOR, |_| ()), Some(9));
+    assert_eq!(next_index(9, OPERATOR, |change| change.keys.extend([(NodeId(CLIENT), None)])), Some(9));
+    assert_eq!(next_index(7, OPERATOR, |_| ()), None, "a slot of former members");
+    assert_eq!(next_index(9, CLIENT, |_| ()), None, "not signed by the operator");
+    let cases: [(&str, Edit); 7] = [
+        ("an outdated base", |change| change.base = Index::ZERO),
+        ("no voters", |change| change.members.values_mut().for_each(|spec| spec.votes = false)),
+        ("no keys", |change| change.members.values_mut().for_each(|spec| spec.key = None)),
+        ("a reused id", |change| drop(change.members.insert(NodeId(1), change.members[&NodeId(6)].clone()))),
+        ("a member's key among the clients' keys", |change| change.keys.extend([(NodeId(2), None)])),
+        ("no operator", |change| change.keys.extend([(NodeId::OPERATOR, None)])),
+        ("a voter leaves at once", |change| drop(change.members.remove(&NodeId(2)))),
+    ];
+    for (case, edit) in cases {
+        assert_eq!(next_index(9, OPERATOR, edit), None, "{case}");
+    }
+}
+
+#[test]
+fn members_that_tolerate_just_enough_faults_prove_their_successors() {
+    let signers = Signers::new(6);
+    let trusted = trusting(&signers, TrustedCheckpoint { min_faults: 1, ..TrustedCheckpoint::default() });
+    let shrunk = encode_chain(&[signers.config_certificate([1, 2, 3], &[1], Sequence(8))]);
+    let chain = ConfigurationChain::proven(&trusted, &shrunk).unwrap();
+    assert!(chain.admits(&chain.of_slot(Sequence(8))));
+    assert!(!chain.admits(&chain.latest()));
 }

@@ -121,3 +121,19 @@ fn a_digest_covers_the_content_the_order_and_the_signature() {
     assert_ne!(batch(&[]), Digest::default(), "the null request has a digest like any other");
     assert_eq!(batch(&[]), Batch::default().digest());
 }
+
+/// Existing logs and evidence contain signatures, so the boundary and the form must not change.
+#[test]
+fn only_statements_above_the_limit_are_signed_by_their_hash() {
+    let request = |length| Request {
+        client: NodeId(1),
+        incarnation: 1,
+        time: WallTime(5),
+        commands: vec![(1, vec![0; length].into())],
+    };
+    let content = |length| [&[Request::KIND][..], &request(length).to_bytes()].concat();
+    let longest = LONG_CONTENT_BYTES - content(0).len();
+    assert!(signed_bytes(CLUSTER, &request(longest)).ends_with(&content(longest)));
+    let hashed = [&[Request::KIND + HASHED_FLAG][..], &Sha256::digest(&content(longest + 1)).0].concat();
+    assert!(signed_bytes(CLUSTER, &request(longest + 1)).ends_with(&hashed));
+}
