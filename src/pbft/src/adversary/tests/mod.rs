@@ -408,3 +408,9 @@ fn unprompted_messages_go_to_the_current_members_from_the_first_view_of_the_atta
         assert_eq!(receivers, expected, "view {view}");
     }
 }
+
+#[test]
+fn an_equivocating_replica_tells_its_only_peer_the_truth() {
+    let honest = vec![to(2, prepare(1, 1, Digest([5; 32])))];
+    assert_eq!(tampered(&mut adversary("equivocate", 2), honest.clone()), honest);
+}
