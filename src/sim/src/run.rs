@@ -125,7 +125,7 @@ impl RunOptions {
     /// Returns a copy of these options that takes the cluster size and the Byzantine nodes from `participants` instead
     /// of deriving them from the seed.
     #[must_use]
-    pub(crate) fn with(&self, participants: &Participants) -> Self {
+    pub fn with(&self, participants: &Participants) -> Self {
         let malicious = participants.is_bft.then(|| participants.malicious.clone());
         Self { nodes: Some(participants.nodes), malicious, ..self.clone() }
     }
