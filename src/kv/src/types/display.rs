@@ -192,8 +192,8 @@ struct Short<'a>(&'a [u8]);
 
 impl fmt::Display for Short<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A character has at most four bytes.
-        let text = String::from_utf8_lossy(&self.0[..self.0.len().min(4 * MAX_SHOWN_CHARS)]);
+        // A character has at most four bytes. One more byte reveals whether the text goes on.
+        let text = String::from_utf8_lossy(&self.0[..self.0.len().min(4 * MAX_SHOWN_CHARS + 1)]);
         for character in text.chars().take(MAX_SHOWN_CHARS) {
             if character.is_control() {
                 write!(f, "{}", character.escape_default())?;
@@ -219,6 +219,9 @@ mod tests {
         assert_eq!(put(b"blue"), "put k=blue");
         assert_eq!(put(b"a\x1b[2J\n"), "put k=a\\u{1b}[2J\\n");
         assert_eq!(put("ä".repeat(50).as_bytes()), format!("put k={}…", "ä".repeat(40)));
+        let widest = "🦀".repeat(40);
+        assert_eq!(put(widest.as_bytes()), format!("put k={widest}"));
+        assert_eq!(put("🦀".repeat(41).as_bytes()), format!("put k={widest}…"));
         assert_eq!(put(&[0xff]), "put k=\u{fffd}");
     }
 }
