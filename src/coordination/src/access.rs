@@ -82,3 +82,16 @@ impl WatchAccess {
         self.checked = check.permissions;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_read_is_reused_unless_the_state_must_be_current() {
+        for first in [None, Some(Index(5))] {
+            assert_eq!(Freshness::SinceStart.read_point(first), first);
+            assert_eq!(Freshness::Current.read_point(first), None);
+        }
+    }
+}

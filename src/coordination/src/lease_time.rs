@@ -64,4 +64,13 @@ mod tests {
         assert_eq!(remaining(&[100, 9999, 80, 81]), Some(81));
         assert_eq!(remaining(&[100, 0, 80]), Some(80));
     }
+
+    #[test]
+    fn the_leader_is_asked_under_crash_faults_and_all_voters_under_bft() {
+        let voters = [1, 2, 3, 4].map(NodeId);
+        let members = Configuration::without_addresses(voters);
+        let poll = |fault_model| LeaseTimePoll::new(fault_model, &members, Some(NodeId(2)));
+        assert_eq!(poll(FaultModel::Crash).deciders(), [NodeId(2)]);
+        assert_eq!(poll(FaultModel::Byzantine).deciders(), voters);
+    }
 }

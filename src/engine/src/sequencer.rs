@@ -496,4 +496,20 @@ mod tests {
         sequencer.handle(now, Event::Installed(Installed { meta, repair: false }), &mut Effects::default());
         assert_eq!(sequencer.status().receiving, None);
     }
+
+    #[test]
+    fn only_an_attack_that_the_protocol_knows_is_accepted() {
+        let accepts = |name| sequencer().set_attack(Some(Attack::new(name, 1))).is_ok();
+        assert_eq!(["babble", "unknown"].map(accepts), [true, false]);
+    }
+
+    #[test]
+    fn a_report_of_refused_messages_only_moves_the_time_forward() {
+        let mut sequencer = sequencer();
+        let later = Time::from_origin(Duration::from_secs(3));
+        for now in [later, Time::ZERO] {
+            sequencer.note_refused(now, NodeId(2), 1);
+            assert_eq!(sequencer.now, later);
+        }
+    }
 }

@@ -108,3 +108,41 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
     let peering = Peering { handshake, commits, markers, members };
     Ok(AssembledNode { opened, ids: RequestIds::new(me, run.incarnation), log_loop, peering })
 }
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::NoOptions;
+    use consensusctl_core::testing::SingleNode;
+    use consensusctl_kv::Store;
+    use consensusctl_wal::FaultyDisk;
+
+    use super::*;
+    use crate::links::tests::engine_config;
+
+    #[test]
+    fn only_a_static_node_has_witnesses_and_only_a_bootstrap_member_has_a_first_state() {
+        for (is_static, data_id, witnesses, first_state) in
+            [(true, DataId::BOOTSTRAP, vec![NodeId(2)], Some("")), (false, DataId::new(1, 1), vec![], None)]
+        {
+            let disk = Arc::new(FaultyDisk::new());
+            let host = HostSetup {
+                disk: disk.clone(),
+                marker_disk: disk,
+                has_marker_file: false,
+                own_marker: None,
+                new_data_id: DataId::new(2, 2),
+                listed: [1, 2].map(NodeId).into(),
+                is_static,
+                address: String::new(),
+                instance: 1,
+                process_id: 1,
+            };
+            let config = EngineConfig { create: Some(data_id), ..engine_config(NoOptions::default()) };
+            let node = assemble::<SingleNode, _>(host, config, Store::new()).unwrap();
+            let setup = node.peering.handshake.setup;
+            assert_eq!(setup.witnesses.into_iter().collect::<Vec<_>>(), witnesses);
+            assert_eq!(setup.first_state.as_deref(), first_state);
+            assert_eq!(node.ids.incarnation, setup.run.incarnation);
+        }
+    }
+}

@@ -162,13 +162,11 @@ impl Markers {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use consensusctl_core::testing::Toy;
-    use consensusctl_core::{Configuration, Epoch, Keys, Proposal, RequestId, Time};
-    use consensusctl_wal::WalOptions;
+    use consensusctl_core::{Epoch, Proposal, RequestId};
 
     use super::*;
+    use crate::links::tests::engine_config;
 
     /// Simulates a node learning that its data directory is an outdated copy. Returns the fields `set_aside` and `lost`
     /// of the `PeerMarkers` that it saves.
@@ -241,29 +239,21 @@ mod tests {
         };
         let markers = Markers { own: None, of_peers };
         for (clock, floor) in [(51, 50), (50, 50), (49, 50 + UNSEEN_INCARNATIONS + 7)] {
-            let config = EngineConfig::<Toy> {
-                id: NodeId(1),
-                cluster_id: 7,
-                keys: Keys::default(),
-                configuration: Configuration::default(),
-                data_dir: "/data".into(),
-                create: Some(id),
-                known: None,
-                set_aside: None,
-                committed: None,
-                started: WallTime(clock),
-                seed: 7,
-                now: Time::ZERO,
-                request_timeout: Duration::ZERO,
-                wal: WalOptions::default(),
-                piece_bytes: 1,
-                options: (),
-                attack: None,
-            };
+            let config =
+                EngineConfig::<Toy> { create: Some(id), started: WallTime(clock), ..engine_config(()) };
             let config = markers.inform(config, id);
             assert_eq!((config.started, config.create), (WallTime(floor + 1), Some(id.above(floor))));
             assert_eq!(config.known, Some((RollbackMarker::beyond(id), id.above(floor))));
             assert_eq!((config.set_aside, config.committed), (Some(id), POINT));
+        }
+    }
+
+    #[test]
+    fn a_node_is_superseded_only_by_a_higher_incarnation_that_it_can_exceed() {
+        for (incarnation, floor) in [(5, None), (6, Some(6)), (DataId::MAX_INCARNATION, None)] {
+            let mut clients = ClientTable::default();
+            clients.record(RequestId { origin: NodeId(1), incarnation, counter: 1 }, bytes::Bytes::new);
+            assert_eq!(Markers::superseded(&clients, (NodeId(1), 5)), floor);
         }
     }
 }

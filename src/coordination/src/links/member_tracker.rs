@@ -56,3 +56,24 @@ impl MemberTracker {
         LinkChanges { configuration: is_new.then(|| Arc::clone(current)), cut_off, is_removed }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use consensusctl_core::testing::Toy;
+
+    use super::*;
+
+    #[test]
+    fn a_new_configuration_is_reported_once_and_a_removal_after_a_pause() {
+        let mut tracker = MemberTracker::new(NodeId(1), BTreeSet::new(), &Toy);
+        tracker.configuration = Arc::new(Configuration::without_addresses([NodeId(1)]));
+        assert!(tracker.configuration().is_voter(NodeId(1)));
+        for (seconds, is_new, is_removed) in [(0, true, false), (1, false, true)] {
+            let now = Time::from_origin(Duration::from_secs(seconds));
+            let changes = tracker.follow(now, &Toy, || [NodeId(2)].into());
+            assert_eq!((changes.configuration.is_some(), changes.is_removed), (is_new, is_removed));
+        }
+    }
+}

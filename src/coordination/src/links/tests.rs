@@ -1,8 +1,13 @@
 //! Tests of the handshake.
 
-use consensusctl_core::{DataId, Lsn, NodeId, Scheme, SecretKey, Time};
+use std::time::Duration;
+
+use consensusctl_core::{
+    Configuration, DataId, Keys, Lsn, NodeId, Protocol, Scheme, SecretKey, Time, WallTime,
+};
+use consensusctl_engine::EngineConfig;
 use consensusctl_telemetry::WireVersions;
-use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker};
+use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, WalOptions};
 
 use super::handshake::{
     Greeting, Handshake, HandshakeError, HandshakeSetup, OLD_COPY, PROCESS_SILENCE_TIMEOUT,
@@ -10,6 +15,29 @@ use super::handshake::{
 
 const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);
+
+/// The settings with which node 1 bootstraps.
+pub(super) fn engine_config<P: Protocol>(options: P::Options) -> EngineConfig<P> {
+    EngineConfig {
+        id: NodeId(1),
+        cluster_id: 7,
+        keys: Keys::default(),
+        configuration: Configuration::default(),
+        data_dir: "/data".into(),
+        create: Some(DataId::BOOTSTRAP),
+        known: None,
+        set_aside: None,
+        committed: None,
+        started: WallTime(0),
+        seed: 7,
+        now: Time::ZERO,
+        request_timeout: Duration::ZERO,
+        wal: WalOptions::with_segment_bytes(16 << 10),
+        piece_bytes: 1,
+        options,
+        attack: None,
+    }
+}
 
 /// Creates the handshake state of a node that runs as `incarnation` and whose log is durable up to record 50.
 ///

@@ -293,3 +293,18 @@ fn a_queue_is_read_by_age_one_key_at_a_time() {
     assert_eq!(keys(queue().last_before(store.revision())), ["lock/1"]);
     assert_eq!(queue().keys().key, "lock/");
 }
+
+#[test]
+fn an_overtaken_call_learns_the_state_of_its_key_without_another_read() {
+    let mut world = World::new(false, 2, 0);
+    let mut step_after_overtaking = |method| {
+        world.begin(method);
+        world.advance();
+        let put = PutRequest { key: queue().key_of(CLIENT), lease: CLIENT, ..PutRequest::default() };
+        world.store.execute(&Op::Put(put)).unwrap();
+        world.advance();
+        world.current.take().unwrap().1.step()
+    };
+    assert!(matches!(step_after_overtaking(Method::Acquire), QueueStep::Write(_)));
+    assert!(matches!(step_after_overtaking(Method::Unlock), QueueStep::Conflict));
+}
