@@ -6,11 +6,13 @@ use std::collections::BTreeMap;
 use consensusctl_core::simulation::{Rng, Simulated as _};
 use consensusctl_core::{Decode, Encode, NodeId, Scheme, SimpleStateMachine};
 use consensusctl_pbft::Pbft;
+use consensusctl_protocols::BUILT_IN;
 use consensusctl_raft::Raft;
 use consensusctl_scenario::{Engine, Scenario};
+use consensusctl_sim::{
+    FaultMix, RunOptions, RunReport, Shrunk, SimulatedMachine, Simulator, Sweep, Tracing, sweep,
+};
 use consensusctl_telemetry::{EventKind, Fact};
-use consensusctl_protocols::BUILT_IN;
-use consensusctl_sim::{FaultMix, RunOptions, RunReport, Shrunk, SimulatedMachine, Simulator, Sweep, Tracing, sweep};
 
 /// The program's simulator of a protocol. `Simulator::of` would compile the simulator once more, which takes minutes.
 fn built_in(protocol: &str) -> Simulator {
@@ -45,11 +47,8 @@ fn a_seed_gives_the_same_run_twice_with_or_without_a_trace() {
 #[test]
 fn the_number_of_jobs_changes_nothing() {
     let runs = |jobs| {
-        let outcome = sweep(
-            built_in("raft"),
-            &Sweep { options: short(10), seeds: 6, jobs, guided: false },
-            &|_| {},
-        );
+        let outcome =
+            sweep(built_in("raft"), &Sweep { options: short(10), seeds: 6, jobs, guided: false }, &|_| {});
         assert!(outcome.failure.is_none(), "{:?}", outcome.failure.map(|report| report.failure));
         (outcome.runs, outcome.stats)
     };
@@ -60,21 +59,15 @@ fn the_number_of_jobs_changes_nothing() {
 fn a_guided_sweep_varies_seeds_and_gives_the_same_results_with_any_number_of_jobs() {
     let options = || RunOptions { time_us: 6_000_000, ..short(1) };
     let runs = |jobs| {
-        let outcome = sweep(
-            built_in("raft"),
-            &Sweep { options: options(), seeds: 40, jobs, guided: true },
-            &|_| {},
-        );
+        let outcome =
+            sweep(built_in("raft"), &Sweep { options: options(), seeds: 40, jobs, guided: true }, &|_| {});
         assert!(outcome.failure.is_none(), "{:?}", outcome.failure.map(|report| report.failure));
         (outcome.runs, outcome.stats)
     };
     let guided = runs(1);
     assert_eq!(guided, runs(3));
-    let plain = sweep(
-        built_in("raft"),
-        &Sweep { options: options(), seeds: 40, jobs: 1, guided: false },
-        &|_| {},
-    );
+    let plain =
+        sweep(built_in("raft"), &Sweep { options: options(), seeds: 40, jobs: 1, guided: false }, &|_| {});
     assert_ne!(guided.1, plain.stats);
 }
 
@@ -94,8 +87,7 @@ fn a_variant_has_the_same_cluster_and_faults() {
 #[test]
 fn faults_are_injected_and_counted() {
     let options = RunOptions { faults: FaultMix::parse("crashes,partitions,links").unwrap(), ..short(1) };
-    let outcome =
-        sweep(built_in("raft"), &Sweep { options, seeds: 60, jobs: 1, guided: false }, &|_| {});
+    let outcome = sweep(built_in("raft"), &Sweep { options, seeds: 60, jobs: 1, guided: false }, &|_| {});
     let stats = outcome.stats;
     assert!(outcome.failure.is_none());
     assert!(stats.injected.len() > 12, "{:?}", stats.injected);
@@ -357,8 +349,7 @@ fn run_scenario(simulator: Simulator, text: &str, tracing: Tracing) -> RunReport
 fn known_weakness_large_values_on_narrow_links_disrupt_the_cluster() {
     let narrow = NARROW_LARGE_VALUE.replace("wait 20s", "wait 5s");
     let wide = narrow.replace("uplink =", "# uplink =");
-    let symptoms =
-        [(built_in("raft"), "the leader changed"), (built_in("pbft"), "the goodput was")];
+    let symptoms = [(built_in("raft"), "the leader changed"), (built_in("pbft"), "the goodput was")];
     for (simulator, symptom) in symptoms {
         let failure = run_scenario(simulator, &narrow, Tracing::Off).failure.unwrap();
         assert!(failure.detail.contains(symptom), "{failure:?}");
