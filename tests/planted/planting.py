@@ -114,6 +114,10 @@ def switchable(bugs):
 def write_copy(files):
     """Copies the checkout with these files replaced. Unchanged files keep their times, so Cargo skips their crates."""
     listed = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, text=True)
+    # The old file of a module that has moved into a folder would make the module ambiguous.
+    for copy in list((COPY / "tree").rglob("*.rs")):
+        if not (ROOT / copy.relative_to(COPY / "tree")).exists():
+            copy.unlink()
     for path in listed.splitlines():
         if (ROOT / path).is_file():
             content = "".join(files[path]).encode() if path in files else (ROOT / path).read_bytes()
@@ -126,7 +130,9 @@ def write_copy(files):
 def cargo(*arguments):
     """Runs Cargo in the copy, and returns the finished process."""
     environment = {**os.environ, "CARGO_PROFILE_DEV_DEBUG": "false", "CARGO_TARGET_DIR": str(COPY / "target")}
-    return subprocess.run(["cargo", *arguments], cwd=COPY / "tree", env=environment, capture_output=True, text=True)
+    # Some lints, such as that for a division by zero, would stop a build that `cargo check` has accepted.
+    command = ["cargo", "--config", 'target."cfg(all())".rustflags=["--cap-lints=warn"]', *arguments]
+    return subprocess.run(command, cwd=COPY / "tree", env=environment, capture_output=True, text=True)
 
 
 def build_look():
