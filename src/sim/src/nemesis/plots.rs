@@ -273,6 +273,9 @@ fn prompt_seed(rng: &mut Rng) -> u64 {
 #[cfg(test)]
 mod tests {
     use consensusctl_core::simulation::{Probe, ProbeKind};
+    // The probes of a protocol exist only if its crate is linked.
+    use consensusctl_pbft as _;
+    use consensusctl_raft as _;
 
     use super::*;
 
