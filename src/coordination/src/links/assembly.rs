@@ -16,7 +16,7 @@ use super::member_tracker::MemberTracker;
 pub struct HostSetup {
     /// The disk with the data directory.
     pub disk: Arc<dyn Disk>,
-    /// The same disk, for the rollback markers. A real node bypasses injected disk faults here.
+    /// The disk for the rollback markers. A real node bypasses injected disk faults here.
     pub marker_disk: Arc<dyn Disk>,
     /// Whether the node keeps its own rollback marker in a file outside the data directory.
     pub has_marker_file: bool,

@@ -65,7 +65,7 @@ impl Defences {
 
     /// Checks a replica's defences after a simulation step.
     ///
-    /// Its queues must be within their limits. It must not stay in a view whose primary is too slow, or has let a
+    /// The replica must keep its queues within their limits, and leave a view whose primary is too slow or has let a
     /// request time out.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let admitted = replica.admitted_requests();
