@@ -59,6 +59,12 @@ pub(crate) fn log_content(disk: &FaultyDisk) -> Vec<Vec<u8>> {
     segments(disk).iter().map(|(_, file)| file.read(<[u8]>::to_vec)).collect()
 }
 
+/// The durable content of the snapshot file with the highest index.
+pub(crate) fn snapshot_content(disk: &FaultyDisk) -> Option<Vec<u8>> {
+    let files = disk.durable_files(Path::new(SNAPSHOT_DIR), |name| number_in(name, ".snap"));
+    files.last().map(|(_, file)| file.read(<[u8]>::to_vec))
+}
+
 /// Damages the first batch of the newest segment that has several batches. Returns whether such a segment exists.
 pub(crate) fn damage_first_batch(disk: &FaultyDisk) -> bool {
     let has_two = |segment: &[u8]| {

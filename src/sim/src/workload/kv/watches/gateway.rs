@@ -27,6 +27,8 @@ pub(crate) struct GatewayWatch {
     /// The revision of the last compaction that the gateway has accepted from the replicas.
     compacted: i64,
     was_ended_by_liars: bool,
+    /// The first revision that the gateway has accepted before enough members had reported that revision.
+    accepted_early: Option<i64>,
 }
 
 #[derive(Debug)]
@@ -35,6 +37,8 @@ struct ReplicaWatches {
     agreement: WatchAgreement,
     /// For each member, the revision from which it will next report changes to the gateway.
     next: Vec<i64>,
+    /// For each member, the highest revision that the member has reported.
+    reported: Vec<i64>,
     /// Whether at least one honest replica has ended its part of the gateway's watch.
     has_honest_end: bool,
 }
@@ -51,6 +55,11 @@ impl GatewayWatch {
             return Err(wrong(format!(
                 "the watch skips to revision {}, which was never compacted",
                 self.compacted
+            )));
+        }
+        if let Some(revision) = self.accepted_early {
+            return Err(wrong(format!(
+                "revision {revision} is accepted before enough voters have reported it"
             )));
         }
         if self.was_ended_by_liars {
@@ -81,10 +90,11 @@ impl<P: Simulated> World<P, Kv> {
         let from = watch.next_revision();
         let max_bytes = self.workload.settings.buffer_bytes;
         watch.current.take_if(|current| current.members != members);
-        let ReplicaWatches { agreement, next, has_honest_end, .. } =
+        let ReplicaWatches { agreement, next, reported, has_honest_end, .. } =
             watch.current.get_or_insert_with(|| ReplicaWatches {
                 agreement: WatchAgreement::new(members.0.len(), members.1, from, max_bytes),
                 next: vec![from; members.0.len()],
+                reported: vec![0; members.0.len()],
                 members: members.clone(),
                 has_honest_end: false,
             });
@@ -100,6 +110,7 @@ impl<P: Simulated> World<P, Kv> {
         }
         if let Ok(changes) = &report {
             next[position] = next[position].max(changes.through + 1);
+            reported[position] = reported[position].max(changes.through);
         }
         *has_honest_end |= report.is_err() && !node.is_lying();
         let has_more = next[position] <= replica.executor.state().revision();
@@ -114,6 +125,10 @@ impl<P: Simulated> World<P, Kv> {
         if let (Some(Changes { through, changes }), Some(span)) = (changes, watch.spans.last_mut()) {
             span.changes.extend(changes.into_iter().map(Into::into));
             span.next = through + 1;
+            let witnesses = reported.iter().filter(|revision| **revision >= through).count();
+            if witnesses < members.1 {
+                watch.accepted_early.get_or_insert(through);
+            }
         }
         if let Some(ReportEnd::Compacted(revision)) = end {
             watch.compacted = revision;
