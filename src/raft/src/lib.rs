@@ -60,8 +60,15 @@
 //!
 //! # Invariants
 //!
-//! Between servers (§5, Figure 3), checked by the simulator: election safety, leader append-only, log matching, leader
-//! completeness, state machine safety. Within one server, asserted after every input (`invariants`):
+//! Between servers (§5, Figure 3), checked by the simulator:
+//!
+//! - A. Election safety: a term has at most one leader.
+//! - B. Leader append-only: a leader never replaces or removes an entry of its log.
+//! - C. Log matching: entries with the same index and term are equal, and so are all entries before them.
+//! - D. Leader completeness: a new leader has every committed entry.
+//! - E. State machine safety: all servers execute the same entry at an index.
+//!
+//! Within one server, asserted after every input (`invariants`):
 //!
 //! 1. A promise is durable before it leaves the server or counts on the server itself: term and vote before any message
 //!    of that term, entries before their acknowledgement, the server's own vote and own entries before they count.

@@ -7,8 +7,10 @@ pub(super) struct Section {
     pub(super) heading: String,
     /// The cells of each table row, without the tables' headers.
     pub(super) rows: Vec<Vec<String>>,
-    /// The text outside the tables, in one line.
-    pub(super) prose: String,
+    /// The paragraphs outside the tables, each in one line.
+    ///
+    /// A paragraph that ends with a colon belongs to the list or the table that follows.
+    pub(super) paragraphs: Vec<String>,
 }
 
 /// Splits a page into sections. All texts in the result are [`plain`].
@@ -22,18 +24,17 @@ pub(super) fn sections(page: &str) -> Vec<Section> {
         if first_line.starts_with("# ") {
             chapter.clone_from(&heading);
         }
-        let mut section =
-            Section { chapter: chapter.clone(), heading, rows: Vec::new(), prose: String::new() };
+        let body = body.replace(":\n\n", ":\n");
+        let is_prose = |block: &&str| !block.trim().is_empty() && !block.contains("\n|-");
+        let paragraphs = body.split("\n\n").filter(is_prose).map(plain).collect();
+        let mut section = Section { chapter: chapter.clone(), heading, rows: Vec::new(), paragraphs };
         for line in body.lines() {
             if line.starts_with("|-") {
                 section.rows.pop(); // The previous line was a header.
             } else if line.starts_with('|') {
                 section.rows.push(line.trim_matches('|').split('|').map(plain).collect());
-            } else {
-                section.prose.extend([line, " "]);
             }
         }
-        section.prose = plain(&section.prose);
         sections.push(section);
     }
     sections

@@ -6,7 +6,9 @@ mod sources;
 use std::collections::BTreeSet;
 
 use markdown::{Section, code_spans, sections};
-use sources::{Item, numbered_lists, read, rust_files, test_names, violation_names};
+use sources::{
+    Item, has_unnumbered_invariants, numbered_lists, read, rust_files, test_names, violation_names,
+};
 
 const RULES_PAGE: &str = "docs/reference/rules.md";
 const CHECKS_PAGE: &str = "docs/reference/simulator.md";
@@ -80,7 +82,11 @@ fn each_numbered_rule_has_exactly_one_row() {
     let mut steps = rows_in(|chapter| chapter == STEPS);
     let mut problems = Vec::new();
     for path in rust_files("src") {
-        for list in numbered_lists(&read(&path)) {
+        let code = read(&path);
+        if has_unnumbered_invariants(&code) {
+            problems.push(format!("{path}: number all the invariants, and give each invariant a row"));
+        }
+        for list in numbered_lists(&code) {
             if take(&mut steps, |row| row.quotes(&path, &list[0])) {
                 continue;
             }
@@ -100,14 +106,11 @@ fn each_numbered_rule_has_exactly_one_row() {
 }
 
 #[test]
-fn each_section_and_table_row_of_the_fault_model_has_a_row() {
+fn each_paragraph_and_table_row_of_the_fault_model_has_a_row() {
     let mut rows = rows_in(|chapter| chapter == GUARANTEES);
     let mut problems = Vec::new();
     for section in sections(&read(FAULT_MODEL_PAGE)) {
         let heading = section.heading;
-        if rows.iter().all(|row| row.place != heading) {
-            problems.push(format!("{heading}: the section has no row"));
-        }
         for cells in section.rows {
             // A quote may continue into the next cell, after a colon.
             let text = cells.join(": ");
@@ -115,7 +118,12 @@ fn each_section_and_table_row_of_the_fault_model_has_a_row() {
                 problems.push(format!("{heading}: \"{}\" has no row", cells[0]));
             }
         }
-        rows.retain(|row| row.place != heading || !section.prose.contains(&row.quote));
+        for paragraph in section.paragraphs {
+            let quotes = rows.extract_if(.., |row| row.place == heading && paragraph.contains(&row.quote));
+            if quotes.count() == 0 {
+                problems.push(format!("{heading}: no row quotes the paragraph \"{paragraph}\""));
+            }
+        }
     }
     problems.extend(rows.iter().map(|row| row.problem("quotes nothing in that section of the fault model")));
     assert_none(&problems);
@@ -127,12 +135,15 @@ fn each_row_names_real_checks_or_a_reason_and_real_tests() {
     let all_tests = test_names();
     let mut problems = Vec::new();
     for row in rows_in(|chapter| chapter != STEPS) {
+        if row.label.is_empty() && row.coverage.starts_with("No guarantee: ") {
+            continue;
+        }
         let (checks, tests) = row.coverage.split_once(". Test").unwrap_or((&row.coverage, ""));
         for check in code_spans(checks).filter(|check| !violations.contains(*check)) {
             problems.push(row.problem(&format!("names `{check}`, which the simulator never raises")));
         }
         for test in code_spans(tests).filter(|test| !all_tests.contains(*test)) {
-            problems.push(row.problem(&format!("names `{test}`, which is not a test")));
+            problems.push(row.problem(&format!("names `{test}`, which is ignored or no test")));
         }
         let has_gap = checks.starts_with("None: ") || checks.contains(". Not checked: ");
         if !has_gap && !checks.starts_with('`') {

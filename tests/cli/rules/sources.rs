@@ -57,6 +57,18 @@ pub(super) fn numbered_lists(code: &str) -> Vec<Vec<Item>> {
     lists
 }
 
+/// Whether a section "Invariants" in the doc comments of a file lacks a numbered list, or has an item without a number.
+pub(super) fn has_unnumbered_invariants(code: &str) -> bool {
+    let is_in_section =
+        |line: &&str| line.trim_start().starts_with("//") && !doc_text(line).starts_with(" #");
+    let is_bullet = |line: &&str| line.starts_with(" - ") || line.starts_with(" * ");
+    code.split("# Invariants\n").skip(1).any(|rest| {
+        let lines = rest.lines().take_while(is_in_section).map(doc_text);
+        let (numbered, others): (Vec<&str>, Vec<&str>) = lines.partition(|line| split_label(line).is_some());
+        numbered.is_empty() || others.iter().any(is_bullet)
+    })
+}
+
 /// The text in a line of a doc comment. Any other line has no text.
 fn doc_text(line: &str) -> &str {
     ["//!", "///"].iter().find_map(|marker| line.trim_start().strip_prefix(marker)).unwrap_or_default()
@@ -101,14 +113,15 @@ fn violations_in(text: &str) -> BTreeSet<String> {
     names
 }
 
-/// The names of all test functions.
+/// The names of all test functions that are not ignored.
 pub(super) fn test_names() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for path in ["src", "tests"].into_iter().flat_map(rust_files) {
         let code = read(&path);
         let mut lines = code.lines().map(str::trim_start);
         while lines.any(|line| line == "#[test]" || line.starts_with("#[tokio::test")) {
-            let signature = lines.find_map(|line| line.split_once("fn ")?.1.split_once('('));
+            let mut header = lines.by_ref().take_while(|line| !line.starts_with("#[ignore"));
+            let signature = header.find_map(|line| line.split_once("fn ")?.1.split_once('('));
             names.extend(signature.map(|(name, _)| name.to_owned()));
         }
     }
@@ -123,6 +136,13 @@ fn lists_are_found_in_all_doc_comments() {
     let texts: Vec<Vec<&str>> =
         lists.iter().map(|list| list.iter().map(|item| &*item.text).collect()).collect();
     assert_eq!(texts, [vec!["One rule."], vec!["Two", "Three"]]);
+}
+
+#[test]
+fn invariants_need_numbers() {
+    assert!(has_unnumbered_invariants("//! # Invariants\n//! Prose.\n//! # Steps\n//! 1. One"));
+    assert!(has_unnumbered_invariants("//! # Invariants\n//! 1. One\n//! - Two"));
+    assert!(!has_unnumbered_invariants("//! # Invariants\n//!\n//! - A. One\n\n/// - No rule"));
 }
 
 #[test]
