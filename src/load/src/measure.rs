@@ -446,3 +446,35 @@ async fn write_key(caller: &Caller, number: u64, shared: &LoadState) -> Result<(
         _ => shared.execute(caller, Op::Put(shared.put(number, shared.value()))).await,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_calls_within_the_measurement_window_count() {
+        let load = Load {
+            operation: Operation::Put,
+            api: crate::Api::Etcd,
+            serializable: false,
+            concurrency: 1,
+            rate: None,
+            connections: 1,
+            seconds: 1.0,
+            warm_up_seconds: 1.0,
+            value_size: 1,
+            keys: 1,
+            watchers: 0,
+            batch: 1,
+            system_calls: false,
+        };
+        let state = LoadState::new(&load, None);
+        let took = Duration::from_millis(1);
+        for is_open in [false, true, false] {
+            state.counting.store(is_open, Relaxed);
+            state.record(took, &Ok(()));
+        }
+        let figures = lock(&state.tally).figures(Duration::from_secs(1), None);
+        assert_eq!(figures.commands, 1);
+    }
+}

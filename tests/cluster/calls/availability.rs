@@ -205,6 +205,23 @@ async fn a_gateway_shares_its_health_checks_and_ends_calls_without_a_cluster() {
 }
 
 #[test]
+fn the_status_of_a_gateway_needs_a_quorum_and_has_no_term_or_index() {
+    let lab = healthy_cluster("pbft");
+    let gateway = Gateway::start(&lab, &[]);
+    let ask = || post(&gateway.address, "maintenance/status", &json!({}));
+    post(&gateway.address, "kv/put", &json!({"key": "aw=="}));
+    let status =
+        eventually("the status names a leader", || Some(ask()).filter(|it| it["leader"].is_string()));
+    // The JSON leaves out each field that is zero.
+    for field in ["/header/raft_term", "/raftTerm", "/raftIndex", "/raftAppliedIndex"] {
+        assert_eq!(status.pointer(field), None, "{field}");
+    }
+    run(&lab, "kill 3");
+    run(&lab, "kill 4");
+    eventually("the status names no leader", || ask()["leader"].is_null().then_some(()));
+}
+
+#[test]
 fn a_restarted_follower_knows_how_long_a_lease_lasts() {
     const TTL: Duration = Duration::from_mins(10);
     for protocol in ["raft", "pbft"] {

@@ -190,3 +190,20 @@ fn address(text: &str) -> Result<String, String> {
 fn cannot_listen(error: std::io::Error) -> CliError {
     CliError::failed(format!("the gateway cannot listen: {error}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use clap::{Args as _, Command};
+
+    use super::GatewayArgs;
+
+    #[test]
+    fn a_gateway_listens_on_the_loopback_address_by_default() {
+        let command = GatewayArgs::augment_args(Command::new("gateway"));
+        let listen = command.get_arguments().find(|argument| argument.get_id() == "listen").unwrap();
+        let address: SocketAddr = listen.get_default_values()[0].to_str().unwrap().parse().unwrap();
+        assert!(address.ip().is_loopback());
+    }
+}

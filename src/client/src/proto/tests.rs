@@ -238,3 +238,15 @@ fn an_error_carries_the_outcome_and_the_leader() {
     set_leader(&mut status, NodeId(3));
     assert_eq!((outcome_of(&status), leader_of(&status)), (Some(Execution::NeverExecuted), Some(NodeId(3))));
 }
+
+/// Invariant 3: byte strings are shared.
+#[test]
+fn a_put_shares_its_key_and_value_with_the_encoded_message() {
+    let message = pb::PutRequest { key: "key".into(), value: "value".into(), ..Default::default() };
+    let encoded = Bytes::from(message.encode_to_vec());
+    let decoded = <pb::PutRequest as Message>::decode(encoded.clone()).unwrap();
+    let converted = pb::PutRequest::from(PutRequest::try_from(decoded).unwrap());
+    for field in [converted.key, converted.value] {
+        assert!(encoded.as_ptr_range().contains(&field.as_ptr()));
+    }
+}
