@@ -277,6 +277,19 @@ impl Shadow {
         Ok(())
     }
 
+    /// Checks that the leader asks every other voter to confirm the round of reads that begins in this step.
+    fn check_new_round(&self, step: &Step<'_>, round: u64) -> CheckResult {
+        let asks = |body: &Body| matches!(body, Body::AppendEntries(it) if it.reply && it.round == round);
+        for (id, member) in self.log.configuration().members() {
+            require!(
+                id == self.id || !member.votes() || step.sends(id, asks),
+                "reads-move-on",
+                "does not ask node {id} to confirm round {round}"
+            );
+        }
+        Ok(())
+    }
+
     /// Checks that read points are committed in the leader's term, and that no read waits without an open round.
     fn check_rounds(&self, step: &Step<'_>, tenure: &mut Tenure, occasion: Occasion) -> CheckResult {
         if step.has_slow_disk() {
@@ -291,6 +304,7 @@ impl Shadow {
             }
         }
         tenure.queued_reads += usize::from(asks);
+        let earlier_round = tenure.round;
         for (to, body) in step.sent() {
             match body {
                 Body::AppendEntries(append) if append.round > tenure.round => {
@@ -311,6 +325,9 @@ impl Shadow {
                 }
                 _ => {}
             }
+        }
+        if tenure.round > earlier_round && !tenure.had_slow_disk && !self.is_reconfigured(step) {
+            self.check_new_round(step, tenure.round)?;
         }
         // A heartbeat shows the current round. The leader's own reads may still wait for a retry.
         if occasion.is_heartbeat && !step.has_slow_disk() && !self.requests.has_reads() {
