@@ -7,7 +7,7 @@ use std::time::Duration;
 use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
-    Checked, Committed, Configuration, DataId, Decode, Encode, Index, Input, Keys, MembershipRequest, NodeId,
+    Checked, Committed, Configuration, DataId, Decode, Encode, Index, Input, Keys, Lsn, MembershipRequest, NodeId,
     Proposal, ReadId, RequestId, Scheme, SimpleStateMachine, StateMachine, Ticket, Time, WallTime,
 };
 use consensusctl_engine as engine;
@@ -18,6 +18,7 @@ use consensusctl_engine::{
 use consensusctl_wal::{Crash, FaultyDisk, WalError, WalOptions};
 
 use crate::invariants::agreement::fingerprint;
+use crate::invariants::restarts::check_found_records;
 use crate::invariants::steps::StepCheck;
 use crate::world::participants::keys;
 use crate::world::{CLUSTER_ID, DATA_DIR};
@@ -143,6 +144,8 @@ struct Host<P: Simulated> {
     requests: u64,
     /// The last epoch that the node has led.
     led: Option<u64>,
+    /// The last record that the node's log has reported as durable, or has found at a restart.
+    durable: Lsn,
     /// A running hash of the node's log records, snapshots, [`SafetyClaim`]s and restarts. It covers the part of the
     /// node's state that the sequencer's `Debug` output omits.
     history: Fingerprint,
@@ -161,7 +164,7 @@ impl<P: Simulated> SteppedCluster<P> {
             let disk = FaultyDisk::new();
             let history = Fingerprint::seeded(place as u64);
             let stages = setup.open(*id, &disk, Time::ZERO)?;
-            Ok(Host { id: *id, now: Time::ZERO, disk, stages, requests: 0, led: None, history })
+            Ok(Host { id: *id, now: Time::ZERO, disk, stages, requests: 0, led: None, durable: Lsn::ZERO, history })
         };
         let mut invariants = P::InvariantChecker::new(&ids, ids.len(), adversaries);
         invariants.set_request_timeout(REQUEST_TIMEOUT);
@@ -299,6 +302,7 @@ impl<P: Simulated> NodeStep<'_, P> {
         let Some(Logged { durable, .. }) = write().map_err(|error| disk_error(&error))? else {
             return Ok(());
         };
+        self.host.durable = durable;
         self.inputs.push_back(Input::Durable(durable).into());
         self.check(|invariants, id| invariants.durable(id, durable))
     }
@@ -309,6 +313,8 @@ impl<P: Simulated> NodeStep<'_, P> {
         host.stages = self.setup.open(host.id, &host.disk, host.now)?;
         let Opened { sequencer, snapshot_store, recovery, .. } = &host.stages;
         host.history.mix(recovery.last_lsn.0);
+        check_found_records(host.id, recovery.last_lsn, host.durable)?;
+        host.durable = recovery.last_lsn;
         let Some(invariants) = &mut self.invariants else { return Ok(()) };
         invariants.found(host.id, recovery.last_lsn)?;
         invariants.restarted(host.id, sequencer.protocol(), snapshot_store.newest().as_ref())

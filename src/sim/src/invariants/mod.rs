@@ -7,4 +7,5 @@ pub(crate) mod misfits;
 pub(crate) mod outages;
 pub(crate) mod quorums;
 pub(crate) mod reference;
+pub(crate) mod restarts;
 pub(crate) mod steps;

@@ -16,6 +16,7 @@ use super::links::address_of;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, Workload, World};
+use crate::invariants::restarts::check_found_records;
 use crate::invariants::engine::watched_disk::WatchedDisk;
 use crate::invariants::outages::Outages;
 
@@ -137,15 +138,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.observed.invariants.emptied(node.id, node.storage.data);
             }
         } else {
-            if last_lsn < node.storage.highest_lsn {
-                return Err(Violation::new(
-                    "promises-survive",
-                    format!(
-                        "node {} restarts with records up to {last_lsn}, but record {} was durable",
-                        node.id, node.storage.highest_lsn
-                    ),
-                ));
-            }
+            check_found_records(node.id, last_lsn, node.storage.highest_lsn)?;
             if !node.byzantine {
                 self.observed.invariants.found(node.id, last_lsn)?;
                 self.observed.invariants.restarted(
