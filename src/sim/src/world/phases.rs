@@ -140,9 +140,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
             None
         };
         let left_behind = self.left_behind(&able);
+        let since = self.now - self.progress.quiet.unwrap_or(self.now);
+        // One node may have to read two snapshots for all others: the one that is under way, and its last one.
+        let is_overdue = since > CONVERGED_BOUND + 2 * self.nodes.len() as u64 * self.snapshot_time();
         if let (Some((_, applied, digest)), None) = (states.first(), &unfinished)
             && are_equal
             && left_behind.is_none()
+            && (is_overdue || !able.iter().any(|n| self.may_release_soon(*n)))
         {
             self.observed.digest.mix(applied.0);
             self.observed.digest.bytes(&digest.0);
@@ -155,9 +159,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.overhead_is_bounded()?;
             return self.logs_are_short(&able);
         }
-        let since = self.now - self.progress.quiet.unwrap_or(self.now);
-        // One node may have to read two snapshots for all others: the one that is under way, and its last one.
-        if since > CONVERGED_BOUND + 2 * self.nodes.len() as u64 * self.snapshot_time() {
+        if is_overdue {
             if let Some(Violation { invariant, detail, .. }) = unfinished {
                 return Err(Violation::new(invariant, format!("{detail}; {}", self.waits())));
             }
@@ -196,28 +198,48 @@ impl<P: Simulated, W: Workload> World<P, W> {
         able.filter(|n| !self.nodes[*n].is_lost() && self.hear_each_other(*n, leader)).collect()
     }
 
+    /// The size of the snapshot to which the log of node `n` must be proportional, in bytes.
+    fn snapshot_bytes(&self, n: usize) -> usize {
+        let node = &self.nodes[n];
+        let on_disk = || newest_snapshot(&node.disk).bytes;
+        node.shadow.as_ref().map_or_else(on_disk, |shadow| shadow.snapshots.size())
+    }
+
+    /// Checks that node `n` has released the records that it no longer needs, unless the node is taking a snapshot.
+    fn records_are_released(&self, n: usize) -> CheckResult {
+        let node = &self.nodes[n];
+        let Some(replica) = &node.replica else { return Ok(()) };
+        let size = self.snapshot_bytes(n);
+        let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
+        // The log may grow by two thirds of the snapshot, and a peer may have missed as much as the whole snapshot.
+        let most = most.saturating_add(2 * size / 3 + size);
+        let bytes = replica.log.logged_bytes - replica.log.logged.len() * RECORD_OVERHEAD;
+        if bytes <= most || replica.apply.snapshotting {
+            return Ok(());
+        }
+        let detail =
+            format!("node {} still needs {bytes} bytes of records, but only {most} are expected", node.id);
+        Err(Violation::new("records-are-released", detail))
+    }
+
+    /// Whether the log of the honest node `n` is too long, while the report of a new snapshot may be on its way.
+    fn may_release_soon(&self, n: usize) -> bool {
+        let node = &self.nodes[n];
+        let Some(replica) = &node.replica else { return false };
+        let has_reports = replica.core.delayed_reports > 0 || replica.core.waking;
+        has_reports && !node.byzantine && self.records_are_released(n).is_err()
+    }
+
     /// Checks that honest nodes delete the log records, segments and snapshots that they no longer need.
     ///
     /// The limit on records applies only to `connected` nodes that are not taking a snapshot. The limit on segments
     /// does not apply while a node's log is being written.
     fn logs_are_short(&self, connected: &[usize]) -> CheckResult {
-        let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {
             let Some(replica) = &node.replica else { continue };
             let files = |kind| node.disk.list(&Path::new(DATA_DIR).join(kind)).map_or(0, |files| files.len());
-            let on_disk = || newest_snapshot(&node.disk).bytes;
-            let size = node.shadow.as_ref().map_or_else(on_disk, |shadow| shadow.snapshots.size());
-            // The log may grow by two thirds of the snapshot, and a peer may have missed as much as the whole snapshot.
-            let most = most.saturating_add(2 * size / 3 + size);
-            let bytes = replica.log.logged_bytes - replica.log.logged.len() * RECORD_OVERHEAD;
-            // A snapshot ends when the protocol has handled the report about the snapshot.
-            let has_reports = replica.core.delayed_reports > 0 || replica.core.waking;
-            if bytes > most && !replica.apply.snapshotting && !has_reports && connected.contains(&n) {
-                let detail = format!(
-                    "node {} still needs {bytes} bytes of records, but only {most} are expected",
-                    node.id
-                );
-                return Err(Violation::new("records-are-released", detail));
+            if connected.contains(&n) {
+                self.records_are_released(n)?;
             }
             let snapshots = files("snapshots");
             if snapshots > MOST_SNAPSHOTS {
@@ -228,7 +250,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             // Two segments in a row are at least half full, because the next record did not fit.
             let segment_bytes = self.plan.wal.segment_bytes as usize;
             // Those for as many bytes as the snapshot has are kept for recycling.
-            let needed = 2 * replica.log.logged_bytes / segment_bytes + size.div_ceil(segment_bytes);
+            let needed =
+                2 * replica.log.logged_bytes / segment_bytes + self.snapshot_bytes(n).div_ceil(segment_bytes);
             let is_busy = replica.log.busy || replica.log.preparing;
             if segments > needed + replica.log.old_segments + SPARE_SEGMENTS && !is_busy {
                 let detail = format!(
