@@ -25,8 +25,8 @@ const GOOD_SERVICE: u32 = 6;
 pub(super) struct Defences {
     waits: VecMap<NodeId, Wait>,
     services: VecMap<NodeId, Service>,
-    /// The number of requests that each replica had admitted after its last step.
-    admitted: VecMap<NodeId, u64>,
+    /// The number of requests that each replica had admitted after its last step, and the number that were waiting.
+    requests: VecMap<NodeId, (u64, usize)>,
     /// Whether an input of the current step may have added a CHECKPOINT or VIEW-CHANGE to the replica's votes.
     has_new_vote: bool,
 }
@@ -69,7 +69,11 @@ impl Defences {
     /// request time out.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let admitted = replica.admitted_requests();
-        let has_new_request = self.admitted.insert(node, admitted) != Some(admitted);
+        let waiting = replica.waiting_requests().len();
+        let before = self.requests.insert(node, (admitted, waiting));
+        let has_new_request = before.is_none_or(|(admitted_before, waiting_before)| {
+            admitted != admitted_before || waiting > waiting_before
+        });
         if has_new_request && too_many_requests(replica) {
             return Err(Violation::new("queues-bounded", format!("node {node} keeps too many requests")));
         }
@@ -148,7 +152,7 @@ impl Defences {
 
     /// Discards the measurements for a replica that has restarted.
     pub(super) fn restarted(&mut self, node: NodeId) {
-        self.admitted.remove(&node);
+        self.requests.remove(&node);
         self.waits.remove(&node);
         self.services.remove(&node);
     }

@@ -50,6 +50,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let is_honest = !self.nodes[best.id.position()].byzantine;
         if is_complete || (is_honest && (best.last.1 <= best.committed || self.ends_with_agreed_slot(best))) {
             self.compare_with_reference(best)?;
+            // The reference has no state before the first slot.
+            if best.last.1 == Index::ZERO && self.empty_state().digest() != best.digest {
+                return Err(loss(best.id, "has no slots, but does not lead to the empty state"));
+            }
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ impl Shadow {
         self.check_checkpoint(step)?;
         let base = step.replica.first_index().prev();
         if base > self.base {
+            step.replica.assert_log_invariants();
             self.check_kept(step, base)?;
         }
         if matches!(step.input, Input::Saved(_)) {

@@ -125,6 +125,7 @@ impl Shadow {
         let has_undurable = self.log.durable_index() < self.log.last_index();
         let replaced = self.log.put(lsn, entry);
         let Some(first) = replaced.first() else { return Ok(()) };
+        step.replica.assert_log_invariants();
         probe!(Rare, "an entry is replaced before it is durable", if has_undurable);
         probe!(
             "an entry is replaced for which a client waits",
