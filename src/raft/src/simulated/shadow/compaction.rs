@@ -107,8 +107,13 @@ impl Shadow {
             let Some((needed, limit)) = self.promise_to(step, follower) else { continue };
             let missed = self.log.bytes(needed, self.log.last_index());
             probe!("a leader drops entries that a follower needs", if base > needed);
+            if base <= needed || missed > limit {
+                continue;
+            }
+            let overestimate = self.log.overestimate_after(needed, step.options.max_append_entries);
+            let tolerance = overestimate.unwrap_or(usize::MAX).min(step.size_error());
             require!(
-                base <= needed || missed + step.size_error() > limit,
+                missed + tolerance > limit,
                 "logs-are-kept-for-followers",
                 "drops the entries up to {base}, although node {} lacks only {missed} bytes (limit: {limit})",
                 follower.id
