@@ -373,6 +373,19 @@ fn known_weakness_a_pbft_replica_on_narrow_links_fetches_each_batch_many_times()
 }
 
 #[test]
+fn a_healed_throttle_does_not_hold_up_the_next_throttle() {
+    let text = "
+        steps = '''
+        link set all all --throttle 1
+        wait 1s
+        link heal
+        link set all all --throttle 100000000
+        wait 20 writes --timeout 20s
+        '''";
+    assert_eq!(run_scenario(built_in("pbft"), text, Tracing::Off).failure, None);
+}
+
+#[test]
 fn a_scenario_with_a_removed_setting_is_refused() {
     let text = "steps = 'wait 1s'\n[cluster.settings]\nrollback_protection = 'strict'";
     let scenario = Scenario::parse("test", text).unwrap();

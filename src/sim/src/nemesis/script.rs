@@ -381,7 +381,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
             }
         }
+        let lifted = self.network.throttles_except(&self.injected.links);
         self.network.set(&self.injected.partition, &self.injected.links);
+        for throttle in &lifted {
+            self.release_throttled(throttle);
+        }
         Ok(())
     }
 

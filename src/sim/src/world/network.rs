@@ -61,6 +61,12 @@ struct LinkFault {
     until: u64,
 }
 
+/// Whether a fault affects messages of this kind, from the node at position `from` to the node at position `to`.
+pub(super) fn applies_to_message(fault: &scenario::LinkFault, from: usize, to: usize, kind: &str) -> bool {
+    fault.affects(NodeId::from_position(from), NodeId::from_position(to))
+        && (fault.kinds.is_empty() || fault.kinds.contains(kind))
+}
+
 impl Network {
     pub(crate) fn new(nodes: usize, mut rng: Rng) -> Self {
         let low = *rng.pick(&[50, 100, 200, 1000]);
@@ -98,11 +104,14 @@ impl Network {
     /// How long a message of `size` bytes occupies the throttle of its stream, in microseconds. As on a real link, the
     /// times of several throttles add up.
     pub(crate) fn throttle_us(&self, from: usize, to: usize, kind: &str, size: usize) -> u64 {
-        let applying = self.throttles.iter().filter(|(fault, _)| {
-            fault.affects(NodeId::from_position(from), NodeId::from_position(to))
-                && (fault.kinds.is_empty() || fault.kinds.contains(kind))
-        });
+        let applying = self.throttles.iter().filter(|(fault, _)| applies_to_message(fault, from, to, kind));
         applying.map(|(_, rate)| throttle_time(size, *rate).as_nanos().div_ceil(1000) as u64).sum()
+    }
+
+    /// The active throttles that are not among `faults`.
+    pub(crate) fn throttles_except(&self, faults: &[scenario::LinkFault]) -> Vec<scenario::LinkFault> {
+        let active = self.throttles.iter().map(|(fault, _)| fault);
+        active.filter(|fault| !faults.contains(fault)).cloned().collect()
     }
 
     /// Determines what happens to a message.

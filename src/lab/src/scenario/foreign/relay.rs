@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use consensusctl_cluster::Error;
 use consensusctl_core::NodeId;
+use consensusctl_core::transport::throttle_time;
 use consensusctl_scenario::LinkEffect;
 use nix::unistd::{Pid, getpgid};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -191,6 +192,21 @@ async fn until_connected(
     links.clone().wait_for(|links| !links.is_cut(from, to)).await.map(drop).map_err(io::Error::other)
 }
 
+/// The lowest rate among the throttles of a link, in bytes per second; `None` if the link is not throttled.
+fn throttled_rate(links: &LinkConditions, from: NodeId, to: NodeId) -> Option<u64> {
+    let rate_of = |effect| if let LinkEffect::Throttle(rate) = effect { Some(rate) } else { None };
+    links.effects(from, to).filter_map(rate_of).min()
+}
+
+/// Waits until `bytes` have passed the throttle of a link, or until the link's rate changes.
+async fn until_transmitted(links: &watch::Receiver<LinkConditions>, from: NodeId, to: NodeId, bytes: usize) {
+    let current = throttled_rate(&links.borrow(), from, to);
+    let Some(rate) = current else { return };
+    let mut links = links.clone();
+    let changed = links.wait_for(|links| throttled_rate(links, from, to) != current);
+    drop(timeout(throttle_time(bytes, rate), changed).await);
+}
+
 /// Forwards bytes from `source` to `sink` in order, applying the faults injected on the link from node `from` to node
 /// `to`.
 async fn pass(
@@ -203,23 +219,15 @@ async fn pass(
     let read = async move {
         let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
         // An error ends the stream like its end: after the bytes before it, and only if the link works.
-        while let Ok(bytes @ 1..) = source.read_buf(&mut buffer).await {
+        while let Ok(1..) = source.read_buf(&mut buffer).await {
             let mut delay = Duration::ZERO;
-            let mut transmission = Duration::ZERO;
             for effect in links.borrow().effects(from, to) {
-                match effect {
-                    LinkEffect::Delay { by_ms, jitter_ms } => {
-                        delay +=
-                            Duration::from_millis(by_ms.saturating_add(rand::random_range(0..=jitter_ms)))
-                                .min(MAX_DELAY);
-                    }
-                    LinkEffect::Throttle(rate) => {
-                        transmission = transmission.max(Duration::from_secs_f64(bytes as f64 / rate as f64));
-                    }
-                    _ => {}
+                if let LinkEffect::Delay { by_ms, jitter_ms } = effect {
+                    let millis = by_ms.saturating_add(rand::random_range(0..=jitter_ms));
+                    delay += Duration::from_millis(millis).min(MAX_DELAY);
                 }
             }
-            if sender.send((Instant::now() + delay, transmission, buffer.split())).await.is_err() {
+            if sender.send((Instant::now() + delay, buffer.split())).await.is_err() {
                 break;
             }
             buffer.reserve(CHUNK_BYTES / 4);
@@ -227,11 +235,12 @@ async fn pass(
         Ok(())
     };
     let write = async {
-        while let Some((due, transmission, chunk)) = chunks.recv().await {
+        while let Some((due, chunk)) = chunks.recv().await {
             // Even a timer that is due waits for the next millisecond.
-            if due > Instant::now() || !transmission.is_zero() {
-                sleep_until(due.max(Instant::now()) + transmission).await;
+            if due > Instant::now() {
+                sleep_until(due).await;
             }
+            until_transmitted(links, from, to, chunk.len()).await;
             until_connected(links, from, to).await?;
             sink.write_all(&chunk).await?;
         }

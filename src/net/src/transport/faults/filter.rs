@@ -24,6 +24,8 @@ use crate::transport::counters::TransportCounters;
 const MAX_DELAYED_MESSAGES: usize = 4096;
 /// How many bytes of delayed messages a stream holds.
 const MAX_DELAYED_BYTES: usize = 64 * 1024 * 1024;
+/// How often a stream with delayed messages checks whether its throttle was lifted.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// State shared by all streams of one peer.
 #[derive(Clone)]
@@ -81,7 +83,7 @@ impl<S, M> Filtered<S, M> {
         let choices = context.peer.0 << 8 | (lane as u64) << 1 | u64::from(direction == Direction::In);
         let mut rng = ChaCha8Rng::seed_from_u64(context.faults.seed());
         rng.set_stream(choices);
-        let fault_state = FaultState { rng, free_at: None };
+        let fault_state = FaultState::new(rng);
         Self {
             inner,
             context,
@@ -173,6 +175,10 @@ impl<S, M: Message> Filtered<S, M> {
 
     /// The next delayed message that is due. Messages whose peer was cut off in the meantime are dropped.
     fn next_due(&mut self) -> Option<Delayed<M>> {
+        if self.context.faults.has_lifted_throttle(&self.fault_state) {
+            self.fault_state.forget_throttles();
+            self.delayed.release();
+        }
         while let Some((message, id, since)) = self.delayed.pop_due() {
             if !self.context.faults.is_blocked(self.context.peer) {
                 return Some((message, id, since));
@@ -252,16 +258,26 @@ impl<M: Message> DelayedMessages<M> {
         Some(message)
     }
 
+    /// Makes all messages due now, in their present order.
+    fn release(&mut self) {
+        let now = Instant::now();
+        for message in std::mem::take(self).messages.into_values() {
+            self.push(now, message);
+        }
+    }
+
     fn is_full(&self) -> bool {
         self.messages.len() >= MAX_DELAYED_MESSAGES || self.bytes >= MAX_DELAYED_BYTES
     }
 
-    /// Ready when the first message is due; pending forever if there is none.
+    /// Ready when the first message is due; pending forever if there is none. While a message waits, the task is
+    /// also woken after [`RECHECK_INTERVAL`].
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(((at, _), _)) = self.messages.first_key_value() else { return Poll::Pending };
-        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(*at)));
-        if timer.deadline() != *at {
-            timer.as_mut().reset(*at);
+        let wakes_at = (Instant::now() + RECHECK_INTERVAL).min(*at);
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(wakes_at)));
+        if timer.deadline() != wakes_at {
+            timer.as_mut().reset(wakes_at);
         }
         timer.as_mut().poll(cx)
     }

@@ -156,9 +156,17 @@ impl LinkFaults {
             }
             for rule in faults.rules.iter().filter(|rule| rule.matches(info)) {
                 delivery.apply(rule.effect, info.size, state);
+                if matches!(rule.effect, Effect::Throttle { .. }) && !state.throttles.contains(rule) {
+                    state.throttles.push(rule.clone());
+                }
             }
             delivery
         })
+    }
+
+    /// Whether a throttle that has applied to a stream is no longer among the rules.
+    pub(super) fn has_lifted_throttle(&self, state: &FaultState) -> bool {
+        state.throttles.iter().any(|throttle| self.read(|faults| !faults.rules.contains(throttle)))
     }
 }
 
@@ -174,9 +182,11 @@ pub(super) struct MessageInfo {
 /// The state that the faults of one stream need: random numbers, and the throttle.
 #[derive(Debug)]
 pub(super) struct FaultState {
-    pub(super) rng: ChaCha8Rng,
+    rng: ChaCha8Rng,
     /// When a throttled stream may send again.
-    pub(super) free_at: Option<Instant>,
+    free_at: Option<Instant>,
+    /// The rules that have contributed to `free_at`.
+    throttles: Vec<Rule>,
 }
 
 /// The upper limit for an injected delay, which keeps time calculations from overflowing. To lose messages, use
@@ -225,6 +235,15 @@ impl Delivery {
 }
 
 impl FaultState {
+    const fn new(rng: ChaCha8Rng) -> Self {
+        Self { rng, free_at: None, throttles: Vec::new() }
+    }
+
+    fn forget_throttles(&mut self) {
+        self.free_at = None;
+        self.throttles.clear();
+    }
+
     fn happens(&mut self, probability: f64) -> bool {
         self.rng.random::<f64>() < probability
     }

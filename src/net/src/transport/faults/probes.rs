@@ -16,7 +16,7 @@ pub(crate) async fn apply_faults(link: &LinkContext, direction: Direction) -> Re
     }
     let info = MessageInfo { peer: link.peer, direction, kind: "Probe", size: 0 };
     let now = Instant::now();
-    let mut state = FaultState { rng: ChaCha8Rng::seed_from_u64(rand::random()), free_at: None };
+    let mut state = FaultState::new(ChaCha8Rng::seed_from_u64(rand::random()));
     let delivery = link.faults.delivery(info, now, &mut state);
     if delivery.copies == 0 {
         return Err(Status::unavailable("lost because of an injected fault"));

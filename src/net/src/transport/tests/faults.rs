@@ -116,6 +116,23 @@ async fn a_throttled_link_keeps_to_its_rate() {
 }
 
 #[tokio::test]
+async fn a_replaced_throttle_releases_its_messages_in_order() {
+    let (one, mut two, _cluster) = pair().await;
+    two.faults.set_rules(vec![of_kind("Ask", Effect::Throttle { bytes_per_second: 9 })]);
+    for number in 0..200 {
+        one.send(2, ToyMessage::ask(number));
+    }
+    assert_eq!(two.receive().await, (1, ToyMessage::ask(0)));
+    two.faults.set_rules(vec![of_kind("Ask", Effect::Throttle { bytes_per_second: 1_000_000 })]);
+    let replaced = tokio::time::Instant::now();
+    one.send(2, ToyMessage::ask(200));
+    for number in 1..=200 {
+        assert_eq!(two.receive().await, (1, ToyMessage::ask(number)));
+        assert!(replaced.elapsed() < Duration::from_secs(30), "the first throttle still applies");
+    }
+}
+
+#[tokio::test]
 async fn a_partition_drops_messages_that_are_already_delayed() {
     let (one, mut two, _cluster) = pair().await;
     let by = Duration::from_millis(100);

@@ -2,11 +2,12 @@
 
 use consensusctl_core::Message as _;
 use consensusctl_core::simulation::Simulated;
+use consensusctl_scenario::LinkFault;
 
 use super::uplink::{Admission, Outgoing, Packet, StreamId};
 use crate::world::costs::Costs;
 use crate::world::event::SimEvent;
-use crate::world::network::Delivery;
+use crate::world::network::{Delivery, applies_to_message};
 use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -34,6 +35,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn on_uplink(&mut self, n: usize, at: u64) {
         if self.nodes[n].host.uplink_wakes_at.take_if(|wakes_at| *wakes_at == at).is_some() {
             self.drain_uplink(n);
+        }
+    }
+
+    /// Sends the messages that wait for `throttle`, which was healed or replaced.
+    pub(crate) fn release_throttled(&mut self, throttle: &LinkFault) {
+        for from in 0..self.nodes.len() {
+            let uplink = &mut self.nodes[from].host.uplink;
+            uplink.release(|to, message| applies_to_message(throttle, from, to, message.kind()));
+            self.drain_uplink(from);
         }
     }
 

@@ -12,7 +12,7 @@
 //! Nothing overtakes bytes in the interface's queue, so the time at which they leave is known when they enter. While that
 //! queue has room, a message costs one division and no event.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use consensusctl_core::transport::{Lane, PEER_QUEUE, fits_peer_budget};
 
@@ -280,6 +280,20 @@ impl<M> Uplink<M> {
             return self.held.first_key_value().map(|((due, _), _)| *due);
         }
         Some(self.interface.busy_until().saturating_sub(INTERFACE_QUEUE_US / 2))
+    }
+
+    /// Ends the wait for throttles on each stream that holds a message which `is_freed`. The arguments of `is_freed`
+    /// are the position of the receiver, and the message.
+    pub(super) fn release(&mut self, is_freed: impl Fn(usize, &M) -> bool) {
+        let freed = self.held.values().filter(|held| is_freed(held.stream.connection.peer, &held.message));
+        let streams: BTreeSet<StreamId> = freed.map(|held| held.stream).collect();
+        for ((due, number), outgoing) in std::mem::take(&mut self.held) {
+            let due = if streams.contains(&outgoing.stream) { outgoing.ready_at } else { due };
+            self.held.insert((due, number), outgoing);
+        }
+        for stream in streams {
+            self.backlogs.entry(stream).or_default().throttled_until = 0;
+        }
     }
 
     /// Drops everything that waits for the peers whose connections have broken.

@@ -87,3 +87,16 @@ fn a_broken_connection_frees_the_uplink() {
     uplink.disconnect(|peer| peer == 1);
     assert_eq!(drain(&mut uplink), BTreeMap::from([("kept", PACKET_BYTES + LARGE)]));
 }
+
+#[test]
+fn a_lifted_throttle_frees_only_its_own_streams() {
+    let mut uplink = Uplink::new(RATE);
+    let other = StreamId::of(2, Lane::Request(0));
+    for (message, stream) in [("first", BULK), ("second", BULK), ("other", other)] {
+        uplink.send(0, Outgoing { throttle_us: 5000, ..outgoing(message, stream, 100) });
+    }
+    uplink.release(|peer, _| peer == 1);
+    uplink.send(0, Outgoing { throttle_us: 1000, ..outgoing("later", BULK, 100) });
+    let expected = [("first", 100), ("second", 200), ("later", 1100), ("other", 5100)];
+    assert_eq!(drain(&mut uplink), BTreeMap::from(expected));
+}
