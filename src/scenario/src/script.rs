@@ -14,7 +14,7 @@ use crate::random::RandomArgs;
 use crate::step::{Instruction, ScriptStep, StepContext, Unclear, WaitCondition, is_in_name};
 use crate::{
     Action, AttackSpec, ClientKind, Failure, Fault, FaultSpan, Invalid, Mistake, Process, Result, Scenario,
-    View,
+    View, WriteEvent, Writer,
 };
 
 /// The number of the random number stream from which random faults are drawn. The simulator's own streams have lower
@@ -162,6 +162,10 @@ impl Script {
     /// Advances the scenario, given the cluster's current state in `view`. Returns whether the caller should act, wait
     /// or finish.
     pub fn next(&mut self, view: &View) -> Result<Next, Failure> {
+        // Without its load, a scenario would pass or fail for the wrong reason.
+        if view.write_events.contains(&WriteEvent::WriterExhausted) {
+            return Err(Writer::exhaustion());
+        }
         self.meter.observe(view);
         let gap = view.writes.longest_gap(view.now);
         if let Some(limit) = self.available_within.filter(|limit| gap > *limit) {

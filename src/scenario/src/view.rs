@@ -77,6 +77,8 @@ pub enum WriteEvent {
     Acknowledged(WriteId, Duration),
     /// The write was refused, or the client has given up.
     Failed(WriteId),
+    /// A writer cannot begin its next write, because the writer [is exhausted](crate::Writer::is_exhausted).
+    WriterExhausted,
 }
 
 /// Counts acknowledged writes, and measures the gaps between them.

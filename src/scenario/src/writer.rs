@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 
-use crate::{Invalid, Result, args};
+use crate::{Failure, Invalid, Result, args};
 
 /// The size of a writer's largest value, in bytes. The request still fits into etcd's default limit of 1.5 MiB.
 const MAX_VALUE_BYTES: u64 = 1_500_000;
@@ -57,7 +57,24 @@ impl Writer {
 
     /// Whether the writer stops after these numbers of attempted and acknowledged puts.
     pub fn is_done(&self, attempted: u64, acknowledged: u64) -> bool {
-        self.count.is_some_and(|count| acknowledged >= count) || self.exceeds_history(attempted + 1)
+        self.has_reached_count(acknowledged) || self.is_exhausted(attempted, acknowledged)
+    }
+
+    /// Whether the writer must stop early after these numbers of puts, because the history has no room for more.
+    pub fn is_exhausted(&self, attempted: u64, acknowledged: u64) -> bool {
+        !self.has_reached_count(acknowledged) && self.exceeds_history(attempted + 1)
+    }
+
+    fn has_reached_count(&self, acknowledged: u64) -> bool {
+        self.count.is_some_and(|count| acknowledged >= count)
+    }
+
+    /// The failure of a scenario in which a writer [is exhausted](Self::is_exhausted).
+    pub(crate) fn exhaustion() -> Failure {
+        Failure::new(
+            format!("a writer sends at most {MAX_SENT_BYTES} bytes"),
+            "a writer needs more: lower --bytes, raise --pause, or set --count",
+        )
     }
 
     /// The key and the value of the put with this `number`. `client` is the writer's id in the history.
@@ -66,5 +83,20 @@ impl Writer {
         let mut value = number.to_string().into_bytes();
         value.resize(self.bytes as usize, b'.');
         (key, value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_writer_is_exhausted_only_if_puts_remain() {
+        let endless = Writer { bytes: 1_000_000, pause: Duration::from_millis(1), keys: 1, count: None };
+        assert!(!endless.is_exhausted(255, 255));
+        assert!(endless.is_exhausted(256, 256));
+        let counted = Writer { count: Some(256), ..endless };
+        assert!(!counted.is_exhausted(256, 256));
+        assert!(counted.is_exhausted(256, 255));
     }
 }

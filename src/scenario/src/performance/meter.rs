@@ -57,6 +57,7 @@ impl Meter {
             match event {
                 WriteEvent::Began(write) => self.pending.insert(*write),
                 WriteEvent::Acknowledged(write, _) | WriteEvent::Failed(write) => self.pending.remove(write),
+                WriteEvent::WriterExhausted => false,
             };
         }
         if let Some(window) = &mut self.window {
@@ -116,14 +117,16 @@ impl Meter {
 impl Window {
     fn observe(&mut self, event: WriteEvent) {
         match event {
-            WriteEvent::Began(_) if self.is_closed => {}
-            WriteEvent::Began(write) => self.measured.attempted += usize::from(self.pending.insert(write)),
+            WriteEvent::Began(write) if !self.is_closed => {
+                self.measured.attempted += usize::from(self.pending.insert(write))
+            }
             WriteEvent::Acknowledged(write, at) => {
                 self.measured.acknowledged += u64::from(!self.is_closed);
                 let latency = self.pending.take(&write).map(|write| at.saturating_sub(write.began));
                 self.measured.latencies.extend(latency);
             }
             WriteEvent::Failed(write) => drop(self.pending.remove(&write)),
+            WriteEvent::Began(_) | WriteEvent::WriterExhausted => {}
         }
     }
 }

@@ -110,3 +110,9 @@ fn a_liar_neither_invents_nor_hides_a_leader_change() {
     assert_eq!(with([1, 1, 1, 99]), None);
     assert_eq!(with([2, 2, 0, 1]).unwrap(), "the leader changed 1 time");
 }
+
+#[test]
+fn an_exhausted_writer_fails_the_scenario() {
+    let found = miss("wait 1s", "", |_, view| view.write_events.push(WriteEvent::WriterExhausted));
+    assert!(found.unwrap().starts_with("a writer needs more"));
+}

@@ -193,6 +193,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
+    /// Reports to the scenario's script that a writer has had to stop early.
+    pub(crate) fn on_writer_exhausted(&mut self) {
+        if let Some(scripted) = &mut self.scripted {
+            scripted.write_events.push(WriteEvent::WriterExhausted);
+        }
+    }
+
     /// Records that node `n` acknowledged a test write sent by an `expect` step of the scenario script.
     ///
     /// `since` identifies the step by its start time. Fails if the step expects no write to be acknowledged.

@@ -74,6 +74,9 @@ pub(super) async fn run_writer(writer: Writer, caller: RecordingClient, mut stop
         let answer = caller.put(put(caller.key(&key), value.into())).await;
         attempted += 1;
         acknowledged += u64::from(answer.is_ok());
+        if writer.is_exhausted(attempted, acknowledged) {
+            caller.journal().report_exhausted_writer();
+        }
         let _ = timeout(writer.pause, stopped.changed()).await;
     }
 }

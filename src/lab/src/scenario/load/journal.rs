@@ -134,6 +134,11 @@ impl Journal {
         answer
     }
 
+    /// Reports to the script that a writer has had to stop early.
+    pub(crate) fn report_exhausted_writer(&self) {
+        self.write_events().push(WriteEvent::WriterExhausted);
+    }
+
     /// Takes the events of the [measured](Self::measure) writes since the last call of this method.
     pub(crate) fn take_write_events(&self) -> Vec<WriteEvent> {
         std::mem::take(&mut *self.write_events())

@@ -39,6 +39,12 @@ impl Behaviour {
         if let Self::Writer { writer, attempted, .. } = self { writer.bytes * *attempted } else { 0 }
     }
 
+    /// Whether the client is a writer that must stop early.
+    pub(super) fn is_exhausted(&self) -> bool {
+        let Self::Writer { writer, attempted, acknowledged, .. } = self else { return false };
+        writer.is_exhausted(*attempted, *acknowledged)
+    }
+
     /// The timeouts of a call's first attempt and of the whole call, in microseconds.
     pub(super) fn timeouts(&self, has_slow_disks: bool, rng: &mut Rng) -> (u64, u64) {
         match self {

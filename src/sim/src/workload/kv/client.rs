@@ -376,6 +376,8 @@ impl<P: Simulated> World<P, Kv> {
         };
         if let Some(pause) = client.behaviour.end_call(has_succeeded, self.now - current.began, drawn) {
             self.queue.at(self.now + pause, SimEvent::Client(c));
+        } else if client.behaviour.is_exhausted() {
+            self.on_writer_exhausted();
         }
     }
 }
