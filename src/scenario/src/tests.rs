@@ -154,6 +154,8 @@ fn mistakes_are_reported_with_their_lines() {
             "[expect]\nmin_goodput = 1\n[workload]\nwrites = 0\ntransactions = 0",
             "line 5: there are no clients",
         ),
+        ("", "[hosts]\nuplink = 20", "line 5: a rate must be at least 10000 bytes"),
+        ("", "[hosts]\ndisk = 0", "line 5: a rate must be at least 10000 bytes"),
         ("measure", "", "line 2: this `measure` has no `end`"),
         ("measure\nend", "", "line 2: there is nothing to measure"),
         ("measure\nmeasure\nend\nend", "[expect]\nmin_goodput = 1", "line 3: this `measure` is inside"),
