@@ -339,6 +339,7 @@ fn each_fault_of_a_scenario_has_its_effect_until_it_is_healed() {
 
 const NARROW_LARGE_VALUE: &str = include_str!("../../weaknesses/narrow-large-value.toml");
 const SLOW_CATCH_UP: &str = include_str!("../../weaknesses/slow-catch-up.toml");
+const STARVED_PROCESSORS: &str = include_str!("../../weaknesses/starved-processors.toml");
 
 fn run_scenario(simulator: Simulator, text: &str, tracing: Tracing) -> RunReport {
     let scenario = Scenario::parse("test", text).unwrap();
@@ -370,6 +371,13 @@ fn known_weakness_a_pbft_replica_on_narrow_links_fetches_each_batch_many_times()
     let wide = narrow.replace("link set", "# link set");
     assert_eq!(run_scenario(built_in("pbft"), &wide, Tracing::Off).failure, None);
     assert_eq!(run_scenario(built_in("raft"), &narrow, Tracing::Off).failure, None);
+}
+
+#[test]
+fn known_weakness_pbft_on_starved_processors_replaces_honest_primaries() {
+    let failure = run_scenario(built_in("pbft"), STARVED_PROCESSORS, Tracing::Off).failure.unwrap();
+    assert!(failure.detail.contains("the leader changed"), "{failure:?}");
+    assert_eq!(run_scenario(built_in("raft"), STARVED_PROCESSORS, Tracing::Off).failure, None);
 }
 
 #[test]
