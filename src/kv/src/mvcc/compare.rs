@@ -1,7 +1,7 @@
 //! Compares the keys of two stores field by field, without digests or snapshots.
 
 use super::Mvcc;
-use super::merkle::BUCKETS;
+use super::bucket::Bucket;
 
 impl Mvcc {
     /// Names a field in which these keys, their indexes or their leases differ from `other`.
@@ -23,11 +23,10 @@ impl Mvcc {
 
     /// The number of each filled bucket that is equal in `other`, with the size of its keys and values in bytes.
     pub(crate) fn equal_buckets(&self, other: &Self) -> Vec<(usize, u64)> {
-        let if_equal = |number| {
-            let bucket = self.tree.bucket(number);
-            let is_equal = !bucket.slots().is_empty() && bucket == other.tree.bucket(number);
-            is_equal.then(|| (number, bucket.histories().map(|(_, history)| history.size().bytes).sum()))
-        };
-        (0..BUCKETS).filter_map(if_equal).collect()
+        let filled = self.tree.filled_buckets().map(|(number, bucket)| (number as usize, bucket));
+        let equal = filled.filter(|(number, bucket)| *bucket == other.tree.bucket(*number));
+        let bytes_of =
+            |bucket: &Bucket| bucket.histories().map(|(_, history)| history.size().bytes).sum::<u64>();
+        equal.map(|(number, bucket)| (number, bytes_of(bucket))).collect()
     }
 }

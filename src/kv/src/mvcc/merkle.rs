@@ -1,30 +1,30 @@
 //! The Merkle tree of histories: 64 groups of 64 buckets. A key's hash determines its bucket.
 //!
 //! Every node keeps its digest until something below it changes. Clones share all nodes, and a node is copied when it
-//! is written. So a clone costs 64 reference counts, and the first write after it copies one path.
+//! is written. So a clone costs up to 64 reference counts, and the first write after it copies one path. A node is
+//! *vacant*, and takes no memory, until it is first written.
 
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use consensusctl_core::{Digest, probe};
 
 use super::bucket::{Bucket, BucketSlot, HashPrefix, Reclaimed};
+use super::children::{Children, FANOUT};
 use super::history::{History, Size};
 use super::leaf::Deleted;
 use super::version::{Content, Version};
 use crate::hash::{Domain, EMPTY, Hasher};
 use crate::types::key::Key;
 
-/// The number of children of the root and of each group. With a million keys, a bucket holds 250 keys. This is few
-/// enough to rehash the bucket for a single write (8 KB of digests), and to copy it for the first write after a
-/// snapshot.
-const FANOUT: usize = 64;
-
 /// The number of buckets (leaves) in the store's Merkle tree. A key's hash determines its bucket.
 pub(crate) const BUCKETS: usize = FANOUT * FANOUT;
 
 /// The number of a bucket's keys that can be hashed in the time that one deletion takes.
 const HASHED_PER_DELETION: usize = 8;
+
+/// What readers see in place of a vacant bucket.
+static EMPTY_BUCKET: LazyLock<Bucket> = LazyLock::new(Bucket::new);
 
 /// A bucket of keys, together with deletions that have not been applied to it yet.
 ///
@@ -105,6 +105,10 @@ impl PendingDeletions {
 }
 
 impl LazyBucket {
+    fn new() -> Self {
+        Self { bucket: Arc::new(Bucket::new()), pending: None }
+    }
+
     fn bucket(&self) -> &Bucket {
         self.pending.as_ref().map_or(&self.bucket, |pending| pending.after(&self.bucket))
     }
@@ -153,38 +157,48 @@ impl LazyBucket {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Group {
     digest: OnceLock<Digest>,
-    places: Vec<LazyBucket>,
+    places: Children<LazyBucket>,
 }
 
 impl Group {
+    /// The buckets that are not vacant, with their positions in the group.
+    fn buckets(&self) -> impl Iterator<Item = (usize, &Bucket)> {
+        self.places.iter().map(|(position, place)| (position, place.bucket()))
+    }
+
     fn digest(&self) -> Digest {
-        *self.digest.get_or_init(|| group_digest(self.places.iter().map(|place| *place.bucket().digest())))
+        let buckets = self.buckets().map(|(position, bucket)| (position, *bucket.digest()));
+        *self.digest.get_or_init(|| group_digest(buckets))
     }
 }
 
-fn group_digest(buckets: impl Iterator<Item = Digest> + Clone) -> Digest {
-    if buckets.clone().all(|digest| digest == EMPTY) {
-        return EMPTY;
-    }
-    buckets.fold(Hasher::new(Domain::Group), |hasher, bucket| hasher.digest(&bucket)).finish()
+fn group_digest(buckets: impl Iterator<Item = (usize, Digest)>) -> Digest {
+    let mut filled = buckets.filter(|(_, digest)| *digest != EMPTY).peekable();
+    if filled.peek().is_none() { EMPTY } else { node_digest(Domain::Group, filled) }
 }
 
-fn root_digest(groups: impl Iterator<Item = Digest>) -> Digest {
-    groups.fold(Hasher::new(Domain::Root), |hasher, group| hasher.digest(&group)).finish()
+/// Hashes an inner node, given the positions and digests of its children. Children that are left out are empty.
+fn node_digest(domain: Domain, children: impl Iterator<Item = (usize, Digest)>) -> Digest {
+    let mut digests = [EMPTY.0; FANOUT];
+    for (position, digest) in children {
+        digests[position] = digest.0;
+    }
+    Hasher::new(domain).bytes(digests.as_flattened()).finish()
 }
 
 /// Computes the digest of a tree from the digests of all its buckets.
 pub(crate) fn digest_from_buckets(buckets: &[Digest]) -> Digest {
-    root_digest(buckets.chunks(FANOUT).map(|group| group_digest(group.iter().copied())))
+    let groups = buckets.chunks(FANOUT).map(|group| group_digest(group.iter().copied().enumerate()));
+    node_digest(Domain::Root, groups.enumerate())
 }
 
 /// The Merkle tree that holds the version histories of all keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
-    groups: Vec<Arc<Group>>,
+    groups: Children<Arc<Group>>,
     /// The size of all histories. Not part of the digest, because the size follows from the histories.
     size: Size,
     /// The numbers of the buckets that may have deleted keys whose tombstones are not written yet.
@@ -193,10 +207,7 @@ pub(crate) struct Tree {
 
 impl Tree {
     pub(crate) fn new() -> Self {
-        // All empty nodes are the same allocation until they are written.
-        let place = LazyBucket { bucket: Arc::new(Bucket::new()), pending: None };
-        let group = Arc::new(Group { digest: EMPTY.into(), places: vec![place; FANOUT] });
-        Self { groups: vec![group; FANOUT], size: Size::default(), unsettled: Vec::new() }
+        Self { groups: Children::default(), size: Size::default(), unsettled: Vec::new() }
     }
 
     /// Returns the total size of the version histories of all keys in the tree.
@@ -204,24 +215,34 @@ impl Tree {
         self.size
     }
 
+    /// The bucket with this number; `None` if the bucket is vacant.
+    fn place(&self, number: usize) -> Option<&LazyBucket> {
+        self.groups.get(number / FANOUT)?.places.get(number % FANOUT)
+    }
+
     pub(crate) fn bucket(&self, number: usize) -> &Bucket {
-        self.groups[number / FANOUT].places[number % FANOUT].bucket()
+        self.place(number).map_or(&*EMPTY_BUCKET, LazyBucket::bucket)
+    }
+
+    /// The number of consecutive vacant buckets from bucket `number` on, within that bucket's group.
+    pub(crate) fn vacant_from(&self, number: usize) -> usize {
+        let position = number % FANOUT;
+        self.groups.get(number / FANOUT).map_or(FANOUT - position, |group| group.places.vacant_from(position))
     }
 
     /// The buckets that are not empty, with their numbers.
     pub(crate) fn filled_buckets(&self) -> impl Iterator<Item = (u32, &Bucket)> {
-        let groups = (0..).step_by(FANOUT).zip(&self.groups);
-        let filled = groups.filter(|(_, group)| group.digest.get() != Some(&EMPTY));
-        let buckets =
-            filled.flat_map(|(first, group)| (first..).zip(group.places.iter().map(LazyBucket::bucket)));
+        let buckets = self.groups.iter().flat_map(|(number, group)| {
+            group.buckets().map(move |(position, bucket)| ((number * FANOUT + position) as u32, bucket))
+        });
         buckets.filter(|(_, bucket)| !bucket.slots().is_empty())
     }
 
     /// Returns the bucket with this number for writing, and invalidates the cached digest of its group.
     fn place_mut(&mut self, number: usize) -> &mut LazyBucket {
-        let group = Arc::make_mut(&mut self.groups[number / FANOUT]);
+        let group = Arc::make_mut(self.groups.get_or_insert_with(number / FANOUT, Arc::default));
         group.digest.take();
-        &mut group.places[number % FANOUT]
+        group.places.get_or_insert_with(number % FANOUT, LazyBucket::new)
     }
 
     /// Inserts key histories from a snapshot at the front of bucket `number`.
@@ -238,7 +259,7 @@ impl Tree {
 
     /// Drops what is not needed to read the keys of a bucket at `revision` or later.
     pub(crate) fn compact(&mut self, number: usize, revision: i64) -> Reclaimed {
-        if self.groups[number / FANOUT].places[number % FANOUT].pending.is_some() {
+        if self.place(number).is_some_and(|place| place.pending.is_some()) {
             self.place_mut(number).settle();
         }
         let bucket = self.bucket(number);
@@ -296,12 +317,12 @@ impl Tree {
     /// Computes some of the digests that are not cached, for about as long as deleting `work` keys would take. Returns
     /// `true` once all are computed.
     pub(crate) fn hash_some(&self, mut work: usize) -> bool {
-        for group in self.groups.iter().filter(|group| group.digest.get().is_none()) {
-            for place in &group.places {
+        for (_, group) in self.groups.iter().filter(|(_, group)| group.digest.get().is_none()) {
+            for position in 0..FANOUT {
                 if work == 0 {
                     return false;
                 }
-                work = work.saturating_sub(place.hash());
+                work = work.saturating_sub(group.places.get(position).map_or(0, LazyBucket::hash));
             }
             group.digest();
         }
@@ -311,7 +332,7 @@ impl Tree {
     /// Updates all digests, and returns the digest of the root.
     pub(crate) fn rehash(&mut self) -> Digest {
         self.settle(usize::MAX);
-        root_digest(self.groups.iter().map(|group| group.digest()))
+        node_digest(Domain::Root, self.groups.iter().map(|(position, group)| (position, group.digest())))
     }
 }
 
@@ -319,6 +340,6 @@ impl Tree {
 impl PartialEq for Tree {
     fn eq(&self, other: &Self) -> bool {
         let Self { size, groups: _, unsettled: _ } = self;
-        *size == other.size && (0..BUCKETS).all(|number| self.bucket(number) == other.bucket(number))
+        *size == other.size && self.filled_buckets().eq(other.filled_buckets())
     }
 }

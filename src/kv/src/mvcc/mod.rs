@@ -1,6 +1,7 @@
 //! The keys with their revisions: etcd's `mvcc` package, but without disk and locks.
 
 pub(crate) mod bucket;
+mod children;
 mod compare;
 pub(crate) mod history;
 mod index;
@@ -58,6 +59,13 @@ pub(crate) struct Sweep {
     pub(crate) next: u32,
     /// The number of buckets that the current compaction has yet to process.
     pub(crate) left: u32,
+}
+
+impl Sweep {
+    fn advance(&mut self, buckets: u32) {
+        self.next = (self.next + buckets) % BUCKETS as u32;
+        self.left -= buckets;
+    }
 }
 
 impl Default for Mvcc {
@@ -173,9 +181,16 @@ impl Mvcc {
         self.writes.drop_before(self.compacted, 10 * work);
         while self.sweep.left > 0 && work > 0 {
             let Sweep { next, left } = self.sweep;
+            // Each vacant bucket costs one unit of work, like any other empty bucket.
+            let vacant = self.tree.vacant_from(next as usize).min(left as usize).min(work);
+            if vacant > 0 {
+                self.sweep.advance(vacant as u32);
+                work -= vacant;
+                continue;
+            }
             let compacted = self.tree.compact(next as usize, self.compacted);
             compacted.removed.iter().for_each(|key| self.index.remove(key));
-            self.sweep = Sweep { next: (next + 1) % BUCKETS as u32, left: left - 1 };
+            self.sweep.advance(1);
             work = work.saturating_sub(compacted.work);
         }
     }
