@@ -47,7 +47,7 @@ pub(crate) enum Domain {
     Votes = 22,
     /// The hash that derives the next epoch number of auth tokens from the current one.
     TokenEpoch,
-    /// The hash of a `Delegation` and its user's key, under which a successful verification is cached.
+    /// The hash of a `Delegation` and its user's key, under which the result of a verification is cached.
     Delegation,
     /// The hash domain for the owner of a client session.
     Owner,

@@ -23,7 +23,7 @@
 //! to the execution of every command. The price: processes that share a client key are one origin, and must trust each
 //! other.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -45,7 +45,7 @@ const DELEGATION_DOMAIN: &[u8] = b"consensusctl delegation\0";
 /// replica that may use it. No real node or client id has this bit.
 const READ_ONLY: u64 = 1 << 63;
 
-/// How many verified delegations are remembered, with 32 bytes each.
+/// How many results of verifications are remembered, with 33 bytes each.
 const MAX_VERIFIED: usize = 65_536;
 
 /// A user's statement that the holder of a key may act for them.
@@ -199,31 +199,29 @@ impl Delegation {
     }
 }
 
-/// Checks the signatures of delegations, and remembers the valid ones, because a check takes longer than most commands.
+/// Checks the signatures of delegations, and remembers the results, because a check takes longer than most commands.
 /// The result does not depend on what is remembered, so the verifier is not part of the state, and all clones of a
 /// store share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DelegationVerifier(Arc<Mutex<BTreeSet<Digest>>>);
+pub(crate) struct DelegationVerifier(Arc<Mutex<BTreeMap<Digest, bool>>>);
 
 impl DelegationVerifier {
     /// Whether `delegation` was authorized by the user with the public key `user_key`.
     ///
     /// Two signatures must be valid: the user's on the certificate inside the delegation, and the certified key's on
-    /// the delegation itself. Successful checks are cached.
+    /// the delegation itself. The result is cached.
     pub(crate) fn verify(&self, delegation: &Delegation, user_key: &[u8; 32]) -> bool {
         let digest = Hasher::new(Domain::Delegation).bytes(user_key).bytes(&delegation.to_bytes()).finish();
         let verified = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if verified().contains(&digest) {
-            return true;
+        if let Some(&is_valid) = verified().get(&digest) {
+            return is_valid;
         }
-        if !delegation.is_signed_by(user_key) {
-            return false;
-        }
+        let is_valid = delegation.is_signed_by(user_key);
         let mut verified = verified();
         if verified.len() >= MAX_VERIFIED {
             verified.clear();
         }
-        verified.insert(digest);
-        true
+        verified.insert(digest, is_valid);
+        is_valid
     }
 }
