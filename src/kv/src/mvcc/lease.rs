@@ -116,8 +116,10 @@ pub struct Renewal {
 impl Leases {
     /// The latest renewal of each lease that was renewed after renewal `number`, in order.
     pub fn renewed_after(&self, number: u64) -> impl Iterator<Item = Renewal> {
-        let later = self.by_renewal.range(number.saturating_add(1)..);
-        later.map(|(number, lease)| Renewal {
+        // Usually nothing was renewed, and even an empty range is slow to create.
+        let has_later = self.by_renewal.get_max().is_some_and(|(latest, _)| *latest > number);
+        let later = has_later.then(|| self.by_renewal.range(number + 1..));
+        later.into_iter().flatten().map(|(number, lease)| Renewal {
             number: *number,
             lease: *lease,
             ttl: self.table[lease].terms.ttl,

@@ -51,9 +51,23 @@ impl WriteRun {
         self.keys.push(key);
     }
 
-    fn keys(&self) -> impl Iterator<Item = (Moment, &Key)> {
-        self.keys.iter().enumerate().scan(self.first, |at, (number, key)| {
-            if number > 0 {
+    /// The number and the moment of the first write at or after `revision`. The run must have such a write.
+    fn start_of(&self, revision: i64) -> (usize, Moment) {
+        if revision <= self.first.revision {
+            return (0, self.first);
+        }
+        // Most readers want the newest revision, so the search begins at the end.
+        let mut steps = self.steps;
+        for _ in revision..self.last.revision {
+            steps ^= 1 << steps.ilog2();
+        }
+        (steps.ilog2() as usize, Moment { revision, sub: 0 })
+    }
+
+    fn keys_since(&self, revision: i64) -> impl Iterator<Item = (Moment, &Key)> {
+        let (start, moment) = self.start_of(revision);
+        (start..).zip(&self.keys[start..]).scan(moment, move |at, (number, key)| {
+            if number > start {
                 *at = following(*at, self.steps >> number & 1 == 1);
             }
             Some((*at, key))
@@ -77,9 +91,10 @@ impl Write {
         }
     }
 
-    fn keys(&self) -> impl Iterator<Item = (Moment, &Key)> {
+    /// The entry's writes at or after `revision`. The entry must have such a write.
+    fn keys_since(&self, revision: i64) -> impl Iterator<Item = (Moment, &Key)> {
         let (run, many) = match self {
-            Self::WriteRun(run) => (Some(run.keys()), None),
+            Self::WriteRun(run) => (Some(run.keys_since(revision)), None),
             Self::Deletions(deleted) => (None, Some(deleted)),
         };
         let many =
@@ -105,7 +120,7 @@ impl Writes {
             self.0.push_back(write);
         } else {
             // The usual case, which takes much less memory this way.
-            write.keys().for_each(|(at, key)| self.push(at, Key::clone(key)));
+            write.keys_since(0).for_each(|(at, key)| self.push(at, Key::clone(key)));
         }
     }
 
@@ -119,7 +134,7 @@ impl Writes {
 
     /// Iterates over the writes made at or after `revision`, yielding the moment and the key of each.
     pub(crate) fn since(&self, revision: i64) -> impl Iterator<Item = (Moment, &Key)> {
-        self.entries_from(revision).flat_map(Write::keys).skip_while(move |(at, _)| at.revision < revision)
+        self.entries_from(revision).flat_map(move |write| write.keys_since(revision))
     }
 
     /// Whether there are more than `limit` writes at or after `revision`.

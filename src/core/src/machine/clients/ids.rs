@@ -35,10 +35,17 @@ struct IdWindow {
 }
 
 impl IdWindow {
+    /// The first and last counter of the latest run that begins at or before `counter`.
+    fn run_before(&self, counter: u64) -> Option<(u64, u64)> {
+        // Most requests follow the newest run, which is found much faster than any other.
+        let newest = self.runs.get_max().copied().filter(|(first, _)| *first <= counter);
+        newest.or_else(|| self.runs.get_prev(&counter).map(|(&first, &last)| (first, last)))
+    }
+
     /// Whether the request with this counter was executed, or is too old to tell.
     fn has(&self, counter: u64) -> bool {
-        let before = self.runs.get_prev(&counter);
-        before.is_some_and(|(_, last)| counter <= *last) || too_old(counter, self.newest())
+        let before = self.run_before(counter);
+        before.is_some_and(|(_, last)| counter <= last) || too_old(counter, self.newest())
     }
 
     /// Marks the request with this counter as executed. Returns `false` if it was, or may have been, executed before.
@@ -46,7 +53,7 @@ impl IdWindow {
         if self.has(counter) {
             return false;
         }
-        let before = self.runs.get_prev(&counter).map(|(&first, &last)| (first, last));
+        let before = self.run_before(counter);
         let mut run = (counter, counter);
         if let Some((first, _)) = before.filter(|(_, last)| last + 1 == counter) {
             run.0 = first;
