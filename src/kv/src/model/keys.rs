@@ -85,7 +85,9 @@ impl Model {
         let older = oldest.filter(|kv| kv.mod_revision < self.compacted).map(|kv| (kv, false));
         let later = self.changes.iter().filter(|change| change.revision() >= self.compacted);
         let versions: Vec<_> = older.chain(later.map(|change| (&change.kv, change.is_deletion))).collect();
-        let keys: BTreeSet<_> = versions.iter().map(|(kv, _)| &kv.key).collect();
+        // There are few distinct keys, and `collect` would sort all versions.
+        let mut keys: BTreeSet<&Bytes> = BTreeSet::new();
+        keys.extend(versions.iter().map(|(kv, _)| &kv.key));
         let values: Vec<_> =
             versions.iter().filter(|(_, is_deletion)| !is_deletion).map(|(kv, _)| &kv.value).collect();
         let bytes = keys.iter().chain(&values).map(|bytes| bytes.len() as u64).sum();

@@ -15,12 +15,15 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::{Decode, DecodeError, Encode, MembershipChange, Reader};
 
 use super::request::{Alarm, Command, ExpiryVote, Op, SessionTag};
 use super::token::Delegation;
 use crate::codec::invalid;
+
+/// The first byte of an encoded [`Payload::Maintenance`].
+const MAINTENANCE_TAG: u8 = 4;
 
 /// The content of a proposal to the store: a client's command, a maintenance request, or a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,6 +96,16 @@ pub enum Maintenance {
     Quota(u64),
 }
 
+impl Maintenance {
+    /// The maintenance request in an encoded [`Payload`], if any. Other kinds of payloads are not decoded.
+    pub fn in_payload(payload: &Bytes) -> Option<Self> {
+        if payload.first() != Some(&MAINTENANCE_TAG) {
+            return None;
+        }
+        Self::from_bytes(payload.slice(1..)).ok()
+    }
+}
+
 impl From<Command> for Payload {
     fn from(command: Command) -> Self {
         Self::Client(Credential::Anonymous, command)
@@ -127,7 +140,7 @@ impl Encode for Payload {
                 }
                 command.encode(buf);
             }
-            Self::Maintenance(maintenance) => put_tagged(buf, 4, maintenance),
+            Self::Maintenance(maintenance) => put_tagged(buf, MAINTENANCE_TAG, maintenance),
             Self::MembershipChange(change) => put_tagged(buf, MembershipChange::COMMAND, change),
         }
     }
@@ -147,7 +160,7 @@ impl Decode for Payload {
             }
             2 => Credential::Delegation(Arc::new(Delegation::decode(reader)?)),
             3 => Credential::Certificate(String::decode(reader)?),
-            4 => return Maintenance::decode(reader).map(Self::Maintenance),
+            MAINTENANCE_TAG => return Maintenance::decode(reader).map(Self::Maintenance),
             MembershipChange::COMMAND => return MembershipChange::decode(reader).map(Self::MembershipChange),
             other => return Err(invalid("the kind of a payload", other)),
         };

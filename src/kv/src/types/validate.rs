@@ -123,12 +123,14 @@ impl<'a> WriteSet<'a> {
     /// `exclusive` holds the puts of the nested transaction's other branch. They do not conflict with `puts`, because
     /// only one branch is executed.
     fn add_puts(&mut self, puts: &BTreeSet<&'a [u8]>, exclusive: &BTreeSet<&'a [u8]>) -> Result<(), KvError> {
-        for key in puts {
-            let taken = self.puts.contains(key) && !exclusive.contains(key);
-            if taken || self.deletes.covers(Interval::One(key)) {
-                return Err(KvError::DuplicateKey);
-            }
-            self.puts.insert(key);
+        puts.iter().try_for_each(|&key| self.add_put(key, exclusive.contains(key)))
+    }
+
+    /// Adds a key that is put. Fails if this set deletes the key. A second put of the key fails unless `may_repeat`.
+    fn add_put(&mut self, key: &'a [u8], may_repeat: bool) -> Result<(), KvError> {
+        let is_new = self.puts.insert(key);
+        if !(is_new || may_repeat) || self.deletes.covers(Interval::One(key)) {
+            return Err(KvError::DuplicateKey);
         }
         Ok(())
     }
@@ -155,7 +157,7 @@ fn check_overlaps(ops: &[TxnOp]) -> Result<WriteSet<'_>, KvError> {
     }
     for op in ops {
         if let TxnOp::Put(put) = op {
-            writes.add_puts(&BTreeSet::from([&put.key[..]]), &BTreeSet::new())?;
+            writes.add_put(&put.key, false)?;
         }
     }
     Ok(writes)

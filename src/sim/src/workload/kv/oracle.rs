@@ -151,7 +151,7 @@ fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expect
 
 /// The kind of the member's vote in `proposal`; `None` if the proposal is no vote on the store as a whole.
 fn kind_of_vote(proposal: &Proposal) -> Option<Discriminant<Maintenance>> {
-    let Ok(Payload::Maintenance(vote)) = Payload::from_bytes(proposal.command.clone()) else { return None };
+    let vote = Maintenance::in_payload(&proposal.command)?;
     let is_other = matches!(
         vote,
         Maintenance::ExpireLeases(_) | Maintenance::ContinueCompaction | Maintenance::Raise(_)
