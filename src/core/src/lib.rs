@@ -187,7 +187,8 @@ pub use protocol::optional::{
 pub use protocol::pressure::{Pressure, Shortage};
 pub use protocol::salvage::{Incomplete, Remains};
 pub use protocol::snapshot::{
-    Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece, StoredAction,
+    Install, InstallFailure, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece,
+    StoredAction,
 };
 pub use protocol::status::{
     Conviction, LostCommit, PeerStatus, QuorumReached, Receiving, Role, Status, Suspicion, TraceEvent,

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
-    Configuration, Digest, Epoch, FaultModel, Index, Install, InstallProgress, NodeId, PieceRequest, Release,
-    Shortage, SnapshotMeta, SnapshotPiece, SnapshotSize, State, StateMachine, probe,
+    Configuration, Digest, Epoch, FaultModel, Index, Install, InstallFailure, InstallProgress, NodeId,
+    PieceRequest, Release, Shortage, SnapshotMeta, SnapshotPiece, SnapshotSize, State, StateMachine, probe,
 };
 use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 
@@ -479,7 +479,9 @@ impl<M: StateMachine> SnapshotStore<M> {
     fn failed(&mut self, index: Index, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
         self.lacks_room = error.shortage() == Some(Shortage::Disk);
         if error.shortage().is_some() || matches!(error, WalError::StaleSnapshot { .. }) {
-            Ok(Some(SnapshotResult::Progress(InstallProgress::Failed { index, why: error.to_string() })))
+            let why = error.to_string();
+            let progress = InstallProgress::Failed { index, cause: InstallFailure::Local, why };
+            Ok(Some(SnapshotResult::Progress(progress)))
         } else {
             Err(error)
         }
@@ -491,7 +493,8 @@ fn stored<M>(index: Index, next: u32) -> SnapshotResult<M> {
 }
 
 fn invalid<M>(index: Index, from: NodeId, error: &RestoreError) -> SnapshotResult<M> {
-    SnapshotResult::Progress(InstallProgress::Failed { index, why: format!("{error} (sent by node {from})") })
+    let why = format!("{error} (sent by node {from})");
+    SnapshotResult::Progress(InstallProgress::Failed { index, cause: InstallFailure::InvalidState, why })
 }
 
 /// Returns placeholder metadata with zero pieces, which stands for a snapshot at `index` that does not exist.

@@ -101,5 +101,14 @@ pub enum InstallProgress {
     /// The snapshot is complete, verified and durable, and has replaced the replicated state.
     Done(SnapshotMeta),
     /// The snapshot at `index` could not be stored or does not match its digest. The received pieces are discarded.
-    Failed { index: Index, why: String },
+    Failed { index: Index, cause: InstallFailure, why: String },
+}
+
+/// Why a received snapshot was not installed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InstallFailure {
+    /// The pieces do not form the state that the snapshot's digest names.
+    InvalidState,
+    /// This replica lacks a resource such as disk space, or the snapshot is outdated here. The sender is not to blame.
+    Local,
 }

@@ -26,7 +26,7 @@ use crate::evidence::{Detector, Retained};
 use crate::message::{Evidence, Message, Request, Sequence, Signed, View};
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Handled, Out, OwnVote, Position, ReplicaContext};
-use crate::state::observers::{Disputes, Pace, Suspicions};
+use crate::state::observers::{Disputes, Pace, Suspicions, Symptom};
 use crate::state::ordering::Ordering;
 use crate::state::peers::Peers;
 use crate::state::reads::Reads;
@@ -330,6 +330,11 @@ impl Replica {
     /// When the stalest of the kept signs of a faulty peer last occurred. Used by the simulator.
     pub(crate) fn stalest_suspicion(&self) -> Option<Time> {
         self.suspicions.stalest()
+    }
+
+    /// When this replica last suspected a peer of sending a wrong state. Used by the simulator.
+    pub(crate) fn last_wrong_state(&self) -> Option<Time> {
+        self.suspicions.last_observed(Symptom::WrongState)
     }
 
     /// The slots that are kept.

@@ -1,7 +1,8 @@
 //! Connects the state transfer with the slots and checkpoints, and serves the pieces that other replicas request.
 
 use consensusctl_core::{
-    Index, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, TraceEvent, probe,
+    Index, InstallFailure, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece,
+    TraceEvent, probe,
 };
 
 use super::Replica;
@@ -73,8 +74,11 @@ impl Replica {
             InstallProgress::Shared { index, parts } => {
                 self.transfer.on_shared(index.into(), parts, &self.ctx, out);
             }
-            InstallProgress::Failed { index, why: _ } => {
-                if let Some(source) = self.transfer.on_install_failed(index.into(), &self.ctx) {
+            InstallProgress::Failed { index, cause, why: _ } => {
+                let source = self.transfer.on_install_failed(index.into(), &self.ctx);
+                if let Some(source) = source
+                    && cause == InstallFailure::InvalidState
+                {
                     probe!("a replica has received a wrong state");
                     out.trace.push(TraceEvent::Noted { what: "received a wrong state", index });
                     self.suspicions.suspect(source, Symptom::WrongState, &self.ctx);

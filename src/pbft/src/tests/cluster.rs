@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::{
     ByzantineFaults as _, Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index, Input,
-    Install, InstallProgress, Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal,
-    Protocol, ReadId, ReadRecords, RecordRequest, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta,
-    SnapshotPiece, SnapshotSize, Status, Time, TraceEvent, WallTime,
+    Install, InstallFailure, InstallProgress, Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest,
+    Pressure, Proposal, Protocol, ReadId, ReadRecords, RecordRequest, Recovered, Rejection, RequestId, Role,
+    Setup, SnapshotMeta, SnapshotPiece, SnapshotSize, Status, Time, TraceEvent, WallTime,
 };
 
 use super::promises::Promises;
@@ -432,8 +432,9 @@ impl Cluster {
         let right = data == Some(piece_of(&meta.digest, number)) && number == node.receiving;
         let stale = node.saved.as_ref().is_some_and(|(saved, _)| saved.index >= index);
         if !right || stale {
-            let why = "a wrong piece".to_owned();
-            return self.handle(id, Input::Install(InstallProgress::Failed { index, why }));
+            let cause = if stale { InstallFailure::Local } else { InstallFailure::InvalidState };
+            let why = "a stale or wrong piece".to_owned();
+            return self.handle(id, Input::Install(InstallProgress::Failed { index, cause, why }));
         }
         node.receiving += 1;
         let next = node.receiving;

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use consensusctl_core::{Input, NodeId, SnapshotSize};
+use consensusctl_core::{Index, Input, InstallFailure, InstallProgress, NodeId, SnapshotSize};
 
 use super::cluster::{Cluster, PIECES};
 use crate::message::{FetchMembers, FetchState, Message, Sequence, Status, View};
@@ -73,6 +73,21 @@ fn a_replica_that_is_far_behind_fetches_the_state() {
     assert_eq!(cluster.detail(4, "low_water_mark"), 16);
     cluster.restart(4);
     cluster.wait_executed(&["x"; 16]);
+}
+
+#[test]
+fn a_source_is_suspected_only_for_an_invalid_state() {
+    for (cause, is_suspected) in [(InstallFailure::Local, false), (InstallFailure::InvalidState, true)] {
+        let mut cluster = left_behind();
+        cluster.hold("State");
+        cluster.wait_until("the transfer", |cluster| cluster.node(4).traced("fetches a state"));
+        let index = Index(cluster.detail(4, "low_water_mark"));
+        cluster.handle(4, Input::Install(InstallProgress::Failed { index, cause, why: String::new() }));
+        let suspicions = cluster.status(4).suspicions;
+        assert_eq!(suspicions.iter().any(|suspicion| suspicion.what == "wrong state"), is_suspected);
+        cluster.stop_holding();
+        cluster.wait_executed(&["x"; 14]);
+    }
 }
 
 #[test]

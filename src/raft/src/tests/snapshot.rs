@@ -1,7 +1,8 @@
 //! Snapshots: §7, Diss. §5.
 
 use consensusctl_core::{
-    Configuration, Digest, Epoch, Index, Input, InstallProgress, NodeId, Role, SnapshotMeta, SnapshotSize,
+    Configuration, Digest, Epoch, Index, Input, InstallFailure, InstallProgress, NodeId, Role, SnapshotMeta,
+    SnapshotSize,
 };
 
 use super::cluster::{Cluster, Envelope, PIECES};
@@ -452,7 +453,11 @@ fn receiving(pieces: u32) -> Cluster {
 #[test]
 fn a_follower_reports_only_on_the_snapshot_that_it_receives() {
     let stored = |index, next| InstallProgress::Stored { index: Index(index), next };
-    let failed = |index| InstallProgress::Failed { index: Index(index), why: String::new() };
+    let failed = |index| InstallProgress::Failed {
+        index: Index(index),
+        cause: InstallFailure::Local,
+        why: String::new(),
+    };
     for (progress, answer) in [
         (stored(9, 2), Some(InstallOutcome::Next(2))),
         (stored(9, PIECES), None),

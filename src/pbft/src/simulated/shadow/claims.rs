@@ -1,7 +1,9 @@
 //! Checks what a replica says about itself, so that leases, the operator and the other checks may rely on these claims.
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{FailureDetection as _, Input, NodeId, Protocol as _, Time, VecMap};
+use consensusctl_core::{
+    FailureDetection as _, Input, InstallFailure, InstallProgress, NodeId, Protocol as _, Time, VecMap,
+};
 
 use super::facts::{Facts, HEARD_INTERVALS, Standing};
 use crate::Pbft;
@@ -17,6 +19,10 @@ pub(super) struct Claims {
     contacts: VecMap<NodeId, Contact>,
     /// The view, the leader and the need for a key in the last status that was judged.
     shown: Option<(View, Option<NodeId>, bool)>,
+    /// What the input of the current step may show to be wrong with a fetched state.
+    possible_failure: Option<InstallFailure>,
+    /// When the replica last had an input that may show that a peer has sent a wrong state.
+    last_doubtful_state: Option<Time>,
 }
 
 #[derive(Debug, Default)]
@@ -30,6 +36,13 @@ struct Contact {
 
 impl Claims {
     pub(super) fn before(&mut self, facts: &Facts, input: &Input<Message>) {
+        self.possible_failure = match input {
+            Input::Install(InstallProgress::Failed { cause, .. }) => Some(*cause),
+            Input::Message { message, .. } if matches!(message.get(), Message::State(_)) => {
+                Some(InstallFailure::InvalidState)
+            }
+            _ => None,
+        };
         let Input::Message { from, message } = input else { return };
         let contact = self.contacts.entry(*from).or_default();
         contact.until = facts.now + facts.intervals(HEARD_INTERVALS);
@@ -45,6 +58,7 @@ impl Claims {
         }
         self.check_working_leader(facts, protocol.working_leader())?;
         self.check_status(facts, protocol)?;
+        self.check_blame(facts, protocol.replica())?;
         check_exemptions(facts, protocol.replica())?;
         if !facts.is_tick {
             return Ok(());
@@ -68,6 +82,21 @@ impl Claims {
             "names {claimed:?} as its working primary, while it hears {heard} voters at {:?}",
             facts.current
         );
+        Ok(())
+    }
+
+    /// Checks that the replica does not suspect the source of a state for a failure whose cause is local.
+    fn check_blame(&mut self, facts: &Facts, replica: &Replica) -> CheckResult {
+        match self.possible_failure {
+            Some(InstallFailure::InvalidState) => self.last_doubtful_state = Some(replica.context().now),
+            Some(InstallFailure::Local) => ensure!(
+                facts,
+                replica.last_wrong_state() <= self.last_doubtful_state,
+                "no-honest-accused",
+                "suspects a peer for a state that it could not store itself"
+            ),
+            None => {}
+        }
         Ok(())
     }
 

@@ -208,6 +208,12 @@ impl Suspicions {
         self.observations.values().map(|observation| observation.last).min()
     }
 
+    /// When any peer last showed `symptom`; `None` if no such observation is kept.
+    pub(crate) fn last_observed(&self, symptom: Symptom) -> Option<Time> {
+        let matching = self.observations.iter().filter(|((_, what), _)| *what == symptom);
+        matching.map(|(_, observation)| observation.last).max()
+    }
+
     /// Lists the peers that this replica suspects of being faulty, with the reasons, for its status report.
     pub(crate) fn describe(&self, peers: &Peers, now: Time) -> Vec<Suspicion> {
         let ago = |time: Time| now.since(time).as_secs_f64();

@@ -135,7 +135,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             match result {
                 SnapshotResult::Saved(_) => shadow.cost.on_saved(previous)?,
                 SnapshotResult::Received { .. } => shadow.cost.excuse(),
-                SnapshotResult::Progress(InstallProgress::Failed { index, why })
+                SnapshotResult::Progress(InstallProgress::Failed { index, why, .. })
                     if P::FAULT_MODEL == FaultModel::Crash && !is_full && *index >= previous.index =>
                 {
                     let detail = format!("refuses the snapshot of an honest peer: {why}");

@@ -170,7 +170,7 @@ fn install_fact(progress: &InstallProgress) -> SnapshotFact {
         InstallProgress::Stored { index, next } => SnapshotFact::PiecesStored { index: *index, next: *next },
         InstallProgress::Shared { index, .. } => SnapshotFact::Compared { index: *index },
         InstallProgress::Done(meta) => SnapshotFact::Installed { index: meta.index },
-        InstallProgress::Failed { index, why } => {
+        InstallProgress::Failed { index, why, .. } => {
             SnapshotFact::InstallFailed { index: *index, reason: why.clone() }
         }
     }
