@@ -84,8 +84,7 @@ impl Checker {
         // One Byzantine replica may have been a quorum of the members before the trusted checkpoint, so nothing is
         // checked against them. This cannot be left to the replica, which may know later members by the time it gets
         // the message. Clients judge replies.
-        let is_behind =
-            || self.configurations.latest().configuration.index < self.configurations.trusted().index;
+        let is_behind = || self.configurations.ends_before_trusted();
         if !proves_itself && !matches!(message, Message::Reply(_)) && is_behind() {
             return Err(Unaccepted::Later);
         }

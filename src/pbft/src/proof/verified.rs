@@ -4,6 +4,7 @@
 
 use std::collections::HashSet;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The number of signatures in each of the two generations of the signature cache.
@@ -22,8 +23,20 @@ pub(crate) struct Verified(Arc<Mutex<Entries>>);
 
 #[derive(Default)]
 struct Entries {
-    young: HashSet<[u8; 32]>,
-    old: HashSet<[u8; 32]>,
+    young: HashSet<Name>,
+    old: HashSet<Name>,
+}
+
+/// The SHA-256 hash that identifies a signature. The sets compare the whole name, but hash only a prefix.
+#[derive(PartialEq, Eq)]
+struct Name([u8; 32]);
+
+impl Hash for Name {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        /// Enough bytes that an attacker cannot find many names with the same prefix.
+        const PREFIX_BYTES: usize = 8;
+        state.write(&self.0[..PREFIX_BYTES]);
+    }
 }
 
 /// Omits the cached entries, because they are not part of a replica's state.
@@ -37,10 +50,10 @@ impl Verified {
     /// Whether the signature with this hash is known to be valid.
     pub(crate) fn contains(&self, name: &[u8; 32]) -> bool {
         let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if names.young.contains(name) {
+        if names.young.contains(&Name(*name)) {
             return true;
         }
-        let known = names.old.contains(name);
+        let known = names.old.contains(&Name(*name));
         if known {
             names.insert(*name);
         }
@@ -59,7 +72,7 @@ impl Entries {
         if self.young.len() >= GENERATION_SIZE {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.insert(name);
+        self.young.insert(Name(name));
     }
 }
 

@@ -45,7 +45,7 @@ impl Replica {
 
     /// When the oldest request has waited too long, so that this backup asks for another primary.
     pub(super) fn request_deadline(&self) -> Option<Time> {
-        let since = self.pool.oldest()?.max(self.judges_since()?);
+        let since = self.judges_since()?.max(self.pool.oldest()?);
         Some(since + self.request_timeout())
     }
 

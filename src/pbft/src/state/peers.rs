@@ -106,6 +106,11 @@ impl PeerState {
     fn new(now: Time) -> Self {
         Self { heard: now, returned: Some(now), ..Self::default() }
     }
+
+    /// Whether the peer has ever sent a STATUS, and was last heard less than `recent` ago.
+    fn heard_within(&self, recent: Duration, now: Time) -> bool {
+        self.status.is_some() && now.since(self.heard) < recent
+    }
 }
 
 /// Limits the slots that are sent to a peer.
@@ -181,13 +186,16 @@ impl Peers {
 
     /// The number of voters from which a message has arrived recently. This replica counts too, if it is a voter.
     pub(crate) fn heard(&self, ctx: &ReplicaContext) -> usize {
-        let recent = ctx.options.status_interval() * HEARD_INTERVALS;
-        ctx.quorum.members().iter().filter(|id| self.heard_within(**id, recent, ctx)).count()
+        ctx.quorum.members().iter().filter(|id| self.hears(**id, ctx)).count()
     }
 
     /// Whether messages from a quorum, including this replica, arrive here.
     pub(crate) fn hears_a_quorum(&self, ctx: &ReplicaContext) -> bool {
-        self.heard(ctx) >= ctx.quorum.quorum()
+        // This runs several times in each step, so it looks up no peer and stops at a quorum.
+        let recent = ctx.options.status_interval() * HEARD_INTERVALS;
+        let needed = ctx.quorum.quorum() - usize::from(ctx.quorum.contains(ctx.id));
+        let heard = self.others.iter().filter(|(_, peer)| peer.heard_within(recent, ctx.now));
+        heard.filter(|(id, _)| ctx.quorum.contains(**id)).take(needed).count() == needed
     }
 
     /// Whether a replica was heard recently.
@@ -197,8 +205,7 @@ impl Peers {
 
     /// Whether a replica was heard less than `recent` ago.
     pub(crate) fn heard_within(&self, id: NodeId, recent: Duration, ctx: &ReplicaContext) -> bool {
-        let is_recent = |peer: &PeerState| peer.status.is_some() && ctx.now.since(peer.heard) < recent;
-        id == ctx.id || self.others.get(&id).is_some_and(is_recent)
+        id == ctx.id || self.others.get(&id).is_some_and(|peer| peer.heard_within(recent, ctx.now))
     }
 
     /// Notes that a message from a peer has arrived.

@@ -212,7 +212,15 @@ impl ConfigurationChain {
 
     /// Whether a replica is or was a member, with or without a vote.
     pub(crate) fn has_member(&self, id: NodeId) -> bool {
-        self.find(|verified| verified.configuration.get(id).is_some()).is_some()
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        known.iter().rev().any(|verified| verified.configuration.get(id).is_some())
+    }
+
+    /// Whether the newest known configuration is older than the trusted checkpoint.
+    pub(crate) fn ends_before_trusted(&self) -> bool {
+        let trusted = self.trusted().index;
+        // The bootstrap members are always known, so the usual case needs no lookup.
+        trusted > Index::ZERO && self.latest().configuration.index < trusted
     }
 
     /// An independent copy of the chain. Adding configurations to the copy does not affect this chain.
