@@ -71,13 +71,15 @@ pub(super) fn survivors(
     budget: &mut u64,
     rng: &mut CrashRng,
 ) -> Vec<u8> {
+    if matches!(crash, Crash::Random(_)) {
+        return shuffled(durable, pending, rng);
+    }
     let mut content = durable.to_vec();
-    match crash {
-        Crash::Cut(_) => pending.iter().for_each(|change| cut(change, &mut content, budget)),
-        Crash::Random(_) => content = shuffled(durable, pending, rng),
-        _ => {
-            let kept = pending.iter().enumerate().filter(|(number, _)| crash.keeps(*number, &mut None));
-            kept.for_each(|(_, change)| change.apply(&mut content));
+    for (number, change) in pending.iter().enumerate() {
+        if matches!(crash, Crash::Cut(_)) {
+            cut(change, &mut content, budget);
+        } else if crash.keeps(number, &mut None) {
+            change.apply(&mut content);
         }
     }
     content
@@ -116,15 +118,14 @@ fn shuffled(durable: &[u8], pending: &[FileChange], rng: &mut CrashRng) -> Vec<u
         let torn = if below(rng, 4) == 0 { below(rng, sector.len()) } else { sector.len() };
         let before = below(rng, pending.len() + 1);
         let after = below(rng, pending.len() + 1);
-        let mut other = sector.to_vec();
-        sector_after(durable, &pending[..before], start, sector);
-        sector_after(durable, &pending[..after], start, &mut other);
-        sector[torn..].copy_from_slice(&other[torn..]);
+        let (head, tail) = sector.split_at_mut(torn);
+        sector_after(durable, &pending[..before], start, head);
+        sector_after(durable, &pending[..after], start + torn, tail);
     }
     content
 }
 
-/// Fills `sector`, which begins at `start`, with its content after these changes.
+/// Fills a part of a sector, which begins at `start`, with its content after these changes.
 fn sector_after(durable: &[u8], changes: &[FileChange], start: usize, sector: &mut [u8]) {
     sector.fill(0);
     copy_overlap(durable, 0, start, sector);

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use super::faulty::{DirEntry, FaultyDisk, Inode, lock};
+use super::faulty::{DirEntry, FaultyDisk, Inode, children, lock};
 
 /// A file of a [`FaultyDisk`] whose name is durable.
 #[derive(Clone, Debug)]
@@ -26,10 +26,10 @@ impl FaultyDisk {
     /// that is wanted.
     pub fn durable_files<K>(&self, dir: &Path, select: impl Fn(&str) -> Option<K>) -> Vec<(K, DurableFile)> {
         let mut files = Vec::new();
-        for (path, entry) in &self.state().durable_names {
+        let state = self.state();
+        for (name, entry) in children(&state.durable_names, dir) {
             if let DirEntry::File(inode) = entry
-                && let Some(key) = path.file_name().and_then(|name| select(name.to_str()?))
-                && path.parent() == Some(dir)
+                && let Some(key) = select(name)
             {
                 files.push((key, DurableFile(Arc::clone(inode))));
             }
@@ -48,7 +48,7 @@ impl FaultyDisk {
     /// Whether a crash would leave the name `path` as it is now: absent, a directory, or the same file.
     pub fn is_name_durable(&self, path: &Path) -> bool {
         let state = self.state();
-        match (state.names.get(path), state.durable_names.get(path)) {
+        match (state.names.get(path.as_os_str()), state.durable_names.get(path.as_os_str())) {
             (None, None) | (Some(DirEntry::Dir), Some(DirEntry::Dir)) => true,
             (Some(DirEntry::File(current)), Some(DirEntry::File(durable))) => Arc::ptr_eq(current, durable),
             _ => false,

@@ -1,6 +1,7 @@
 //! An in-memory disk that tracks what a crash would leave, and fails on request.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,6 +13,8 @@ use super::crash::{Crash, survivors};
 
 /// A deterministic in-memory disk. Clones are handles to the same disk; [`crash`](Self::crash) makes a new disk from
 /// what would be left after a crash.
+///
+/// The disk compares paths byte by byte, so a path must be absolute, without a redundant slash or dot.
 #[derive(Clone, Debug, Default)]
 pub struct FaultyDisk(Arc<Mutex<DiskState>>);
 
@@ -30,12 +33,15 @@ pub struct DiskCounters {
     pub dir_syncs: u64,
 }
 
+/// Files and directories by their paths. The keys are strings, because each comparison of a `Path` parses the path.
+pub(super) type Names = BTreeMap<OsString, DirEntry>;
+
 #[derive(Debug, Default)]
 pub(super) struct DiskState {
     /// The current names of files and directories.
-    pub(super) names: BTreeMap<PathBuf, DirEntry>,
+    pub(super) names: Names,
     /// The directory entries that have been synced, and so survive a crash that loses all unsynced changes.
-    pub(super) durable_names: BTreeMap<PathBuf, DirEntry>,
+    pub(super) durable_names: Names,
     /// The changes to directory entries that are not durable yet, oldest first.
     pub(super) pending: Vec<NameChange>,
     pub(super) locks: BTreeSet<PathBuf>,
@@ -72,14 +78,14 @@ impl NameChange {
         }
     }
 
-    pub(super) fn apply(&self, names: &mut BTreeMap<PathBuf, DirEntry>) {
+    pub(super) fn apply(&self, names: &mut Names) {
         match self {
-            Self::Made(path, entry) => drop(names.insert(path.clone(), entry.clone())),
+            Self::Made(path, entry) => drop(names.insert(path.into(), entry.clone())),
             Self::Renamed(from, to, entry) => {
-                names.remove(from);
-                names.insert(to.clone(), entry.clone());
+                names.remove(from.as_os_str());
+                names.insert(to.into(), entry.clone());
             }
-            Self::Removed(path) => drop(names.remove(path)),
+            Self::Removed(path) => drop(names.remove(path.as_os_str())),
         }
     }
 }
@@ -109,10 +115,12 @@ impl FaultyDisk {
                 change.apply(&mut names);
             }
         }
-        let mut left = BTreeMap::new();
-        for (path, entry) in &names {
+        let by_path: BTreeMap<_, _> = names.iter().map(|(path, entry)| (Path::new(path), entry)).collect();
+        let mut left = Names::new();
+        for (path, entry) in by_path {
             // The contents of a lost directory are lost with it. Directories come before their contents.
-            if path.parent().is_some_and(|parent| !is_root(parent) && !left.contains_key(parent)) {
+            if path.parent().is_some_and(|parent| !is_root(parent) && !left.contains_key(parent.as_os_str()))
+            {
                 continue;
             }
             let entry = match entry {
@@ -127,7 +135,7 @@ impl FaultyDisk {
                     })))
                 }
             };
-            left.insert(path.clone(), entry);
+            left.insert(path.into(), entry);
         }
         let left = DiskState { durable_names: left.clone(), names: left, ..DiskState::default() };
         Self(Arc::new(Mutex::new(left)))
@@ -186,7 +194,7 @@ impl FaultyDisk {
     }
 
     pub(super) fn inode(&self, path: &Path) -> io::Result<Arc<Mutex<Inode>>> {
-        match self.state().names.get(path) {
+        match self.state().names.get(path.as_os_str()) {
             Some(DirEntry::File(inode)) => Ok(Arc::clone(inode)),
             Some(DirEntry::Dir) => Err(io::ErrorKind::IsADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
@@ -204,6 +212,17 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 pub(super) fn is_root(path: &Path) -> bool {
     path.parent().is_none() || path.as_os_str() == "."
+}
+
+/// The files and directories that are directly in `dir`, in the order of their names.
+pub(super) fn children<'a>(names: &'a Names, dir: &'a Path) -> impl Iterator<Item = (&'a str, &'a DirEntry)> {
+    let dir = dir.as_os_str().as_encoded_bytes();
+    let dir = dir.strip_suffix(b"/").unwrap_or(dir);
+    names.iter().filter_map(move |(path, entry)| {
+        let below = path.as_encoded_bytes().strip_prefix(dir)?;
+        let name = below.strip_prefix(b"/").filter(|name| !name.contains(&b'/'))?;
+        Some((std::str::from_utf8(name).ok()?, entry))
+    })
 }
 
 impl DiskState {
@@ -241,15 +260,11 @@ impl DiskState {
 
     /// Fails if `dir` is not an existing directory.
     pub(super) fn check_dir(&self, dir: &Path) -> io::Result<()> {
-        match self.names.get(dir) {
+        match self.names.get(dir.as_os_str()) {
             Some(DirEntry::Dir) => Ok(()),
             None if is_root(dir) => Ok(()),
             Some(DirEntry::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
         }
-    }
-
-    pub(super) fn children<'a>(&'a self, dir: &'a Path) -> impl Iterator<Item = &'a PathBuf> {
-        self.names.keys().filter(move |path| path.parent() == Some(dir))
     }
 }

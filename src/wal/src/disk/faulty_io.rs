@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use super::change::FileChange;
-use super::faulty::{DirEntry, FaultyDisk, Inode, NameChange, is_root, lock};
+use super::faulty::{DirEntry, FaultyDisk, Inode, NameChange, children, is_root, lock};
 use super::{Disk, DiskFile, DiskLock, OpenMode};
 use crate::error::EMFILE;
 
@@ -58,12 +58,11 @@ impl Disk for FaultyDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let state = self.state();
         state.check_dir(dir)?;
-        let name = |path: &PathBuf| path.file_name().map(|name| name.to_string_lossy().into_owned());
-        Ok(state.children(dir).filter_map(name).collect())
+        Ok(children(&state.names, dir).map(|(name, _)| name.to_owned()).collect())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        Ok(is_root(path) || self.state().names.contains_key(path))
+        Ok(is_root(path) || self.state().names.contains_key(path.as_os_str()))
     }
 
     fn make_private(&self, _: &Path) -> io::Result<()> {
@@ -77,7 +76,7 @@ impl Disk for FaultyDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.check_dir(dir.parent().unwrap_or(Path::new("/")))?;
-        if state.names.contains_key(dir) {
+        if state.names.contains_key(dir.as_os_str()) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         state.count_operation()?;
@@ -88,7 +87,7 @@ impl Disk for FaultyDisk {
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.check_dir(dir)?;
-        if state.children(dir).next().is_some() {
+        if children(&state.names, dir).next().is_some() {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
         state.count_operation()?;
@@ -101,10 +100,8 @@ impl Disk for FaultyDisk {
         state.check_dir(dir)?;
         state.count_operation()?;
         state.counters.dir_syncs += 1;
-        let (now, later): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut state.pending).into_iter().partition(|change| change.dir() == Some(dir));
-        state.pending = later;
-        for change in now {
+        let state = &mut *state;
+        for change in state.pending.extract_if(.., |change| change.dir() == Some(dir)) {
             change.apply(&mut state.durable_names);
         }
         Ok(())
@@ -157,14 +154,15 @@ impl DiskFile for FaultyFile {
         state.count_operation()?;
         state.counters.syncs += 1;
         let mut inode = lock(&self.inode);
-        let pending = std::mem::take(&mut inode.pending);
+        let Inode { content, durable, pending } = &mut *inode;
         if std::mem::take(&mut state.faults.fail_next_sync) {
+            pending.clear();
             return Err(io::Error::other("input/output error (injected)"));
         }
-        let growth = inode.content.len().saturating_sub(inode.durable.len());
-        inode.durable.reserve(growth);
-        for change in pending {
-            change.apply(&mut inode.durable);
+        let growth = content.len().saturating_sub(durable.len());
+        durable.reserve(growth);
+        for change in pending.drain(..) {
+            change.apply(durable);
         }
         Ok(())
     }
