@@ -10,7 +10,7 @@ use consensusctl_core::{Lsn, probe};
 
 use super::segment::{Batch, Parsed, Salt, parse_batch, records_of, segment_path};
 use crate::defect::Defect;
-use crate::disk::{Disk, OpenMode};
+use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 
 /// The granularity of the log's in-memory index: how many [`BatchSpan`]s a segment is divided into. With the default
@@ -24,6 +24,13 @@ struct BatchSpan {
     segment: u64,
     salt: Salt,
     bytes: Range<u64>,
+}
+
+/// A segment that stays open while its spans are read.
+struct OpenSegment {
+    id: u64,
+    path: PathBuf,
+    file: Arc<dyn DiskFile>,
 }
 
 /// Reads the records of a [`Wal`](crate::Wal), on any thread and while the log is being written. Clones share the
@@ -79,6 +86,7 @@ impl LogReader {
         let mut wanted = VecDeque::from(ranges);
         // The records of the span that was read last.
         let mut read: Vec<(Lsn, Bytes)> = Vec::new();
+        let mut open = None;
         std::iter::from_fn(move || {
             loop {
                 let Some((lsn, last)) = wanted.pop_front().map(RangeInclusive::into_inner) else {
@@ -87,10 +95,8 @@ impl LogReader {
                 if lsn > last {
                     continue;
                 }
-                let find =
-                    |read: &[(Lsn, Bytes)]| read.get(lsn.0.checked_sub(read.first()?.0.0)? as usize).cloned();
-                if find(&read).is_none() {
-                    match self.read_around(lsn) {
+                if position_of(lsn, &read).is_none() {
+                    match self.read_around(lsn, &mut open) {
                         Ok(records) => read = records,
                         Err(error) => {
                             wanted.clear();
@@ -98,9 +104,9 @@ impl LogReader {
                         }
                     }
                 }
-                if let Some(record) = find(&read) {
+                if let Some(position) = position_of(lsn, &read) {
                     wanted.push_front(lsn.next()..=last);
-                    break Some(Ok(record));
+                    break Some(Ok(read[position].clone()));
                 }
             }
         })
@@ -118,18 +124,20 @@ impl LogReader {
         let wanted: Vec<_> =
             spans.range(first..).take_while(|span| span.segment == segment).cloned().collect();
         let reader = self.clone();
-        wanted.into_iter().map(move |span| reader.read_span(&span).map(|_| span.bytes.end - span.bytes.start))
+        wanted
+            .into_iter()
+            .map(move |span| reader.read_span(&span, &mut None).map(|_| span.bytes.end - span.bytes.start))
     }
 
     /// Reads record `lsn` together with the other records of its [`BatchSpan`]. The result is empty if the record is
     /// not in the log.
-    fn read_around(&self, lsn: Lsn) -> Result<Vec<(Lsn, Bytes)>, WalError> {
+    fn read_around(&self, lsn: Lsn, open: &mut Option<OpenSegment>) -> Result<Vec<(Lsn, Bytes)>, WalError> {
         let Some(span) = self.span_of(lsn) else {
             probe!(Rare, "a record is given up while a read of it waits");
             return Ok(Vec::new());
         };
         // The segment may have been removed or recycled in the meantime. Its checksums then have another salt.
-        self.read_span(&span).or_else(|error| self.span_of(lsn).map_or(Ok(Vec::new()), |_| Err(error)))
+        self.read_span(&span, open).or_else(|error| self.span_of(lsn).map_or(Ok(Vec::new()), |_| Err(error)))
     }
 
     fn span_of(&self, lsn: Lsn) -> Option<BatchSpan> {
@@ -138,11 +146,25 @@ impl LogReader {
         span.records.contains(&lsn).then(|| span.clone())
     }
 
-    fn read_span(&self, span: &BatchSpan) -> Result<Vec<(Lsn, Bytes)>, WalError> {
-        let path = segment_path(&self.dir, span.segment);
+    fn open_segment(&self, id: u64) -> Result<OpenSegment, WalError> {
+        let path = segment_path(&self.dir, id);
         let file = self.disk.open(&path, OpenMode::Read).map_err(cannot("open", &path))?;
+        Ok(OpenSegment { id, path, file })
+    }
+
+    /// Reads and verifies the records of a span. The span's segment stays in `open`, for the next span.
+    fn read_span(
+        &self,
+        span: &BatchSpan,
+        open: &mut Option<OpenSegment>,
+    ) -> Result<Vec<(Lsn, Bytes)>, WalError> {
+        let segment = match open.take().filter(|segment| segment.id == span.segment) {
+            Some(segment) => segment,
+            None => self.open_segment(span.segment)?,
+        };
+        let OpenSegment { path, file, .. } = &*open.insert(segment);
         let mut buf = vec![0; (span.bytes.end - span.bytes.start) as usize];
-        file.read_at(span.bytes.start, &mut buf).map_err(cannot("read", &path))?;
+        file.read_at(span.bytes.start, &mut buf).map_err(cannot("read", path))?;
         let buf = Bytes::from(buf);
         let mut records = Vec::new();
         let mut offset = 0;
@@ -157,7 +179,7 @@ impl LogReader {
                 _ => {
                     let offset = span.bytes.start + offset;
                     let defect = Defect::RecordUnreadable { lsn: next, offset };
-                    return Err(WalError::Damaged { path, defect });
+                    return Err(WalError::Damaged { path: path.clone(), defect });
                 }
             }
         }
@@ -168,4 +190,11 @@ impl LogReader {
         // No change of the list can panic halfway.
         self.spans.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The position of record `lsn` among consecutive `records`.
+fn position_of(lsn: Lsn, records: &[(Lsn, Bytes)]) -> Option<usize> {
+    let (first, _) = records.first()?;
+    let position = lsn.0.checked_sub(first.0)? as usize;
+    (position < records.len()).then_some(position)
 }

@@ -45,7 +45,7 @@ impl SegmentScan {
         }
         let salt = Salt::of(&header);
         // Nothing after the last nonzero byte needs to be searched, which skips most of a new segment.
-        let dirty_end = buf.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1);
+        let dirty_end = end_of_nonzero_bytes(buf);
         let mut batches = Vec::new();
         let mut gaps = Vec::new();
         let mut end = HEADER_BYTES;
@@ -81,6 +81,16 @@ impl SegmentScan {
     pub(crate) fn is_blank(&self) -> bool {
         self.dirty_end == self.end
     }
+}
+
+/// The offset after the last byte of `buf` that is not zero.
+fn end_of_nonzero_bytes(mut buf: &[u8]) -> u64 {
+    /// Comparing a block at a time is faster than comparing each byte.
+    const BLANK_BLOCK: [u8; 64] = [0; 64];
+    while let Some(rest) = buf.strip_suffix(&BLANK_BLOCK) {
+        buf = rest;
+    }
+    buf.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
 }
 
 /// Searches `range` for a valid batch whose number is above `lost`, and returns the offset of the first one. Batches

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use consensusctl_core::{Lsn, NodeId, Reader};
+use consensusctl_core::{Lsn, NodeId};
 
 use crate::defect::Defect;
 use crate::disk::{Disk, OpenMode};
@@ -241,12 +241,13 @@ fn is_framed(mut payload: &[u8], count: u32) -> bool {
 }
 
 /// The records of a batch that [`parse_batch`] found valid. They share the memory of `segment`.
-pub(crate) fn records_of(segment: &Bytes, batch: &Batch) -> Vec<(Lsn, Bytes)> {
-    let mut reader =
-        Reader::new(segment.slice((batch.offset + BATCH_HEADER_BYTES) as usize..batch.end() as usize));
-    (batch.first.0..batch.next_lsn().0)
-        .map(|lsn| (Lsn(lsn), reader.bytes().expect("a valid batch is framed")))
-        .collect()
+pub(crate) fn records_of(segment: &Bytes, batch: &Batch) -> impl Iterator<Item = (Lsn, Bytes)> {
+    let mut offset = (batch.offset + BATCH_HEADER_BYTES) as usize;
+    (batch.first.0..batch.next_lsn().0).map(move |lsn| {
+        let start = offset + RECORD_HEADER_BYTES as usize;
+        offset = start + u32_at(segment, offset) as usize;
+        (Lsn(lsn), segment.slice(start..offset))
+    })
 }
 
 fn u32_at(buf: &[u8], at: usize) -> u32 {
