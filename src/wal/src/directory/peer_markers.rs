@@ -1,6 +1,7 @@
 //! [`PeerMarkers`]: the rollback markers that a node keeps for its peers.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -82,10 +83,7 @@ impl PeerMarkers {
 
     /// Durably replaces the file `peers` in a data directory.
     pub fn write(&self, disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(), WalError> {
-        let peers = self.of.iter().map(|(id, SignedMarker { marker, signature })| {
-            let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));
-            ("peer", format!("{id} {} {signature}", format_marker(marker)))
-        });
+        let peers = self.of.iter().map(|(id, signed)| ("peer", Value::Peer(*id, signed)));
         let own = [
             ("old_copy", self.old_copy.map(|id| id.0)),
             ("floor", self.floor),
@@ -96,11 +94,37 @@ impl PeerMarkers {
             ("answered_index", self.answered.map(|(_, index)| index.0)),
             ("lost", self.lost.map(|index| index.0)),
         ];
-        let own = own.into_iter().filter_map(|(key, number)| Some((key, number?.to_string())));
-        let runs = self.runs.0.iter().map(|(incarnation, found)| ("run", format!("{incarnation} {found}")));
-        let reached = self.reached.map(|marker| ("reached", format_marker(&marker)));
+        let own = own.into_iter().filter_map(|(key, number)| Some((key, Value::Number(number?))));
+        let runs = self.runs.0.iter().map(|(incarnation, found)| ("run", Value::Run(*incarnation, *found)));
+        let reached = self.reached.map(|marker| ("reached", Value::Marker(marker)));
         let lines: Vec<_> = peers.chain(reached).chain(runs).chain(own).collect();
         replace_checksummed(disk, &dir.join(PEERS), owner, &lines)
+    }
+}
+
+/// The value of a line in the file `peers`.
+enum Value<'a> {
+    Number(u64),
+    Marker(RollbackMarker),
+    Peer(NodeId, &'a SignedMarker),
+    /// An incarnation, and the last record that the incarnation has found.
+    Run(u64, Lsn),
+}
+
+impl fmt::Display for Value<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => write!(f, "{number}"),
+            Self::Marker(RollbackMarker { data_id, incarnation, last_lsn }) => {
+                write!(f, "{data_id} {incarnation} {last_lsn}")
+            }
+            Self::Peer(id, signed) => {
+                let marker = Self::Marker(signed.marker);
+                let signature = signed.signature.map(|signature| BASE64_STANDARD.encode(signature.0));
+                write!(f, "{id} {marker} {}", signature.as_deref().unwrap_or("-"))
+            }
+            Self::Run(incarnation, found) => write!(f, "{incarnation} {found}"),
+        }
     }
 }
 
@@ -115,10 +139,6 @@ fn parse(line: &str) -> Option<(NodeId, SignedMarker)> {
     let marker = parse_marker(&mut words)?;
     let signature = BASE64_STANDARD.decode(words.next()?).ok().and_then(|bytes| bytes.try_into().ok());
     Some((id, SignedMarker { marker, signature: signature.map(Signature) }))
-}
-
-fn format_marker(RollbackMarker { data_id, incarnation, last_lsn }: &RollbackMarker) -> String {
-    format!("{data_id} {incarnation} {last_lsn}")
 }
 
 fn parse_marker<'a>(words: &mut impl Iterator<Item = &'a str>) -> Option<RollbackMarker> {

@@ -3,6 +3,7 @@
 //! A temporary file has a fixed name only if a node's lock on its data directory excludes other writers. Elsewhere, one
 //! writer could give the final name to the half-written file of another.
 
+use std::fmt::{Display, Write as _};
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::NodeId;
@@ -12,6 +13,9 @@ use crate::disk::{Disk, read_file, write_file};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
 use crate::log::segment::{UNFINISHED, crc32c};
+
+/// The initial size of the buffer in which a file is formatted, in bytes.
+const BUFFER_BYTES: usize = 1024;
 
 /// Durably replaces a file, so that a crash leaves either the old or the new content: writes and syncs a temporary
 /// file, renames it, and syncs the directory.
@@ -48,11 +52,17 @@ fn replace_through(disk: &dyn Disk, unfinished: &Path, path: &Path, content: &[u
 }
 
 /// Formats the content of a metadata file: the owner, `lines` as `key = value`, and a checksum.
-pub(crate) fn checksummed(owner: &Identity, lines: &[(&str, String)]) -> String {
+pub(crate) fn checksummed(owner: &Identity, lines: &[(&str, impl Display)]) -> String {
     let Identity { cluster_id, node, protocol } = owner;
-    let head = format!("cluster = {cluster_id:016x}\nnode = {node}\nprotocol = {protocol}\n");
-    let body = lines.iter().fold(head, |body, (key, value)| body + key + " = " + value + "\n");
-    format!("{body}crc32c = {:08x}\n", crc32c(&[body.as_bytes()]))
+    let mut text = String::with_capacity(BUFFER_BYTES);
+    // Writing to a string cannot fail.
+    let _ = writeln!(text, "cluster = {cluster_id:016x}\nnode = {node}\nprotocol = {protocol}");
+    for (key, value) in lines {
+        let _ = writeln!(text, "{key} = {value}");
+    }
+    let checksum = crc32c(&[text.as_bytes()]);
+    let _ = writeln!(text, "crc32c = {checksum:08x}");
+    text
 }
 
 /// Atomically and durably replaces a checksummed metadata file. The caller must hold the lock on the owner's data
@@ -61,7 +71,7 @@ pub(crate) fn replace_checksummed(
     disk: &dyn Disk,
     path: &Path,
     owner: &Identity,
-    lines: &[(&str, String)],
+    lines: &[(&str, impl Display)],
 ) -> Result<(), WalError> {
     replace_through(disk, &with_suffix(path, UNFINISHED), path, checksummed(owner, lines).as_bytes())
 }

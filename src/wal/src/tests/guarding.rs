@@ -36,7 +36,8 @@ impl Running {
         disk.guard().unwrap();
         let scrubber = Scrubber::new(disk.clone(), wal.reader().clone(), Time::ZERO);
         for file in SMALL_FILES.iter().map(|name| path.join(name)).filter(|file| !file.exists()) {
-            replace_checksummed(&disk, &file, owner, &[]).unwrap();
+            let no_lines: &[(&str, u64)] = &[];
+            replace_checksummed(&disk, &file, owner, no_lines).unwrap();
         }
         let mut node = Self { disk, wal, snapshots, scrubber, _dir: dir };
         node.work(1);
