@@ -10,6 +10,8 @@ use consensusctl_core::{
 
 use super::disk::{DiskWrite, NodeView};
 use super::invariants::RaftInvariants;
+use super::overhead::Overhead;
+use super::quorums::Quorums;
 use super::shadow::{Shadow, Stimulus};
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
 use crate::options::Options;
@@ -24,6 +26,8 @@ impl InvariantChecker<Raft> for RaftInvariants {
             views: nodes.iter().map(|_| NodeView::default()).collect(),
             shadows,
             founders,
+            overhead: Overhead::new(nodes),
+            quorums: Quorums::new(nodes),
             ..Self::default()
         }
     }

@@ -5,6 +5,7 @@ use consensusctl_core::{Epoch, Index};
 
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
 use crate::options::Options;
+use crate::storage::record::Entry;
 
 /// A number of entries, proposals or ids that is more than any message may have under the limits of the simulator.
 const TOO_MANY: usize = 4097;
@@ -57,10 +58,10 @@ pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static 
             it.entries.iter_mut().for_each(|entry| entry.index = entry.index.next());
         });
     } else {
-        lie!("too many entries", AppendEntries(it) => while it.entries.len() < too_many {
-            let mut next = last.clone();
-            next.index = last_index(it).next();
-            it.entries.push(next);
+        lie!("too many entries", AppendEntries(it) => {
+            let missing = too_many.saturating_sub(it.entries.len()) as u64;
+            let copies = (1..=missing).map(|number| Entry { index: Index(last.index.0 + number), ..last.clone() });
+            it.entries.extend(copies);
         });
     }
     lies

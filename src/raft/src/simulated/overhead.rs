@@ -23,7 +23,8 @@ const MOST_STEPS: u32 = 20;
 /// What each leader has sent to each follower, and what the follower has answered.
 #[derive(Debug, Default)]
 pub(super) struct Overhead {
-    links: VecMap<(NodeId, NodeId), LinkState>,
+    /// Each leader's links to its followers, by the position of the leader's id.
+    links: Vec<VecMap<NodeId, LinkState>>,
     /// The number of simulation steps that leaders have taken so far. Used to tell whether two messages were sent in
     /// the same step.
     leader_steps: u64,
@@ -64,9 +65,13 @@ struct LinkState {
 }
 
 impl Overhead {
+    pub(super) fn new(nodes: &[NodeId]) -> Self {
+        Self { links: nodes.iter().map(|_| VecMap::new()).collect(), leader_steps: 0 }
+    }
+
     /// The state of the link from a leader to a follower; `None` for a late message of an earlier term.
     fn link(&mut self, leader: NodeId, follower: NodeId, term: Term) -> Option<&mut LinkState> {
-        let link = self.links.entry((leader, follower)).or_default();
+        let link = self.links[leader.position()].entry(follower).or_default();
         if link.term < term {
             *link = LinkState { term, ..LinkState::default() };
         }
@@ -75,7 +80,7 @@ impl Overhead {
 
     /// Forgets what a node knew as a leader, because the node has lost its data.
     pub(super) fn forget(&mut self, node: NodeId) {
-        self.links.retain(|(leader, _), _| *leader != node);
+        self.links[node.position()].clear();
     }
 
     pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
@@ -120,7 +125,7 @@ impl Overhead {
 
     /// The highest index that a follower has confirmed to this leader in its term.
     pub(super) fn confirmed(&self, leader: NodeId, follower: NodeId, term: Term) -> Index {
-        let link = self.links.get(&(leader, follower)).filter(|link| link.term == term);
+        let link = self.links[leader.position()].get(&follower).filter(|link| link.term == term);
         link.map_or(Index::ZERO, |link| link.matched)
     }
 
@@ -128,7 +133,7 @@ impl Overhead {
     /// in-flight limits.
     pub(super) fn windows(&mut self, node: NodeId, options: &Options) -> CheckResult {
         self.leader_steps += 1;
-        for ((_, to), link) in self.links.range((node, NodeId::ZERO)..(node.next(), NodeId::ZERO)) {
+        for (to, link) in &self.links[node.position()] {
             let count = link.unanswered.len();
             // Another message may be sent as long as those before it do not fill the window.
             let before: usize = link.unanswered.iter().rev().skip(1).map(|(_, bytes)| bytes).sum();

@@ -41,7 +41,8 @@ pub(super) fn those(configuration: &Configuration, agrees: impl Fn(NodeId) -> bo
 #[derive(Debug, Default)]
 pub(super) struct Quorums {
     now: Moment,
-    servers: VecMap<NodeId, ObservedServer>,
+    /// The servers, by the positions of their ids.
+    servers: Vec<ObservedServer>,
     /// The `ReadIndex` requests that each server sent before its most recent restart.
     earlier_attempts: BTreeSet<(NodeId, Attempt)>,
     /// Whether the message that is being handled is a `TimeoutNow`.
@@ -86,14 +87,18 @@ impl ObservedServer {
 }
 
 impl Quorums {
+    pub(super) fn new(nodes: &[NodeId]) -> Self {
+        Self { servers: nodes.iter().map(|_| ObservedServer::default()).collect(), ..Self::default() }
+    }
+
     fn tick(&mut self, node: NodeId) -> (Moment, &mut ObservedServer) {
         self.now += 1;
-        (self.now, self.servers.entry(node).or_default())
+        (self.now, &mut self.servers[node.position()])
     }
 
     /// Resets what has been observed about the server `node`, which has just started or restarted.
     pub(super) fn started(&mut self, node: NodeId, replica: Option<&Raft>) {
-        let before = self.servers.remove(&node).unwrap_or_default();
+        let before = std::mem::take(&mut self.servers[node.position()]);
         self.earlier_attempts.extend(before.attempts.keys().map(|attempt| (node, *attempt)));
         replica.inspect(|replica| self.note_state(node, replica));
     }
