@@ -142,6 +142,9 @@ impl Leading<'_> {
     /// No round starts before the term's no-op is committed: until then, the commit index may be behind an earlier
     /// leader's (Diss. §6.4).
     pub(crate) fn advance_read_round(&mut self, out: &mut Out) {
+        if self.leader.confirming.is_none() && self.leader.reads.is_empty() {
+            return;
+        }
         while self.has_quorum_confirmed_round() {
             self.finish_read_round(out);
             let leader = &mut *self.leader;

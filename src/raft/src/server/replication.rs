@@ -179,6 +179,9 @@ impl Leading<'_> {
     ///
     /// The leader counts itself only for entries that are durable on its own disk.
     pub(crate) fn advance_commit(&mut self, out: &mut Out) {
+        if self.server.commit_index == self.server.log.last_index() {
+            return;
+        }
         let server = &mut *self.server;
         let peers = &self.leader.peers;
         let held_by = |id| match peers.get(&id) {

@@ -489,6 +489,14 @@ impl Configuration {
     /// Returns the next configuration on the way to each member's [`Goal`]. `None` if the change is complete or has to
     /// wait. The current configuration must be committed.
     pub fn next(&self, observe: impl Fn(NodeId) -> Observed) -> Option<Self> {
+        let is_settled = |(id, member): (NodeId, &Member)| {
+            let should_vote = member.goal == Goal::Voter;
+            member.groups() == [should_vote; 2]
+                && observe(id).data.is_none_or(|data| member.data == Some(data))
+        };
+        if self.members().all(is_settled) {
+            return None;
+        }
         let mut next = self.clone();
         if self.is_joint() {
             next.dissolve_outgoing(&observe);

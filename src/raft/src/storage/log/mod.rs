@@ -6,6 +6,7 @@
 //!   └─────────── on disk only ──────────────────────┴────── in memory ──────┘
 //! ```
 
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
@@ -38,6 +39,8 @@ pub(crate) struct Log {
     base_end: u64,
     /// The entries that are only on disk, summarised in groups of consecutive entries.
     runs: VecDeque<StoredEntries>,
+    /// The last index of the last run, or the base if there is no run.
+    evicted: Index,
     /// The entries in memory, which follow the evicted entries.
     slots: VecDeque<LogSlot>,
     durable: Index,
@@ -68,7 +71,14 @@ struct LogSlot {
 impl Log {
     /// An empty log that continues after `index`.
     pub(crate) fn new(index: Index, term: Term, lsn: Lsn) -> Self {
-        Self { base_index: index, base_term: term, base_lsn: lsn, durable: index, ..Self::default() }
+        Self {
+            base_index: index,
+            base_term: term,
+            base_lsn: lsn,
+            evicted: index,
+            durable: index,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn base_index(&self) -> Index {
@@ -89,11 +99,12 @@ impl Log {
 
     /// The index just before the first entry in memory.
     pub(crate) fn evicted_index(&self) -> Index {
-        self.runs.back().map_or(self.base_index, |run| run.last)
+        self.evicted
     }
 
     pub(crate) fn last_term(&self) -> Term {
-        self.term_at(self.last_index()).unwrap_or(self.base_term)
+        let evicted_term = || self.runs.back().map_or(self.base_term, |run| run.term);
+        self.slots.back().map_or_else(evicted_term, |slot| slot.entry.term)
     }
 
     /// The last index up to which all entries are on this server's disk.
@@ -103,7 +114,7 @@ impl Log {
 
     /// The size of the entries in memory, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes_between(self.evicted_index(), self.last_index())
+        self.slots.back().map_or(0, |slot| (slot.end - self.evicted_end()) as usize)
     }
 
     /// The size in bytes of the entries after `after`, up to `up_to`, which must not exceed the last index. The size is
@@ -119,16 +130,17 @@ impl Log {
 
     /// The position in `runs` of the group of evicted entries that contains `index`.
     fn run_position(&self, index: Index) -> Option<usize> {
-        let is_evicted = self.base_index < index && index <= self.evicted_index();
-        // The last evicted entry is looked up in each step, to measure the entries in memory.
-        if is_evicted && index == self.evicted_index() {
-            return Some(self.runs.len() - 1);
-        }
+        let is_evicted = self.base_index < index && index <= self.evicted;
         is_evicted.then(|| self.runs.partition_point(|run| run.last < index))
     }
 
+    #[inline]
     fn run(&self, index: Index) -> Option<&StoredEntries> {
-        self.run_position(index).map(|position| &self.runs[position])
+        match index.cmp(&self.evicted) {
+            Ordering::Greater => None,
+            Ordering::Equal => self.runs.back(),
+            Ordering::Less => self.run_position(index).map(|position| &self.runs[position]),
+        }
     }
 
     /// The log index just before `runs[position]`, and the running total of entry bytes at that index.
@@ -137,10 +149,24 @@ impl Log {
         before.map_or((self.base_index, self.base_end), |run| (run.last, run.end))
     }
 
+    /// The running total of entry bytes just before the first entry in memory.
+    fn evicted_end(&self) -> u64 {
+        self.runs.back().map_or(self.base_end, |run| run.end)
+    }
+
+    /// The running total of entry bytes up to `index`.
+    #[inline]
     fn end_at(&self, index: Index) -> u64 {
-        let Some(position) = self.run_position(index) else {
-            return self.slot(index).map_or(self.base_end, |slot| slot.end);
-        };
+        match index.cmp(&self.evicted) {
+            Ordering::Greater => self.slot(index).map_or(self.base_end, |slot| slot.end),
+            Ordering::Equal => self.evicted_end(),
+            Ordering::Less => self.estimate_end_at(index),
+        }
+    }
+
+    /// Estimates the running total of entry bytes at an evicted entry, as if all entries of its run had the same size.
+    fn estimate_end_at(&self, index: Index) -> u64 {
+        let Some(position) = self.run_position(index) else { return self.base_end };
         let run = &self.runs[position];
         let (before, start) = self.before_run(position);
         start + (run.end - start) * (index.0 - before.0) / (run.last.0 - before.0)
@@ -153,6 +179,7 @@ impl Log {
 
     /// The term of the entry at `index`; `None` outside the log. The term is also known for the index just before the
     /// first entry.
+    #[inline]
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base_index {
             Some(self.base_term)
@@ -165,6 +192,7 @@ impl Log {
     /// durable.
     ///
     /// Returns zero if there is no record to wait for.
+    #[inline]
     pub(crate) fn lsn_at(&self, index: Index) -> Lsn {
         let evicted = || self.run(index).map_or(self.base_lsn, |run| *run.records.end());
         self.slot(index).map_or_else(evicted, |slot| slot.lsn)
@@ -255,6 +283,7 @@ impl Log {
                 |run: &mut StoredEntries| run.term == term && fits && *run.records.start() > self.base_lsn;
             let first = self.runs.pop_back_if(can_grow).map_or(lsn, |run| *run.records.start());
             self.runs.push_back(StoredEntries { last: index, term, records: first..=lsn, end });
+            self.evicted = index;
         }
         // Release the memory when a long tail has become short.
         if self.slots.capacity() > 4096 && self.slots.len() < self.slots.capacity() / 4 {
@@ -269,6 +298,7 @@ impl Log {
         self.slots.drain(..index.0.saturating_sub(self.evicted_index().0) as usize);
         while self.runs.pop_front_if(|run| run.last <= index).is_some() {}
         self.base_index = index;
+        self.evicted = self.evicted.max(index);
         self.durable = self.durable.max(index);
     }
 
