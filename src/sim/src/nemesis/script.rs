@@ -277,7 +277,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 for id in unserved.iter().filter(|_| self.now >= *next) {
                     let caller = ReplyTo::Script { since: *since };
                     let request = ClientRequest::Command(Bytes::new());
-                    self.queue.immediately(SimEvent::Request { node: id.position(), caller, request });
+                    self.queue.immediately(SimEvent::request(id.position(), caller, request));
                 }
                 *next += if self.now >= *next { ASK_EVERY_US } else { 0 };
                 return Ok(Next::Wait);

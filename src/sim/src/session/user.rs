@@ -97,7 +97,7 @@ impl<P: Simulated> World<P, UserWorkload> {
         let client = self.workload.begun;
         let call = UserCall { op, began: self.now, ticket: None, is_awaited: true };
         let caller = ReplyTo::Client { client, attempt: 0 };
-        self.queue.immediately(SimEvent::Request { node, caller, request: call.request() });
+        self.queue.immediately(SimEvent::request(node, caller, call.request()));
         self.queue.at(self.now + TIMEOUT_US, SimEvent::GiveUp { client, attempt: 0 });
         self.workload.calls.insert(client, call);
         self.workload.begun += 1;

@@ -90,7 +90,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         *call = Some(SimpleCall { request: noted, after, began: now });
         let node = *rng.pick(&endpoints);
         let caller = ReplyTo::Client { client, attempt: *attempt };
-        world.queue.at(now + rng.between(50, 400), SimEvent::Request { node, caller, request });
+        world.queue.at(now + rng.between(50, 400), SimEvent::request(node, caller, request));
         world
             .queue
             .at(now + rng.between(150_000, LONGEST_CALL), SimEvent::GiveUp { client, attempt: *attempt });

@@ -1,6 +1,6 @@
 //! The events of the simulated world, in order of time.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, VecDeque};
 
 use consensusctl_core::simulation::Simulated;
@@ -12,6 +12,9 @@ use super::node::{ClientRequest, ReplyTo};
 use super::voting_clients::ProcessStep;
 use super::{ReplyOf, Workload};
 
+/// Something that happens at one moment of a run.
+///
+/// Large contents are boxed, because each event is moved several times, and most events carry only a few numbers.
 pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// A step of a node. It is dropped if the node has crashed since the step was scheduled.
     Node {
@@ -24,13 +27,13 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
         from: usize,
         to: usize,
         id: MessageId,
-        message: P::Message,
+        message: Box<P::Message>,
     },
     /// A request reaches a node, whether or not the node has crashed since the request was sent.
     Request {
         node: usize,
         caller: ReplyTo,
-        request: ClientRequest<W::Machine>,
+        request: Box<ClientRequest<W::Machine>>,
     },
     /// A node's uplink can send more of its queued bytes. `at` is the time for which the event was scheduled.
     Uplink {
@@ -43,7 +46,7 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     AttemptResult {
         caller: ReplyTo,
         node: usize,
-        answer: AttemptResult<ReplyOf<W>>,
+        answer: Box<AttemptResult<ReplyOf<W>>>,
     },
     /// The given attempt of a client's call times out.
     GiveUp {
@@ -79,23 +82,30 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// The fields are the index of the node that the attacker uses, and the number of commands that remain.
     Thief(usize, u64),
     /// A step of the client process with this pid, if it still runs.
-    Process(u32, ProcessStep<P::Message>),
+    Process(u32, Box<ProcessStep<P::Message>>),
     /// An unauthenticated peer tries to open a link.
     Unauthenticated,
     /// The run enters its next phase.
     Phase(Phase),
 }
 
+impl<P: Simulated, W: Workload> SimEvent<P, W> {
+    /// The arrival of a request of `caller` at `node`.
+    pub(crate) fn request(node: usize, caller: ReplyTo, request: ClientRequest<W::Machine>) -> Self {
+        Self::Request { node, caller, request: Box::new(request) }
+    }
+}
+
 /// A unit of work for one of a node's simulated threads or tasks.
 pub(crate) enum StageStep<P: Simulated, W: Workload> {
     /// A message arrives from a BFT client, which signs its own requests.
-    FromClient(P::Message),
+    FromClient(Box<P::Message>),
     /// The periodic timer of the node's peer connections fires, for work such as dialing peers.
     Links,
     /// The node tries to connect to each peer to which it has no connection.
     Dial,
     /// A delayed report of another thread reaches the node's core, which runs the consensus protocol.
-    Report(engine::Event<P::Message>),
+    Report(Box<engine::Event<P::Message>>),
     /// The protocol timer of a simulated node fires. The value is the time for which the timer was set.
     Timer(u64),
     /// The node's core, which runs the protocol, wakes up to handle its queued inputs.
@@ -113,7 +123,7 @@ pub(crate) enum StageStep<P: Simulated, W: Workload> {
     /// The apply thread has finished its current piece of work.
     Executed,
     /// The query thread has finished a read.
-    Reply(Ticket, ReplyOf<W>),
+    Reply(Ticket, Box<ReplyOf<W>>),
     /// The snapshot store does one piece of work.
     SnapshotStore,
     /// A task of the workload continues.
@@ -154,9 +164,34 @@ pub(crate) enum Phase {
     Converge,
 }
 
+/// The place of an event in an [`EventQueue`].
+#[derive(PartialEq, Eq)]
+struct Scheduled {
+    time: u64,
+    /// How many events were scheduled before this event.
+    number: u64,
+    slot: usize,
+}
+
+impl Ord for Scheduled {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        // Unlike a tuple, one wide number is compared without a branch.
+        let rank = |event: &Self| (u128::from(event.time) << u64::BITS) | u128::from(event.number);
+        rank(self).cmp(&rank(other))
+    }
+}
+
+impl PartialOrd for Scheduled {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 /// Events in order of time. If times are equal, the event that was added first comes first.
 pub(crate) struct EventQueue<P: Simulated, W: Workload> {
-    heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    heap: BinaryHeap<Reverse<Scheduled>>,
     /// The events. The heap contains only their positions, because moving an event costs more.
     slots: Vec<Option<SimEvent<P, W>>>,
     free: Vec<usize>,
@@ -182,7 +217,7 @@ impl<P: Simulated, W: Workload> EventQueue<P, W> {
             self.slots.len() - 1
         });
         self.slots[slot] = Some(what);
-        self.heap.push(Reverse((time, self.added, slot)));
+        self.heap.push(Reverse(Scheduled { time, number: self.added, slot }));
         self.added += 1;
     }
 
@@ -193,7 +228,7 @@ impl<P: Simulated, W: Workload> EventQueue<P, W> {
 
     /// The time of the next event.
     pub(crate) fn next_at(&self, now: u64) -> Option<u64> {
-        if self.ready.is_empty() { self.heap.peek().map(|Reverse((time, ..))| *time) } else { Some(now) }
+        if self.ready.is_empty() { self.heap.peek().map(|Reverse(next)| next.time) } else { Some(now) }
     }
 
     /// The next event and its time, which is `now` for immediate events.
@@ -201,7 +236,7 @@ impl<P: Simulated, W: Workload> EventQueue<P, W> {
         if let Some(what) = self.ready.pop_front() {
             return Some((now, what));
         }
-        let Reverse((time, _, slot)) = self.heap.pop()?;
+        let Reverse(Scheduled { time, slot, .. }) = self.heap.pop()?;
         self.free.push(slot);
         let what = self.slots[slot].take().expect("each entry of the heap has its own slot");
         Some((time, what))

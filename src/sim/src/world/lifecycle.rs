@@ -16,9 +16,9 @@ use super::links::address_of;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, Workload, World};
-use crate::invariants::restarts::check_found_records;
 use crate::invariants::engine::watched_disk::WatchedDisk;
 use crate::invariants::outages::Outages;
+use crate::invariants::restarts::check_found_records;
 
 /// How far a node's incarnation number may be ahead of a correct wall clock, in milliseconds.
 ///

@@ -400,15 +400,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.mix((from as u64) << 16 | (to as u64) << 24 | 1);
                 self.deliver(to, Some(Sent { by: from, id }), message)?;
             }
-            SimEvent::Request { node, caller, request } => self.request(node, caller, request),
-            SimEvent::AttemptResult {
-                caller: ReplyTo::Script { since },
-                node,
-                answer: AttemptResult::Reply(_),
-            } => {
+            SimEvent::Request { node, caller, request } => self.request(node, caller, *request),
+            SimEvent::AttemptResult { caller: ReplyTo::Script { since }, node, answer }
+                if matches!(*answer, AttemptResult::Reply(_)) =>
+            {
                 self.on_served_script(node, since)?;
             }
-            SimEvent::AttemptResult { caller, node, answer } => W::on_answer(self, caller, node, answer)?,
+            SimEvent::AttemptResult { caller, node, answer } => W::on_answer(self, caller, node, *answer)?,
             SimEvent::Uplink { node, at } => self.on_uplink(node, at),
             SimEvent::GiveUp { client, attempt } => W::on_give_up(self, client, attempt),
             SimEvent::Client(client) => W::on_client(self, client),
@@ -427,7 +425,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SimEvent::RecoveryDrill(seed) => drop(self.recover_cluster(&mut Rng::new(seed, 0))?),
             SimEvent::Operator => self.on_operator()?,
             SimEvent::Thief(node, left) => self.on_thief(node, left),
-            SimEvent::Process(pid, step) => self.step_process(pid, step)?,
+            SimEvent::Process(pid, step) => self.step_process(pid, *step)?,
             SimEvent::Unauthenticated => self.on_unauthenticated()?,
             SimEvent::Phase(phase) => self.enter(phase)?,
         }
@@ -450,7 +448,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Counts a message, and sends it if there is a connection.
-    pub(crate) fn transmit(&mut self, from: usize, to: usize, message: P::Message) {
+    pub(crate) fn transmit(&mut self, from: usize, to: usize, message: Box<P::Message>) {
         self.observed.traffic.entry((from, to)).or_default().count(message.kind());
         if !self.nodes[from].byzantine {
             self.observed.bytes += message.size() as u64;
@@ -464,7 +462,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Traces a message whose fate is known, and schedules its arrivals.
-    fn schedule_delivery(&mut self, from: usize, to: usize, message: P::Message, delivery: Delivery) {
+    fn schedule_delivery(&mut self, from: usize, to: usize, message: Box<P::Message>, delivery: Delivery) {
         self.network.sent += 1;
         let id = MessageId(self.network.sent);
         self.trace_sent(from, to, id, &message, delivery);
@@ -486,7 +484,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// This is normally just `to`. If `to` is a Byzantine node that runs as two copies (twins), it is either copy or
     /// both. The choice stays the same for each sender for a while, so that the copies see different parts of the
     /// cluster.
-    pub(crate) fn places(&self, from: usize, to: usize) -> impl Iterator<Item = usize> + use<P, W> {
+    pub(crate) fn places(&self, from: usize, to: usize) -> impl Iterator<Item = usize> + Clone + use<P, W> {
         let id = self.nodes[to].id;
         let twin = (self.plan.participants.nodes..self.nodes.len()).find(|twin| self.nodes[*twin].id == id);
 
@@ -506,6 +504,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return;
         }
         let delay = self.workload.delay(caller);
+        let answer = Box::new(answer);
         self.queue.at(self.now + delay, SimEvent::AttemptResult { caller, node, answer });
     }
 

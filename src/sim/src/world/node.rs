@@ -179,7 +179,7 @@ pub(crate) struct SimNode<P: Simulated, W: Workload> {
     pub(crate) shadow: Option<Box<EngineShadow>>,
     /// The first operation on the node's files that came too early.
     pub(crate) disk_violation: Arc<OnceLock<Violation>>,
-    pub(crate) host: Host<P::Message>,
+    pub(crate) host: Host<Box<P::Message>>,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
     pub(crate) outages: Outages,
@@ -443,7 +443,7 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
 pub(crate) struct Arrival<M> {
     /// The peer that has sent the message; `None` for a client.
     pub(crate) sent: Option<Sent>,
-    pub(crate) message: M,
+    pub(crate) message: Box<M>,
 }
 
 /// Tracks when a simulated node last heard from each peer, and for how long it has led without a quorum.

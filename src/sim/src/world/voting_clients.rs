@@ -341,7 +341,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn wake_process(&mut self, pid: u32, at: u64) {
         if let Some(process) = self.clients.running.get_mut(&pid).filter(|process| at < process.timer_at) {
             process.timer_at = at;
-            self.queue.at(at, SimEvent::Process(pid, ProcessStep::Timer(at)));
+            self.queue.at(at, SimEvent::Process(pid, Box::new(ProcessStep::Timer(at))));
         }
     }
 
@@ -370,8 +370,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let linked = linked.filter(|_| matches!(P::lane(message), Lane::Response(_)));
         for (pid, node) in linked.map(|(pid, process)| (*pid, process.node)).collect::<Vec<_>>() {
             for at in self.arrivals(from, self.place_of_process(node, from), message) {
-                self.queue
-                    .at(at, SimEvent::Process(pid, ProcessStep::Message { from, message: message.clone() }));
+                let step = ProcessStep::Message { from, message: message.clone() };
+                self.queue.at(at, SimEvent::Process(pid, Box::new(step)));
             }
         }
     }
@@ -470,7 +470,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             for place in self.places(process.node, to.position()) {
                 for at in self.arrivals(self.place_of_process(process.node, place), place, &message) {
                     let incarnation = self.nodes[place].incarnation;
-                    let step = StageStep::FromClient(message.clone());
+                    let step = StageStep::FromClient(Box::new(message.clone()));
                     self.queue.at(at, SimEvent::Node { node: place, incarnation, step });
                 }
             }

@@ -262,7 +262,7 @@ impl<P: Simulated> World<P, Kv> {
         } else {
             let credential = self.credential(node, user, abuse.as_mut());
             let request = Self::request_for(credential, command, Some(consistency).filter(|_| !is_ordered));
-            self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
+            self.queue.at(self.now + delay, SimEvent::request(node, caller, request));
         }
         self.queue.at(times_out, SimEvent::GiveUp { client: c, attempt });
     }

@@ -159,7 +159,7 @@ impl<P: Simulated> World<P, Kv> {
                     let caller = ReplyTo::Summary { client: c, attempt, limit };
                     let request = ClientRequest::Linearizable(read);
                     let at = self.now + self.workload.clients[c].delay();
-                    self.queue.at(at, SimEvent::Request { node, caller, request });
+                    self.queue.at(at, SimEvent::request(node, caller, request));
                 }
             }
             ReadStep::Done(reply) => self.on_answer(c, attempt, Some(AttemptResult::Reply(reply))),

@@ -86,7 +86,7 @@ impl<P: Simulated> World<P, Kv> {
         let ticket = (!matches!(op, Op::Lease(_))).then(|| self.workload.recorder.invoke(self.now, call()));
         let caller = programs.ask(program, Asker::Locker(LockRequest { ticket, node, purpose }));
         let request = Self::request_for(credential, Command { session: None, op }, Some(consistency));
-        self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
+        self.queue.at(self.now + delay, SimEvent::request(node, caller, request));
     }
 
     /// Runs the next step of a lock or election call at a node. Abandons the call if its client is no longer waiting.

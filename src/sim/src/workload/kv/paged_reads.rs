@@ -120,7 +120,7 @@ impl<P: Simulated> World<P, Kv> {
         let caller = programs.ask(n, Asker::Lister(listing));
         let command = Command { session: None, op: Op::Range(page) };
         let request = Self::request_for(self.credential(node, ROOT, None), command, Some(consistency));
-        self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
+        self.queue.at(self.now + delay, SimEvent::request(node, caller, request));
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Hands a message to the uplink of node `from`. A message for a link that is cut takes no bandwidth.
-    pub(crate) fn send_over_uplink(&mut self, from: usize, to: usize, message: P::Message) {
+    pub(crate) fn send_over_uplink(&mut self, from: usize, to: usize, message: Box<P::Message>) {
         if !self.network.connects(from, to) {
             return self.leave_host(self.now, from, to, message);
         }
@@ -74,7 +74,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Passes a message to the network. The last byte of the message leaves its host at the time `at`.
-    fn leave_host(&mut self, at: u64, from: usize, to: usize, message: P::Message) {
+    fn leave_host(&mut self, at: u64, from: usize, to: usize, message: Box<P::Message>) {
         let delivery = self.network.route(at, from, to, message.kind());
         self.schedule_delivery(from, to, message, delivery);
     }

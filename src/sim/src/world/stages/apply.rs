@@ -204,7 +204,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.apply.listings.remove(&query.id);
         replica.apply.queries_busy_until = processor.finish(replica.apply.queries_busy_until.max(now), cost);
         let delay = replica.apply.queries_busy_until - now;
-        self.later(n, delay, StageStep::Reply(channel, reply));
+        self.later(n, delay, StageStep::Reply(channel, Box::new(reply)));
     }
 
     /// Returns the state digest that node `n` reports to its protocol for `index`.

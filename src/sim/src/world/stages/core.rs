@@ -30,7 +30,7 @@ use crate::world::{Workload, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Handles the arrival of a message at node `n`. `sent` is `None` for the message of a client.
-    pub(crate) fn deliver(&mut self, n: usize, sent: Option<Sent>, message: P::Message) -> CheckResult {
+    pub(crate) fn deliver(&mut self, n: usize, sent: Option<Sent>, message: Box<P::Message>) -> CheckResult {
         let arrival = Arrival { sent, message };
         if self.wait_for_core(n) == 0 && self.replica(n).core.unchecked.is_empty() {
             self.check_arrival(n, arrival)?;
@@ -60,7 +60,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn check_arrival(&mut self, n: usize, arrival: Arrival<P::Message>) -> CheckResult {
         match arrival.sent {
             Some(sent) => self.check_peer_message(n, sent, arrival.message),
-            None => self.check_client_message(n, arrival.message),
+            None => self.check_client_message(n, *arrival.message),
         }
     }
 
@@ -79,7 +79,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Validates a message from a peer, and queues it for the core of node `to`.
-    fn check_peer_message(&mut self, to: usize, sent: Sent, message: P::Message) -> CheckResult {
+    fn check_peer_message(&mut self, to: usize, sent: Sent, message: Box<P::Message>) -> CheckResult {
         let from = sent.by;
         let client = P::client_of(&message);
         // Adversaries stop with the other clients. Under load, a replica with a slow disk is always behind the others.
@@ -91,8 +91,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let varied =
             (!W::IS_INTERACTIVE && are_honest && self.is_varied(&message, false)).then(|| message.clone());
         let traced = (self.trace.is_on() && self.nodes[from].byzantine).then(|| message.clone());
-        let checked = self.verify(to, sender, message);
-        if let Some(message) = varied.filter(|sent| checked.as_ref().is_ok_and(|it| it.get() == sent)) {
+        let checked = self.verify(to, sender, *message);
+        if let Some(message) = varied.filter(|sent| checked.as_ref().is_ok_and(|it| *it.get() == **sent)) {
             let of_receiver = self.replica(to).checker.clone();
             self.vary(&of_receiver, sender, &message)?;
         }
@@ -209,7 +209,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.core.delayed_reports += 1;
         replica.core.reports_at = replica.core.reports_at.max(now + delay);
         let delay = replica.core.reports_at - now;
-        self.later(n, delay, StageStep::Report(event.into()));
+        self.later(n, delay, StageStep::Report(Box::new(event.into())));
     }
 
     /// Sends a report to the core of node `n` at the time `at`. The later reports of other threads do not wait for it.
@@ -217,7 +217,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let core = &mut self.replica(n).core;
         core.delayed_reports += 1;
         let arrives_at = at.max(core.reports_at);
-        self.later(n, arrives_at - self.now, StageStep::Report(report.into()));
+        self.later(n, arrives_at - self.now, StageStep::Report(Box::new(report.into())));
     }
 
     /// Handles the arrival of a delayed report at the core of node `n`.
@@ -553,7 +553,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn carry_out_one(&mut self, n: usize, output: CoreOutput<P, W::Machine, Ticket>) {
         match output {
             CoreOutput::Log(work) => self.give_log(n, LogJob::Work(work)),
-            CoreOutput::Send(to, message) => self.send(n, to, &message),
+            CoreOutput::Send(to, message) => self.send(n, to, message),
             CoreOutput::ReadRecords(request) => {
                 let delay = self.read_delay(n);
                 self.give_segments(n, delay, SegmentJob::Read(request));
@@ -625,9 +625,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    pub(super) fn send(&mut self, from: usize, to: NodeId, message: &P::Message) {
+    pub(super) fn send(&mut self, from: usize, to: NodeId, message: P::Message) {
         if to == CLIENT {
-            return self.send_to_clients(from, message);
+            return self.send_to_clients(from, &message);
         }
         self.observed.stats.messages += 1;
         let to = to.position();
@@ -636,8 +636,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return;
         }
         self.mix(message.size() as u64 ^ (to as u64) << 32);
-        for place in self.places(from, to) {
-            self.transmit(from, place, message.clone());
+        let places = self.places(from, to);
+        let copies = std::iter::repeat_n(Box::new(message), places.clone().count());
+        for (place, copy) in places.zip(copies) {
+            self.transmit(from, place, copy);
         }
     }
 }

@@ -27,7 +27,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             StageStep::FromClient(message) => self.deliver(n, None, message)?,
             StageStep::Links => self.on_links_tick(n)?,
             StageStep::Dial => self.dial_all(n, false)?,
-            StageStep::Report(event) => self.on_report(n, event)?,
+            StageStep::Report(event) => self.on_report(n, *event)?,
             StageStep::Timer(at) => self.on_timer(n, at)?,
             StageStep::Wake => self.wake(n)?,
             StageStep::LogWrite => self.log_write(n)?,
@@ -36,7 +36,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             StageStep::SnapshotTimer => self.on_snapshot_timer(n),
             StageStep::Execute => self.execute(n)?,
             StageStep::Executed => self.executed(n)?,
-            StageStep::Reply(ticket, reply) => self.reply(n, ticket, AttemptResult::Reply(reply)),
+            StageStep::Reply(ticket, reply) => self.reply(n, ticket, AttemptResult::Reply(*reply)),
             StageStep::SnapshotStore => self.snapshot_store(n)?,
             StageStep::Task(task) => W::on_task(self, n, task)?,
         }
