@@ -278,8 +278,10 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         self.take_reads(effects);
         self.take_snapshots(effects);
         self.take_answers(effects);
-        effects.rejected.extend(self.out.rejected.drain(..).map(|(id, why)| (Ticket::Command(id), why)));
-        effects.trace.append(&mut self.out.trace);
+        for (id, rejection) in self.out.rejected.drain(..) {
+            effects.rejected.push((Ticket::Command(id), rejection));
+        }
+        append(&mut effects.trace, &mut self.out.trace);
     }
 
     /// Encodes the protocol's new log records, and adds them to `effects` for the logger.
@@ -298,7 +300,7 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
             effects.log.retain_from = Some(retain_from);
         }
         effects.log.probe |= std::mem::take(&mut self.out.probe);
-        effects.read_records.append(&mut self.out.read_records);
+        append(&mut effects.read_records, &mut self.out.read_records);
     }
 
     /// Moves the protocol's outgoing messages to `effects` for sending.
@@ -354,9 +356,15 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
             assert_eq!(index, self.committed, "a checkpoint is taken at the last committed slot");
             effects.execute.push(ExecutorWork::Checkpoint(index));
         }
-        effects.snapshot_store.extend(self.out.save.take().map(SnapshotWork::Save));
-        effects.snapshot_store.extend(self.out.release.take().map(SnapshotWork::Release));
-        effects.snapshot_store.extend(self.out.pieces.drain(..).map(SnapshotWork::Read));
+        if let Some(index) = self.out.save.take() {
+            effects.snapshot_store.push(SnapshotWork::Save(index));
+        }
+        if let Some(release) = self.out.release.take() {
+            effects.snapshot_store.push(SnapshotWork::Release(release));
+        }
+        for request in self.out.pieces.drain(..) {
+            effects.snapshot_store.push(SnapshotWork::Read(request));
+        }
         match self.out.stored.take() {
             Some(StoredAction::Compare) => effects.execute.push(ExecutorWork::Compare),
             Some(StoredAction::Abandon) => effects.snapshot_store.push(SnapshotWork::Abandon),
@@ -396,6 +404,19 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
             self.pressure = pressure;
             self.feed(Input::Storage(pressure), effects, observer);
         }
+    }
+}
+
+/// Moves the items of `step` to the end of `batch`. Most lists of a step are empty, or the first of their batch, so
+/// they are not copied.
+pub(crate) fn append<I>(batch: &mut Vec<I>, step: &mut Vec<I>) {
+    if step.is_empty() {
+        return;
+    }
+    if batch.is_empty() {
+        std::mem::swap(batch, step);
+    } else {
+        batch.append(step);
     }
 }
 

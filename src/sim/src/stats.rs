@@ -113,7 +113,7 @@ impl Stats {
 
 /// The number of messages of each kind. There are few kinds, and their names mostly differ in length, so a list is
 /// faster than an ordered map.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct KindCounts(Vec<(&'static str, u64)>);
 
 impl KindCounts {

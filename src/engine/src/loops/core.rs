@@ -11,7 +11,7 @@ use consensusctl_core::{
 use super::calls::{ClientCall, ReplyChannel, RequestIds, take_awaited};
 use crate::executor::ExecutorWork;
 use crate::logger::LogWork;
-use crate::sequencer::{Effects, Event, Sequencer};
+use crate::sequencer::{Effects, Event, Sequencer, append};
 use crate::snapshot_store::SnapshotWork;
 
 /// The next input for the sequencer.
@@ -306,18 +306,5 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
     pub fn give_up(&mut self) -> Vec<(C, Rejection)> {
         let rejection = Rejection { reason: RejectReason::TimedOut, never_executed: false, leader: None };
         std::mem::take(&mut self.waiting).into_values().map(|channel| (channel, rejection.clone())).collect()
-    }
-}
-
-/// Moves the items of `step` to the end of `batch`. Most lists of a step are empty, or the first of their batch, so
-/// they are not copied.
-fn append<I>(batch: &mut Vec<I>, step: &mut Vec<I>) {
-    if step.is_empty() {
-        return;
-    }
-    if batch.is_empty() {
-        std::mem::swap(batch, step);
-    } else {
-        batch.append(step);
     }
 }

@@ -67,7 +67,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Err(Violation::new("incarnations-follow-the-clock", detail));
         }
         let Some(witness) = witness else { return self.started(n, assembled, listed) };
-        self.nodes[n].replica = Some(Box::new(Replica::new(assembled, listed, 0)));
+        let keys = self.plan.keys[&node.id].clone();
+        self.nodes[n].replica = Some(Box::new(Replica::new(assembled, keys, listed, 0)));
         self.expose(n, witness)
     }
 
@@ -154,7 +155,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.storage.forgotten.take_if(|last| last.incarnation < incarnation && last.data_id < data_id);
         node.storage.marker = Some(RollbackMarker { data_id, incarnation, last_lsn });
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
-        node.replica = Some(Box::new(Replica::new(assembled, listed, old_segments)));
+        let keys = self.plan.keys[&node.id].clone();
+        node.replica = Some(Box::new(Replica::new(assembled, keys, listed, old_segments)));
         let incarnation = node.incarnation;
         let index = recovery.snapshot.unwrap_or_default();
         let is_torn = recovery.torn.is_some();

@@ -159,7 +159,7 @@ pub(crate) struct RunObservations<P: Simulated> {
     /// follows which.
     pub(crate) reported: BTreeMap<usize, u64>,
     /// How many messages of each kind were sent over each link, by the positions of sender and receiver.
-    pub(crate) traffic: VecMap<(usize, usize), KindCounts>,
+    pub(crate) traffic: Vec<Vec<KindCounts>>,
     /// The number of valid messages received in the current configuration, by message kind and by whether the receiver
     /// was a client.
     pub(crate) accepted: VecMap<bool, KindCounts>,
@@ -218,7 +218,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             stats: Stats::default(),
             coverage: Coverage::default(),
             reported: BTreeMap::new(),
-            traffic: VecMap::new(),
+            traffic: vec![vec![KindCounts::default(); nodes.len()]; nodes.len()],
             accepted: VecMap::new(),
             bytes: 0,
             executed: 0,
@@ -449,7 +449,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Counts a message, and sends it if there is a connection.
     pub(crate) fn transmit(&mut self, from: usize, to: usize, message: Box<P::Message>) {
-        self.observed.traffic.entry((from, to)).or_default().count(message.kind());
+        self.observed.traffic[from][to].count(message.kind());
         if !self.nodes[from].byzantine {
             self.observed.bytes += message.size() as u64;
         }
@@ -531,13 +531,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Describes the link over which the most messages were sent.
     pub(crate) fn busiest_link(&self) -> String {
-        let links = self.observed.traffic.iter();
+        let senders = self.observed.traffic.iter().enumerate();
+        let links = senders
+            .flat_map(|(from, links)| links.iter().enumerate().map(move |(to, kinds)| ((from, to), kinds)));
         let counts =
             links.flat_map(|(link, kinds)| kinds.iter().map(move |(kind, count)| (count, link, kind)));
         let busiest = counts.max();
         busiest.map_or("no messages were sent".to_owned(), |(count, (from, to), kind)| {
-            let from = &self.nodes[*from].name();
-            let to = &self.nodes[*to].name();
+            let from = &self.nodes[from].name();
+            let to = &self.nodes[to].name();
             format!(
                 "most messages are {kind} from {from} to {to}, {count} of {}",
                 self.observed.stats.messages

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use consensusctl_coordination::AssembledNode;
 use consensusctl_core::simulation::{Simulated, Violation};
 use consensusctl_core::{
-    Attack, DataId, Index, Lsn, NodeId, ReadId, RequestId, StateMachine, Ticket, Time, VecMap,
+    Attack, DataId, Index, Keys, Lsn, NodeId, ReadId, RequestId, StateMachine, Ticket, Time, VecMap,
 };
 use consensusctl_engine::{
     ApplyLoop, ApplyOutput, CoreLoop, CoreOutput, Effects, Executed, Executor, ExecutorWork, LogJob, LogLoop,
@@ -52,7 +52,9 @@ impl SimClock {
 
     /// When the clock will show `time`, but always later than `now`.
     pub(crate) fn when(&self, now: u64, time: Time) -> u64 {
-        let wanted = time.since_origin().as_nanos().div_ceil(1000) as u64;
+        let since_origin = time.since_origin();
+        let wanted =
+            since_origin.as_secs() * 1_000_000 + u64::from(since_origin.subsec_nanos().div_ceil(1000));
         let ahead = wanted.saturating_sub(self.micros(now));
         now + (ahead * 1000).div_ceil(self.rate).max(1)
     }
@@ -340,6 +342,8 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) executor: Executor<W::Machine>,
     pub(crate) snapshot_store: SnapshotStore<W::Machine>,
     pub(crate) checker: P::Checker,
+    /// The keys with which the node has started. The keys count their uses.
+    pub(crate) keys: Keys,
     pub(crate) loops: EngineLoops<P, W::Machine>,
     pub(crate) links: NodeLinks,
     pub(crate) core: CoreThread<P, W>,
@@ -355,6 +359,7 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
     /// A node that has just started. Its cluster file lists the members `listed`, and its log has `old_segments` segments.
     pub(crate) fn new(
         assembled: AssembledNode<P, W::Machine>,
+        keys: Keys,
         listed: BTreeSet<NodeId>,
         old_segments: usize,
     ) -> Self {
@@ -367,6 +372,7 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             executor,
             snapshot_store,
             checker,
+            keys,
             loops: EngineLoops::new(ids, log_loop),
             links,
             core: CoreThread::new(recovery.incarnation),
@@ -421,7 +427,7 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     /// How many reports of other threads are still on their way to this thread.
     pub(crate) delayed_reports: usize,
     /// The requests that wait until the core wakes up.
-    pub(crate) requests: Vec<(ReplyTo, ClientRequest<W::Machine>)>,
+    pub(crate) requests: VecDeque<(ReplyTo, ClientRequest<W::Machine>)>,
     pub(crate) waking: bool,
     /// When the thread is done with its work so far.
     pub(crate) busy_until: u64,
@@ -464,7 +470,7 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
             reports_at: 0,
             delayed_reports: 0,
             decided: Vec::new(),
-            requests: Vec::new(),
+            requests: VecDeque::new(),
             waking: false,
             busy_until: 0,
             unchecked: BTreeMap::new(),
@@ -501,7 +507,7 @@ pub(crate) struct LogThread {
     /// Whether a segment is being prepared, and old ones deleted.
     pub(crate) preparing: bool,
     /// The jobs that wait for the thread's next round.
-    pub(crate) jobs: Vec<LogJob>,
+    pub(crate) jobs: VecDeque<LogJob>,
     /// When the last sync began, by the node's clock.
     pub(crate) sync_began: Time,
     /// How many steps of the segment thread are scheduled.

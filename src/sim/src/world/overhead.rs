@@ -6,6 +6,7 @@
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 
 use super::{Workload, World};
+use crate::stats::KindCounts;
 
 /// The allowance per link that the simulator adds to its limit on the number of messages, so that lagging nodes can
 /// catch up.
@@ -42,14 +43,15 @@ pub(crate) struct Overhead {
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Returns the simulation's running totals of messages, bytes, syncs and other work by honest nodes.
     pub(crate) fn overhead(&self) -> Overhead {
-        let honest = self.observed.traffic.iter().filter(|((from, ..), _)| !self.nodes[*from].byzantine);
+        let honest = self.observed.traffic.iter().zip(&self.nodes).filter(|(_, sender)| !sender.byzantine);
+        let links = honest.flat_map(|(links, _)| links);
         Overhead {
             at: self.now,
             elections: self.observed.invariants.elections(),
             calls: self.observed.stats.operations + self.observed.stats.retries,
             slots: self.observed.agreement.last().0,
             executed: self.observed.executed,
-            messages: honest.flat_map(|(_, kinds)| kinds.iter()).map(|(_, count)| count).sum(),
+            messages: links.flat_map(KindCounts::iter).map(|(_, count)| count).sum(),
             bytes: self.observed.bytes,
             syncs: self.observed.syncs,
         }

@@ -24,7 +24,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// How many signatures node `n` has made and verified so far.
     pub(crate) fn key_uses(&self, n: usize) -> KeyUses {
-        self.plan.keys[&self.nodes[n].id].uses()
+        self.nodes[n].replica.as_ref().expect("only running nodes work").keys.uses()
     }
 
     /// How long the signatures take that node `n` has made and verified since its counts were `before`.

@@ -5,7 +5,7 @@
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{Digest, Index, Input, StateMachine as _, Ticket};
-use consensusctl_engine::{ApplyOutput, Event, Executed, ExecutorWork, Query};
+use consensusctl_engine::{ApplyOutput, Event, ExecutorWork, Query};
 use consensusctl_telemetry::FaultFact;
 
 use crate::world::event::{AttemptResult, StageStep};
@@ -85,10 +85,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if let Some(shadow) = &mut node.shadow {
             shadow.executor.on_work(&work);
         }
-        let mut done = std::mem::take(&mut replica.apply.done);
+        let done = &mut replica.apply.done;
         let mut no_observer = ();
         let observer = self.workload.observer(n).unwrap_or(&mut no_observer);
-        let executed = replica.loops.apply.execute(work, &mut replica.executor, observer, &mut done);
+        let executed = replica.loops.apply.execute(work, &mut replica.executor, observer, done);
         executed.map_err(|error| Violation::new("commands-decode", format!("node {}: {error}", node.id)))?;
         let applied = replica.executor.state().applied;
         done.queries.iter().try_for_each(|query| self.workload.on_served(n, query.id, applied))?;
@@ -98,11 +98,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 cost += self.costs.of_read(W::work_of_read(reply), replica.apply.listings.remove(id));
             }
         }
+        let compared_at = done.applied.filter(|_| !node.byzantine);
         // Before any digest, which would finish the state's background work.
-        self.check_executor(n, &done)?;
-        W::on_executed(self, n, done.applied.is_some() && !self.nodes[n].byzantine)?;
-        self.compare_states(n, &done)?;
-        self.replica(n).apply.done = done;
+        self.check_executor(n)?;
+        W::on_executed(self, n, compared_at.is_some())?;
+        if let Some(index) = compared_at {
+            self.compare_states(n, index)?;
+        }
         let done_at = self.nodes[n].host.processor.finish(self.now, cost);
         self.later(n, done_at - self.now, StageStep::Executed);
         Ok(())
@@ -126,8 +128,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Checks that, after the same slot, all honest nodes have the same state.
-    fn compare_states(&mut self, n: usize, done: &Executed<W::Machine>) -> CheckResult {
-        let Some(index) = done.applied.filter(|_| !self.nodes[n].byzantine) else { return Ok(()) };
+    fn compare_states(&mut self, n: usize, index: Index) -> CheckResult {
         let id = self.nodes[n].id;
         if !index.0.is_multiple_of(DIGEST_EVERY) {
             return Ok(());

@@ -180,7 +180,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Queues a client's request. The core handles it when it wakes up, together with all others that have arrived by
     /// then.
     pub(crate) fn request(&mut self, n: usize, caller: ReplyTo, request: ClientRequest<W::Machine>) {
-        self.replica(n).core.requests.push((caller, request));
+        self.replica(n).core.requests.push_back((caller, request));
         self.wake_core(n);
     }
 
@@ -257,7 +257,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Lets the core of node `n` handle everything that has arrived, and carries out the effects. The node may be down
     /// afterwards.
     pub(crate) fn run_batch(&mut self, n: usize) -> CheckResult {
-        for (caller, request) in std::mem::take(&mut self.replica(n).core.requests) {
+        while let Some((caller, request)) = self.replica(n).core.requests.pop_front() {
             self.accept_request(n, caller, request)?;
         }
         let now = self.nodes[n].clock.at(self.now);

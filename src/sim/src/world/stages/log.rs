@@ -24,7 +24,7 @@ const SLOWEST_PREPARATION_US: u64 = 4_000_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_log(&mut self, n: usize, job: LogJob) {
-        self.replica(n).log.jobs.push(job);
+        self.replica(n).log.jobs.push_back(job);
         self.wake_log(n);
     }
 
@@ -39,7 +39,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.crash_if_due(n) {
             return Ok(());
         }
-        for job in std::mem::take(&mut self.replica(n).log.jobs) {
+        while let Some(job) = self.replica(n).log.jobs.pop_front() {
             let replica = self.replica(n);
             replica.log.preparing &= !matches!(job, LogJob::Prepared(_));
             match replica.loops.log.accept::<P::Message>(job, &mut replica.logger) {

@@ -6,7 +6,7 @@ use consensusctl_core::{
     Configuration, FaultModel, Index, InstallProgress, Lsn, NodeId, ReadRecords, RecordRequest, State,
     StateMachine as _,
 };
-use consensusctl_engine::{Effects, Executed, Recovery, SnapshotResult, SnapshotWork};
+use consensusctl_engine::{Effects, Recovery, SnapshotResult, SnapshotWork};
 use consensusctl_wal::FaultyDisk;
 
 use crate::invariants::engine::executor::ExecutorShadow;
@@ -105,10 +105,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Checks the results of the last piece of work of the executor of node `n`.
-    pub(super) fn check_executor(&mut self, n: usize, done: &Executed<W::Machine>) -> CheckResult {
+    pub(super) fn check_executor(&mut self, n: usize) -> CheckResult {
         let SimNode { id, shadow: Some(shadow), replica: Some(replica), .. } = &mut self.nodes[n] else {
             return Ok(());
         };
+        let done = &replica.apply.done;
         shadow.executor.check(replica.executor.state(), done).map_err(|violation| of_node(*id, violation))?;
         for work in &done.snapshot_store {
             match work {
