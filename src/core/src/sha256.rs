@@ -10,8 +10,14 @@ use twox_hash::XxHash64;
 
 use crate::Digest;
 
-/// How many digests a simulation remembers, with 48 bytes each.
+/// How many digests of short inputs a simulation remembers, with 48 bytes each.
 const MEMO_ENTRIES: usize = 8192;
+
+/// How many digests of long inputs a simulation remembers. The many short inputs never displace these costly digests.
+const LONG_MEMO_ENTRIES: usize = 1024;
+
+/// The size from which an input counts as long, in bytes.
+const LONG_INPUT_BYTES: usize = 16 * 1024;
 
 /// The initial capacity for a memoized input, in bytes. Most inputs are shorter.
 const INPUT_CAPACITY: usize = 256;
@@ -77,7 +83,12 @@ impl Sha256 {
                 return compute();
             }
             let key = XxHash64::oneshot(0, input);
-            let entry = &mut memo[key as usize % MEMO_ENTRIES];
+            let position = if input.len() < LONG_INPUT_BYTES {
+                key as usize % MEMO_ENTRIES
+            } else {
+                MEMO_ENTRIES + key as usize % LONG_MEMO_ENTRIES
+            };
+            let entry = &mut memo[position];
             entry.take_if(|(other_key, _)| *other_key != key);
             let (_, digest) = entry.get_or_insert_with(|| (key, compute()));
             *digest
@@ -98,7 +109,7 @@ impl Sha256 {
             }
         }
 
-        MEMO.set(vec![None; MEMO_ENTRIES]);
+        MEMO.set(vec![None; MEMO_ENTRIES + LONG_MEMO_ENTRIES]);
         let _scope = Scope;
         simulation()
     }
@@ -117,6 +128,8 @@ mod tests {
     #[test]
     fn memoization_changes_no_digest() {
         let check = || {
+            let long = vec![1; LONG_INPUT_BYTES];
+            assert_eq!(Sha256::digest(&long), Digest(sha2::Sha256::digest(&long).into()));
             // More inputs than entries, so that entries are replaced.
             for number in 0..2 * MEMO_ENTRIES {
                 let input = number.to_le_bytes();

@@ -2,6 +2,9 @@
 //!
 //! The [`Forger`] has all private keys. So a lie has valid signatures wherever these are not its flaw, and stands for
 //! any number of replicas that collude. Nested statements are forged by the same functions as those that stand alone.
+//!
+//! Hashing an oversized statement is slow. So such a lie takes as little as possible from the valid message. The same
+//! statement then occurs many times, and the simulator remembers its digest.
 
 mod accusations;
 mod proofs;
@@ -12,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_core::machine::MAX_SHARED_BYTES;
 use consensusctl_core::simulation::{Lie, LieSetup};
-use consensusctl_core::{Digest, NodeId, Outcome};
+use consensusctl_core::{Digest, NodeId, Outcome, SecretKey, WallTime};
 
 use crate::Pbft;
 use crate::message::{
@@ -43,6 +46,7 @@ pub(super) fn lies_about(setup: &LieSetup<'_, Pbft>, from: NodeId, message: &Mes
         Message::NewView(signed) => chain.of_view(signed.body.view),
         Message::Checkpoint(signed) => Some(chain.of_slot(signed.body.sequence)),
         Message::Stable(stable) => Some(chain.of_slot(stable.sequence())),
+        Message::Batch { sequence, .. } => Some(chain.of_slot(*sequence)),
         _ => None,
     };
     let forger = Forger { setup, members: members.unwrap_or_else(|| chain.latest()) };
@@ -89,6 +93,24 @@ impl Forger<'_> {
 
     fn voter_other_than(&self, id: NodeId) -> Option<NodeId> {
         self.members.quorum.members().iter().copied().find(|other| *other != id)
+    }
+
+    /// The signer of an oversized statement that replaces a statement of `id`. One voter stands in for all voters.
+    fn stand_in(&self, id: NodeId) -> NodeId {
+        if !self.members.quorum.contains(id) {
+            return id;
+        }
+        // A voter may have a new key that this configuration does not know.
+        let can_sign = |voter: &NodeId| {
+            let key = self.setup.keys[voter].secret().map(SecretKey::public);
+            key.as_ref() == self.members.verifier.key(*voter)
+        };
+        self.members.quorum.members().iter().copied().find(can_sign).unwrap_or(id)
+    }
+
+    /// Signs a request with many or large `commands`, to replace a request of `client`.
+    fn large_request(&self, client: NodeId, commands: Vec<(u64, Bytes)>) -> Signed<Request> {
+        self.sign(Request { client: self.stand_in(client), incarnation: 1, time: WallTime(0), commands })
     }
 
     /// The ids that have a key, but no vote: learners, former and later members, and clients.
@@ -139,8 +161,8 @@ impl Forger<'_> {
             Message::PrePrepare { pre_prepare, batch } => self.proposal(pre_prepare, batch),
             Message::Prepare(prepare) => nested(self.prepare(prepare), Message::Prepare),
             Message::Commit(commit) => nested(self.commit(commit), Message::Commit),
-            Message::Reply(reply) => nested(self.reply(reply), Message::Reply),
-            Message::Disputed(reply) => nested(self.reply(reply), Message::Disputed),
+            Message::Reply(reply) => nested(self.reply(reply, NodeId::FIRST_CLIENT), Message::Reply),
+            Message::Disputed(reply) => nested(self.reply(reply, reply.body.client), Message::Disputed),
             Message::Checkpoint(checkpoint) => {
                 let signers = self.statement(checkpoint, |it| &mut it.replica);
                 nested(
@@ -195,15 +217,16 @@ impl Forger<'_> {
 
     fn request(&self, request: &Signed<Request>) -> Lies<Signed<Request>> {
         let with = |commands| self.changed(request, |it| it.commands = commands);
+        let large = |commands| self.large_request(request.body.client, commands);
         let too_large = self.setup.options.max_request_bytes.max(REQUEST_BYTES) + 1;
         let mut lies = self.wrong_signatures(request);
         lies.extend([
             ("no commands", with(Vec::new())),
             (
                 "too many commands",
-                with((0..=MAX_COMMANDS as u64).map(|counter| (counter, Bytes::new())).collect()),
+                large((0..=MAX_COMMANDS as u64).map(|counter| (counter, Bytes::new())).collect()),
             ),
-            ("too many bytes", with(vec![(1, vec![0; too_large].into())])),
+            ("too many bytes", large(vec![(1, vec![0; too_large].into())])),
             ("a counter twice", with(vec![(1, Bytes::new()); 2])),
         ]);
         let mut altered = request.clone();
@@ -215,7 +238,7 @@ impl Forger<'_> {
     fn batch(&self, batch: &Batch) -> Lies<Batch> {
         let Some((last, before)) = batch.0.split_last() else { return Vec::new() };
         let mut lies = nested(self.request(last), |last| Batch([before, &[last]].concat()));
-        let of_size = |bytes| self.changed(last, |it| it.commands = vec![(1, vec![0; bytes].into())]);
+        let of_size = |bytes| self.large_request(last.body.client, vec![(1, vec![0; bytes].into())]);
         let options = self.setup.options;
         lies.push(("too many requests", Batch(vec![of_size(0); options.max_batch_requests + 1])));
         lies.push(("too many bytes in a batch", Batch(vec![of_size(options.max_batch_bytes / 2 + 1); 2])));
@@ -268,16 +291,25 @@ impl Forger<'_> {
         lies
     }
 
-    fn reply(&self, reply: &Signed<Reply>) -> Lies<Signed<Reply>> {
+    /// Returns invalid variants of a REPLY. The oversized variant is addressed to `client`.
+    fn reply(&self, reply: &Signed<Reply>, client: NodeId) -> Lies<Signed<Reply>> {
         /// A number of results that exceeds the limit for one REPLY.
         const TOO_MANY: u64 = 16_385;
         let with = |results| self.changed(reply, |it| it.results = results);
+        let oversized = Reply {
+            view: View::first_after(reply.body.view.config_index()),
+            client,
+            incarnation: 1,
+            results: (0..TOO_MANY).map(|counter| (counter, Outcome::Forgotten)).collect(),
+            replica: self.stand_in(reply.body.replica),
+            history: reply.body.history,
+        };
         let mut lies = self.statement(reply, |it| &mut it.replica);
         lies.extend([
             ("another history of the members", self.changed(reply, |it| it.history = OTHER)),
             ("no results", with(Vec::new())),
             ("a result twice", with(vec![(1, Outcome::Forgotten); 2])),
-            ("too many results", with((0..TOO_MANY).map(|counter| (counter, Outcome::Forgotten)).collect())),
+            ("too many results", self.sign(oversized)),
         ]);
         lies
     }
