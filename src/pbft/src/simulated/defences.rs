@@ -23,12 +23,18 @@ const GOOD_SERVICE: u32 = 6;
 /// Checks that replicas bound their memory, leave faulty primaries in time, and reset their timeouts afterwards.
 #[derive(Debug, Default)]
 pub(super) struct Defences {
-    waits: VecMap<NodeId, Wait>,
-    services: VecMap<NodeId, Service>,
-    /// The number of requests that each replica had admitted after its last step, and the number that were waiting.
-    requests: VecMap<NodeId, (u64, usize)>,
+    nodes: VecMap<NodeId, Measurements>,
     /// Whether an input of the current step may have added a CHECKPOINT or VIEW-CHANGE to the replica's votes.
     has_new_vote: bool,
+}
+
+/// What has been measured at one replica since its start.
+#[derive(Debug, Default)]
+struct Measurements {
+    wait: Option<Wait>,
+    service: Option<Service>,
+    /// The number of requests that the replica had admitted after its last step, and the number that were waiting.
+    requests: Option<(u64, usize)>,
 }
 
 /// An ongoing period in which a replica has seen all requests served promptly within one view.
@@ -70,7 +76,8 @@ impl Defences {
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let admitted = replica.admitted_requests();
         let waiting = replica.waiting_requests().len();
-        let before = self.requests.insert(node, (admitted, waiting));
+        let measurements = self.nodes.entry(node).or_default();
+        let before = measurements.requests.replace((admitted, waiting));
         let has_new_request = before.is_none_or(|(admitted_before, waiting_before)| {
             admitted != admitted_before || waiting > waiting_before
         });
@@ -88,22 +95,29 @@ impl Defences {
             let detail = format!("node {node} stays in a view whose primary it knows to be slow");
             return Err(Violation::new("slow-primaries-left", detail));
         }
-        self.timers_reset(node, replica)?;
-        self.time(node, replica)
+        measurements.timers_reset(node, replica)?;
+        measurements.time(node, replica)
     }
 
+    /// Discards the measurements for a replica that has restarted.
+    pub(super) fn restarted(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+    }
+}
+
+impl Measurements {
     /// Checks that the request timeout, which grows with view changes, returns to its initial value once a view has
     /// served requests promptly for a while.
     fn timers_reset(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if !replica.serves_in_time() {
-            self.services.remove(&node);
+            self.service = None;
             return Ok(());
         }
         let view = replica.view();
         let now = replica.context().now;
         let executed = replica.executed();
         let fresh = Service { view, since: now, executed, progress: None };
-        let service = self.services.entry(node).or_insert(fresh);
+        let service = self.service.get_or_insert(fresh);
         if service.view != view {
             *service = fresh;
         }
@@ -130,11 +144,11 @@ impl Defences {
 
     fn time(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let Some((ticket, patience)) = replica.timed_request() else {
-            self.waits.remove(&node);
+            self.wait = None;
             return Ok(());
         };
         let fresh = Wait { view: replica.view(), ticket, since: replica.context().now, patience };
-        let wait = self.waits.entry(node).or_insert(fresh);
+        let wait = self.wait.get_or_insert(fresh);
         if (wait.view, wait.ticket) != (fresh.view, fresh.ticket) {
             *wait = fresh;
         }
@@ -148,13 +162,6 @@ impl Defences {
             wait.view, wait.patience
         );
         Err(Violation::new("requests-time-out", detail))
-    }
-
-    /// Discards the measurements for a replica that has restarted.
-    pub(super) fn restarted(&mut self, node: NodeId) {
-        self.requests.remove(&node);
-        self.waits.remove(&node);
-        self.services.remove(&node);
     }
 }
 
