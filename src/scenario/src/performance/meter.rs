@@ -118,7 +118,7 @@ impl Window {
     fn observe(&mut self, event: WriteEvent) {
         match event {
             WriteEvent::Began(write) if !self.is_closed => {
-                self.measured.attempted += usize::from(self.pending.insert(write))
+                self.measured.attempted += usize::from(self.pending.insert(write));
             }
             WriteEvent::Acknowledged(write, at) => {
                 self.measured.acknowledged += u64::from(!self.is_closed);
