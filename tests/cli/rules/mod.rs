@@ -143,7 +143,7 @@ fn each_row_names_real_checks_or_a_reason_and_real_tests() {
             problems.push(row.problem(&format!("names `{check}`, which the simulator never raises")));
         }
         for test in code_spans(tests).filter(|test| !all_tests.contains(*test)) {
-            problems.push(row.problem(&format!("names `{test}`, which is ignored or no test")));
+            problems.push(row.problem(&format!("names `{test}`, which is not a test that runs")));
         }
         let has_gap = checks.starts_with("None: ") || checks.contains(". Not checked: ");
         if !has_gap && !checks.starts_with('`') {

@@ -3,7 +3,7 @@
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Lsn, NodeId};
 
-/// Checks that the last record which `node` has `found` is not before its last `durable` record.
+/// Checks that a restarted node has lost no durable record. Its log ends at `found`, and was durable up to `durable`.
 ///
 /// The protocols' invariant checkers rely on this check, because they forget all records after `found`.
 pub(crate) fn check_found_records(node: NodeId, found: Lsn, durable: Lsn) -> CheckResult {

@@ -19,9 +19,9 @@ pub(super) struct Claims {
     contacts: VecMap<NodeId, Contact>,
     /// The view, the leader and the need for a key in the last status that was judged.
     shown: Option<(View, Option<NodeId>, bool)>,
-    /// What the input of the current step may show to be wrong with a fetched state.
+    /// How the input of the current step may make a state transfer fail.
     possible_failure: Option<InstallFailure>,
-    /// When the replica last had an input that may show that a peer has sent a wrong state.
+    /// The time of the last input that could justify the suspicion of a wrong state.
     last_doubtful_state: Option<Time>,
 }
 

@@ -282,8 +282,9 @@ impl<M> Uplink<M> {
         Some(self.interface.busy_until().saturating_sub(INTERFACE_QUEUE_US / 2))
     }
 
-    /// Ends the wait for throttles on each stream that holds a message which `is_freed`. The arguments of `is_freed`
-    /// are the position of the receiver, and the message.
+    /// Ends the wait for throttles on each stream that holds a freed message.
+    ///
+    /// `is_freed` is called with the position of a message's receiver, and with the message.
     pub(super) fn release(&mut self, is_freed: impl Fn(usize, &M) -> bool) {
         let freed = self.held.values().filter(|held| is_freed(held.stream.connection.peer, &held.message));
         let streams: BTreeSet<StreamId> = freed.map(|held| held.stream).collect();
