@@ -49,9 +49,10 @@ pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static 
     let at = append.entries.len() - 1;
     lie!("a gap before the entries", AppendEntries(it) => it.prev_index = it.prev_index.next());
     lie!("an entry of a later term", AppendEntries(it) => it.entries[at].term = later);
-    if append.entries[0].term < message.term {
-        lie!("terms that decrease", AppendEntries(it) => it.prev_term = message.term);
-    }
+    lie!("terms that decrease", AppendEntries(it) => {
+        it.prev_term = message.term;
+        it.entries[0].term = Epoch(message.term.0 - 1);
+    });
     if last.configuration().is_some() {
         lie!("a configuration at another index", AppendEntries(it) => {
             it.prev_index = it.prev_index.next();
