@@ -214,6 +214,12 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
     /// cluster has grown.
     const ATTACKS_ON_HISTORY: &'static [&'static str] = &[];
 
+    /// The attacks that take effect only when a lagging replica fetches a state from the attacker.
+    ///
+    /// A simulation with such an attack repeatedly cuts off the node before the attacker, in the order of their ids.
+    /// That node is expected to ask the attacker first.
+    const ATTACKS_ON_TRANSFERS: &'static [&'static str] = &[];
+
     /// The name of the attack with which one Byzantine node supports another attacker, if the protocol has such an
     /// attack.
     const ACCOMPLICE: Option<&'static str> = None;

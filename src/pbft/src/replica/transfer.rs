@@ -76,10 +76,9 @@ impl Replica {
             }
             InstallProgress::Failed { index, cause, why: _ } => {
                 let source = self.transfer.on_install_failed(index.into(), &self.ctx);
-                if let Some(source) = source
-                    && cause == InstallFailure::InvalidState
-                {
-                    probe!("a replica has received a wrong state");
+                let is_wrong = cause == InstallFailure::InvalidState;
+                probe!("a replica has received a wrong state", if is_wrong);
+                if is_wrong && let Some(source) = source {
                     out.trace.push(TraceEvent::Noted { what: "received a wrong state", index });
                     self.suspicions.suspect(source, Symptom::WrongState, &self.ctx);
                 }

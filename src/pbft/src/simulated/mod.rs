@@ -88,6 +88,8 @@ impl Simulated for Pbft {
 
     const ATTACKS_ON_HISTORY: &'static [&'static str] = &["forge-members", "stale-members"];
 
+    const ATTACKS_ON_TRANSFERS: &'static [&'static str] = &["lying-state"];
+
     const ACCOMPLICE: Option<&'static str> = Some("accomplice");
 
     fn voting_client(

@@ -211,8 +211,7 @@ pub(super) fn draw(
     end: u64,
 ) -> (Vec<Injection>, u64) {
     let is_possible = |step: &Move| {
-        faults.iter().any(|(fault, weight)| *fault == step.fault && *weight > 0)
-            && step.trigger().is_none_or(|trigger| triggers.contains(&trigger))
+        is_enabled(faults, step.fault) && step.trigger().is_none_or(|trigger| triggers.contains(&trigger))
     };
     let room = (end / 3).saturating_sub(FIRST_OPENING_US) / OPENING_US;
     let openings = if nodes >= 3 && rng.chance(500) { room } else { 0 };
@@ -233,6 +232,36 @@ pub(super) fn draw(
         }
     }
     (injections, over)
+}
+
+/// Draws the plot that cuts off the node at position `node` again and again, so that the node must fetch states.
+///
+/// Returns the plot's faults, and the time at which the plot is over. The plot takes up to two thirds of the time until
+/// `end`, when all faults stop.
+pub(super) fn fall_behind(
+    rng: &mut Rng,
+    faults: &[(FaultKind, u32)],
+    node: usize,
+    end: u64,
+) -> (Vec<Injection>, u64) {
+    const ABSENCE_US: u64 = 3_500_000;
+    const CATCH_UP_US: u64 = 1_500_000;
+    const ROUND_US: u64 = CATCH_UP_US + ABSENCE_US;
+    let rounds = if is_enabled(faults, Isolate) { 2 * end / 3 / ROUND_US } else { 0 };
+    let isolation = |round: u64| Injection {
+        number: round as usize,
+        at: round * ROUND_US + CATCH_UP_US,
+        trigger: None,
+        lasts: ABSENCE_US,
+        fault: Isolate,
+        target: Target::Node(node),
+        seed: rng.any(),
+    };
+    ((0..rounds).map(isolation).collect(), rounds * ROUND_US)
+}
+
+fn is_enabled(faults: &[(FaultKind, u32)], kind: FaultKind) -> bool {
+    faults.iter().any(|(fault, weight)| *fault == kind && *weight > 0)
 }
 
 /// How long `opening` has the cluster to itself, in microseconds.

@@ -85,11 +85,13 @@ pub(super) fn trigger_delay(seed: u64) -> u64 {
 ///
 /// Some runs have few faults and others many, because both kinds find bugs. Three runs in four get additional faults,
 /// which start when a node reaches one of the marked code branches in `triggers`. Some runs also have [plots].
+/// If there is a `laggard`, the only plot lets the node at that position fall behind.
 pub(crate) fn draw(
     rng: &mut Rng,
     faults: &[(FaultKind, u32)],
     triggers: &[&'static str],
     nodes: usize,
+    laggard: Option<usize>,
     end: u64,
 ) -> Vec<Injection> {
     let gap_ms = *rng.pick(&[200, 500, 500, 1000, 1000, 2000]);
@@ -97,7 +99,10 @@ pub(crate) fn draw(
     let sudden = theme(rng, faults.iter().map(|(fault, weight)| u32::from(SUDDEN.contains(fault)) * weight));
     // Plots have their own random numbers, so that a new plot changes only the runs that have plots.
     let mut plot_rng = Rng::new(rng.clone().any(), 4);
-    let (mut injections, openings_end) = plots::draw(&mut plot_rng, faults, triggers, nodes, end);
+    let (mut injections, openings_end) = match laggard {
+        Some(node) => plots::fall_behind(&mut plot_rng, faults, node, end),
+        None => plots::draw(&mut plot_rng, faults, triggers, nodes, end),
+    };
     let mut triggers = triggers.to_vec();
     rng.shuffle(&mut triggers);
     triggers.truncate(*rng.pick(&[0, 2, 3, 6]));
@@ -175,8 +180,9 @@ mod tests {
     #[test]
     fn a_seed_has_one_schedule_and_only_wanted_faults() {
         let mix = FaultMix::parse("crashes").unwrap();
-        let draw =
-            |seed| draw(&mut Rng::new(seed, 0), &mix.applicable(false, false), &["it rains"], 5, 30_000_000);
+        let draw = |seed| {
+            draw(&mut Rng::new(seed, 0), &mix.applicable(false, false), &["it rains"], 5, None, 30_000_000)
+        };
         assert_eq!(draw(3), draw(3));
         assert_ne!(draw(3), draw(4));
         assert!(draw(3).iter().all(|injection| mix.has(injection.fault) && injection.at < 30_000_000));

@@ -209,7 +209,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Some(scenario) => script::protocol_options::<P>(scenario, &mut settings),
             None => P::small_options(&mut settings),
         };
-        let schedule = Self::schedule(&options, participants.nodes);
+        let schedule = Self::schedule(&options, &participants);
         let observed = RunObservations {
             invariants: P::InvariantChecker::new(&members, participants.bootstrap().len(), &adversaries),
             agreement: Agreement::default(),
@@ -280,13 +280,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The faults of a run.
-    fn schedule(options: &RunOptions, nodes: usize) -> Vec<Injection> {
+    fn schedule(options: &RunOptions, participants: &Participants) -> Vec<Injection> {
         let mut schedule = options.schedule.clone().unwrap_or_else(|| {
             let faults = options.faults.applicable(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
             let triggers = probes::<P, W>().into_iter().filter(|probe| probe.kind == ProbeKind::Trigger);
             let triggers: Vec<_> = triggers.map(|probe| probe.name).collect();
             let mut rng = Rng::new(options.seed, RngStream::Faults as u64);
-            schedule::draw(&mut rng, &faults, &triggers, nodes, options.calm_at())
+            let laggard = participants.laggard::<P>();
+            schedule::draw(&mut rng, &faults, &triggers, participants.nodes, laggard, options.calm_at())
         });
         if let Some(keep) = &options.keep {
             schedule.retain(|injection| keep.contains(&injection.number));

@@ -139,6 +139,16 @@ impl Participants {
         NodeId::up_to(self.nodes as u64).collect()
     }
 
+    /// The position of the node that must fall behind for an [attack on transfers](Simulated::ATTACKS_ON_TRANSFERS);
+    /// `None` if the run has no such attack.
+    pub(crate) fn laggard<P: Simulated>(&self) -> Option<usize> {
+        let mut adversaries = self.malicious.iter();
+        let (attacker, _) =
+            adversaries.find(|(_, attack)| P::ATTACKS_ON_TRANSFERS.contains(&attack.as_str()))?;
+        let last_member = self.nodes - self.late - 1;
+        Some(attacker.position().checked_sub(1).unwrap_or(last_member))
+    }
+
     /// The ids of the Byzantine nodes.
     pub(crate) fn adversaries(&self) -> Vec<NodeId> {
         self.malicious.iter().map(|(id, _)| *id).collect()
