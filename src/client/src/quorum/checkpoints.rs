@@ -11,7 +11,7 @@ pub trait CheckpointStore: Debug + Send + Sync {
     /// Returns a value that changes whenever the result of [`given`](Self::given) may have changed.
     ///
     /// For a file, this is its inode, length and modification time. The method must be cheap, because the client calls
-    /// it each time before it counts replies.
+    /// it each time before it counts replies or passes on a watch's changes.
     fn version(&self) -> Option<(u64, u64, SystemTime)>;
 
     /// Reads the checkpoint that the operator has supplied, and the members to ask for a proof of it; `None` if reading

@@ -7,7 +7,7 @@ use consensusctl_coordination::Witnesses;
 use consensusctl_core::{Distrust, Index, Keys, Member, NodeId, PublicKey};
 use consensusctl_kv::KeyRange;
 use rand::seq::SliceRandom as _;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::QuorumConfig;
 use super::watching::agree;
@@ -17,6 +17,9 @@ use crate::login::Login;
 use crate::options::Options;
 use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, follow};
 use crate::watch_budget::WatchBudget;
+
+/// Asks the driver task to reread the trusted checkpoint. The driver drops the sender once it has updated the endpoints.
+pub(super) type Refresh = oneshot::Sender<()>;
 
 /// The endpoints of the cluster's current members, for reads and watches that contact replicas individually. The driver
 /// task updates them after a membership change.
@@ -29,6 +32,7 @@ pub(super) struct MemberEndpoints {
     /// The members' addresses from the client's initial configuration.
     listed: BTreeMap<NodeId, String>,
     now: watch::Sender<Arc<MemberSet>>,
+    refreshes: mpsc::Sender<Refresh>,
 }
 
 /// The members of one configuration.
@@ -68,16 +72,32 @@ impl MemberSet {
 
 impl MemberEndpoints {
     /// Creates the initial set of endpoints from the replicas listed in `config`.
-    pub(super) fn new(config: &QuorumConfig, options: Options) -> Result<Self, Error> {
+    pub(super) fn new(
+        config: &QuorumConfig,
+        options: Options,
+        refreshes: mpsc::Sender<Refresh>,
+    ) -> Result<Self, Error> {
         let any_node = Arc::new(AnyNode::of_replicas(&config.members, options.clone())?);
         let (now, _) = watch::channel(MemberSet::new(any_node, Vec::new(), config.votes, Ok(None)));
         let listed = config.members.iter().cloned().collect();
         let keys = config.keys.clone();
-        Ok(Self { options, cluster_id: config.cluster_id, keys, listed, now })
+        Ok(Self { options, cluster_id: config.cluster_id, keys, listed, now, refreshes })
     }
 
     pub(super) fn now(&self) -> Arc<MemberSet> {
         Arc::clone(&self.now.borrow())
+    }
+
+    /// Whether the client still believes `members` after rereading its trusted checkpoint.
+    ///
+    /// The operator may just have grown the cluster, and may already rely on the higher f.
+    pub(super) async fn still_believes(&self, members: &Arc<MemberSet>) -> bool {
+        let (refresh, refreshed) = oneshot::channel();
+        // If the driver has ended, the members no longer change.
+        if self.refreshes.send(refresh).await.is_ok() {
+            let _ = refreshed.await;
+        }
+        Arc::ptr_eq(members, &self.now())
     }
 
     /// Updates the endpoints to the voters of `witnesses`, the membership that the client has verified.
@@ -149,6 +169,9 @@ impl MemberEndpoints {
                     Ok(()) = latest.changed() => break,
                     () = reports.closed() => return,
                 };
+                if !self.still_believes(&current).await {
+                    break;
+                }
                 let ended = report.is_err();
                 if let Ok(changes) = &report {
                     from = changes.through + 1;

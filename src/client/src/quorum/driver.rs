@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::calls::{Calls, QuorumCall};
-use super::current::MemberEndpoints;
+use super::current::{MemberEndpoints, Refresh};
 
 /// How many calls can be in progress. The same number of calls can wait in the queue; further callers wait until it has
 /// room.
@@ -46,6 +46,7 @@ pub(super) async fn drive<P: Protocol>(
     mut calls: Calls<P>,
     mut replicas: impl Replicas<P>,
     mut queue: mpsc::Receiver<QuorumCall<Instant>>,
+    mut refreshes: mpsc::Receiver<Refresh>,
     mut inbox: Inbox<P::Message>,
     members: Arc<MemberEndpoints>,
 ) {
@@ -53,6 +54,7 @@ pub(super) async fn drive<P: Protocol>(
     let time = |instant: Instant| Time::from_origin(instant.saturating_duration_since(origin));
     let mut queued = Vec::new();
     let mut replies = Vec::new();
+    let mut refreshing = Vec::new();
     loop {
         let messages = calls.advance(time(Instant::now()), replicas.connected_count(), |new, witnesses| {
             if let Some(new) = new {
@@ -60,6 +62,7 @@ pub(super) async fn drive<P: Protocol>(
             }
             members.follow(witnesses);
         });
+        refreshing.clear();
         for (to, message) in messages {
             replicas.send(to, message);
         }
@@ -68,6 +71,7 @@ pub(super) async fn drive<P: Protocol>(
         let running = tokio::select! {
             count = inbox.recv_many(&mut replies, MAX_REPLIES) => count > 0,
             count = queue.recv_many(&mut queued, room), if room > 0 => count > 0,
+            count = refreshes.recv_many(&mut refreshing, MAX_CALLS) => count > 0,
             () = replicas.changed(), if calls.quorum.waits_for_replicas() => true,
             () = sleep_until(due) => true,
         };

@@ -179,9 +179,10 @@ impl QuorumClient {
         replies: Inbox<P::Message>,
     ) -> Result<Self, Error> {
         let timeout = timeout_of(&options);
-        let members = Arc::new(MemberEndpoints::new(config, options)?);
+        let (refresh, refreshes) = mpsc::channel(MAX_CALLS);
+        let members = Arc::new(MemberEndpoints::new(config, options, refresh)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
-        let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members)));
+        let driver = tokio::spawn(drive(calls, replicas, queued, refreshes, replies, Arc::clone(&members)));
         let QuorumConfig { id, max_command_bytes, limits, .. } = *config;
         Ok(Self {
             queue,

@@ -391,16 +391,26 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
+    /// Gives `process` the operator's trusted checkpoint, if the checkpoint has changed.
+    fn read_checkpoint(&self, process: &mut VotingProcess<P>) {
+        if process.version.replace(self.operator.version) != Some(self.operator.version) {
+            let listed = Configuration::without_addresses(self.listed());
+            process.calls.on_checkpoint(time(self.now), self.operator.checkpoint, listed);
+        }
+    }
+
+    /// Lets the gateway reread the trusted checkpoint, as a real client does before it passes on a watch's changes.
+    pub(crate) fn refresh_gateway(&mut self) {
+        let Some(pid) = self.clients.gateway else { return };
+        let Some(mut process) = self.clients.running.remove(&pid) else { return };
+        self.read_checkpoint(&mut process);
+        self.clients.running.insert(pid, process);
+    }
+
     pub(super) fn step_process(&mut self, pid: u32, step: ProcessStep<P::Message>) -> CheckResult {
         let Some(mut process) = self.clients.running.remove(&pid) else { return Ok(()) };
         let now = time(self.now);
-        if process.version.replace(self.operator.version) != Some(self.operator.version) {
-            process.calls.on_checkpoint(
-                now,
-                self.operator.checkpoint,
-                Configuration::without_addresses(self.listed()),
-            );
-        }
+        self.read_checkpoint(&mut process);
         match step {
             ProcessStep::Timer(at) if at == process.timer_at => process.timer_at = u64::MAX,
             ProcessStep::Timer(_) => {}

@@ -74,6 +74,7 @@ impl GatewayWatch {
 impl<P: Simulated> World<P, Kv> {
     /// Sends the pending watch reports of node `n` to the simulated gateway, up to `MOST_REPORTS` of them.
     pub(crate) fn report_to_gateway(&mut self, n: usize) {
+        self.refresh_gateway();
         for _ in 0..MOST_REPORTS {
             if self.send_report(n) != Some(true) {
                 return;
