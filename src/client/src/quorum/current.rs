@@ -18,7 +18,7 @@ use crate::options::Options;
 use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, follow};
 use crate::watch_budget::WatchBudget;
 
-/// Asks the driver task to reread the trusted checkpoint. The driver drops the sender once it has updated the endpoints.
+/// Asks the driver task to reread the trusted checkpoint. The driver drops the sender after updating the endpoints.
 pub(super) type Refresh = oneshot::Sender<()>;
 
 /// The endpoints of the cluster's current members, for reads and watches that contact replicas individually. The driver

@@ -89,7 +89,7 @@ impl MemberEndpoints {
         voters.preferred().sort_by_key(|replica| {
             (slow.contains(replica), read.trusted().position(|it| it == *replica).unwrap_or(usize::MAX))
         });
-        Some(reply)
+        self.still_believes(&voters).await.then_some(reply)
     }
 
     /// Asks one voter for its summary of a read's result. Returns `None` if the call fails or the answer is invalid.

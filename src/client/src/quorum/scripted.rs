@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::{
-    Checked, ClientOutput, ClientSetup, Configuration, Encode, NodeId, Proposal, Protocol, RejectReason,
-    Rejection, RequestId, Time, VotingClient,
+    Checked, ClientOutput, ClientSetup, Configuration, Distrust, Encode, NodeId, Proposal, Protocol,
+    RejectReason, Rejection, RequestId, Time, TrustedCheckpoint, VotingClient,
 };
 use consensusctl_kv::{KvError, PutResponse, Reply, Response};
 use tokio::sync::{mpsc, watch};
@@ -37,6 +37,8 @@ pub(super) struct ScriptedClient {
     waiting: BTreeSet<u64>,
     votes: BTreeMap<u64, BTreeSet<NodeId>>,
     due: Option<Time>,
+    /// How many faults the operator's checkpoint requires the members to tolerate.
+    min_faults: usize,
 }
 
 impl ScriptedClient {
@@ -60,12 +62,31 @@ impl VotingClient for ScriptedClient {
 
     fn new(setup: ClientSetup) -> Self {
         let members = Arc::new(setup.bootstrap.clone());
-        Self { setup, members, waiting: BTreeSet::new(), votes: BTreeMap::new(), due: None }
+        Self { setup, members, waiting: BTreeSet::new(), votes: BTreeMap::new(), due: None, min_faults: 0 }
     }
 
     fn start_incarnation(&mut self, incarnation: u64) {
         let members = Arc::clone(&self.members);
-        *self = Self { members, ..Self::new(ClientSetup { incarnation, ..self.setup.clone() }) };
+        *self = Self {
+            members,
+            min_faults: self.min_faults,
+            ..Self::new(ClientSetup { incarnation, ..self.setup.clone() })
+        };
+    }
+
+    fn trust(
+        &mut self,
+        _now: Time,
+        given: TrustedCheckpoint,
+        _contacts: Vec<NodeId>,
+        _out: &mut ClientOutput<ToyMessage>,
+    ) {
+        self.min_faults = given.min_faults;
+    }
+
+    fn distrust(&self) -> Option<Distrust> {
+        let min_faults = self.min_faults;
+        (min_faults >= VOTES).then_some(Distrust::TooWeak { index: self.members.index, min_faults })
     }
 
     fn checker(&self) -> <Toy as Protocol>::Checker {}

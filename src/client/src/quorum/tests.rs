@@ -1,14 +1,20 @@
 //! Tests the quorum client, with a scripted sans-I/O client and replicas that the test controls.
 
-use std::time::Duration;
+use std::sync::OnceLock;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use consensusctl_core::testing::{Toy, ToyMessage};
-use consensusctl_core::{Scheme, SecretKey};
+use consensusctl_core::{Distrust, Scheme, SecretKey, TrustedCheckpoint};
 use consensusctl_kv::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use consensusctl_net::transport::{InboxSender, Received};
 use consensusctl_telemetry::MessageId;
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::TcpListenerStream;
+use tonic::service::Routes;
+use tonic::transport::Server;
 
 use super::calls::{CallResult, QuorumCall};
 use super::driver::MAX_CALLS;
@@ -16,6 +22,7 @@ use super::scripted::{
     GARBLED, INCARNATION_ENDED, MISMATCHED, STORE_ERROR, ScriptedClient, TestReplicas, VOTES, checked,
 };
 use super::*;
+use crate::watch::WatchEnd;
 
 const ME: NodeId = NodeId(1001);
 
@@ -243,14 +250,17 @@ struct Harness {
 }
 
 fn harness(timeout: Duration) -> Harness {
+    harness_with(&config(), timeout)
+}
+
+fn harness_with(config: &QuorumConfig, timeout: Duration) -> Harness {
     let (connected, watched) = watch::channel(4);
     let (sending, sent) = mpsc::unbounded_channel();
     let (replies, inbox) = inbox(64);
     let options = Options { timeout, ..Options::default() };
-    let config = config();
     let replicas = TestReplicas { connected: watched, sent: sending };
     let client = QuorumClient::start(
-        &config,
+        config,
         options.clone(),
         config.calls::<ScriptedClient>(&options),
         replicas,
@@ -328,6 +338,45 @@ async fn the_replicas_can_agree_on_an_error_or_an_invalid_answer() {
         let error = answer.unwrap_err();
         assert!(error.to_string().starts_with(text), "{error}");
     }
+}
+
+/// A store that is empty until the test supplies the operator's checkpoint.
+#[derive(Debug, Default)]
+struct GivenCheckpoint(OnceLock<TrustedCheckpoint>);
+
+impl CheckpointStore for GivenCheckpoint {
+    fn version(&self) -> Option<(u64, u64, SystemTime)> {
+        self.0.get().map(|_| (0, 0, SystemTime::UNIX_EPOCH))
+    }
+
+    fn given(&self) -> Option<(TrustedCheckpoint, Configuration)> {
+        self.0.get().map(|given| (*given, config().bootstrap))
+    }
+
+    fn save(&self, _verified: TrustedCheckpoint) {}
+}
+
+#[tokio::test]
+async fn a_watch_rereads_the_trusted_checkpoint_before_it_believes_the_members() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let members = (1..=4).map(|id| (NodeId(id), address.to_string())).collect();
+    let store = Arc::new(GivenCheckpoint::default());
+    let checkpoints: Arc<dyn CheckpointStore> = Arc::<GivenCheckpoint>::clone(&store);
+    let config = QuorumConfig { members, checkpoints: Some(checkpoints), ..config() };
+    let harness = harness_with(&config, LONG);
+    let mut changes = harness.client.watch(&KeyRange::ALL, 1);
+
+    // A connection shows that the watch has started with the earlier members.
+    let mut connections = TcpListenerStream::new(listener);
+    let first = connections.next().await.unwrap();
+    store.0.set(TrustedCheckpoint { min_faults: VOTES, ..TrustedCheckpoint::default() }).unwrap();
+
+    // The server has no services, so the members agree on a refusal. The watch must not pass on that refusal.
+    let connections = tokio_stream::once(first).chain(connections);
+    tokio::spawn(Server::builder().add_routes(Routes::default()).serve_with_incoming(connections));
+    let why = Distrust::TooWeak { index: config.bootstrap.index, min_faults: VOTES };
+    assert_eq!(changes.next().await.err(), Some(WatchEnd::Refused(Error::refused_locally(why.to_string()))));
 }
 
 #[tokio::test]
