@@ -194,12 +194,17 @@ impl Client {
     }
 
     /// Returns a client for maintenance calls, such as listing the members or moving the leader.
-    pub fn maintenance(&self) -> Maintenance {
+    ///
+    /// The result keeps the current members, so get a new one for each task.
+    ///
+    /// # Errors
+    /// Under BFT: the client distrusts the members, or gets no proof of the members in time.
+    pub async fn maintenance(&self) -> Result<Maintenance, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => {
-                Maintenance { nodes: nodes.with_login(&nodes.login), votes: 1, is_bft: false }
+                Ok(Maintenance { nodes: nodes.with_login(&nodes.login), votes: 1, is_bft: false })
             }
-            ClientKind::QuorumClient(quorum) => quorum.maintenance(),
+            ClientKind::QuorumClient(quorum) => quorum.maintenance().await,
         }
     }
 

@@ -84,19 +84,38 @@ impl MemberEndpoints {
         Ok(Self { options, cluster_id: config.cluster_id, keys, listed, now, refreshes })
     }
 
+    /// The last known members, which may be unproven or outdated. To count answers, use [`Self::witnesses`].
     pub(super) fn now(&self) -> Arc<MemberSet> {
         Arc::clone(&self.now.borrow())
+    }
+
+    /// Waits until the driver has reread the trusted checkpoint.
+    async fn refresh(&self) {
+        let (refresh, refreshed) = oneshot::channel();
+        // If the driver has ended, the members no longer change.
+        if self.refreshes.send(refresh).await.is_ok() {
+            let _ = refreshed.await;
+        }
+    }
+
+    /// The members whose answers may be counted. Rereads the trusted checkpoint, and waits until that checkpoint is proven.
+    ///
+    /// # Errors
+    /// The client believes none of the members that it knows.
+    pub(super) async fn witnesses(&self) -> Result<Arc<MemberSet>, Error> {
+        self.refresh().await;
+        let mut latest = self.now.subscribe();
+        let settled = latest.wait_for(|now| now.proven != Ok(None)).await;
+        let members = Arc::clone(&settled.expect("`self` holds the sender"));
+        members.proven.map_err(|why| Error::refused_locally(why.to_string()))?;
+        Ok(members)
     }
 
     /// Whether the client still believes `members` after rereading its trusted checkpoint.
     ///
     /// The operator may just have grown the cluster, and may already rely on the higher f.
     pub(super) async fn still_believes(&self, members: &Arc<MemberSet>) -> bool {
-        let (refresh, refreshed) = oneshot::channel();
-        // If the driver has ended, the members no longer change.
-        if self.refreshes.send(refresh).await.is_ok() {
-            let _ = refreshed.await;
-        }
+        self.refresh().await;
         Arc::ptr_eq(members, &self.now())
     }
 
@@ -141,14 +160,14 @@ impl MemberEndpoints {
     ) {
         let mut latest = self.now.subscribe();
         loop {
-            let current = tokio::select! {
-                Ok(current) = latest.wait_for(|now| now.proven != Ok(None)) => Arc::clone(&current),
+            let witnesses = tokio::select! {
+                witnesses = self.witnesses() => witnesses,
                 () = reports.closed() => return,
             };
-            if let Err(why) = current.proven {
-                let end = WatchEnd::Refused(Error::refused_locally(why.to_string()));
-                return drop(reports.send(Err(end)).await);
-            }
+            let current = match witnesses {
+                Ok(current) => current,
+                Err(error) => return drop(reports.send(Err(WatchEnd::Refused(error))).await),
+            };
             let endpoints = current.any_node.with_login(&login).endpoints();
             let replicas = endpoints.len();
             let votes = current.votes;
@@ -166,7 +185,7 @@ impl MemberEndpoints {
             loop {
                 let report = tokio::select! {
                     report = watch.next() => report,
-                    Ok(()) = latest.changed() => break,
+                    _ = latest.wait_for(|now| !Arc::ptr_eq(now, &current)) => break,
                     () = reports.closed() => return,
                 };
                 if !self.still_believes(&current).await {

@@ -43,7 +43,7 @@ use consensusctl_kv::{
     Command, KeyRange, Limits, Op, Payload, RangeRequest, RangeResponse, Renewal, Reply, validate,
 };
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
-use current::MemberEndpoints;
+use current::{MemberEndpoints, MemberSet};
 use driver::{MAX_CALLS, Replicas, drive};
 pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 pub(crate) use response::FromResponse;
@@ -221,9 +221,17 @@ impl QuorumClient {
         self.members.now().any_node.with_login(&self.login)
     }
 
-    pub(crate) fn maintenance(&self) -> Maintenance {
-        let now = self.members.now();
-        Maintenance { nodes: now.any_node.with_login(&self.login), votes: now.votes, is_bft: true }
+    /// The members whose answers may be counted. Fails if the members are not proven within this client's timeout.
+    async fn witnesses(&self) -> Result<Arc<MemberSet>, Error> {
+        let witnesses = timeout_at(Instant::now() + self.timeout, self.members.witnesses()).await;
+        let message = "no replica has proven the members in time";
+        witnesses.map_err(|_| Error::Unreachable { message: message.to_owned() })?
+    }
+
+    pub(crate) async fn maintenance(&self) -> Result<Maintenance, Error> {
+        let witnesses = self.witnesses().await?;
+        let nodes = witnesses.any_node.with_login(&self.login);
+        Ok(Maintenance { nodes, votes: witnesses.votes, is_bft: true })
     }
 
     /// Watches keys from revision `from` on, and returns the changes on which enough replicas agree.
@@ -236,8 +244,8 @@ impl QuorumClient {
 
     /// The remaining time of a lease, by the clocks of several replicas.
     pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
-        let now = self.members.now();
-        now.any_node.with_login(&self.login).remaining_time(renewal, now.votes).await
+        let witnesses = self.witnesses().await?;
+        witnesses.any_node.with_login(&self.login).remaining_time(renewal, witnesses.votes).await
     }
 
     /// Executes an operation, and returns the answer on which enough replicas agree.

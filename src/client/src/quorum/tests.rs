@@ -379,6 +379,19 @@ async fn a_watch_rereads_the_trusted_checkpoint_before_it_believes_the_members()
     assert_eq!(changes.next().await.err(), Some(WatchEnd::Refused(Error::refused_locally(why.to_string()))));
 }
 
+#[tokio::test(start_paused = true)]
+async fn maintenance_does_not_use_members_that_the_operator_has_ruled_out() {
+    let store = Arc::new(GivenCheckpoint::default());
+    let checkpoints: Arc<dyn CheckpointStore> = Arc::<GivenCheckpoint>::clone(&store);
+    let config = QuorumConfig { checkpoints: Some(checkpoints), ..config() };
+    let harness = harness_with(&config, LONG);
+    assert!(harness.client.maintenance().await.is_ok());
+
+    store.0.set(TrustedCheckpoint { min_faults: VOTES, ..TrustedCheckpoint::default() }).unwrap();
+    let why = Distrust::TooWeak { index: config.bootstrap.index, min_faults: VOTES };
+    assert_eq!(harness.client.maintenance().await.err(), Some(Error::refused_locally(why.to_string())));
+}
+
 #[tokio::test]
 async fn invalid_requests_are_not_sent() {
     let mut harness = harness(LONG);

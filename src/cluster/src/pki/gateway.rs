@@ -154,7 +154,10 @@ async fn follow_nodes(
     let mut known = Revocations::default();
     let mut was_answered = true;
     loop {
-        let answer = client.maintenance().revocations(&known).await;
+        let answer = match client.maintenance().await {
+            Ok(cluster) => cluster.revocations(&known).await,
+            Err(_) => None,
+        };
         if let Some(revocations) = &answer {
             if known.merge(revocations) {
                 tracing::info!("has learned of revoked certificates from the nodes");

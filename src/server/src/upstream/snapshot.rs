@@ -80,7 +80,8 @@ pub(super) async fn relay(
     cluster_id: u64,
     permit: Share,
 ) -> Result<SnapshotResponses, Status> {
-    let size = client.maintenance().sizes().await.map(|[size, _]| size.unsigned_abs());
+    let cluster = client.maintenance().await.map_err(client_error)?;
+    let size = cluster.sizes().await.map(|[size, _]| size.unsigned_abs());
     let size = size.ok_or_else(|| Status::unavailable("too few nodes report the size of the store"))?;
     let mut sources = client.download().await.map_err(client_error)?;
     let runtime = runtime::Handle::current();

@@ -104,7 +104,8 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &ImportArgs) -> CliR
 /// Only the password of the `logged_in` user is known. If there is such a user, auth is enabled in `store`. Returns the
 /// names of the users that need a new password.
 async fn copy_users(etcd: &Side, logged_in: Option<&User>, store: &mut Store) -> CliResult<Vec<String>> {
-    let ops = match etcd.client.maintenance().users_and_roles().await {
+    let cluster = etcd.explained(etcd.client.maintenance().await).await?;
+    let ops = match cluster.users_and_roles().await {
         Err(error) if error.store_error() == Some(KvError::PermissionDenied) => return Ok(Vec::new()),
         ops => etcd.explained(ops).await?,
     };

@@ -48,7 +48,8 @@ impl Side {
 
     /// Logs in with etcd's own call. Returns whether auth is enabled.
     async fn authenticate(&self, user: Option<&User>) -> CliResult<bool> {
-        self.explained(self.client.maintenance().authenticate(user).await).await
+        let cluster = self.explained(self.client.maintenance().await).await?;
+        self.explained(cluster.authenticate(user).await).await
     }
 
     async fn explained<T>(&self, read: Result<T, Error>) -> CliResult<T> {

@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::admission::fair_queue::Permit;
 use crate::admission::stream_limit::Share;
-use crate::api::errors::bad_transferee;
+use crate::api::errors::{bad_transferee, client_error};
 use crate::upstream::maintenance::{HashScope, MaintenanceOps};
 use crate::upstream::snapshot::SnapshotResponses;
 use crate::upstream::{Upstream, snapshot};
@@ -23,7 +23,8 @@ pub(super) struct GatewayMaintenance<'a> {
 impl MaintenanceOps for GatewayMaintenance<'_> {
     async fn hash(&self, scope: HashScope, permit: Permit) -> Result<pb::HashKvResponse, Status> {
         let header = self.upstream.header().await?;
-        let agreed = self.client.maintenance().hash_kv(scope.revision(header.revision)).await?;
+        let cluster = self.client.maintenance().await.map_err(client_error)?;
+        let agreed = cluster.hash_kv(scope.revision(header.revision)).await?;
         drop(permit);
         Ok(pb::HashKvResponse { header: Some(header), ..agreed })
     }
@@ -38,7 +39,7 @@ impl MaintenanceOps for GatewayMaintenance<'_> {
     }
 
     async fn move_leader(&self, to: NodeId) -> Result<(), Status> {
-        let cluster = self.client.maintenance();
+        let cluster = self.client.maintenance().await.map_err(client_error)?;
         let members = cluster.members().await?;
         let voters: Vec<_> =
             members.iter().filter(|member| !member.is_learner).map(|member| NodeId(member.id)).collect();
@@ -49,6 +50,7 @@ impl MaintenanceOps for GatewayMaintenance<'_> {
     }
 
     async fn change_members(&self, request: &MemberRequest) -> Result<NodeId, Status> {
-        self.client.maintenance().change(request).await
+        let cluster = self.client.maintenance().await.map_err(client_error)?;
+        cluster.change(request).await
     }
 }

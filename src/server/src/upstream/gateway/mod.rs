@@ -306,7 +306,7 @@ impl Upstream for GatewayUpstream {
                 return Ok((pb::StatusResponse { header, ..Default::default() }, Vec::new()));
             }
         };
-        let sizes = timeout(STATUS_TIMEOUT, client.maintenance().sizes()).await;
+        let sizes = timeout(STATUS_TIMEOUT, async { client.maintenance().await.ok()?.sizes().await }).await;
         let [db_size, db_size_quota] = sizes.ok().flatten().unwrap_or_default();
         // This gateway accepts writes, so it counts as the leader.
         let status = pb::StatusResponse {
@@ -329,7 +329,8 @@ impl Upstream for GatewayUpstream {
         local_addr: Option<SocketAddr>,
     ) -> Result<pb::MemberListResponse, Status> {
         let client = self.client_of(caller).await?;
-        let members = client.maintenance().members().await?;
+        let cluster = client.maintenance().await.map_err(client_error)?;
+        let members = cluster.members().await?;
         Ok(self.forwarder.members(members, local_addr))
     }
 
