@@ -31,7 +31,7 @@ impl PagedRead {
         Self::as_of(0, request, serializable)
     }
 
-    /// Begins to read a range for a transaction that was executed at `revision`. A revision in `request` has priority.
+    /// Begins to read a range for a transaction that was executed at `revision`. `request` may name another revision.
     pub fn as_of(revision: i64, mut request: RangeRequest, serializable: bool) -> Self {
         let is_current = request.revision <= 0;
         if is_current {

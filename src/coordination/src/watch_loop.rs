@@ -18,7 +18,7 @@ pub struct WatchLoop {
 
 #[derive(Debug)]
 enum Stage {
-    /// The queued responses are sent. `has_more` is whether changes were left when the watches last advanced.
+    /// The driver is sending the queued responses. If `has_more` is set, the watches have further changes to report.
     Sending { has_more: bool },
     /// The driver waits for an input, after which the watches advance.
     Waiting,

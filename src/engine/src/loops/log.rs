@@ -56,7 +56,7 @@ impl LogLoop {
         }
     }
 
-    /// When the next round is due if no job arrives. The first round is due at once, because a segment must be prepared
+    /// The latest time at which the next round begins. The first round is due at once, because a segment must be prepared
     /// before the first write.
     pub fn deadline(&self) -> Time {
         self.probe_at

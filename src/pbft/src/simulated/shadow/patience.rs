@@ -1,7 +1,7 @@
 //! Checks that a backup leaves a primary that ignores a request or is slow, without reading the backup's timers.
 //!
-//! A backup that relays a request shows that the request waits there. So the check times the relayed requests. Each
-//! measurement errs in favour of the primary, so the backup must have found at least the same delay.
+//! A backup that relays a request shows that the request waits there. So the check measures how long relayed
+//! requests wait. The measured time is never longer than the time that the backup itself must have measured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -15,7 +15,7 @@ pub(super) struct ShadowLog {
     slots: Vec<Slot>,
     /// The number of entries whose records are durable.
     durable: usize,
-    /// The configuration that applies before the entries, and then the configurations among the entries.
+    /// The configurations in log order. The first precedes all entries, and each of the others comes from an entry.
     configurations: Vec<Arc<Configuration>>,
 }
 
