@@ -7,8 +7,8 @@ use std::time::Duration;
 use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
-    Checked, Committed, Configuration, DataId, Decode, Encode, Index, Input, Keys, Lsn, MembershipRequest, NodeId,
-    Proposal, ReadId, RequestId, Scheme, SimpleStateMachine, StateMachine, Ticket, Time, WallTime,
+    Checked, Committed, Configuration, DataId, Decode, Encode, Index, Input, Keys, Lsn, MembershipRequest,
+    NodeId, Proposal, ReadId, RequestId, Scheme, SimpleStateMachine, StateMachine, Ticket, Time, WallTime,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::{
@@ -164,7 +164,16 @@ impl<P: Simulated> SteppedCluster<P> {
             let disk = FaultyDisk::new();
             let history = Fingerprint::seeded(place as u64);
             let stages = setup.open(*id, &disk, Time::ZERO)?;
-            Ok(Host { id: *id, now: Time::ZERO, disk, stages, requests: 0, led: None, durable: Lsn::ZERO, history })
+            Ok(Host {
+                id: *id,
+                now: Time::ZERO,
+                disk,
+                stages,
+                requests: 0,
+                led: None,
+                durable: Lsn::ZERO,
+                history,
+            })
         };
         let mut invariants = P::InvariantChecker::new(&ids, ids.len(), adversaries);
         invariants.set_request_timeout(REQUEST_TIMEOUT);
