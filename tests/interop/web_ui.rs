@@ -9,6 +9,13 @@ use fantoccini::Locator;
 use crate::browser::Browser;
 use crate::support::{Lab, Mode, eventually, http, is_installed};
 
+/// A seed with which `corrupt-signature` affects all kinds of messages in views 0 to 15. With the default seed, which
+/// differs between clusters, the attack may spare all votes of a view.
+const CORRUPT_ALL_SEED: &str = "28128";
+
+/// The pause between repeated puts, during which the page shows the story of the last put.
+const PUT_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The address of the web UI.
 fn page_of(lab: &Lab) -> String {
     lab.run(&["ui", "--no-open"]).ok().stdout.trim().to_owned()
@@ -149,9 +156,19 @@ async fn the_web_ui_shows_the_phases_of_a_put_and_who_lied_and_how() {
     assert!(!marked.is_empty());
     browser.is_accessible().await;
 
-    lab.run(&["byzantine", "set", liar, "corrupt-signature"]).ok();
-    browser.press("store-form", "Put").await;
-    browser.sees("#story", &format!("from node {liar}: a signature is invalid")).await;
+    lab.run(&["byzantine", "set", liar, "corrupt-signature", "--seed", CORRUPT_ALL_SEED]).ok();
+    // A replica that lags may not vote on a put, and a later episode may replace the put's story.
+    let keep_putting = async {
+        loop {
+            browser.press("store-form", "Put").await;
+            tokio::time::sleep(PUT_INTERVAL).await;
+        }
+    };
+    let refusal = format!("from node {liar}: a signature is invalid");
+    tokio::select! {
+        _ = browser.sees("#story", &refusal) => {}
+        () = keep_putting => {}
+    }
     browser.close().await;
 }
 
