@@ -195,14 +195,12 @@ impl Client {
 
     /// Returns a client for maintenance calls, such as listing the members or moving the leader.
     ///
-    /// The result keeps the current members, so get a new one for each task.
-    ///
     /// # Errors
     /// Under BFT: the client distrusts the members, or gets no proof of the members in time.
     pub async fn maintenance(&self) -> Result<Maintenance, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => {
-                Ok(Maintenance { nodes: nodes.with_login(&nodes.login), votes: 1, is_bft: false })
+                Ok(Maintenance { nodes: nodes.with_login(&nodes.login), votes: 1, replicas: None })
             }
             ClientKind::QuorumClient(quorum) => quorum.maintenance().await,
         }
@@ -319,8 +317,8 @@ impl Client {
     ///
     /// To see only future changes, pass the current [`revision`](Self::revision) plus one.
     ///
-    /// The watch survives node failures, and waits while no node responds. On a PBFT cluster, it stops following
-    /// membership changes once the client is dropped.
+    /// The watch survives node failures, and waits while no node responds. On a PBFT cluster, the watch ends with an
+    /// error once the client is dropped, because only the client follows membership changes.
     pub fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.watch(keys, from),

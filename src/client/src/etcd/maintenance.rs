@@ -3,6 +3,7 @@
 //! These calls are not ordered, so all nodes are asked. Under BFT, an answer or a refusal counts once f + 1 voters have given
 //! it. As with watches, the answers are not signed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_coordination::{AttemptFailure, Retry};
@@ -23,6 +24,7 @@ use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
 use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::quorum::MemberEndpoints;
 
 /// The pause before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -45,7 +47,8 @@ pub struct Maintenance {
     pub(crate) nodes: AnyNode,
     /// The number of nodes that must give the same answer before the client accepts it.
     pub(crate) votes: usize,
-    pub(crate) is_bft: bool,
+    /// Under BFT, the source of the current members, which replace `nodes` and `votes` in each vote.
+    pub(crate) replicas: Option<Arc<MemberEndpoints>>,
 }
 
 /// A membership change in etcd's API.
@@ -71,6 +74,10 @@ impl Maintenance {
     /// Each value is the median of 2f + 1 answers, so that f Byzantine nodes cannot move it outside the range of the
     /// honest answers.
     pub async fn sizes(&self) -> Option<[i64; 2]> {
+        self.vote(|voters| async move { voters.median_sizes().await }).await.ok()?
+    }
+
+    async fn median_sizes(&self) -> Option<[i64; 2]> {
         let needed = 2 * self.votes - 1;
         let answers = self.ask_all(&status).filter_map(|answer| std::future::ready(answer.ok()));
         let (sizes, quotas): (Vec<_>, Vec<_>) =
@@ -100,7 +107,15 @@ impl Maintenance {
     where
         F: Future<Output = Result<Revocations, Status>>,
     {
-        let mut answers = self.ask_all(&ask);
+        let ask = &ask;
+        self.vote(move |voters| async move { voters.count_revocations(ask).await }).await.ok()?
+    }
+
+    async fn count_revocations<F>(&self, ask: &impl Fn(Connection) -> F) -> Option<Revocations>
+    where
+        F: Future<Output = Result<Revocations, Status>>,
+    {
+        let mut answers = self.ask_all(ask);
         let mut reports = Vec::new();
         while reports.len() < 2 * self.votes - 1 {
             reports.extend(answers.next().await?.ok());
@@ -134,7 +149,7 @@ impl Maintenance {
                 return Ok(());
             }
             let before = distance(leader);
-            let next = ahead(leader).next().filter(|_| self.is_bft).unwrap_or(target);
+            let next = ahead(leader).next().filter(|_| self.replicas.is_some()).unwrap_or(target);
             (epoch, leader) = match self.transfer(epoch, next).await {
                 // After this code, etcd's clients would ask again until their own deadline.
                 Err(status) if status.code() == Code::Unavailable => break,
@@ -169,7 +184,7 @@ impl Maintenance {
 
     /// Passes a membership change on to one node. Returns the id of the member.
     pub async fn change(&self, request: &MemberRequest) -> Result<NodeId, Status> {
-        if self.is_bft {
+        if self.replicas.is_some() {
             return Err(Status::permission_denied(
                 "a membership change needs the operator's signature: use `consensusctl member`",
             ));
@@ -191,6 +206,21 @@ impl Maintenance {
         };
         let answer = self.nodes.nodes.call(Retry::IfNotExecuted, self.nodes.timeouts(), send).await;
         answer.map_err(|error| Status::unavailable(error.to_string()))?
+    }
+
+    /// Calls `count` with a client of the nodes whose answers count. For BFT, see [`MemberEndpoints::vote`].
+    async fn vote<T, F>(&self, count: impl Fn(Self) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = T>,
+    {
+        let login = &self.nodes.login;
+        // In a box, because space for the count would make every caller's future larger.
+        let count_among =
+            move |nodes: AnyNode, votes: usize| Box::pin(count(Self { nodes, votes, replicas: None }));
+        match &self.replicas {
+            Some(replicas) => replicas.vote(login, count_among).await,
+            None => Ok(count_among(self.nodes.with_login(login), self.votes).await),
+        }
     }
 
     /// Calls `ask` on all nodes concurrently, and retries temporary errors. Yields each node's answer or final refusal
@@ -216,7 +246,16 @@ impl Maintenance {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let mut answers = self.ask_all(&ask);
+        let ask = &ask;
+        let outcome = self.vote(move |voters| async move { voters.count_answers(ask).await }).await;
+        outcome.map_err(|error| Status::unavailable(error.to_string()))?
+    }
+
+    async fn count_answers<T: PartialEq, F>(&self, ask: &impl Fn(Connection) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let mut answers = self.ask_all(ask);
         let mut earlier = Vec::new();
         while let Some(answer) = answers.next().await {
             let answer = answer.map_err(|status| (status.code(), status.message().to_owned()));
@@ -268,7 +307,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_replica_can_neither_invent_nor_hide_a_revocation() {
         let nodes = AnyNode::new(&["a:1", "b:1", "c:1", "d:1"], Options::default()).unwrap();
-        let cluster = Maintenance { nodes, votes: 2, is_bft: true };
+        let cluster = Maintenance { nodes, votes: 2, replicas: None };
         let invented = Some(Revocations::from_entries(&[1; 32]));
         let real = Some(Revocations::from_entries(&[2; 32]));
         for (answers, expected) in
@@ -286,7 +325,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn neither_the_answer_nor_the_refusal_of_one_replica_counts() {
         let nodes = AnyNode::new(&["a:1", "b:1", "c:1", "d:1"], Options::default()).unwrap();
-        let cluster = Maintenance { nodes, votes: 2, is_bft: true };
+        let cluster = Maintenance { nodes, votes: 2, replicas: None };
         let denied = Err(Code::PermissionDenied);
         for (answers, expected) in [
             ([Ok(6), denied, Ok(1), Ok(1)], Ok(1)),

@@ -74,13 +74,14 @@ impl<P: Protocol> Calls<P> {
     }
 
     /// Rereads the trusted checkpoint (the membership that the operator vouches for) if it may have changed, and passes
-    /// it to the protocol's client.
+    /// it to the protocol's client. After a failed read, the next call tries again.
     pub(super) fn read_checkpoint(&mut self, now: Time) {
         if let Some(store) = &self.checkpoints
             && let current = store.version()
-            && std::mem::replace(&mut self.version, current) != current
+            && self.version != current
             && let Some((given, listed)) = store.given()
         {
+            self.version = current;
             self.quorum.on_checkpoint(now, given, listed);
         }
     }

@@ -8,9 +8,10 @@ use consensusctl_core::{Distrust, Index, Keys, Member, NodeId, PublicKey};
 use consensusctl_kv::KeyRange;
 use rand::seq::SliceRandom as _;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout_at};
 
-use super::QuorumConfig;
 use super::watching::agree;
+use super::{QuorumConfig, timeout_of};
 use crate::Error;
 use crate::etcd::any_node::AnyNode;
 use crate::login::Login;
@@ -18,13 +19,13 @@ use crate::options::Options;
 use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, follow};
 use crate::watch_budget::WatchBudget;
 
-/// Asks the driver task to reread the trusted checkpoint. The driver drops the sender after updating the endpoints.
+/// Asks the driver task to reread the trusted checkpoint. The driver answers after updating the endpoints.
 pub(super) type Refresh = oneshot::Sender<()>;
 
 /// The endpoints of the cluster's current members, for reads and watches that contact replicas individually. The driver
 /// task updates them after a membership change.
 #[derive(Debug)]
-pub(super) struct MemberEndpoints {
+pub(crate) struct MemberEndpoints {
     options: Options,
     pub(super) cluster_id: u64,
     /// The keys of the bootstrap members.
@@ -47,7 +48,8 @@ pub(super) struct MemberSet {
     ///
     /// `Ok(None)` until then, and an error if the client distrusts the configuration.
     proven: Result<Option<Index>, Distrust>,
-    /// The public key of the replica at each endpoint; empty unless the client has verified this configuration.
+    /// The public key of the replica at each endpoint. Empty unless the client has verified this configuration and
+    /// can use its addresses.
     pub(super) keys: Vec<Option<PublicKey>>,
     /// The positions of the replicas, in the order in which reads ask them.
     preferred: Mutex<Vec<usize>>,
@@ -84,39 +86,69 @@ impl MemberEndpoints {
         Ok(Self { options, cluster_id: config.cluster_id, keys, listed, now, refreshes })
     }
 
-    /// The last known members, which may be unproven or outdated. To count answers, use [`Self::witnesses`].
+    /// The last known members, which may be unproven or outdated. To count answers, use [`Self::vote`].
     pub(super) fn now(&self) -> Arc<MemberSet> {
         Arc::clone(&self.now.borrow())
     }
 
-    /// Waits until the driver has reread the trusted checkpoint.
-    async fn refresh(&self) {
+    /// Waits until the driver has reread the trusted checkpoint. Returns `false` if the driver has ended.
+    async fn refresh(&self) -> bool {
         let (refresh, refreshed) = oneshot::channel();
-        // If the driver has ended, the members no longer change.
-        if self.refreshes.send(refresh).await.is_ok() {
-            let _ = refreshed.await;
-        }
+        self.refreshes.send(refresh).await.is_ok() && refreshed.await.is_ok()
     }
 
-    /// The members whose answers may be counted. Rereads the trusted checkpoint, and waits until that checkpoint is proven.
+    /// The members whose answers may be counted. Rereads the trusted checkpoint, and waits for its proof.
     ///
     /// # Errors
-    /// The client believes none of the members that it knows.
+    /// The client has stopped, believes none of the members that it knows, or cannot use their addresses.
     pub(super) async fn witnesses(&self) -> Result<Arc<MemberSet>, Error> {
-        self.refresh().await;
+        if !self.refresh().await {
+            return Err(Error::Unreachable { message: "the client has stopped".to_owned() });
+        }
         let mut latest = self.now.subscribe();
         let settled = latest.wait_for(|now| now.proven != Ok(None)).await;
         let members = Arc::clone(&settled.expect("`self` holds the sender"));
         members.proven.map_err(|why| Error::refused_locally(why.to_string()))?;
+        if members.keys.is_empty() {
+            return Err(Error::Unreachable { message: "the members' addresses cannot be used".to_owned() });
+        }
         Ok(members)
+    }
+
+    /// Like [`Self::witnesses`], but fails if the members are not proven by `deadline`.
+    pub(super) async fn witnesses_by(&self, deadline: Instant) -> Result<Arc<MemberSet>, Error> {
+        let witnesses = timeout_at(deadline, self.witnesses()).await;
+        let message = "no replica has proven the members in time";
+        witnesses.map_err(|_| Error::Unreachable { message: message.to_owned() })?
+    }
+
+    /// Holds an unordered vote. `count` gets the members to ask, and the number of members that must agree.
+    ///
+    /// If the members change during the vote, the vote is repeated. Otherwise, a liar could hold back its answer until
+    /// the cluster has grown, and still decide alone.
+    pub(crate) async fn vote<T, F>(
+        &self,
+        login: &Login,
+        count: impl Fn(AnyNode, usize) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = T>,
+    {
+        let deadline = Instant::now() + timeout_of(&self.options);
+        loop {
+            let members = self.witnesses_by(deadline).await?;
+            let outcome = count(members.any_node.with_login(login), members.votes).await;
+            if self.still_believes(&members).await {
+                return Ok(outcome);
+            }
+        }
     }
 
     /// Whether the client still believes `members` after rereading its trusted checkpoint.
     ///
     /// The operator may just have grown the cluster, and may already rely on the higher f.
     pub(super) async fn still_believes(&self, members: &Arc<MemberSet>) -> bool {
-        self.refresh().await;
-        Arc::ptr_eq(members, &self.now())
+        self.refresh().await && Arc::ptr_eq(members, &self.now())
     }
 
     /// Updates the endpoints to the voters of `witnesses`, the membership that the client has verified.
@@ -134,15 +166,19 @@ impl MemberEndpoints {
             let address = if is_known { Some(member.address.clone()) } else { self.listed.get(&id).cloned() };
             Some(((id, address?), member.key.or(self.keys.public(id).copied())))
         };
+        let without_witnesses = || (Arc::clone(&before.any_node), Vec::new(), before.votes);
         let (any_node, keys, votes) = if let Ok(Some((members, votes))) = witnesses {
             let (voters, keys): (Vec<_>, _) =
                 members.members().filter(|(_, it)| it.votes()).filter_map(address_and_key).unzip();
             match AnyNode::of_replicas(&voters, self.options.clone()) {
                 Ok(any_node) => (Arc::new(any_node), keys, votes),
-                Err(error) => return tracing::warn!("cannot use the addresses of the new members: {error}"),
+                Err(error) => {
+                    tracing::warn!("cannot use the addresses of the new members: {error}");
+                    without_witnesses()
+                }
             }
         } else {
-            (Arc::clone(&before.any_node), Vec::new(), before.votes)
+            without_witnesses()
         };
         self.now.send_replace(MemberSet::new(any_node, keys, votes, proven));
     }

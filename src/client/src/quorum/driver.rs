@@ -54,7 +54,7 @@ pub(super) async fn drive<P: Protocol>(
     let time = |instant: Instant| Time::from_origin(instant.saturating_duration_since(origin));
     let mut queued = Vec::new();
     let mut replies = Vec::new();
-    let mut refreshing = Vec::new();
+    let mut refreshing: Vec<Refresh> = Vec::new();
     loop {
         let messages = calls.advance(time(Instant::now()), replicas.connected_count(), |new, witnesses| {
             if let Some(new) = new {
@@ -62,7 +62,10 @@ pub(super) async fn drive<P: Protocol>(
             }
             members.follow(witnesses);
         });
-        refreshing.clear();
+        for refresh in refreshing.drain(..) {
+            // The caller may have stopped waiting.
+            let _ = refresh.send(());
+        }
         for (to, message) in messages {
             replicas.send(to, message);
         }

@@ -43,7 +43,7 @@ use consensusctl_kv::{
     Command, KeyRange, Limits, Op, Payload, RangeRequest, RangeResponse, Renewal, Reply, validate,
 };
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
-use current::{MemberEndpoints, MemberSet};
+pub(crate) use current::MemberEndpoints;
 use driver::{MAX_CALLS, Replicas, drive};
 pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 pub(crate) use response::FromResponse;
@@ -221,17 +221,10 @@ impl QuorumClient {
         self.members.now().any_node.with_login(&self.login)
     }
 
-    /// The members whose answers may be counted. Fails if the members are not proven within this client's timeout.
-    async fn witnesses(&self) -> Result<Arc<MemberSet>, Error> {
-        let witnesses = timeout_at(Instant::now() + self.timeout, self.members.witnesses()).await;
-        let message = "no replica has proven the members in time";
-        witnesses.map_err(|_| Error::Unreachable { message: message.to_owned() })?
-    }
-
     pub(crate) async fn maintenance(&self) -> Result<Maintenance, Error> {
-        let witnesses = self.witnesses().await?;
+        let witnesses = self.members.witnesses_by(Instant::now() + self.timeout).await?;
         let nodes = witnesses.any_node.with_login(&self.login);
-        Ok(Maintenance { nodes, votes: witnesses.votes, is_bft: true })
+        Ok(Maintenance { nodes, votes: witnesses.votes, replicas: Some(Arc::clone(&self.members)) })
     }
 
     /// Watches keys from revision `from` on, and returns the changes on which enough replicas agree.
@@ -244,8 +237,8 @@ impl QuorumClient {
 
     /// The remaining time of a lease, by the clocks of several replicas.
     pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
-        let witnesses = self.witnesses().await?;
-        witnesses.any_node.with_login(&self.login).remaining_time(renewal, witnesses.votes).await
+        let count = move |nodes: AnyNode, votes| async move { nodes.remaining_time(renewal, votes).await };
+        self.members.vote(&self.login, count).await?
     }
 
     /// Executes an operation, and returns the answer on which enough replicas agree.

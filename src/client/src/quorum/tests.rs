@@ -1,9 +1,11 @@
 //! Tests the quorum client, with a scripted sans-I/O client and replicas that the test controls.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use consensusctl_coordination::ReadSummary;
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::{Distrust, Scheme, SecretKey, TrustedCheckpoint};
 use consensusctl_kv::{PutRequest, PutResponse, RangeRequest, RangeResponse};
@@ -15,6 +17,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tonic::{Request, Response, Status};
 
 use super::calls::{CallResult, QuorumCall};
 use super::driver::MAX_CALLS;
@@ -22,12 +25,17 @@ use super::scripted::{
     GARBLED, INCARNATION_ENDED, MISMATCHED, STORE_ERROR, ScriptedClient, TestReplicas, VOTES, checked,
 };
 use super::*;
+use crate::proto::pb::session as pb;
+use crate::proto::pb::session::session_service_server::{SessionService, SessionServiceServer};
 use crate::watch::WatchEnd;
 
 const ME: NodeId = NodeId(1001);
 
+fn key(id: u64) -> SecretKey {
+    SecretKey::from_seed(Scheme::Tag, [id as u8; 32])
+}
+
 fn config() -> QuorumConfig {
-    let key = |id: u64| SecretKey::from_seed(Scheme::Tag, [id as u8; 32]);
     QuorumConfig {
         max_command_bytes: 3 << 19,
         limits: Limits::default(),
@@ -342,54 +350,190 @@ async fn the_replicas_can_agree_on_an_error_or_an_invalid_answer() {
 
 /// A store that is empty until the test supplies the operator's checkpoint.
 #[derive(Debug, Default)]
-struct GivenCheckpoint(OnceLock<TrustedCheckpoint>);
+struct GivenCheckpoint {
+    checkpoint: OnceLock<TrustedCheckpoint>,
+    next_read_fails: AtomicBool,
+}
+
+impl GivenCheckpoint {
+    /// Supplies a checkpoint that demands a higher f than the members have.
+    fn rule_out_members(&self) {
+        self.checkpoint
+            .get_or_init(|| TrustedCheckpoint { min_faults: VOTES, ..TrustedCheckpoint::default() });
+    }
+}
 
 impl CheckpointStore for GivenCheckpoint {
     fn version(&self) -> Option<(u64, u64, SystemTime)> {
-        self.0.get().map(|_| (0, 0, SystemTime::UNIX_EPOCH))
+        self.checkpoint.get().map(|_| (0, 0, SystemTime::UNIX_EPOCH))
     }
 
     fn given(&self) -> Option<(TrustedCheckpoint, Configuration)> {
-        self.0.get().map(|given| (*given, config().bootstrap))
+        if self.next_read_fails.swap(false, Ordering::Relaxed) {
+            return None;
+        }
+        self.checkpoint.get().map(|given| (*given, config().bootstrap))
     }
 
     fn save(&self, _verified: TrustedCheckpoint) {}
 }
 
-#[tokio::test]
-async fn a_watch_rereads_the_trusted_checkpoint_before_it_believes_the_members() {
+fn config_with(store: &Arc<GivenCheckpoint>) -> QuorumConfig {
+    let checkpoints: Arc<dyn CheckpointStore> = Arc::<GivenCheckpoint>::clone(store);
+    QuorumConfig { checkpoints: Some(checkpoints), ..config() }
+}
+
+/// The error of a client after [`GivenCheckpoint::rule_out_members`].
+fn too_weak() -> Error {
+    let why = Distrust::TooWeak { index: config().bootstrap.index, min_faults: VOTES };
+    Error::refused_locally(why.to_string())
+}
+
+/// A client whose members are ruled out after the client has connected, but before the members answer.
+///
+/// The members have no services, so they agree on a refusal. The client must not pass on that refusal.
+async fn harness_with_late_members() -> Harness {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let members = (1..=4).map(|id| (NodeId(id), address.to_string())).collect();
     let store = Arc::new(GivenCheckpoint::default());
-    let checkpoints: Arc<dyn CheckpointStore> = Arc::<GivenCheckpoint>::clone(&store);
-    let config = QuorumConfig { members, checkpoints: Some(checkpoints), ..config() };
-    let harness = harness_with(&config, LONG);
-    let mut changes = harness.client.watch(&KeyRange::ALL, 1);
-
-    // A connection shows that the watch has started with the earlier members.
-    let mut connections = TcpListenerStream::new(listener);
-    let first = connections.next().await.unwrap();
-    store.0.set(TrustedCheckpoint { min_faults: VOTES, ..TrustedCheckpoint::default() }).unwrap();
-
-    // The server has no services, so the members agree on a refusal. The watch must not pass on that refusal.
-    let connections = tokio_stream::once(first).chain(connections);
+    let config = QuorumConfig { members, ..config_with(&store) };
+    let connections = TcpListenerStream::new(listener).map(move |connection| {
+        store.rule_out_members();
+        connection
+    });
     tokio::spawn(Server::builder().add_routes(Routes::default()).serve_with_incoming(connections));
-    let why = Distrust::TooWeak { index: config.bootstrap.index, min_faults: VOTES };
-    assert_eq!(changes.next().await.err(), Some(WatchEnd::Refused(Error::refused_locally(why.to_string()))));
+    harness_with(&config, LONG)
+}
+
+#[tokio::test]
+async fn a_watch_rereads_the_trusted_checkpoint_before_it_believes_the_members() {
+    let harness = harness_with_late_members().await;
+    let mut changes = harness.client.watch(&KeyRange::ALL, 1);
+    assert_eq!(changes.next().await.err(), Some(WatchEnd::Refused(too_weak())));
+}
+
+#[tokio::test]
+async fn a_lease_time_does_not_count_if_the_members_are_ruled_out_during_the_vote() {
+    let harness = harness_with_late_members().await;
+    let renewal = Renewal { number: 1, lease: 1, ttl: 60 };
+    assert_eq!(harness.client.remaining_time(renewal).await, Err(too_weak()));
+}
+
+#[tokio::test]
+async fn a_maintenance_answer_does_not_count_if_the_members_are_ruled_out_during_the_vote() {
+    let harness = harness_with_late_members().await;
+    let cluster = harness.client.maintenance().await.unwrap();
+    assert_eq!(cluster.members().await.unwrap_err().message(), too_weak().to_string());
+}
+
+/// A replica that rules out the members in `store`, and then signs an empty result for a range read.
+struct LateReplica {
+    id: u64,
+    store: Arc<GivenCheckpoint>,
+}
+
+#[tonic::async_trait]
+impl SessionService for LateReplica {
+    async fn open(&self, _: Request<pb::OpenRequest>) -> Result<Response<pb::OpenResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn execute(&self, _: Request<pb::ExecuteRequest>) -> Result<Response<pb::ExecuteResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn batch(&self, _: Request<pb::BatchRequest>) -> Result<Response<pb::BatchResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn summarize(
+        &self,
+        request: Request<pb::SummarizeRequest>,
+    ) -> Result<Response<pb::SummarizeResponse>, Status> {
+        self.store.rule_out_members();
+        let pb::SummarizeRequest { range, limit, nonce } = request.into_inner();
+        let reply = Ok(consensusctl_kv::Response::Range(RangeResponse::default()));
+        let summary = ReadSummary::of(reply, limit as usize).to_bytes();
+        let statement = ReadSummary::statement(config().cluster_id, nonce, &range, &summary);
+        let signature = key(self.id).sign(&statement).to_bytes();
+        Ok(Response::new(pb::SummarizeResponse { summary, signature }))
+    }
+}
+
+#[tokio::test]
+async fn a_range_read_does_not_count_if_the_members_are_ruled_out_during_the_vote() {
+    let store = Arc::new(GivenCheckpoint::default());
+    let mut members = Vec::new();
+    for id in 1..=4 {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        members.push((NodeId(id), listener.local_addr().unwrap().to_string()));
+        let service = SessionServiceServer::new(LateReplica { id, store: Arc::clone(&store) });
+        tokio::spawn(
+            Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener)),
+        );
+    }
+    // The client without the store shows that the replicas' answers are valid.
+    for (config, is_accepted) in [(config_with(&store), false), (config(), true)] {
+        let harness = harness_with(&QuorumConfig { members: members.clone(), ..config }, LONG);
+        let client = &harness.client;
+        client.members.witnesses().await.unwrap();
+        let deadline = Instant::now() + LONG;
+        let reading =
+            client.members.read(&client.login, RangeRequest::default(), ResultLimit::OnePage, 1, deadline);
+        assert_eq!(Box::pin(reading).await.is_some(), is_accepted);
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn maintenance_does_not_use_members_that_the_operator_has_ruled_out() {
     let store = Arc::new(GivenCheckpoint::default());
-    let checkpoints: Arc<dyn CheckpointStore> = Arc::<GivenCheckpoint>::clone(&store);
-    let config = QuorumConfig { checkpoints: Some(checkpoints), ..config() };
-    let harness = harness_with(&config, LONG);
+    let harness = harness_with(&config_with(&store), LONG);
     assert!(harness.client.maintenance().await.is_ok());
 
-    store.0.set(TrustedCheckpoint { min_faults: VOTES, ..TrustedCheckpoint::default() }).unwrap();
-    let why = Distrust::TooWeak { index: config.bootstrap.index, min_faults: VOTES };
-    assert_eq!(harness.client.maintenance().await.err(), Some(Error::refused_locally(why.to_string())));
+    store.rule_out_members();
+    assert_eq!(harness.client.maintenance().await.err(), Some(too_weak()));
+}
+
+#[test]
+fn a_checkpoint_is_read_again_after_a_failed_read() {
+    let store = Arc::new(GivenCheckpoint::default());
+    let mut calls = config_with(&store).calls::<ScriptedClient>(&Options::default());
+    store.rule_out_members();
+    store.next_read_fails.store(true, Ordering::Relaxed);
+    calls.read_checkpoint(at(0));
+    calls.read_checkpoint(at(1));
+    assert!(calls.quorum.distrust().is_some());
+}
+
+#[tokio::test]
+async fn no_members_are_believed_after_the_client_has_stopped() {
+    let harness = harness(LONG);
+    let members = Arc::clone(&harness.client.members);
+    let witnesses = members.witnesses().await.unwrap();
+    Arc::into_inner(harness.client).unwrap().close().await;
+    assert!(!members.still_believes(&witnesses).await);
+    assert!(members.witnesses().await.is_err());
+}
+
+#[tokio::test]
+async fn former_members_are_not_believed_if_the_new_addresses_are_unusable() {
+    let config = config();
+    let (refresh, mut refreshes) = mpsc::channel(1);
+    let members = MemberEndpoints::new(&config, Options::default(), refresh).unwrap();
+    tokio::spawn(async move {
+        while let Some(refresh) = refreshes.recv().await {
+            refresh.send(()).unwrap();
+        }
+    });
+    members.follow(Ok(Some((&config.bootstrap, VOTES))));
+    let former = members.witnesses().await.unwrap();
+
+    let mut unusable = Configuration::bootstrap([(NodeId(5), "no-port".to_owned())]);
+    unusable.index.0 += 1;
+    members.follow(Ok(Some((&unusable, 1))));
+    assert!(!members.still_believes(&former).await);
+    assert!(members.witnesses().await.is_err());
 }
 
 #[tokio::test]
