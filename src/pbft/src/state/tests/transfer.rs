@@ -169,3 +169,15 @@ fn messages_end_a_transfer_unless_it_is_complete_or_a_repair() {
     replica.transfer.drop_unneeded(Sequence(2000), &mut replica.out);
     assert!(replica.transfer.finish(&replica.ctx), "the transfer has become a repair");
 }
+
+#[test]
+fn a_newer_checkpoint_that_execution_can_reach_ends_only_an_incomplete_transfer() {
+    for (pieces, continues) in [(9, false), (1, true)] {
+        let mut replica = Lagging::with_manifest(pieces);
+        replica.at.stable = Sequence(2000);
+        let next = replica.transfer.consider(&replica.at, |_| true, &replica.ctx, &mut replica.out);
+        assert_eq!(next, Next::Wait);
+        assert_eq!(replica.transfer.is_active(), continues, "1 of {pieces} pieces");
+        assert_eq!(replica.out.stored.is_none(), continues, "1 of {pieces} pieces");
+    }
+}
