@@ -84,6 +84,7 @@ impl Protocol for Raft {
             }
             Input::Install(progress) => self.on_install(progress, out),
             Input::Storage(pressure) => self.on_storage(pressure, out),
+            Input::Link { .. } => {}
             Input::TransferLeadership(target) => match self.leading() {
                 Some(mut leading) => leading.on_transfer_leadership(target, out),
                 None => self.server.note("no transfer: not the leader", out),

@@ -74,6 +74,7 @@ pub(crate) fn cause(event: &Event<impl Message>) -> &'static str {
         Input::Records(_) => "records",
         Input::Piece(_) => "piece",
         Input::Install(_) => "install",
+        Input::Link { .. } => "link",
         Input::TransferLeadership(_) => "transfer",
     }
 }

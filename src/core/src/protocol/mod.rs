@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece, StoredAction};
 use status::{Status, TraceEvent};
 
+use crate::transport::LinkEvent;
 use crate::{
     Configuration, DataId, Decode, Digest, Encode, Epoch, Index, Keys, Lsn, MembershipError, NodeId, ReadId,
     RequestId, Time, WallTime,
@@ -226,6 +227,9 @@ impl<M> Checked<M> {
 pub enum Input<M> {
     /// A checked message arrived.
     Message { from: NodeId, message: Checked<M> },
+    /// The link to another replica reports a slow transfer or its round trip. Timers need these reports to tell a slow
+    /// peer from a dead one: see [`Paths`](crate::transport::Paths).
+    Link { peer: NodeId, event: LinkEvent },
     /// A batch of all commands that this node's clients are waiting to have ordered.
     ///
     /// Each command must eventually be either executed or rejected.

@@ -17,6 +17,10 @@ pub struct Status {
     pub role: Role,
     /// The current term (Raft) or view (PBFT).
     pub epoch: u64,
+    /// By how much planned turns of the leaders have raised [`epoch`](Self::epoch) since the replica started. These
+    /// changes of the leader are no sign of trouble.
+    #[serde(default)]
+    pub planned_epochs: u64,
     /// The leader, as far as the replica knows.
     pub leader: Option<NodeId>,
     /// The highest index in the replica's log, committed or not.

@@ -5,7 +5,7 @@ use bytes::{Buf, BufMut};
 use crate::{Decode, DecodeError, Encode, FullProtocol};
 
 /// The stream on which a message is sent. The number is a position in [`Wire::LANES`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// The message is a request, sent on a stream that its sender has opened. The number selects the RPC.
     Request(usize),

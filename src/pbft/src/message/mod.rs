@@ -10,6 +10,7 @@
 mod content;
 mod evidence;
 mod kinds;
+pub(crate) mod lanes;
 mod limits;
 mod numbers;
 mod outline;

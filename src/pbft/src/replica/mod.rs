@@ -63,6 +63,7 @@ impl Replica {
         self.count_durable_votes(out);
         match input {
             Input::Message { from, message } => self.on_message(from, message, out),
+            Input::Link { peer, event } => self.ctx.paths.on_event(self.ctx.now, peer, event),
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Read(ids) => self.on_read(ids, out),
             Input::Timeout => {}

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use consensusctl_core::transport::Paths;
 use consensusctl_core::{
     Configuration, Digest, Keys, Lsn, NodeId, Outgoing, Output, SecretKey, Setup, Time, TrustedCheckpoint,
 };
@@ -48,6 +49,8 @@ pub(crate) struct ReplicaContext {
     /// The time of the last input.
     pub(crate) now: Time,
     pub(crate) disk: ReplicaDisk,
+    /// What the links to the other replicas have reported.
+    pub(crate) paths: Paths,
     /// This replica's own votes that count once their records are durable.
     votes: VecDeque<(Lsn, OwnVote)>,
 }
@@ -126,6 +129,7 @@ impl ReplicaContext {
             keys: setup.keys.clone(),
             now: setup.now,
             disk,
+            paths: Paths::default(),
             votes: VecDeque::new(),
         }
     }
@@ -231,6 +235,7 @@ impl ReplicaContext {
         self.members_since = self.now;
         self.has_known_key = knows_owner(&latest, self.id, &self.keys);
         self.votes.clear();
+        self.paths.retain(|id| latest.configuration.get(id).is_some());
     }
 
     /// Returns the digest of the configuration in effect after slot `sequence`. A CHECKPOINT for that slot carries this

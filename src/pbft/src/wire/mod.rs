@@ -18,6 +18,10 @@ use prost::Message as _;
 use shape::Shape;
 
 use crate::message::Message;
+use crate::message::lanes::{
+    CHECKPOINT, COMMIT, EVIDENCE, FETCH_BATCH, FETCH_STATE, MEMBERS, NEW_VIEW, PRE_PREPARE, PREPARE, READ,
+    REPLY, REQUEST, STATUS, VIEW_CHANGE,
+};
 use crate::protocol::Pbft;
 
 /// The limits on nested protobuf messages for this lane (gRPC stream); `None` if its messages contain no nested
@@ -35,21 +39,6 @@ fn shape_of(lane: Lane) -> Option<&'static Shape> {
         _ => return None,
     })
 }
-
-const REQUEST: usize = 0;
-const PRE_PREPARE: usize = 1;
-const PREPARE: usize = 2;
-const COMMIT: usize = 3;
-const REPLY: usize = 4;
-const CHECKPOINT: usize = 5;
-const VIEW_CHANGE: usize = 6;
-const NEW_VIEW: usize = 7;
-const STATUS: usize = 8;
-const FETCH_BATCH: usize = 9;
-const FETCH_STATE: usize = 10;
-const EVIDENCE: usize = 11;
-const MEMBERS: usize = 12;
-const READ: usize = 13;
 
 impl Wire for Pbft {
     const SERVICE: &'static str = "consensusctl.pbft.v1.PbftService";

@@ -132,7 +132,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             Input::Read(reads) => RequestFact::ReadsAccepted { reads: reads.clone() }.into(),
             Input::TransferLeadership(to) => RequestFact::TransferRequested { to: *to }.into(),
-            Input::Timeout => Fact::Timer,
+            Input::Timeout | Input::Link { .. } => Fact::Timer,
             Input::Durable(lsn) => DiskFact::SyncReported { up_to: *lsn }.into(),
             Input::Records(read) => {
                 let peer = Place::Node(read.peer);
