@@ -37,7 +37,7 @@ impl Leaderless {
 
     /// Updates the total time spent without a leader, after the replica has handled an input.
     ///
-    /// `leader` is the leader that the replica now knows. `sender` is the input's sender, if the input was a message.
+    /// `leader` is the leader that the replica now knows. `sender` is set if the input was a message or a part of one.
     pub(crate) fn observe(&mut self, now: Time, leader: Option<NodeId>, sender: Option<NodeId>) {
         if std::mem::replace(&mut self.leader, leader) != leader || leader.is_none() {
             self.total += now.since(self.settled);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use consensusctl_core::transport::LinkEvent;
 use consensusctl_core::{
     Attack, Decode, Encode, FullProtocol, Index, Input, InstallProgress, Lsn, NodeId, Output, Pressure,
     Protocol, ReadId, Receiving, RecordRequest, RejectReason, Rejection, Shortage, SnapshotPiece,
@@ -265,7 +266,12 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
         effects: &mut Effects<P, M>,
         observer: &mut impl StepObserver<P>,
     ) {
-        let sender = if let Input::Message { from, .. } = input { Some(from) } else { None };
+        let sender = match input {
+            Input::Message { from, .. } | Input::Link { peer: from, event: LinkEvent::Arriving { .. } } => {
+                Some(from)
+            }
+            _ => None,
+        };
         self.leaderless.wake(self.now, || self.protocol.deadline());
         observer.before(&self.protocol, self.now, &input);
         self.protocol.handle(self.now, input, &mut self.out);

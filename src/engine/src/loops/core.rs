@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use consensusctl_core::transport::LinkEvent;
 use consensusctl_core::{
     Checked, Committed, Epoch, FaultModel, FullProtocol, Index, Input, NodeId, Proposal, Protocol, ReadId,
     RecordRequest, RejectReason, Rejection, Role, StateMachine, Ticket, Time, TraceEvent, WallTime,
@@ -58,6 +59,7 @@ pub struct CoreLoop<P: Protocol, M: StateMachine, C, T> {
     ids: RequestIds,
     reports: VecDeque<Event<P::Message>>,
     applied: Option<Index>,
+    link_events: VecDeque<(NodeId, LinkEvent)>,
     /// Whether the timer has had its turn in this batch.
     is_timer_checked: bool,
     /// The number of invalid messages from each sender since the previous batch.
@@ -81,6 +83,7 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
             ids,
             reports: VecDeque::new(),
             applied: None,
+            link_events: VecDeque::new(),
             is_timer_checked: false,
             refused: Vec::new(),
             messages: VecDeque::new(),
@@ -111,6 +114,11 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
     /// Notes the [quiet progress](crate::ApplyOutput::QuietProgress) of the apply loop.
     pub fn push_applied(&mut self, index: Index) {
         self.applied = Some(index);
+    }
+
+    /// Queues an event of the link to `peer`.
+    pub fn push_link_event(&mut self, peer: NodeId, event: LinkEvent) {
+        self.link_events.push_back((peer, event));
     }
 
     /// Notes that `count` messages from the sender `from` have failed their checks.
@@ -145,8 +153,8 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
 
     /// Returns the next input of the batch, or `None` at the end of the batch. `wall_time` reads the wall clock.
     ///
-    /// Reports come first, since other inputs may depend on them. An expired timer comes next, so that a flood of
-    /// messages cannot delay a heartbeat. Messages and requests follow.
+    /// Reports come first, since other inputs may depend on them. Link events follow, since they may postpone a timer.
+    /// An expired timer comes next, so that a flood of messages cannot delay a heartbeat. Messages and requests follow.
     pub fn next_input(
         &mut self,
         now: Time,
@@ -159,6 +167,9 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
         }
         if let Some(index) = self.applied.take() {
             return untagged(Event::Input(Input::Applied { index, outcomes: Vec::new() }));
+        }
+        if let Some((peer, event)) = self.link_events.pop_front() {
+            return untagged(Event::Input(Input::Link { peer, event }));
         }
         let was_timer_checked = std::mem::replace(&mut self.is_timer_checked, true);
         if !was_timer_checked && sequencer.deadline().is_some_and(|deadline| deadline <= now) {
