@@ -46,6 +46,10 @@ pub struct AttackKind {
     pub summary: &'static str,
     /// What the attack can be aimed at, such as `client=ID or key=PREFIX`, as help text; `None` if it cannot be aimed.
     pub aim: Option<&'static str>,
+    /// The aims that the simulator, the benchmark and the web UI offer besides the attack's default, such as `by=10ms`.
+    pub sample_aims: &'static [&'static str],
+    /// Whether the attack itself takes much processor time, which honest nodes on the same machine then lack.
+    pub is_processor_bound: bool,
 }
 
 impl AttackKind {
@@ -61,13 +65,32 @@ impl AttackKind {
 
     /// Creates a kind of attack that takes no target.
     pub const fn new(name: &'static str, proof: Proof, summary: &'static str) -> Self {
-        Self { name, proof, summary, aim: None }
+        Self { name, proof, summary, aim: None, sample_aims: &[], is_processor_bound: false }
     }
 
     /// Lets this kind of attack be aimed. `aim` describes the possible targets, as help text.
     #[must_use]
     pub const fn aimed_at(self, aim: &'static str) -> Self {
         Self { aim: Some(aim), ..self }
+    }
+
+    /// Sets [`AttackKind::sample_aims`].
+    #[must_use]
+    pub const fn with_sample_aims(self, sample_aims: &'static [&'static str]) -> Self {
+        Self { sample_aims, ..self }
+    }
+
+    /// Sets [`AttackKind::is_processor_bound`].
+    #[must_use]
+    pub const fn processor_bound(self) -> Self {
+        Self { is_processor_bound: true, ..self }
+    }
+
+    /// The [labels](Attack::label) of this attack: first without an aim, and then with each sample aim.
+    pub fn variants(&self) -> Vec<String> {
+        let plain = Attack::new(self.name, 0);
+        let aimed = self.sample_aims.iter().map(|aim| plain.clone().aimed_at(*aim).label());
+        std::iter::once(plain.label()).chain(aimed).collect()
     }
 }
 
@@ -103,6 +126,22 @@ impl Attack {
     /// the first epoch on.
     pub fn new(attack_kind: impl Into<String>, seed: u64) -> Self {
         Self { attack_kind: attack_kind.into(), aim: None, per_mille: Self::ALWAYS, from_epoch: 0, seed }
+    }
+
+    /// Creates the attack with this [label](Attack::label). The other settings are those of [`Attack::new`].
+    pub fn from_label(label: &str, seed: u64) -> Self {
+        match label.split_once(':') {
+            Some((attack_kind, aim)) => Self::new(attack_kind, seed).aimed_at(aim),
+            None => Self::new(label, seed),
+        }
+    }
+
+    /// The attack's kind and aim in one word, `NAME` or `NAME:AIM`, such as `delay:by=10ms`.
+    pub fn label(&self) -> String {
+        match &self.aim {
+            Some(aim) => format!("{}:{aim}", self.attack_kind),
+            None => self.attack_kind.clone(),
+        }
     }
 
     /// Aims this attack at a target.
@@ -180,6 +219,13 @@ mod tests {
             let attack = Attack { per_mille, ..Attack::new("silent", 1) };
             assert!(refused(attack).contains("between 1 and 1000"));
         }
+    }
+
+    #[test]
+    fn a_label_holds_the_kind_and_the_aim() {
+        assert_eq!(KNOWN[1].with_sample_aims(&["key=a:b"]).variants(), ["censor", "censor:key=a:b"]);
+        assert_eq!(Attack::from_label("censor", 7), Attack::new("censor", 7));
+        assert_eq!(Attack::from_label("censor:key=a:b", 7), Attack::new("censor", 7).aimed_at("key=a:b"));
     }
 
     #[test]
