@@ -19,7 +19,7 @@ use crate::{ReadAhead, read_ahead};
 /// The length of the prefix of a message: a flag for compression, and the length of the rest.
 const PREFIX_BYTES: usize = 5;
 
-/// Reads the messages of a request or a response. Its methods are not cancel safe.
+/// Reads the messages of a request or a response. Its public methods are not cancel safe.
 #[derive(Debug)]
 pub struct MessageReader {
     body: Body,
@@ -74,6 +74,17 @@ impl MessageReader {
         let mut message = Vec::with_capacity(length);
         self.copy_to(&mut message, length).await?;
         Ok(message.into())
+    }
+
+    /// Whether the next `length` bytes are in the current frame, so that reading them cannot wait.
+    pub(crate) fn has_buffered(&self, length: usize) -> bool {
+        self.unread.len() >= length
+    }
+
+    /// Reads until `message` has `length` bytes. Cancel safe: another call continues the message.
+    pub(crate) async fn fill(&mut self, message: &mut Vec<u8>, length: usize) -> Result<(), Status> {
+        let missing = length - message.len();
+        self.copy_to(message, missing).await
     }
 
     async fn copy_to(&mut self, mut target: impl BufMut, mut missing: usize) -> Result<(), Status> {

@@ -1,4 +1,5 @@
 //! [`SocketStatistics`]: what the kernel has counted on a TCP connection. TCP hides the loss of packets from its users.
+//! [`limit_unsent_bytes`] keeps the kernel's queue short.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Weak};
@@ -73,3 +74,19 @@ fn tcp_info(socket: &OwnedFd) -> Option<Segments> {
 fn tcp_info(_: &OwnedFd) -> Option<Segments> {
     None
 }
+
+/// Limits the bytes that wait in the socket of a link. Bytes in flight are not limited.
+///
+/// The kernel would otherwise take megabytes of bulk data, which no other lane and no keep-alive ping could overtake.
+#[cfg(target_os = "linux")]
+pub(crate) fn limit_unsent_bytes(socket: &impl AsFd) {
+    /// The size of one coalesced write, so that a fast link stays busy until the next write.
+    const MAX_UNSENT_BYTES: u32 = 32 << 10;
+
+    if let Err(error) = socket2::SockRef::from(socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
+        tracing::debug!(%error, "cannot limit the unsent bytes of a link");
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn limit_unsent_bytes(_: &impl AsFd) {}

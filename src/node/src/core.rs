@@ -16,12 +16,12 @@ use consensusctl_engine::{
     ClientCall, CoreInput, CoreLoop, CoreOutput, Effects, Event, ExecutorWork, LogJob, ReplyChannel as _,
     SegmentJob, Sequencer,
 };
-use consensusctl_net::transport::{Gate, Inbox, InboxSender, Links, Received};
+use consensusctl_net::transport::{Gate, Inbox, InboxSender, LinkEvents, Links, Received};
 use consensusctl_telemetry::scene::{LogView, NodeInspection, Sample};
 use consensusctl_telemetry::{FaultFact, HealFact, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
@@ -37,6 +37,11 @@ use crate::tasks::rollback_markers::SharedCommits;
 /// How many inputs of one kind the core task processes in one iteration of its loop. This limits how long inputs of
 /// other kinds wait.
 const MAX_BATCH: usize = 1024;
+
+/// A timer that is this late shows that the node was not running. Timers of a running node are much more precise.
+const STALL_THRESHOLD: Duration = Duration::from_millis(10);
+/// How long the links may read their sockets after a stall, before a timer fires: the shortest possible sleep.
+const STALL_GRACE: Duration = Duration::from_millis(1);
 
 /// How many requests are traced in each pass of the core's loop. Under load, the trace then shows the whole path of a
 /// few requests instead of only the start of many.
@@ -112,11 +117,20 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             InputBatch { reports: Vec::new(), messages, refused: Vec::new(), requests: Vec::new() };
         // The deadline moves with most messages. Postponing a timer costs much less than replacing it.
         let mut timer = pin!(sleep_until(Instant::now()));
-        while wait_for_input(&mut inputs, &mut batch, timer.as_mut(), self.due()).await {
-            if self.batch_loop.waiting() > 1 {
+        let mut last_batch = Instant::now();
+        loop {
+            let due = self.due();
+            if !wait_for_input(&mut inputs, self.links.events(), &mut batch, timer.as_mut(), due).await {
+                return;
+            }
+            if due.is_some_and(|due| due.max(last_batch).elapsed() > STALL_THRESHOLD) {
+                // The timer must not blame a peer whose messages wait in a socket.
+                sleep(STALL_GRACE).await;
+            } else if self.batch_loop.waiting() > 1 {
                 // Under load, other links probably have something, too.
                 tokio::task::yield_now().await;
             }
+            last_batch = Instant::now();
             take_arrived(&mut inputs, &mut batch);
             self.gate.wait_until_open().await;
             if self.quarantine.has_begun() {
@@ -184,6 +198,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
         if let Some(index) = self.applied.take() {
             self.batch_loop.push_applied(index);
+        }
+        for (peer, event) in self.links.events().take() {
+            self.batch_loop.push_link_event(peer, event);
         }
         for (from, count) in batch.refused.drain(..) {
             self.batch_loop.push_refused(from, count);
@@ -441,6 +458,7 @@ fn log_decision<P: Wire>(decision: &TraceEvent) {
 /// Waits until something arrives or is due. Returns `false` when the node has ended.
 async fn wait_for_input<P: Protocol, M: StateMachine>(
     inputs: &mut Inputs<P, M>,
+    link_events: &LinkEvents,
     batch: &mut InputBatch<P, M>,
     mut timer: Pin<&mut Sleep>,
     due: Option<Instant>,
@@ -453,6 +471,7 @@ async fn wait_for_input<P: Protocol, M: StateMachine>(
         count = inputs.reports.recv_many(&mut batch.reports, MAX_BATCH) => if count == 0 { return false },
         count = inputs.messages.recv_many(&mut batch.messages, MAX_BATCH) => if count == 0 { return false },
         count = inputs.requests.recv_many(&mut batch.requests, 1) => if count == 0 { return false },
+        () = link_events.wait_for_transfer() => {}
         () = timer, if due.is_some() => {}
     }
     true

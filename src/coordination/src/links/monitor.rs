@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use consensusctl_core::transport::RoundTrip;
 use consensusctl_core::{Time, WallTime};
 use consensusctl_telemetry::{Latency, LinkReport, SILENCE_TIMEOUT};
 
@@ -25,6 +26,12 @@ const MIN_LOSSES: usize = 3;
 const BACKLOG_TIME: Duration = Duration::from_millis(500);
 /// How long a peer must be silent before it is assumed to be retransmitting unacknowledged TCP segments.
 const RETRANSMISSION_DELAY: Duration = Duration::from_millis(600);
+/// How long a round trip counts for the protocol's timers, which should soon recover from a slow spell.
+const TIMER_WINDOW: Duration = Duration::from_secs(2);
+/// The protocol learns of a round trip that has changed by more than one part in this many.
+const NOTICEABLE_PARTS: u32 = 8;
+/// The protocol learns of no smaller change of a round trip, because timers are no finer.
+const NOTICEABLE_CHANGE: Duration = Duration::from_millis(1);
 
 /// What a node sends to each peer several times a second.
 #[derive(Clone, Copy, Debug, Default)]
@@ -70,6 +77,8 @@ pub struct LinkMonitor {
     /// Samples are taken only while the peer's heartbeats are overdue, to tell whether packets still arrive.
     packets: Option<(u64, u64)>,
     packets_arrive: bool,
+    /// The round trips that the protocol has last learned of.
+    announced: RoundTrip,
 }
 
 impl LinkMonitor {
@@ -100,6 +109,26 @@ impl LinkMonitor {
         };
         self.samples.push_back(sample);
         sample.round_trip()
+    }
+
+    /// Returns the recent round trips for the protocol, if they differ noticeably from the last ones returned.
+    ///
+    /// Heartbeats that were queued during an outage do not count, because they show only the length of the outage.
+    pub fn take_changed_round_trip(&mut self, now: Time) -> Option<RoundTrip> {
+        if now.since(self.returned) < BACKLOG_TIME {
+            return None;
+        }
+        let recent = self.samples.iter().filter(|sample| now.since(sample.arrived) < TIMER_WINDOW);
+        let trips = recent.filter_map(ReceivedHeartbeat::round_trip);
+        let shortest = trips.clone().min()?;
+        let longest = trips.max()?;
+        let differs =
+            |old: Duration, new: Duration| old.abs_diff(new) > NOTICEABLE_CHANGE.max(old / NOTICEABLE_PARTS);
+        if !differs(self.announced.shortest, shortest) && !differs(self.announced.longest, longest) {
+            return None;
+        }
+        self.announced = RoundTrip { shortest, longest };
+        Some(self.announced)
     }
 
     /// The [echo](Heartbeat::echo) for a heartbeat to the peer.
@@ -181,6 +210,26 @@ mod tests {
             monitor.on_heartbeat(at(now), WallTime(now), heartbeat);
         }
         monitor
+    }
+
+    #[test]
+    fn the_protocol_learns_of_noticeable_changes_but_not_of_outages() {
+        let mut monitor = measure(|n| Some(if n < 80 { 500 } else { 50 }));
+        for (now, trip, expected) in [
+            (11_000, 50, Some((50, 50))),
+            (11_100, 53, None),
+            (11_200, 90, Some((50, 90))),
+            (30_000, 18_000, None),
+        ] {
+            let heartbeat = Heartbeat { echo: Some(at(now - trip)), ..Heartbeat::default() };
+            monitor.on_heartbeat(at(now), WallTime(now), heartbeat);
+            let changed = monitor.take_changed_round_trip(at(now));
+            assert_eq!(
+                changed.map(|it| (it.shortest.as_millis(), it.longest.as_millis())),
+                expected,
+                "at {now} ms"
+            );
+        }
     }
 
     #[test]

@@ -60,8 +60,9 @@ pub struct CoreLoop<P: Protocol, M: StateMachine, C, T> {
     reports: VecDeque<Event<P::Message>>,
     applied: Option<Index>,
     link_events: VecDeque<(NodeId, LinkEvent)>,
-    /// Whether the timer has had its turn in this batch.
-    is_timer_checked: bool,
+    /// Whether the timer had expired before the messages of this batch, and still awaits its turn; `None` until the
+    /// batch has checked. A timer that expires later waits for the messages of the next batch.
+    is_timer_waiting: Option<bool>,
     /// The number of invalid messages from each sender since the previous batch.
     refused: Vec<(NodeId, u64)>,
     messages: VecDeque<(Input<P::Message>, T)>,
@@ -84,7 +85,7 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
             reports: VecDeque::new(),
             applied: None,
             link_events: VecDeque::new(),
-            is_timer_checked: false,
+            is_timer_waiting: None,
             refused: Vec::new(),
             messages: VecDeque::new(),
             instructions: VecDeque::new(),
@@ -153,8 +154,9 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
 
     /// Returns the next input of the batch, or `None` at the end of the batch. `wall_time` reads the wall clock.
     ///
-    /// Reports come first, since other inputs may depend on them. Link events follow, since they may postpone a timer.
-    /// An expired timer comes next, so that a flood of messages cannot delay a heartbeat. Messages and requests follow.
+    /// Reports come first, since other inputs may depend on them. Link events and messages precede an expired
+    /// timer, which must not blame a peer whose message has arrived. A flood cannot delay a heartbeat that way, because
+    /// a batch is bounded, and nothing is sent before its end. Requests come last.
     pub fn next_input(
         &mut self,
         now: Time,
@@ -171,15 +173,17 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
         if let Some((peer, event)) = self.link_events.pop_front() {
             return untagged(Event::Input(Input::Link { peer, event }));
         }
-        let was_timer_checked = std::mem::replace(&mut self.is_timer_checked, true);
-        if !was_timer_checked && sequencer.deadline().is_some_and(|deadline| deadline <= now) {
-            return untagged(Event::Input(Input::Timeout));
-        }
+        let has_expired = |deadline: Time| deadline <= now;
+        let is_timer_waiting =
+            self.is_timer_waiting.get_or_insert_with(|| sequencer.deadline().is_some_and(has_expired));
         for (from, count) in self.refused.drain(..) {
             sequencer.note_refused(now, from, count);
         }
         if let Some((message, tag)) = self.messages.pop_front() {
             return Some(CoreInput { event: Event::Input(message), tag: Some(tag) });
+        }
+        if std::mem::take(is_timer_waiting) && sequencer.deadline().is_some_and(has_expired) {
+            return untagged(Event::Input(Input::Timeout));
         }
         untagged(Event::Input(self.next_request(wall_time, sequencer)?))
     }
@@ -225,7 +229,7 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
 
     /// Ends the batch, and passes each of its outputs to `emit`. The log comes first, because its sync takes longest.
     pub fn finish_batch(&mut self, mut emit: impl FnMut(CoreOutput<P, M, C>)) {
-        self.is_timer_checked = false;
+        self.is_timer_waiting = None;
         if !self.effects.log.is_empty() {
             emit(CoreOutput::Log(std::mem::take(&mut self.effects.log)));
         }

@@ -18,7 +18,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 use super::credentials::Admitted;
 use super::trust::Certified;
 use super::{Roles, ServerTls};
-use crate::socket::SocketStatistics;
+use crate::socket::{SocketStatistics, limit_unsent_bytes};
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with this
 /// byte.
@@ -100,6 +100,9 @@ pub async fn accept(stream: TcpStream, tls: &ServerTls, roles: Roles) -> io::Res
     {
         let refusal = CertificateError::Other(OtherError(Arc::new(ForeignAddress)));
         return Err(io::Error::other(rustls::Error::from(refusal)));
+    }
+    if is_member {
+        limit_unsent_bytes(socket);
     }
     let (socket, guard) = if is_member { SocketStatistics::of(socket) } else { Default::default() };
     let caller = PeerIdentity { addresses, is_encrypted: true, certificate, socket };

@@ -13,13 +13,17 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// How many bytes a peer may send on a whole connection before they are read: a full second on a fast link.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
 
+/// The size of the largest HTTP/2 frame, and of the largest TLS record.
+pub(super) const FRAME_BYTES: usize = 16 * 1024;
+
 /// The time limit for connecting, which bounds how long a silent host delays the next attempt.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a connection may be silent before it is probed. This matters only for hosts that vanish; the end of a
 /// process is noticed immediately.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long to wait for the reply to a keep-alive ping before the connection is closed.
+/// How long to wait for the reply to a keep-alive ping before the connection is closed. A ping overtakes bulk
+/// data, except for the few frames in the buffers of TLS and of the socket.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a host stands for all interfaces, as `0.0.0.0` and `[::]` do.

@@ -15,6 +15,7 @@ use super::connection::acceptor::Acceptor;
 use super::connection::dial::{BadAddress, Dialer, Dialing};
 use super::connection::probe::ProbeService;
 use super::connection::server::{PeerServer, SharedLinks};
+use super::events::LinkEvents;
 use super::faults::LinkFaults;
 use super::faults::filter::LinkContext;
 use super::faults::gate::Gate;
@@ -59,6 +60,7 @@ pub struct Links<P: Wire> {
     shared: Arc<SharedLinks<P>>,
     server: PeerServer<P>,
     acceptor: Acceptor,
+    events: Arc<LinkEvents>,
     credentials: Credentials,
     addresses: AddressBook,
     sender: watch::Sender<Sender>,
@@ -71,7 +73,9 @@ impl<P: Wire> Links<P> {
     pub fn start(setup: LinkSetup<P>) -> Self {
         let LinkSetup { me, cluster_id, hints, credentials, keys, handshake, checker, inbox, .. } = setup;
         let identity = Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys };
-        let context = LinkContext::new(setup.gate, setup.faults, setup.recorder);
+        let events = Arc::new(LinkEvents::default());
+        let mut context = LinkContext::new(setup.gate, setup.faults, setup.recorder);
+        context.events = Some(Arc::clone(&events));
         let clients = Arc::new(ClientStreams::new(setup.clients, &context, checker.clone(), inbox.clone()));
         let peers = Peers::new(context, checker, inbox);
         let shared = Arc::new(SharedLinks { identity, peers, clients, handshake });
@@ -81,6 +85,7 @@ impl<P: Wire> Links<P> {
             shared,
             server,
             acceptor,
+            events,
             credentials,
             addresses: AddressBook::new(me, hints),
             sender: watch::Sender::default(),
@@ -166,6 +171,11 @@ impl<P: Wire> Links<P> {
     /// Accepts the connections to this replica's port.
     pub fn acceptor(&self) -> Acceptor {
         self.acceptor.clone()
+    }
+
+    /// What the links to peers have observed, for the protocol.
+    pub fn events(&self) -> &LinkEvents {
+        &self.events
     }
 
     /// The traffic on these links so far.

@@ -24,6 +24,9 @@
 //! open on the message's lane: several processes may share a key, and all of them get the message unless its receiver
 //! is known (`Wire::incarnation`). If there is no such stream, the message is lost.
 //!
+//! Links between replicas also report slow transfers and round trips, as [`LinkEvents`]. Nothing is reported through a
+//! partition, a cut or a pause.
+//!
 //! A protocol implements [`Wire`](consensusctl_core::transport::Wire),
 //! which names its RPCs and converts messages to and from bytes. Nothing in this module
 //! depends on a particular protocol.
@@ -42,7 +45,7 @@
 //!    lane, each with its own small queue: one more ends the oldest.
 //! 5. [`LinkFaults`] apply to each message between replicas when it leaves and again when it arrives, on connections
 //!    that stay open. A partition that is set on only one side is therefore complete, and also affects messages that
-//!    are already queued.
+//!    are already queued. A stream whose message has partly passed a throttle stalls until the partition heals.
 //! 6. Each sender has its own queue of arrived messages, bounded in messages and bytes. The queues are drained
 //!    round-robin, and only one message per sender is checked at a time. A sender that floods the replica delays only
 //!    itself.
@@ -69,6 +72,7 @@ mod codec;
 mod connection;
 mod counters;
 mod endpoint;
+mod events;
 mod faults;
 mod handshake;
 mod links;
@@ -80,6 +84,7 @@ pub use connection::coalescing::{CoalescingWriter, Connector};
 pub use connection::dial::BadAddress;
 pub use consensusctl_core::transport::MAX_MESSAGE_BYTES;
 pub use endpoint::{MAX_MEMBER_CALLS, is_valid_address, is_wildcard};
+pub use events::LinkEvents;
 pub use faults::gate::Gate;
 pub use faults::{Direction, Effect, LinkFaults, Rule};
 pub use handshake::SharedHandshake;

@@ -10,7 +10,7 @@ use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
-use crate::socket::SocketStatistics;
+use crate::socket::{SocketStatistics, limit_unsent_bytes};
 
 /// How many bytes may be buffered before they are sent: about two of the largest frames that the HTTP/2 library sends.
 const BUFFER_BYTES: usize = 32 << 10;
@@ -114,8 +114,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+        // While the socket is full, further flushes must wait for the socket instead of waking the task.
+        let flushed = ready!(Pin::new(&mut self.stream).poll_flush(context));
         self.before = 0;
-        Pin::new(&mut self.stream).poll_flush(context)
+        Poll::Ready(flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -142,7 +144,8 @@ impl Connector {
         Self(connector, watch::Sender::default())
     }
 
-    /// The statistics of the connector's latest connection.
+    /// The statistics of the connector's latest connection. While the receiver lives, new connections count as links
+    /// between replicas, whose unsent bytes are limited.
     pub(crate) fn statistics(&self) -> watch::Receiver<SocketStatistics> {
         self.1.subscribe()
     }
@@ -163,6 +166,7 @@ impl Service<Uri> for Connector {
         Box::pin(async move {
             let mut stream = CoalescingWriter::dialed(connecting.await?.into_inner());
             if !watched.is_closed() {
+                limit_unsent_bytes(stream.get_ref());
                 let statistics;
                 (statistics, stream.statistics) = SocketStatistics::of(stream.get_ref());
                 watched.send_replace(statistics);

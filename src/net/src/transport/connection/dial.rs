@@ -24,12 +24,14 @@ use tonic::{Code, Request, Status};
 use super::coalescing::Connector;
 use super::probe::Prober;
 use crate::framing::Undecoded;
+use crate::socket::SocketStatistics;
 use crate::tls::{self, ClientTls, Credentials};
 use crate::transport::codec::LaneCodec;
 use crate::transport::endpoint::{self, CONNECT_TIMEOUT};
 use crate::transport::handshake::heartbeats::Sender;
 use crate::transport::handshake::metadata::{is_removal, write_stream_number};
 use crate::transport::handshake::{SharedHandshake, introduce};
+use crate::transport::streams::outlet::WithOutlet;
 use crate::transport::streams::peer::Peer;
 
 /// The backoff between attempts to connect to a peer.
@@ -149,7 +151,8 @@ impl<P: Wire> Dialer<P> {
         let (address, endpoint) = &self.addresses[0];
         let connector = Connector::new(CONNECT_TIMEOUT);
         let Some((handshake, credentials, sender)) = &self.replica else {
-            return Ok(self.run_lanes(&self.open(endpoint, connector).await?).await);
+            let channel = self.open(endpoint, connector).await?;
+            return Ok(self.run_lanes(&channel, &SocketStatistics::default()).await);
         };
         let (endpoint, distrusted) =
             credentials.to_node(peer, endpoint.clone()).map_err(|error| Status::internal(explain(&error)))?;
@@ -165,14 +168,16 @@ impl<P: Wire> Dialer<P> {
         self.peer.heartbeats.set_dial_error(None);
         let link = self.peer.context();
         let socket = socket.borrow().clone();
-        let beating =
-            prober.beat(Arc::clone(&self.peer.heartbeats).outgoing(link.clone(), sender.clone(), socket));
+        let heartbeats =
+            Arc::clone(&self.peer.heartbeats).outgoing(link.clone(), sender.clone(), socket.clone());
+        let beating = prober.beat(heartbeats);
         Ok(tokio::select! {
             biased;
             () = distrusted => Status::unavailable("the peer's certificate must be checked again"),
-            why = self.run_lanes(&channel) => why,
+            why = self.run_lanes(&channel, &socket) => why,
             why = prober.probe(link) => why,
             why = beating => why,
+            never = self.peer.unsent.watch(link) => match never {},
         })
     }
 
@@ -185,10 +190,16 @@ impl<P: Wire> Dialer<P> {
     }
 
     /// Runs one stream (lane) for each of the protocol's RPCs. Returns as soon as any stream ends, with the reason.
-    async fn run_lanes(&self, channel: &Channel) -> Status {
+    async fn run_lanes(&self, channel: &Channel, socket: &SocketStatistics) -> Status {
         let mut lanes = JoinSet::new();
         for number in self.peer.lanes.iter().copied() {
-            lanes.spawn(run_lane(Arc::clone(&self.peer), self.identity.clone(), channel.clone(), number));
+            lanes.spawn(run_lane(
+                Arc::clone(&self.peer),
+                self.identity.clone(),
+                channel.clone(),
+                socket.clone(),
+                number,
+            ));
         }
         match lanes.join_next().await {
             Some(Ok(why)) if why.code() == Code::Unimplemented => {
@@ -243,6 +254,7 @@ async fn run_lane<P: Wire>(
     peer: Arc<Peer<P>>,
     identity: Identity,
     channel: Channel,
+    socket: SocketStatistics,
     number: usize,
 ) -> Status {
     let stream = rand::random();
@@ -254,6 +266,7 @@ async fn run_lane<P: Wire>(
     let path = PathAndQuery::try_from(path).expect("the names of a service and its RPCs make a path");
     let incoming = Lane::Response(number);
     let codec = LaneCodec::<P>::new(incoming, Arc::clone(&peer.context().counters));
+    let channel = WithOutlet(channel, peer.outlet(Lane::Request(number)));
     let mut client = tonic::client::Grpc::new(Undecoded(channel));
     if let Err(error) = client.ready().await {
         return Status::unavailable(explain(&error));
@@ -262,7 +275,8 @@ async fn run_lane<P: Wire>(
         Ok(response) => {
             peer.refusals.accepted_by(peer.context().peer);
             let _open = peer.count_open_lane();
-            let (_, _, extensions) = response.into_parts();
+            let (_, _, mut extensions) = response.into_parts();
+            extensions.insert(socket);
             peer.receiver.read_stream(&extensions, incoming, stream, |_| {}).await
         }
         Err(status) => status,

@@ -20,6 +20,7 @@ use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
 use crate::transport::handshake::{SharedHandshake, UNVERSIONED, is_versioned};
 use crate::transport::streams::clients::{ClientProcess, ClientStreams};
+use crate::transport::streams::outlet::Outlet;
 use crate::transport::streams::peer::{OutgoingStream, Peer};
 use crate::transport::streams::peers::Peers;
 
@@ -155,7 +156,9 @@ impl<P: Wire> PeerServer<P> {
             older.abort();
         }
         peer.retry_now.notify_one();
-        Ok(Response::new(outgoing))
+        let mut response = Response::new(outgoing);
+        response.extensions_mut().insert(peer.outlet(Lane::Response(lane)));
+        Ok(response)
     }
 
     fn accept_client(
@@ -239,7 +242,11 @@ impl<P: Wire> Service<http::Request<Body>> for PeerServer<P> {
         let (mut parts, body) = request.into_parts();
         let empty = divert(body, &mut parts.extensions);
         let request = http::Request::from_parts(parts, empty);
-        Box::pin(async move { Ok(Grpc::new(codec).streaming(LaneCall { server, number }, request).await) })
+        Box::pin(async move {
+            let mut response = Grpc::new(codec).streaming(LaneCall { server, number }, request).await;
+            let Some(outlet) = response.extensions_mut().remove::<Outlet>() else { return Ok(response) };
+            Ok(response.map(|body| outlet.wrap(body)))
+        })
     }
 }
 

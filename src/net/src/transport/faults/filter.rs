@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use consensusctl_core::transport::LinkEvent;
 use consensusctl_core::{Message, NodeId};
 use consensusctl_telemetry::{MessageId, MessageRecord, RawEvent, Recorder};
 use rand::SeedableRng;
@@ -18,6 +19,7 @@ use super::gate::Gate;
 use super::run_state::RunState;
 use super::{Direction, FaultState, LinkFaults, MessageInfo};
 use crate::transport::counters::TransportCounters;
+use crate::transport::events::LinkEvents;
 
 /// How many messages an injected delay can hold back on one stream. At this limit, the stream takes no new messages
 /// until a delayed message is due.
@@ -35,6 +37,8 @@ pub(crate) struct LinkContext {
     pub(crate) faults: LinkFaults,
     pub(crate) counters: Arc<TransportCounters>,
     pub(crate) recorder: Recorder,
+    /// Receives the events of the link; `None` if one end is a client.
+    pub(crate) events: Option<Arc<LinkEvents>>,
 }
 
 impl LinkContext {
@@ -46,6 +50,20 @@ impl LinkContext {
             faults,
             counters: Arc::default(),
             recorder,
+            events: None,
+        }
+    }
+
+    /// Passes an event to the protocol. A transfer is not reported while its link is cut, or the node is paused.
+    pub(crate) fn report(&self, event: LinkEvent) {
+        let is_stalled = |direction| self.run_state.is_paused() || self.faults.is_cut(self.peer, direction);
+        let is_hidden = match event {
+            LinkEvent::Arriving { .. } => is_stalled(Direction::In),
+            LinkEvent::Queued { .. } => is_stalled(Direction::Out),
+            LinkEvent::RoundTrip(_) => false,
+        };
+        if !is_hidden && let Some(events) = &self.events {
+            events.push(self.peer, event);
         }
     }
 }

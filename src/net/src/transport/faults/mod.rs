@@ -2,6 +2,7 @@
 
 pub(crate) mod filter;
 pub(crate) mod gate;
+pub(crate) mod pacer;
 pub(crate) mod probes;
 pub(crate) mod run_state;
 
@@ -61,6 +62,9 @@ pub enum Effect {
         by: Duration,
     },
     /// Each stream is limited to this many bytes per second.
+    ///
+    /// A throttle on all outgoing messages paces their bytes, like a narrow link. Any other throttle holds each message
+    /// as a whole, so that other kinds can overtake the message.
     Throttle {
         /// The rate limit of each stream; 0 counts as 1.
         bytes_per_second: u64,
@@ -68,6 +72,17 @@ pub enum Effect {
 }
 
 impl Rule {
+    /// Whether the rule applies to every message between this node and `peer` in `direction`.
+    fn covers(&self, peer: NodeId, direction: Direction) -> bool {
+        self.kind.is_none() && self.matches(MessageInfo { peer, direction, kind: "", size: 0 })
+    }
+
+    /// The rate at which the rule paces the bytes to `peer`; `None` if the rule acts on whole messages.
+    fn paced_rate(&self, peer: NodeId) -> Option<u64> {
+        let Effect::Throttle { bytes_per_second } = self.effect else { return None };
+        self.covers(peer, Direction::Out).then_some(bytes_per_second.max(1))
+    }
+
     fn matches(&self, info: MessageInfo) -> bool {
         self.peer.is_none_or(|peer| peer == info.peer)
             && self.direction.is_none_or(|direction| direction == info.direction)
@@ -147,6 +162,28 @@ impl LinkFaults {
         !self.are_clear() && self.read(|faults| faults.blocked.contains(&peer))
     }
 
+    /// Whether every message between this node and `peer` in `direction` is lost.
+    fn is_cut(&self, peer: NodeId, direction: Direction) -> bool {
+        if self.are_clear() {
+            return false;
+        }
+        let cuts = |rule: &Rule| {
+            rule.covers(peer, direction) && matches!(rule.effect, Effect::Drop(share) if share >= 1.0)
+        };
+        self.read(|faults| faults.blocked.contains(&peer) || faults.rules.iter().any(cuts))
+    }
+
+    /// The bytes per second of each stream to `peer`; `None` without a limit. The times of several throttles add up.
+    pub(super) fn paced_rate(&self, peer: NodeId) -> Option<u64> {
+        if self.are_clear() {
+            return None;
+        }
+        let seconds_per_byte: f64 = self.read(|faults| {
+            faults.rules.iter().filter_map(|rule| rule.paced_rate(peer)).map(|rate| 1.0 / rate as f64).sum()
+        });
+        (seconds_per_byte > 0.0).then(|| (seconds_per_byte.recip().round() as u64).max(1))
+    }
+
     /// Decides whether, when and how often a message is delivered.
     pub(super) fn delivery(&self, info: MessageInfo, now: Instant, state: &mut FaultState) -> Delivery {
         self.read(|faults| {
@@ -155,6 +192,9 @@ impl LinkFaults {
                 delivery.copies = 0;
             }
             for rule in faults.rules.iter().filter(|rule| rule.matches(info)) {
+                if info.direction == Direction::Out && rule.paced_rate(info.peer).is_some() {
+                    continue;
+                }
                 delivery.apply(rule.effect, info.size, state);
                 if matches!(rule.effect, Effect::Throttle { .. }) && !state.throttles.contains(rule) {
                     state.throttles.push(rule.clone());

@@ -8,8 +8,10 @@ use std::time::{Duration, SystemTime};
 
 use consensusctl_coordination::{Heartbeat, LinkMonitor};
 use consensusctl_core::text::one_line;
+use consensusctl_core::transport::LinkEvent;
 use consensusctl_core::{NodeId, Time, WallTime};
 use consensusctl_telemetry::{Advertised, DialError, Histogram, LinkReport};
+use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -148,22 +150,23 @@ impl Heartbeats {
     pub(crate) async fn receive(
         &self,
         link: &LinkContext,
-        mut stream: Streaming<pb::Heartbeat>,
+        stream: Streaming<pb::Heartbeat>,
         socket: SocketStatistics,
     ) -> Result<(), Status> {
         self.incoming.send_replace(socket);
         let mut replaced = self.incoming.subscribe();
         self.lock().0.monitor.on_connected();
+        let mut arriving = with_faults(stream, link);
         for count in 1.. {
             let heartbeat = tokio::select! {
-                heartbeat = stream.message() => heartbeat?,
+                heartbeat = arriving.next() => heartbeat.transpose()?,
                 _ = replaced.changed() => None,
             };
             let (Some(heartbeat), true) = (heartbeat, link.run_state.wait_until_running().await) else {
                 break;
             };
-            if apply_faults(link, Direction::In).await.is_ok() {
-                self.note(heartbeat);
+            if let Some(heartbeat) = heartbeat {
+                self.note(link, heartbeat);
             }
             if count % MAX_BURST == 0 {
                 sleep(HEARTBEAT_INTERVAL / 4).await;
@@ -172,7 +175,7 @@ impl Heartbeats {
         Ok(())
     }
 
-    fn note(&self, heartbeat: pb::Heartbeat) {
+    fn note(&self, link: &LinkContext, heartbeat: pb::Heartbeat) {
         let pb::Heartbeat {
             number,
             sent_us,
@@ -197,12 +200,29 @@ impl Heartbeats {
         if let Some(round_trip) = state.monitor.on_heartbeat(now, wall_time(), heartbeat) {
             self.round_trips.add(round_trip);
         }
+        if let Some(round_trip) = state.monitor.take_changed_round_trip(now) {
+            link.report(LinkEvent::RoundTrip(round_trip));
+        }
         state.applied = applied;
         state.advertised = Advertised {
             name: name.as_deref().map(one_line),
             client_address: client_address.filter(|it| is_valid_address(it)),
         };
     }
+}
+
+/// Applies the injected faults to incoming heartbeats. A lost heartbeat becomes `None`.
+///
+/// The delays run concurrently. Otherwise, delays that exceed the interval between heartbeats would add up.
+fn with_faults(
+    heartbeats: Streaming<pb::Heartbeat>,
+    link: &LinkContext,
+) -> BoxStream<'_, Result<Option<pb::Heartbeat>, Status>> {
+    let deliver = move |heartbeat: Result<pb::Heartbeat, Status>| async move {
+        let arrives = apply_faults(link, Direction::In).await.is_ok();
+        heartbeat.map(|heartbeat| arrives.then_some(heartbeat))
+    };
+    heartbeats.map(deliver).buffered(MAX_DELAYED).boxed()
 }
 
 fn wall_time() -> WallTime {

@@ -89,7 +89,7 @@ impl<P: Wire> ClientStreams<P> {
         checker: P::Checker,
         inbox: InboxSender<P::Message>,
     ) -> Self {
-        let context = LinkContext { faults: LinkFaults::new(0), ..context.clone() };
+        let context = LinkContext { faults: LinkFaults::new(0), events: None, ..context.clone() };
         let streams = Streams {
             key_changes: KeyChanges::new(),
             receivers: BTreeMap::new(),

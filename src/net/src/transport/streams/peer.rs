@@ -8,6 +8,7 @@ use consensusctl_core::transport::{Lane, PEER_QUEUE, Wire, fits_peer_budget};
 use tokio::sync::Notify;
 
 use super::inbox::InboxSender;
+use super::outlet::{Outlet, UnsentChunks};
 use super::queue::{Drain, Queue, StreamGuard};
 use super::receiver::MessageReceiver;
 use crate::transport::faults::Direction;
@@ -35,6 +36,7 @@ pub(crate) struct Peer<P: Wire> {
     /// back.
     address: Mutex<Option<String>>,
     pub(crate) heartbeats: Arc<Heartbeats>,
+    pub(crate) unsent: Arc<UnsentChunks>,
 }
 
 /// The outgoing messages of one stream.
@@ -59,6 +61,7 @@ impl<P: Wire> Peer<P> {
             reports_removal: AtomicBool::new(false),
             address: Mutex::default(),
             heartbeats: Arc::new(Heartbeats::new()),
+            unsent: Arc::default(),
             lanes,
             receiver: MessageReceiver::new(context, checker, inbox),
         }
@@ -105,6 +108,11 @@ impl<P: Wire> Peer<P> {
     ) -> (OutgoingStream<P::Message>, StreamGuard<P::Message>) {
         let (drain, guard) = self.queue(lane).open();
         (Filtered::new(drain, self.context().clone(), Direction::Out, lane.number(), stream), guard)
+    }
+
+    /// The outlet for the encoded messages of `lane`.
+    pub(crate) fn outlet(&self, lane: Lane) -> Outlet {
+        Outlet { link: self.context().clone(), lane, unsent: Arc::clone(&self.unsent) }
     }
 
     /// Whether all streams that this replica opens are up.

@@ -12,8 +12,11 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::{Extensions, Status};
 
+use super::arrival::read_message;
 use super::inbox::{Closed, InboxSender, Received};
 use crate::MessageReader;
+use crate::socket::SocketStatistics;
+use crate::tls::PeerIdentity;
 use crate::transport::MAX_MESSAGE_BYTES;
 use crate::transport::codec::LaneCodec;
 use crate::transport::faults::Direction;
@@ -75,7 +78,10 @@ impl<P: Wire> MessageReceiver<P> {
         inspect: impl FnMut(&P::Message) + Send,
     ) -> Status {
         let (reader, ahead) = MessageReader::take(extensions, self.share_of_backlog());
-        let arriving = Box::pin(TryStreamExt::inspect_ok(self.messages(reader, lane), inspect));
+        let accepted = extensions.get::<PeerIdentity>().map(|caller| &caller.socket);
+        let dialed = extensions.get::<SocketStatistics>();
+        let socket = accepted.or(dialed).cloned().unwrap_or_default();
+        let arriving = Box::pin(TryStreamExt::inspect_ok(self.messages(reader, lane, &socket), inspect));
         ahead.during(self.deliver_all(arriving, lane, stream)).await
     }
 
@@ -97,13 +103,19 @@ impl<P: Wire> MessageReceiver<P> {
 
     /// Returns the decoded messages of a stream. A large message counts towards the sender's [`ARRIVING_BYTES`] until
     /// the next message is requested.
-    fn messages(&self, reader: MessageReader, lane: Lane) -> BoxStream<'_, Result<P::Message, Status>> {
+    fn messages<'a>(
+        &'a self,
+        reader: MessageReader,
+        lane: Lane,
+        socket: &'a SocketStatistics,
+    ) -> BoxStream<'a, Result<P::Message, Status>> {
         let codec = LaneCodec::<P>::new(lane, Arc::clone(&self.context.counters));
         Box::pin(try_unfold((reader, codec, None), move |(mut reader, codec, previous)| async move {
             drop(previous);
             let length = reader.next_length(MAX_MESSAGE_BYTES).await?;
             let reserved = self.reserve(length).await?;
-            let message = codec.decode_message(reader.read(length).await?)?;
+            let encoded = read_message(&mut reader, length, &self.context, lane, socket).await?;
+            let message = codec.decode_message(encoded)?;
             Ok(Some((message, (reader, codec, reserved))))
         }))
     }

@@ -6,3 +6,4 @@ mod faults;
 mod links;
 mod refusals;
 mod rig;
+mod transfers;
