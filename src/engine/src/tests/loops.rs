@@ -1,6 +1,9 @@
 //! The decisions of the loops that affect only latency, so that no invariant of the simulator judges them.
 
-use consensusctl_core::{Pressure, RecordRequest, Role, Shortage, SnapshotSize, TraceEvent};
+use consensusctl_core::transport::{Lane, LinkEvent, Wire};
+use consensusctl_core::{
+    Checked, Pressure, Protocol as _, RecordRequest, Role, Shortage, SnapshotSize, TraceEvent,
+};
 
 use super::*;
 
@@ -20,7 +23,7 @@ pub(super) fn at_ms(ms: u64) -> Time {
 }
 
 #[test]
-fn a_batch_has_reports_first_then_one_timeout_then_requests() {
+fn a_batch_has_reports_first_then_link_events_and_messages_then_one_timeout_then_requests() {
     let mut sequencer = Replica::open(&FaultyDisk::new()).unwrap().stages.sequencer;
     let now = sequencer.deadline().unwrap();
     let ids = RequestIds::new(NodeId(1), 1);
@@ -30,12 +33,19 @@ fn a_batch_has_reports_first_then_one_timeout_then_requests() {
     }
     core.collect(&mut Effects { barrier: true, ..Effects::default() });
     core.push_instruction(Input::TransferLeadership(None));
+    let lane = Lane::Request(0);
+    let vote_request = <Raft as Wire>::decode(lane, Bytes::new()).unwrap();
+    let checked = Checked::new::<Raft>(&sequencer.protocol().checker(), NodeId(2), vote_request).unwrap();
+    core.push_message(NodeId(2), checked, ());
+    core.push_link_event(NodeId(2), LinkEvent::Queued { lane });
     core.push_applied(Index(1));
     core.push_report(Input::Durable(Lsn(1)).into());
 
     let mut next = || core.next_input(now, WallTime::default, &mut sequencer).map(|input| input.event);
     assert!(matches!(next(), Some(Event::Input(Input::Durable(_)))));
     assert!(matches!(next(), Some(Event::Input(Input::Applied { .. }))));
+    assert!(matches!(next(), Some(Event::Input(Input::Link { .. }))));
+    assert!(matches!(next(), Some(Event::Input(Input::Message { .. }))));
     assert!(matches!(next(), Some(Event::Input(Input::Timeout))));
     assert!(matches!(next(), Some(Event::Input(Input::TransferLeadership(_)))));
     assert!(matches!(next(), Some(Event::Input(Input::Propose(awaited))) if awaited.len() == 2));

@@ -105,7 +105,10 @@ async fn a_round_trip_includes_a_delay_once_even_if_heartbeats_are_more_frequent
     for direction in [Direction::Out, Direction::In] {
         let (one, _two, _cluster) = pair().await;
         one.faults.set_rules(vec![rule(direction, Effect::Delay { by, jitter: Duration::ZERO })]);
-        let is_measured = |event| matches!(event, LinkEvent::RoundTrip(trip) if trip.shortest >= by && trip.longest < 3 * by);
+        let is_measured = |event| match event {
+            LinkEvent::RoundTrip(trip) => trip.shortest >= by && trip.longest < 3 * by,
+            _ => false,
+        };
         until("measured", || has_reported(&one, is_measured)).await;
     }
 }
