@@ -11,7 +11,8 @@ pub struct Options {
     /// How long a call may take in total. Under BFT, a range gets up to a second more for every 4 MiB of its result.
     pub timeout: Duration,
     /// How long the first attempt of a call may take before another node is tried, if the call can be repeated. After
-    /// an attempt without an answer, the next attempt may take twice as long.
+    /// an attempt without an answer, the next attempt may take twice as long. A write gets a second more for every
+    /// 250 kB.
     pub attempt_timeout: Duration,
     /// Whether writes belong to a session, which makes them safe to repeat. The first write opens the session.
     pub sessions: bool,

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use consensusctl_kv::{Change, Changes, Compacted, KeyRange};
 use consensusctl_net::{MessageReader, Undecoded};
 use prost::Message as _;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -50,6 +50,10 @@ const MAX_REVISION_BYTES: usize = 256 << 20;
 /// How long a node may leave a request for progress unanswered, or stay at an old revision, before the node counts as
 /// failed.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many bytes of an incomplete response count as a sign of life. On a narrow link, a large response takes longer
+/// than [`SILENCE_TIMEOUT`], and would take as long again from another node.
+const SIGN_OF_LIFE_BYTES: usize = 64 << 10;
 
 /// How often to ask a node up to which revision it has reported everything.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -222,11 +226,13 @@ async fn report_changes(
     let mut rest = Vec::new();
     let mut rest_bytes = 0;
     loop {
-        let mut arriving = pin!(next_response(&mut responses, budget, rest_bytes));
+        let sign_of_life = Notify::new();
+        let mut arriving = pin!(next_response(&mut responses, budget, rest_bytes, &sign_of_life));
         let response = loop {
             tokio::select! {
                 response = &mut arriving => break response?,
                 _ = progress.tick() => send(requests, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+                () = sign_of_life.notified() => silence = Instant::now() + SILENCE_TIMEOUT,
                 () = sleep_until(silence) => return Err(silent().into()),
                 () = reports.closed() => return Err(Ended::Dropped),
             }
@@ -261,13 +267,32 @@ async fn next_response(
     responses: &mut MessageReader,
     budget: &WatchBudget,
     held: usize,
+    sign_of_life: &Notify,
 ) -> Result<pb::WatchResponse, Status> {
     let length = responses.next_length(MAX_RESPONSE_BYTES).await?;
     budget.wait_for(held + length).await;
-    let encoded = responses.read(length).await?;
+    let encoded = read_in_parts(responses, length, sign_of_life).await?;
     let events = check_items::<pb::WatchResponse>(&encoded)?;
     budget.wait_for(held + length + events * size_of::<Change>()).await;
     pb::WatchResponse::decode(encoded).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Reads a message of `length` bytes, and notifies `sign_of_life` after each part of a large message.
+async fn read_in_parts(
+    responses: &mut MessageReader,
+    length: usize,
+    sign_of_life: &Notify,
+) -> Result<Bytes, Status> {
+    if length <= SIGN_OF_LIFE_BYTES {
+        return responses.read(length).await;
+    }
+    let mut message = Vec::with_capacity(length);
+    while message.len() < length {
+        let part = responses.read(SIGN_OF_LIFE_BYTES.min(length - message.len())).await?;
+        message.extend_from_slice(&part);
+        sign_of_life.notify_one();
+    }
+    Ok(message.into())
 }
 
 /// Copies the keys and values of `change` into allocations of their own.

@@ -303,10 +303,10 @@ impl AnyNode {
         send: impl Fn(Connection, Request<R>) -> F,
     ) -> Result<T, Error>
     where
-        R: Clone,
+        R: Clone + prost::Message,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let timeouts = self.timeouts();
+        let timeouts = self.timeouts().for_request_of(prost::Message::encoded_len(&request));
         let with = |tag: Option<SessionTag>| {
             let retry = Retry::of(&op, tag.is_some());
             let request = &request;

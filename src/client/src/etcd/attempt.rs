@@ -18,6 +18,10 @@ use crate::proto::{Execution, Reason, leader_of, outcome_of, reason_of};
 /// The longest time that a call or an attempt may take, so that deadlines do not overflow.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 
+/// The rate at which a write is expected to be replicated, in bytes per second. A leader reaches about this rate if it
+/// sends 5 Mbit/s to two peers together.
+const SLOW_REPLICATION_RATE: u32 = 250_000;
+
 /// The nodes of a cluster, and which one to try first.
 #[derive(Debug)]
 pub(crate) struct Nodes {
@@ -48,6 +52,14 @@ pub(crate) struct Timeouts {
     ///
     /// The timeout doubles after an attempt that gets no answer.
     pub(crate) attempt: Duration,
+}
+
+impl Timeouts {
+    /// Lengthens the attempts by the time that `bytes` take on narrow links. An earlier retry would only add load.
+    pub(crate) fn for_request_of(self, bytes: usize) -> Self {
+        let transfer_time = Duration::from_secs(bytes as u64) / SLOW_REPLICATION_RATE;
+        Self { attempt: self.attempt + transfer_time, ..self }
+    }
 }
 
 /// The failed attempts of a call so far, for the text of its error.

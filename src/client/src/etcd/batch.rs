@@ -81,7 +81,8 @@ impl AnyNode {
         };
         if commands.iter().all(is_safe_to_repeat) {
             // Leaves time for other nodes.
-            timeouts.deadline = timeouts.deadline.min(Instant::now() + timeouts.attempt);
+            let attempt = timeouts.for_request_of(prost::Message::encoded_len(&request)).attempt;
+            timeouts.deadline = timeouts.deadline.min(Instant::now() + attempt);
         }
         let mut outcomes = match self.nodes.call(Retry::IfNotExecuted, timeouts, send).await {
             Ok(response) if response.results.len() == request.commands.len() => {
