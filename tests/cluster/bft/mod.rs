@@ -4,3 +4,4 @@ mod byzantine;
 mod evidence;
 mod gateway;
 mod kv;
+mod turns;

@@ -51,10 +51,9 @@ const SETTINGS: &str = "\
     pbft.request_timer_ms         20000      60000
     pbft.view_change_timer_ms     20000      60000
     pbft.max_timer_ms             20000      600000
-    pbft.slow_primary_ms          0          30000
     pbft.client_retry_ms          2000       10000
     pbft.status_interval_ms       500        1000
-    pbft.max_in_flight            1          256
+    pbft.max_in_flight            0          256
     pbft.max_pending_requests     1          1000000
     pbft.max_pending_bytes        16777216   4294967296
     pbft.max_client_requests      1          1000000

@@ -41,7 +41,7 @@ pub enum CoreOutput<P: Protocol, M: StateMachine, C> {
     Answers(Vec<(C, M::Reply)>),
     /// A rejection to send to a client.
     Reject(C, Rejection),
-    /// The replica has learned of a new leader, or of a new epoch of the same leader.
+    /// The replica has learned of a new leader, or of a new epoch of the same leader. Planned turns are left out.
     LeaderChanged,
     /// A decision of the protocol, for the node's log.
     Decision(TraceEvent),
@@ -75,6 +75,26 @@ pub struct CoreLoop<P: Protocol, M: StateMachine, C, T> {
     effects: Effects<P, M>,
     /// The last known leader, and its epoch.
     leader: Option<(NodeId, Epoch)>,
+    planned_turns: PlannedTurns,
+}
+
+/// Tells planned turns of the leaders from other changes, by the protocol's count of planned epochs.
+#[derive(Debug, Default)]
+struct PlannedTurns {
+    /// The protocol's count; `None` if the epoch may have changed since the count was read.
+    reported: Option<u64>,
+    /// How much of the count belongs to earlier changes of the leader.
+    used: u64,
+}
+
+impl PlannedTurns {
+    /// Whether planned turns explain the whole step from the epoch `old` to the epoch `new`.
+    fn explain(&mut self, old: Epoch, new: Epoch) -> bool {
+        let step = new.0.saturating_sub(old.0);
+        let planned = self.reported.unwrap_or_default().saturating_sub(self.used).min(step);
+        self.used += planned;
+        step > 0 && planned == step
+    }
 }
 
 impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> {
@@ -94,6 +114,7 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
             waiting: BTreeMap::new(),
             effects: Effects::default(),
             leader: None,
+            planned_turns: PlannedTurns::default(),
         }
     }
 
@@ -163,6 +184,7 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
         wall_time: impl FnOnce() -> WallTime,
         sequencer: &mut Sequencer<P, M>,
     ) -> Option<CoreInput<P, T>> {
+        self.planned_turns.reported.get_or_insert_with(|| sequencer.status().planned_epochs);
         let untagged = |event| Some(CoreInput { event, tag: None });
         if let Some(report) = self.reports.pop_front() {
             return untagged(report);
@@ -224,6 +246,9 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
         append(&mut batch.answered, answered);
         batch.barrier |= std::mem::take(barrier);
         append(&mut batch.rejected, rejected);
+        if trace.iter().any(|event| matches!(event, TraceEvent::Follows { .. } | TraceEvent::Became { .. })) {
+            self.planned_turns.reported = None;
+        }
         append(&mut batch.trace, trace);
     }
 
@@ -308,8 +333,11 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
                 TraceEvent::Became { role: Role::Leader, epoch, .. } => Some((self.ids.node, epoch)),
                 _ => self.leader,
             };
+            let previous = std::mem::replace(&mut self.leader, leader);
+            let old_epoch = previous.map_or(Epoch::ZERO, |(_, epoch)| epoch);
+            let is_planned = leader.is_some_and(|(_, epoch)| self.planned_turns.explain(old_epoch, epoch));
             // A new leader may report both that it leads and that it follows itself.
-            if std::mem::replace(&mut self.leader, leader) != leader {
+            if previous != leader && !is_planned {
                 emit(CoreOutput::LeaderChanged);
             }
             emit(CoreOutput::Decision(decision));
@@ -321,5 +349,26 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
     pub fn give_up(&mut self) -> Vec<(C, Rejection)> {
         let rejection = Rejection { reason: RejectReason::TimedOut, never_executed: false, leader: None };
         std::mem::take(&mut self.waiting).into_values().map(|channel| (channel, rejection.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_planned_epoch_explains_one_epoch() {
+        let mut turns = PlannedTurns::default();
+        for (reported, old, new, is_planned) in [
+            (0, 0, 0, false),
+            (1, 0, 1, true),
+            (1, 1, 2, false),
+            (3, 2, 4, true),
+            (4, 4, 6, false),
+            (4, 6, 7, false),
+        ] {
+            turns.reported = Some(reported);
+            assert_eq!(turns.explain(Epoch(old), Epoch(new)), is_planned, "from {old} to {new}");
+        }
     }
 }

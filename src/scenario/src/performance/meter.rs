@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
 use std::time::Duration;
 
-use consensusctl_core::{FaultModel, NodeId};
+use consensusctl_core::{FaultModel, NodeId, Status};
 
 use super::targets::{Measurement, Targets};
 use crate::{Failure, View, WriteEvent, WriteId};
+
+/// How many planned epochs one report can add. A liar could otherwise fill the meter's memory with one report.
+const MAX_PLANNED_PER_REPORT: u64 = 64;
 
 /// Follows the writes and the leaders throughout a script, and judges each measuring window.
 #[derive(Debug)]
@@ -23,6 +26,12 @@ pub(crate) struct Meter {
     /// Leader changes are counted as the growth of this epoch. Unlike a node's counters, epochs survive restarts. Unlike
     /// the leader's id, epochs also show the changes between two views.
     epoch: Option<u64>,
+    /// The number of planned epochs in each node's previous report.
+    planned_counts: BTreeMap<NodeId, u64>,
+    /// For each epoch, the nodes which report that a planned turn has used the epoch.
+    planned_witnesses: BTreeMap<u64, BTreeSet<NodeId>>,
+    /// The epochs that have more witnesses than may be faulty. These epochs are not counted as leader changes.
+    planned: BTreeSet<u64>,
     window: Option<Window>,
 }
 
@@ -46,6 +55,9 @@ impl Meter {
             pending: BTreeSet::new(),
             reported_epochs: BTreeMap::new(),
             epoch: None,
+            planned_counts: BTreeMap::new(),
+            planned_witnesses: BTreeMap::new(),
+            planned: BTreeSet::new(),
             window: None,
         }
     }
@@ -69,16 +81,32 @@ impl Meter {
     }
 
     fn observe_epochs(&mut self, view: &View) {
+        let max_faulty = self.fault_model.max_faulty(view.nodes.len());
         for node in &view.nodes {
             if let Some(status) = node.status.as_ref().filter(|status| status.leader.is_some()) {
                 let highest = self.reported_epochs.entry(node.id).or_default();
                 *highest = status.epoch.max(*highest);
+                self.observe_planned_turns(node.id, status, max_faulty);
             }
         }
         let mut epochs: Vec<u64> = self.reported_epochs.values().copied().collect();
         epochs.sort_unstable();
-        let confirmed = epochs.into_iter().nth_back(self.fault_model.max_faulty(view.nodes.len()));
+        let confirmed = epochs.into_iter().nth_back(max_faulty);
         self.epoch = self.epoch.max(confirmed);
+    }
+
+    fn observe_planned_turns(&mut self, node: NodeId, status: &Status, max_faulty: usize) {
+        let previous = self.planned_counts.insert(node, status.planned_epochs).unwrap_or_default();
+        // The count begins again at a restart.
+        let added = status.planned_epochs.checked_sub(previous).unwrap_or(status.planned_epochs);
+        for age in 0..added.min(MAX_PLANNED_PER_REPORT) {
+            let epoch = status.epoch.saturating_sub(age);
+            let witnesses = self.planned_witnesses.entry(epoch).or_default();
+            witnesses.insert(node);
+            if witnesses.len() > max_faulty {
+                self.planned.insert(epoch);
+            }
+        }
     }
 
     /// Opens a window. The writes in progress belong to the window, so that a client that is stuck throughout counts.
@@ -97,7 +125,10 @@ impl Meter {
         let Some(window) = &mut self.window else { return };
         window.is_closed = true;
         window.measured.length = now.saturating_sub(window.opened);
-        window.measured.leader_changes = self.epoch.zip(window.first_epoch).map(|(last, first)| last - first);
+        window.measured.leader_changes = self.epoch.zip(window.first_epoch).map(|(last, first)| {
+            let planned = self.planned.range(first..=last).filter(|epoch| **epoch != first).count();
+            last - first - planned as u64
+        });
     }
 
     /// Judges a window that has closed. Succeeds at once if there is no such window.

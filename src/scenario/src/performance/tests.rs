@@ -112,6 +112,21 @@ fn a_liar_neither_invents_nor_hides_a_leader_change() {
 }
 
 #[test]
+fn planned_turns_are_no_leader_changes_unless_only_a_liar_calls_them_planned() {
+    let with = |planned: [u64; 4]| {
+        miss(WINDOW, "max_leader_changes = 0", |now, view| {
+            epochs(&[(0, [1; 4]), (1500, [3; 4])])(now, view);
+            for (node, count) in view.nodes.iter_mut().zip(planned) {
+                node.status.as_mut().unwrap().planned_epochs = if now < 1500 { 0 } else { count };
+            }
+        })
+    };
+    assert_eq!(with([2, 2, 0, 0]), None);
+    assert_eq!(with([1; 4]).unwrap(), "the leader changed 1 time");
+    assert_eq!(with([u64::MAX, 0, 0, 0]).unwrap(), "the leader changed 2 times");
+}
+
+#[test]
 fn an_exhausted_writer_fails_the_scenario() {
     let found = miss("wait 1s", "", |_, view| view.write_events.push(WriteEvent::WriterExhausted));
     assert!(found.unwrap().starts_with("a writer needs more"));

@@ -120,7 +120,7 @@ impl Siege {
         let lab = Lab::of(protocol, 4, Mode::Processes);
         if protocol == "pbft" {
             // The adversary shares the processors with its victims, which would look like a slow primary.
-            lab.write_config("[pbft]\nrequest_timer_ms = 10000\nslow_primary_ms = 0\n");
+            lab.write_config("[pbft]\nrequest_timer_ms = 10000\n");
         }
         lab.start().ok();
         lab.run(&["kill", &ATTACKER.to_string()]).ok();

@@ -27,7 +27,7 @@ const CHARTS = [
   { id: "latency", title: "Mean latency of requests", unit: "ms", value: meanLatency },
   { id: "fsync", title: "Latest fsync", unit: "ms", value: (now) => now.fsync_last_us / 1000 },
   { id: "messages", title: "Messages sent", unit: "per second", value: rateOf("messages_sent") },
-  { id: "elections", title: "Leaders seen", unit: "since the node started", value: (now) => now.leader_changes },
+  { id: "elections", title: "Leaders seen", unit: "apart from planned turns", value: (now) => now.leader_changes },
 ];
 
 export class Charts {
