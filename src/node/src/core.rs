@@ -32,6 +32,7 @@ use crate::reply::Responder;
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
+use crate::runtime::transfers::TransferMeter;
 use crate::tasks::rollback_markers::SharedCommits;
 
 /// How many inputs of one kind the core task processes in one iteration of its loop. This limits how long inputs of
@@ -90,6 +91,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) gate: Gate,
     pub(crate) epoch: Arc<AtomicU64>,
     pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) transfers: TransferMeter,
     pub(crate) recorder: Recorder,
     pub(crate) samples: VecDeque<Sample>,
     /// When the last sample of the counters was taken.
@@ -326,7 +328,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             }
             ControlRequest::Links(reply) => {
                 let members = self.members.configuration().ids();
-                let _ = reply.send(members.filter_map(|id| self.links.measure(id)).collect());
+                let links = members.filter_map(|id| self.links.measure(id)).collect();
+                let _ = reply.send(self.transfers.complete(self.clock.now(), links));
             }
             ControlRequest::Inspect(after_us, reply) => {
                 let inspection = self.sequencer.protocol().inspect(self.clock.now());
@@ -384,6 +387,11 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             }
             _ => {}
         }
+        match &event {
+            Event::Input(Input::Message { from, .. }) => self.transfers.on_message(now, *from),
+            Event::Input(Input::Link { peer, event }) => self.transfers.on_event(now, *peer, *event),
+            _ => {}
+        }
         self.sequencer.handle(now, event, &mut self.effects);
         for event in &self.effects.trace {
             self.recorder.record(|| RawEvent::Decided { event: event.clone(), cause });
@@ -428,9 +436,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             }
             CoreOutput::Answers(answers) => answer_all(answers, self.epoch.load(Ordering::Relaxed)),
             CoreOutput::Reject(reply, rejection) => reply.send(Err(rejection.into())),
-            CoreOutput::LeaderChanged => {
-                self.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
-            }
+            CoreOutput::LeaderChanged => self.counters.leader_changed(self.clock.now()),
             CoreOutput::Decision(decision) => {
                 if let TraceEvent::Became { epoch, .. } | TraceEvent::Follows { epoch, .. } = decision {
                     self.epoch.store(epoch.0, Ordering::Relaxed);

@@ -348,6 +348,7 @@ impl<M: StateMachine> Handle<M> {
             timeout_ms: parts.leader_timeout.as_millis() as u64,
             links,
             disk: DiskReport { free_bytes, lacks_space, ..disk },
+            recent_leader_changes: parts.counters.recent_leader_changes(parts.clock.now()),
         })
     }
 

@@ -30,6 +30,7 @@ use crate::runtime::counters::NodeCounters;
 use crate::runtime::quarantine::Quarantine;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
+use crate::runtime::transfers::TransferMeter;
 use crate::tasks::rollback_markers::{
     OwnMarkerFile, SharedCommits, ToMarkers, run_markers, share_handshake, watch_incarnation,
 };
@@ -185,6 +186,7 @@ impl<M: StateMachine> Node<M> {
             clock,
             gate: gate.clone(),
             epoch: context.epoch.clone(),
+            transfers: TransferMeter::default(),
             counters: counters.clone(),
             recorder: recorder.clone(),
             samples: VecDeque::new(),

@@ -17,8 +17,16 @@ use crate::{DialError, NodeStatus};
 /// This is long enough for three TCP retransmissions.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The factor by which the protocol's timeout should exceed a network round trip or a disk sync (Raft paper, §5.6).
+/// A round trip or a disk sync is negligible if the protocol's timeout is this many times as long (Raft paper, §5.6).
 const TIMEOUT_FACTOR: u64 = 10;
+
+/// How many round trips must fit into the protocol's timeout. An election or a forwarded write takes two round trips.
+/// The third leaves room for syncs and queues.
+const ROUND_TRIPS_PER_TIMEOUT: u64 = 3;
+
+/// A link stands out if its round trips take this many times as long as those of each other link of the node. Smaller
+/// differences are usual between regions.
+const OUTLIER_FACTOR: u64 = 4;
 
 /// The largest difference between two clocks that is not reported, in milliseconds, as in etcd.
 const MAX_SKEW_MS: u64 = 1000;
@@ -35,9 +43,58 @@ pub struct Measurements {
     pub links: Vec<LinkReport>,
     /// The disk with the node's log.
     pub disk: DiskReport,
+    /// How many new leaders the node has seen within [`Self::LEADER_CHANGE_WINDOW`]. Planned turns do not count.
+    pub recent_leader_changes: u64,
+}
+
+/// Why a link counts as slow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Slowness {
+    /// Too few round trips fit into the protocol's timeout.
+    EndangersTimers {
+        /// The protocol's timeout.
+        timeout_ms: u64,
+        /// The shortest timeout that would fit the link.
+        needed_ms: u64,
+    },
+    /// The timeout fits, but the node's other links are much faster.
+    Outlier,
+}
+
+/// Continues a sentence that has named the round-trip time.
+impl std::fmt::Display for Slowness {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::EndangersTimers { timeout_ms, needed_ms } => {
+                write!(f, "so the timeout of {timeout_ms} ms should be at least {needed_ms} ms")
+            }
+            Self::Outlier => f.write_str("much longer than on other links"),
+        }
+    }
 }
 
 impl Measurements {
+    /// For how long a change of the leader counts as recent.
+    pub const LEADER_CHANGE_WINDOW: Duration = Duration::from_mins(1);
+
+    /// Whether even the fastest sample of `latency` takes a noticeable part of the protocol's timeout.
+    pub fn is_noticeable(&self, latency: Latency) -> bool {
+        latency.min_us > self.timeout_ms.saturating_mul(1000 / TIMEOUT_FACTOR)
+    }
+
+    /// Why one of the node's links counts as slow, if it does. Distance alone is no fault.
+    pub fn slowness_of(&self, link: &LinkReport) -> Option<Slowness> {
+        let round_trip = link.round_trip.filter(|latency| self.is_noticeable(*latency))?;
+        let needed_ms = round_trip.min_us.saturating_mul(ROUND_TRIPS_PER_TIMEOUT).div_ceil(1000);
+        if needed_ms > self.timeout_ms {
+            return Some(Slowness::EndangersTimers { timeout_ms: self.timeout_ms, needed_ms });
+        }
+        let others = self.links.iter().filter(|other| other.peer != link.peer);
+        let slowest_other_us = others.filter_map(|other| Some(other.round_trip?.min_us)).max()?;
+        let stands_out = slowest_other_us > 0 && round_trip.min_us / OUTLIER_FACTOR > slowest_other_us;
+        stands_out.then_some(Slowness::Outlier)
+    }
+
     /// Whether the node has been running for long enough that its peers should hear it.
     pub fn is_settled(&self) -> bool {
         Duration::from_millis(self.uptime_ms) >= SILENCE_TIMEOUT
@@ -98,6 +155,10 @@ pub struct LinkReport {
     pub round_trip: Option<Latency>,
     /// How many in a thousand of the peer's packets or heartbeats are lost; 0 if losses are only occasional.
     pub loss_per_mille: u64,
+    /// For how much of the last [`Self::TRANSFER_WINDOW`] messages to a responsive peer have waited for the link.
+    pub queued_ms: u64,
+    /// For how much of the last [`Self::TRANSFER_WINDOW`] incomplete messages from the peer have been arriving.
+    pub arriving_ms: u64,
     /// A conservative estimate of how far the peer's clock is ahead of this node's clock, in milliseconds. Negative if
     /// it is behind.
     pub clock_offset_ms: i64,
@@ -118,6 +179,14 @@ pub struct Advertised {
 }
 
 impl LinkReport {
+    /// The period over which slow transfers are added up. The period is longer than a call's default timeout.
+    pub const TRANSFER_WINDOW: Duration = Duration::from_secs(10);
+
+    /// Whether messages to the peer have recently waited for the link most of the time.
+    pub fn is_saturated(&self) -> bool {
+        Duration::from_millis(self.queued_ms) > Self::TRANSFER_WINDOW / 2
+    }
+
     /// Whether heartbeats arrive.
     pub fn is_heard(&self) -> bool {
         Duration::from_millis(self.silent_ms) < SILENCE_TIMEOUT
@@ -220,8 +289,7 @@ impl NodeStatus {
         let mut report =
             |kind, text: Option<String>| problems.extend(text.map(|text| Problem { kind, text }));
         let slow = |latency: Option<Latency>| {
-            let latency =
-                latency.filter(|it| it.min_us > timeout_ms.saturating_mul(1000 / TIMEOUT_FACTOR))?;
+            let latency = latency.filter(|it| self.measurements.is_noticeable(*it))?;
             Some(format!("{latency}, too long for a timeout of {timeout_ms} ms"))
         };
         for link @ LinkReport { peer, .. } in links {
@@ -237,9 +305,10 @@ impl NodeStatus {
             }
             let percent = link.loss_per_mille / 10;
             let seconds = link.clock_offset_ms as f64 / 1e3;
+            let slowness = link.round_trip.zip(self.measurements.slowness_of(link));
             report(
                 ProblemKind::SlowLink(*peer),
-                slow(link.round_trip).map(|it| format!("round trips to node {peer} take {it}")),
+                slowness.map(|(time, reason)| format!("round trips to node {peer} take {time}, {reason}")),
             );
             report(
                 ProblemKind::LossyLink(*peer),

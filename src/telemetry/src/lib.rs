@@ -49,7 +49,7 @@ pub use event::{
 pub use export::{jsonl, mermaid, perfetto, read_jsonl};
 pub use health::{
     ActivityReport, Advertised, AlarmReport, DiskReport, Latency, LinkReport, Measurements, Problem,
-    ProblemKind, SILENCE_TIMEOUT, StorageFault, StorageFaultKind,
+    ProblemKind, SILENCE_TIMEOUT, Slowness, StorageFault, StorageFaultKind,
 };
 pub use histogram::Histogram;
 pub use raw_event::{MessageRecord, RawEvent, Terms};

@@ -165,7 +165,7 @@ pub struct Totals {
     pub answered_us: u64,
     /// Requests of this node's clients that were rejected.
     pub rejected: u64,
-    /// How many times the node has seen a new leader.
+    /// How many times the node has seen a new leader. Planned turns do not count.
     pub leader_changes: u64,
     /// The longest sync, in microseconds.
     pub fsync_max_us: u64,

@@ -36,6 +36,10 @@ const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// their timeout.
 const MAX_LAG: Duration = Duration::from_secs(4);
 
+/// The longest time for which arriving bytes excuse a lag beyond [`MAX_LAG`]. On a narrow link, a node may receive a
+/// large write seconds after its peers. The limit keeps a trickle from holding the node's clients for ever.
+const MAX_TRANSFER_EXCUSE: Duration = Duration::from_secs(4);
+
 /// How long a gateway may wait for outstanding watch events before it counts as stalled.
 ///
 /// The limit is generous because a gateway needs several seconds to switch away from an unresponsive node.
@@ -206,6 +210,8 @@ pub struct AvailabilityJudge {
     obstructed_since: Option<Time>,
     standstill: Lag,
     trail: Lag,
+    /// Whether the node was behind at the previous observation.
+    is_behind: bool,
 }
 
 impl AvailabilityJudge {
@@ -225,12 +231,23 @@ impl AvailabilityJudge {
         }
         let own = status.replica.applied;
         let cluster = ClusterProgress::of(status, fault_model);
-        let stands_still = self.standstill.exceeds(MAX_LAG, now, own, cluster.certain.min(own + 1));
-        let trails = self.trail.exceeds(MAX_LAG, now, own, cluster.of_quorum);
-        if stands_still || trails {
+        let max_lag = MAX_LAG + self.transfer_excuse(status);
+        let stands_still = self.standstill.exceeds(max_lag, now, own, cluster.certain.min(own + 1));
+        let trails = self.trail.exceeds(max_lag, now, own, cluster.of_quorum);
+        self.is_behind = stands_still || trails;
+        if self.is_behind {
             obstacles.push(Obstacle::Behind);
         }
         self.conclude(now, now, obstacles)
+    }
+
+    /// How much of a node's lag is explained by messages that arrive slowly. A node that has to catch up has no excuse.
+    fn transfer_excuse(&self, status: &NodeStatus) -> Duration {
+        if self.is_behind || status.replica.receiving.is_some() {
+            return Duration::ZERO;
+        }
+        let arriving_ms = status.measurements.links.iter().map(|link| link.arriving_ms).max();
+        Duration::from_millis(arriving_ms.unwrap_or_default()).min(MAX_TRANSFER_EXCUSE)
     }
 
     /// Determines a gateway's availability from its latest read of the cluster.

@@ -114,3 +114,16 @@ fn under_crash_faults_the_word_of_a_leader_that_is_heard_puts_a_node_behind() {
         assert_eq!(judge.node(at(4), &status, FaultModel::Crash, true).obstacles(), expected);
     }
 }
+
+#[test]
+fn arriving_bytes_excuse_a_lag_for_a_limited_time_unless_the_node_is_already_behind() {
+    for (transfer_begins, first_behind) in [(0, 8), (4, 4)] {
+        let behind = seconds_behind(|second| {
+            let mut status = status(7, [8; 3]);
+            status.measurements.links[0].arriving_ms = 2000 * second.saturating_sub(transfer_begins);
+            status.measurements.links[2].applied = 7;
+            status
+        });
+        assert_eq!(behind, (first_behind..60).collect::<Vec<_>>());
+    }
+}

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensusctl_core::{Keys, Time};
-use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, Totals};
+use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, Measurements, Totals};
 use consensusctl_wal as wal;
 
 /// The counters of a node, shared by the node's tasks and threads. Each counter has only one writer.
@@ -24,7 +24,9 @@ pub(crate) struct NodeCounters {
     pub(crate) proposals: AtomicU64,
     pub(crate) applied_commands: AtomicU64,
     pub(crate) rejected: AtomicU64,
-    pub(crate) leader_changes: AtomicU64,
+    leader_changes: AtomicU64,
+    /// The times of the recent changes of the leader.
+    leader_change_times: Mutex<Vec<Time>>,
     pub(crate) timings: Timings,
     pub(crate) fsync_max_us: AtomicU64,
     pub(crate) fsync_last_us: AtomicU64,
@@ -80,6 +82,21 @@ pub struct Timings {
 impl NodeCounters {
     pub(crate) fn new(keys: Keys) -> Self {
         Self { keys, ..Self::default() }
+    }
+
+    pub(crate) fn leader_changed(&self, now: Time) {
+        self.leader_changes.fetch_add(1, Ordering::Relaxed);
+        self.recent_leader_change_times(now).push(now);
+    }
+
+    pub(crate) fn recent_leader_changes(&self, now: Time) -> u64 {
+        self.recent_leader_change_times(now).len() as u64
+    }
+
+    fn recent_leader_change_times(&self, now: Time) -> MutexGuard<'_, Vec<Time>> {
+        let mut times = self.leader_change_times.lock().unwrap_or_else(PoisonError::into_inner);
+        times.retain(|time| now.since(*time) < Measurements::LEADER_CHANGE_WINDOW);
+        times
     }
 
     pub(crate) fn sync_begins(&self, now: Time) {

@@ -5,6 +5,7 @@ pub(crate) mod counters;
 pub(crate) mod quarantine;
 pub(crate) mod spawn;
 pub(crate) mod threads;
+pub(crate) mod transfers;
 
 use std::sync::LazyLock;
 use std::thread::available_parallelism;

@@ -73,6 +73,7 @@ fn for_injected_fault(finding: &Finding, roster: &Roster) -> Option<Remedy> {
             | Kind::OneWayCut
             | Kind::LossyLink
             | Kind::SlowLink
+            | Kind::SaturatedLink
             | Kind::NodeUnwell
     );
     Some(match kind {
@@ -116,8 +117,10 @@ fn for_real_fault(finding: &Finding, status: &ClusterStatus) -> Remedy {
         Finding::FaultyLinks { first, .. } => match first.symptom {
             LinkSymptom::Cut | LinkSymptom::OneWayCut => Remedy::CheckFirewalls,
             LinkSymptom::Lossy(_) => Remedy::TracePath,
-            LinkSymptom::Slow(_) => Remedy::AllowForDistance,
+            LinkSymptom::Slow(..) => Remedy::AllowForDistance,
+            LinkSymptom::Saturated => Remedy::AddBandwidth,
         },
+        Finding::UnstableLeader { .. } => Remedy::StabilizeLeader,
         Finding::ClientPortClosed { .. } => Remedy::OpenClientPort,
         Finding::Unwell { node, .. } if status.node(*node).is_some_and(ObservedNode::needs_key) => {
             Remedy::Recover

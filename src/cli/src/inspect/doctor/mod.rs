@@ -92,7 +92,8 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliRe
         bundle::write(archive, &result, &details, &logs)?;
     }
     let worst = found.first().map(|it: &Diagnosis| &it.finding).filter(|it| it.severity() <= Severity::Fault);
-    if worst.is_none() {
+    let is_strained = found.iter().any(|it| it.finding.kind().shows_strain());
+    if worst.is_none() && !is_strained {
         page.line(Span::new("no faults found", Tone::Good));
     }
     for Diagnosis { finding, fix } in &found {

@@ -56,6 +56,7 @@ pub(super) enum Remedy {
     Replace,
     LookForEvidence,
     ReadLog,
+    StabilizeLeader,
     SynchronizeClock,
     MoveMember,
     CorrectSetting,
@@ -78,6 +79,7 @@ pub(super) enum Remedy {
     CheckFirewalls,
     TracePath,
     AllowForDistance,
+    AddBandwidth,
 }
 
 /// The facts about a finding and its cluster that a fix may mention.
@@ -212,6 +214,10 @@ impl Remedy {
             Self::ReadLog => {
                 Fix::advise("if it does not catch up by itself, read its log").then(site.log(id))
             }
+            Self::StabilizeLeader => Fix::advise(format!(
+                "look for busy processors, slow disks and slow links, or raise the timeouts in [{protocol}]; see"
+            ))
+            .then(site.command("status")),
             Self::SynchronizeClock => Fix::advise(format!("on the host of node {id}"))
                 .then(SuggestedCommand::external("timedatectl set-ntp true")),
             Self::MoveMember => Fix::advise("correct the file, or if the node has moved")
@@ -274,6 +280,10 @@ impl Remedy {
             Self::CheckFirewalls => {
                 Fix::advise("check the firewalls, routes and any refused links in `status`; then")
                     .then(trace_path(address))
+            }
+            Self::AddBandwidth => {
+                Fix::advise("unless a node is catching up, add bandwidth or write less; see who writes in")
+                    .then(site.command("top"))
             }
             Self::TracePath => trace_path(address),
             Self::AllowForDistance => {

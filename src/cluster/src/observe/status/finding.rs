@@ -8,7 +8,7 @@ use std::fmt;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, joined};
-use consensusctl_telemetry::{DialError, Latency, Problem, ProblemKind, StorageFault, TlsProblem};
+use consensusctl_telemetry::{DialError, Latency, Problem, ProblemKind, Slowness, StorageFault, TlsProblem};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 
@@ -59,6 +59,8 @@ pub enum Finding {
     ClientPortClosed { node: NodeId, address: String },
     /// A node is not ready, for `reasons` that no other finding explains.
     Unwell { node: NodeId, reasons: Vec<String> },
+    /// The leader has changed this often within the last minute, apart from planned turns.
+    UnstableLeader { changes: u64 },
     /// These nodes lack a revocation that other nodes have.
     MissedRevocation { nodes: Vec<NodeId> },
     /// The caller's own certificate, or the CA's certificate, expires within `days`.
@@ -127,8 +129,10 @@ pub enum LinkSymptom {
     OneWayCut,
     /// The link loses this many in a thousand packets.
     Lossy(u64),
-    /// Round trips take this long, which is too long for the protocol's timeout.
-    Slow(Latency),
+    /// Round trips take this long, which is too long for the given reason.
+    Slow(Latency, Slowness),
+    /// The sender has more to send than the link carries.
+    Saturated,
 }
 
 /// How urgent a finding is.
@@ -175,6 +179,8 @@ pub enum FindingKind {
     NodeUnwell,
 
     Suspected,
+    SaturatedLink,
+    UnstableLeader,
     MissedRevocation,
     Certificate,
     QuotaNear,
@@ -196,6 +202,11 @@ impl FindingKind {
             _ if self < Self::NoCompaction => Severity::Warning,
             _ => Severity::Advice,
         }
+    }
+
+    /// Whether a warning of this kind can explain slow or failed calls in a cluster that has no fault.
+    pub fn shows_strain(self) -> bool {
+        matches!(self, Self::SaturatedLink | Self::UnstableLeader)
     }
 
     /// Returns whether a finding of this kind prevents the affected nodes from counting towards a quorum.
@@ -229,6 +240,7 @@ impl Finding {
             Self::FaultyLinks { first, .. } => first.symptom.kind(),
             Self::ClientPortClosed { .. } => FindingKind::ClientPort,
             Self::Unwell { .. } | Self::ForeignData { .. } => FindingKind::NodeUnwell,
+            Self::UnstableLeader { .. } => FindingKind::UnstableLeader,
             Self::MissedRevocation { .. } => FindingKind::MissedRevocation,
             Self::OwnCertificateDue { .. } => FindingKind::Certificate,
             Self::QuotaNear { .. } => FindingKind::QuotaNear,
@@ -252,6 +264,7 @@ impl Finding {
             Self::TooFewReports { .. }
             | Self::NoLeader { .. }
             | Self::TooFewWriters { .. }
+            | Self::UnstableLeader { .. }
             | Self::OwnCertificateDue { .. }
             | Self::QuotaNear { .. }
             | Self::NoCompaction
@@ -319,7 +332,8 @@ impl LinkSymptom {
             Self::Cut => FindingKind::LinkCut,
             Self::OneWayCut => FindingKind::OneWayCut,
             Self::Lossy(_) => FindingKind::LossyLink,
-            Self::Slow(_) => FindingKind::SlowLink,
+            Self::Slow(..) => FindingKind::SlowLink,
+            Self::Saturated => FindingKind::SaturatedLink,
         }
     }
 }
@@ -405,6 +419,9 @@ impl fmt::Display for Finding {
                 write!(f, "node {node}: its client port cannot be reached from here: {address}")
             }
             Self::Unwell { node, reasons } => write!(f, "node {node}: {}", reasons.join("; ")),
+            Self::UnstableLeader { changes } => {
+                write!(f, "the leader has changed {changes} times within the last minute")
+            }
             Self::MissedRevocation { nodes } => {
                 write!(f, "revoked certificates are still accepted by {}", node_list(nodes))
             }
@@ -453,8 +470,12 @@ impl fmt::Display for FaultyLink {
             LinkSymptom::Lossy(per_mille) => {
                 write!(f, "the link from node {from} to node {to} loses {} %", per_mille / 10)
             }
-            LinkSymptom::Slow(time) => {
-                write!(f, "the link between nodes {from} and {to} is slow: a round trip takes {time}")
+            LinkSymptom::Saturated => write!(f, "the link from node {from} to node {to} is saturated"),
+            LinkSymptom::Slow(time, reason) => {
+                write!(
+                    f,
+                    "the link between nodes {from} and {to} is slow: a round trip takes {time}, {reason}"
+                )
             }
         }
     }

@@ -39,10 +39,10 @@ pub use condition::Condition;
 pub(crate) use condition::until;
 use consensusctl_client::ControlClient;
 use consensusctl_coordination::vouched;
-use consensusctl_core::NodeId;
 use consensusctl_core::text::counted;
+use consensusctl_core::{NodeId, Role};
 use consensusctl_server::registry::Entry;
-use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Standing};
+use consensusctl_telemetry::{ConfigurationReport, Latency, NodeStatus, Standing};
 pub use finding::{Absence, FaultyLink, Finding, FindingKind, LinkSymptom, Severity};
 use futures_util::FutureExt as _;
 pub use health::Health;
@@ -57,8 +57,10 @@ use crate::faults::assignment::outside_fault_model;
 use crate::roster::entry_of;
 use crate::{Access, DiskFault, NodeInfo, NodeState, Partition, Roster};
 
-/// How long a healthy node may take to catch up with the leader: about two heartbeats.
+/// How long a healthy node may take to catch up with the leader on a fast network: about two heartbeats.
 const HEALTHY_LAG: Duration = Duration::from_millis(100);
+/// How many round trips a healthy node may lag in addition to [`HEALTHY_LAG`]: as many as a forwarded write takes.
+const HEALTHY_LAG_ROUND_TRIPS: u32 = 2;
 /// How often a lagging node is asked again while it has time to catch up.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a node may take to report its status. This is ample, as a node needs neither its disk nor its peers for
@@ -109,7 +111,7 @@ impl StatusCollector {
     }
 
     /// Derives the cluster's status from the nodes' `answers`. Lagging nodes are first polled again for a short time,
-    /// so that they can catch up.
+    /// so that they can catch up. So are nodes that have answered before the end of a planned handover.
     pub(crate) async fn conclude(
         &mut self,
         info: &Roster,
@@ -118,8 +120,12 @@ impl StatusCollector {
     ) -> ClusterStatus {
         let goal = committed(info, &answers);
         let limit = Instant::now() + REMOTE_TIMEOUT;
-        let mut late = lagging(info, &answers, goal);
-        for _ in 0..HEALTHY_LAG.as_millis() / RETRY_INTERVAL.as_millis() {
+        let mut patience = HEALTHY_LAG + typical_round_trip(&answers) * HEALTHY_LAG_ROUND_TRIPS;
+        loop {
+            let mut late = awaiting_handover(info, &answers);
+            if !patience.is_zero() {
+                late.extend(lagging(info, &answers, goal));
+            }
             if late.is_empty() || Instant::now() > limit {
                 break;
             }
@@ -127,7 +133,7 @@ impl StatusCollector {
             let again = self.ask(info.nodes.iter().filter(|node| late.contains(&node.id)), with_digest).await;
             let again = again.into_iter().map(|(id, answer)| (id, recognized(info, id, answer)));
             answers.extend(again.filter(|(_, answer)| answer.is_ok()));
-            late = lagging(info, &answers, goal);
+            patience = patience.saturating_sub(RETRY_INTERVAL);
         }
         assess(entry_of(&info.protocol), info, &answers, goal)
     }
@@ -258,6 +264,32 @@ fn lagging(info: &Roster, answers: &StatusReplies, goal: u64) -> Vec<NodeId> {
     let honest = info.nodes.iter().filter(|node| node.malicious.is_none());
     let lags = |id: &NodeId| matches!(answers.get(id), Some(Ok(report)) if report.replica.applied < goal);
     honest.map(|node| node.id).filter(lags).collect()
+}
+
+/// The median round trip of all links that the nodes have measured; zero if there is no such link.
+fn typical_round_trip(answers: &StatusReplies) -> Duration {
+    let links = answers.values().flatten().flat_map(|report| &report.measurements.links);
+    let round_trips = links.filter_map(|link| Some(Duration::from_micros(link.round_trip?.median_us)));
+    Duration::from_micros(Latency::of(round_trips).unwrap_or_default().median_us)
+}
+
+/// The nodes that have no problem, but whose reports may predate the end of a planned change of the leader.
+///
+/// The nodes do not answer at the same instant. Reports from both sides of a handover may show no leader.
+fn awaiting_handover(info: &Roster, answers: &StatusReplies) -> Vec<NodeId> {
+    let honest = info.nodes.iter().filter(|node| node.malicious.is_none());
+    let reports = honest.filter_map(|node| answers.get(&node.id)?.as_ref().ok());
+    let untroubled =
+        reports.filter(|report| report.replica.leader.is_some() && report.replica.why.is_empty());
+    let taking_turns = untroubled.clone().filter(|report| report.replica.planned_epochs > 0);
+    let Some(newest) = taking_turns.map(|report| report.replica.epoch).max() else { return Vec::new() };
+    let is_early = |report: &&NodeStatus| {
+        let is_incoming = report.replica.leader == Some(report.id) && report.replica.role != Role::Leader;
+        // One handover skips fewer epochs than there are nodes.
+        let epochs_behind = newest.saturating_sub(report.replica.epoch);
+        is_incoming || (1..info.nodes.len() as u64).contains(&epochs_behind)
+    };
+    untroubled.filter(is_early).map(|report| report.id).collect()
 }
 
 /// Builds the cluster's status from its list of nodes, `info`, and from their `answers` to status requests.

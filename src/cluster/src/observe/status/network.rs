@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::NodeId;
-use consensusctl_telemetry::{DialError, LinkReport, ProblemKind};
+use consensusctl_telemetry::{DialError, LinkReport, Measurements, ProblemKind};
 
 use super::ClusterStatus;
 use super::finding::{FaultyLink, Finding, FindingKind, LinkSymptom};
@@ -15,6 +15,7 @@ pub(super) struct Network<'a> {
     ids: BTreeSet<NodeId>,
     links: BTreeMap<Link, &'a LinkReport>,
     problems: BTreeSet<(NodeId, ProblemKind)>,
+    measurements: BTreeMap<NodeId, &'a Measurements>,
 }
 
 impl<'a> Network<'a> {
@@ -30,6 +31,7 @@ impl<'a> Network<'a> {
             links: links.filter(|((from, to), _)| from != to && ids.contains(from)).collect(),
             ids,
             problems,
+            measurements: reports().map(|report| (report.id, &report.measurements)).collect(),
         }
     }
 
@@ -80,15 +82,20 @@ impl<'a> Network<'a> {
         for (&(from, to), link) in &self.links {
             let has = |at, problem| self.problems.contains(&(at, problem));
             let is_within_group = groups.iter().any(|it| it.contains(&from) && it.contains(&to));
-            let is_slow = has(to, ProblemKind::SlowLink(from)) && has(from, ProblemKind::SlowLink(to));
+            if link.is_heard() && link.is_saturated() {
+                // The report is by `to`, and describes the queue of `to`.
+                let saturated = FaultyLink { from: to, to: from, symptom: LinkSymptom::Saturated };
+                faulty.entry(FindingKind::SaturatedLink).or_default().push(saturated);
+            }
             let symptom = match (self.is_cut((from, to)), self.is_cut((to, from))) {
                 (true, true) if from < to && is_within_group => LinkSymptom::Cut,
                 (true, false) => LinkSymptom::OneWayCut,
                 (false, false) if has(to, ProblemKind::LossyLink(from)) => {
                     LinkSymptom::Lossy(link.loss_per_mille)
                 }
-                (false, false) if from < to && is_slow => {
-                    LinkSymptom::Slow(link.round_trip.unwrap_or_default())
+                (false, false) if from < to => {
+                    let Some(symptom) = self.slowness_of((from, to)) else { continue };
+                    symptom
                 }
                 _ => continue,
             };
@@ -100,6 +107,19 @@ impl<'a> Network<'a> {
         }
         findings.extend(self.ids.iter().filter_map(|id| self.clock_of(*id)));
         findings
+    }
+
+    /// The symptom of a link whose delay both ends measure, and which at least one end finds slow.
+    fn slowness_of(&self, (from, to): Link) -> Option<LinkSymptom> {
+        let mut symptom = None;
+        for (peer, observer) in [(from, to), (to, from)] {
+            let measurements = self.measurements.get(&observer)?;
+            let link = self.links.get(&(peer, observer))?;
+            let round_trip = link.round_trip.filter(|latency| measurements.is_noticeable(*latency))?;
+            let observed = measurements.slowness_of(link).map(|reason| LinkSymptom::Slow(round_trip, reason));
+            symptom = symptom.or(observed);
+        }
+        symptom
     }
 
     /// Diagnoses why `node` is cut off from all other nodes, based on the errors that they get when they connect to it.

@@ -13,6 +13,9 @@ use super::no_answer::Silence;
 use super::types::{ClusterStatus, ObservedNode};
 use crate::NodeState;
 
+/// How many recent changes of the leader are not reported. One failure or a rolling restart can cause a few changes.
+const MAX_LEADER_CHANGES: u64 = 5;
+
 /// Returns the problems that `status` reveals in individual nodes, in the store and in the nodes' settings.
 pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
     let silent = status.nodes.iter().filter(|node| !node.reachable && node.is_member());
@@ -35,6 +38,7 @@ pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
     findings.extend(
         status.nodes.iter().filter(|node| node.is_member()).filter_map(|node| of_accused(node, status)),
     );
+    findings.extend(unstable_leader(status));
     findings.extend(missed_revocations(status));
     findings.extend(differing_settings(status));
     findings
@@ -140,6 +144,12 @@ fn of_accused(node: &ObservedNode, status: &ClusterStatus) -> Option<Finding> {
         return Some(Finding::Byzantine { node: node.id, accusation });
     }
     Some(Finding::Suspected { node: node.id, accusation: accusation? })
+}
+
+fn unstable_leader(status: &ClusterStatus) -> Option<Finding> {
+    let counts = status.reports().map(|report| report.measurements.recent_leader_changes);
+    let changes = super::vouched(status.adversaries(), counts)?;
+    (changes > MAX_LEADER_CHANGES).then_some(Finding::UnstableLeader { changes })
 }
 
 fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {

@@ -41,15 +41,19 @@ pub fn node(id: u64, leader: Option<u64>) -> SampleNode {
     (info, Some(Ok(report)))
 }
 
-pub fn assessed(entry: &Entry, nodes: Vec<SampleNode>, partition: Partition) -> ClusterStatus {
-    let roster = Roster {
+pub(super) fn roster_of(entry: &Entry, nodes: &[SampleNode], partition: Partition) -> Roster {
+    Roster {
         name: "lab".to_owned(),
         protocol: entry.name.to_owned(),
         cluster_id: None,
         partition,
         links: Vec::new(),
         nodes: nodes.iter().map(|(info, _)| info.clone()).collect(),
-    };
+    }
+}
+
+pub fn assessed(entry: &Entry, nodes: Vec<SampleNode>, partition: Partition) -> ClusterStatus {
+    let roster = roster_of(entry, &nodes, partition);
     let answers = nodes.into_iter().filter_map(|(info, answer)| Some((info.id, answer?))).collect();
     let goal = committed(&roster, &answers);
     assess(entry, &roster, &answers, goal)

@@ -425,3 +425,62 @@ fn a_removed_option_on_older_nodes_differs_only_if_its_value_matters() {
         assert_eq!(findings.iter().any(|it| it.kind() == FindingKind::SettingsDiffer), differs, "{value}");
     }
 }
+
+/// Four settled nodes with a timeout of 300 ms. `round_trip_ms` gets the lower and the higher id of each link.
+fn linked(round_trip_ms: fn(u64, u64) -> u64) -> Vec<SampleNode> {
+    let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
+    for (id, node) in (1..=4_u64).zip(&mut nodes) {
+        let measurements = &mut report(node).measurements;
+        measurements.uptime_ms = 60_000;
+        measurements.timeout_ms = 300;
+        for peer in (1..=4).filter(|peer| *peer != id) {
+            let micros = 1000 * round_trip_ms(id.min(peer), id.max(peer));
+            let round_trip = Some(Latency { min_us: micros, median_us: micros });
+            measurements.links.push(LinkReport { peer: NodeId(peer), round_trip, ..LinkReport::default() });
+        }
+    }
+    nodes
+}
+
+#[test]
+fn distance_is_a_fault_only_if_it_stands_out_or_endangers_the_timers() {
+    assert!(status_of(linked(|_, _| 100)).healthy);
+    assert!(status_of(linked(|low, high| if low <= 2 && high > 2 { 50 } else { 1 })).healthy, "two sites");
+    for (nodes, place, reason) in [
+        (linked(|_, high| if high == 2 { 50 } else { 1 }), vec![1, 2], "much longer than on other links"),
+        (linked(|_, high| if high == 4 { 50 } else { 1 }), vec![4], "much longer than on other links"),
+        (linked(|_, _| 250), vec![1, 2, 3, 4], "the timeout of 300 ms should be at least 750 ms"),
+    ] {
+        let status = status_of(nodes);
+        assert_eq!(status.health, Health::Degraded);
+        assert_eq!(status.findings[0].nodes(), place.into_iter().map(NodeId).collect::<Vec<_>>());
+        assert!(status.headline.contains(reason), "{}", status.headline);
+    }
+}
+
+#[test]
+fn a_saturated_link_and_repeated_elections_are_named() {
+    let warnings = |nodes: &[SampleNode]| assessed(pbft(), nodes.to_vec(), Partition::default()).warnings;
+    let mut nodes = linked(|_, _| 1);
+    report(&mut nodes[0]).measurements.links[0].queued_ms = 9000;
+    report(&mut nodes[0]).measurements.recent_leader_changes = 99;
+    assert_eq!(warnings(&nodes), ["the link from node 1 to node 2 is saturated"], "one witness may lie");
+    report(&mut nodes[1]).measurements.recent_leader_changes = 20;
+    assert_eq!(warnings(&nodes)[1], "the leader has changed 20 times within the last minute");
+}
+
+#[test]
+fn only_reports_from_before_a_planned_handover_are_collected_again() {
+    for (epoch, planned_epochs, early) in
+        [(4, 1, vec![NodeId(3), NodeId(4)]), (4, 0, vec![]), (99, 1, vec![])]
+    {
+        let mut nodes = [node(1, Some(2)), node(2, Some(2)), node(3, Some(1)), node(4, Some(1))];
+        for node in &mut nodes[..2] {
+            report(node).replica.epoch = epoch;
+            report(node).replica.planned_epochs = planned_epochs;
+        }
+        let roster = roster_of(pbft(), &nodes, Partition::default());
+        let answers = nodes.into_iter().map(|(info, answer)| (info.id, answer.unwrap())).collect();
+        assert_eq!(awaiting_handover(&roster, &answers), early);
+    }
+}

@@ -68,7 +68,7 @@ fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, pending: usize) {
     metrics.gauge("etcd_server_is_leader", "Whether the node is the leader", leads);
     metrics.counter(
         "etcd_server_leader_changes_seen",
-        "How many times the node has seen a new leader",
+        "How many times the node has seen a new leader, apart from planned turns",
         counters.leader_changes,
     );
     // etcd has these two as gauges, too: they are not reset by a restart, and can still be queried as counters.

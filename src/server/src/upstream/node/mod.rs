@@ -259,14 +259,17 @@ impl Upstream for NodeUpstream {
     }
 
     fn observe_availability(self: Arc<Self>) -> Sampler<Availability> {
-        let started = Instant::now();
-        let samples = unfold((self, AvailabilityJudge::default()), move |(upstream, mut judge)| async move {
+        let state = (self, AvailabilityJudge::default(), Time::ZERO);
+        let samples = unfold(state, |(upstream, mut judge, due)| async move {
+            // The judge's clock leaves out the time by which an observation begins late, because the node did not run.
+            let began = Instant::now();
             let (status, has_leader) = upstream.observe().await;
-            let now = Time::from_origin(started.elapsed());
+            let now = due + began.elapsed();
             let value = judge.node(now, &status, upstream.node.fault_model(), has_leader);
             // Observing a node is cheap, so a node is observed all the time.
             let sample = Sample { valid_for: observation_interval(&value), continues: true, value };
-            Some((sample, (upstream, judge)))
+            let next_due = now + sample.valid_for;
+            Some((sample, (upstream, judge, next_due)))
         });
         Sampler::start(samples.boxed(), true)
     }
