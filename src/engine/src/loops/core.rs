@@ -233,6 +233,9 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
     pub fn collect(&mut self, step: &mut Effects<P, M>) {
         let Effects { log, read_records, send, execute, snapshot_store, answered, barrier, rejected, trace } =
             step;
+        if trace.iter().any(|event| matches!(event, TraceEvent::Follows { .. } | TraceEvent::Became { .. })) {
+            self.planned_turns.reported = None;
+        }
         let LogWork { records, retain_from, probe, snapshot_size } = log;
         let batch = &mut self.effects;
         append(&mut batch.log.records, records);
@@ -246,9 +249,6 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
         append(&mut batch.answered, answered);
         batch.barrier |= std::mem::take(barrier);
         append(&mut batch.rejected, rejected);
-        if trace.iter().any(|event| matches!(event, TraceEvent::Follows { .. } | TraceEvent::Became { .. })) {
-            self.planned_turns.reported = None;
-        }
         append(&mut batch.trace, trace);
     }
 
