@@ -47,13 +47,6 @@ const fn default_weight(fault: FaultKind) -> u32 {
     }
 }
 
-/// Whether the default mix, which is called `all`, contains a fault.
-///
-/// Faults of resources must be named, because the protocols still mistake slowness for failure.
-fn is_default(fault: FaultKind) -> bool {
-    fault.group() != FaultGroup::Resources
-}
-
 /// How often each fault is injected, relative to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultMix {
@@ -62,9 +55,7 @@ pub struct FaultMix {
 
 impl Default for FaultMix {
     fn default() -> Self {
-        Self {
-            weights: FaultKind::all().map(|fault| if is_default(fault) { default_weight(fault) } else { 0 }),
-        }
+        Self { weights: FaultKind::all().map(default_weight) }
     }
 }
 
@@ -76,7 +67,7 @@ impl FaultMix {
 
     /// Parses a list such as `crashes,loss=3,-torn-writes`. It contains names of faults or groups (`all`, `none`,
     /// `links`, `partitions`, `crashes`, `nodes`, `disks`, `resources`), optionally with a weight, or with a minus to
-    /// exclude them. `all` stands for the default, which has every group except `resources`.
+    /// exclude them. `all` is the default.
     /// A list that starts with a minus changes the default; any other list contains only what it names.
     pub fn parse(list: &str) -> Result<Self, String> {
         let items: Vec<&str> = list.split(',').map(str::trim).filter(|item| !item.is_empty()).collect();
@@ -107,7 +98,7 @@ impl FaultMix {
             _ => Some(FaultName::parse(name).ok_or_else(|| unknown(name))?),
         };
         for fault in FaultKind::all() {
-            if selected.map_or(is_default(fault), |name| name.includes(fault)) {
+            if selected.is_none_or(|name| name.includes(fault)) {
                 self.weights[fault as usize] = weight.unwrap_or(default_weight(fault));
             }
         }
@@ -181,16 +172,15 @@ mod tests {
     }
 
     #[test]
-    fn faults_of_resources_must_be_named() {
+    fn the_default_has_every_fault() {
         assert_eq!(FaultMix::parse("all").unwrap(), FaultMix::default());
-        assert!(!FaultMix::default().has(FaultKind::NarrowUplink));
+        assert!(FaultKind::all().into_iter().all(|fault| FaultMix::default().has(fault)));
         assert_eq!(FaultMix::parse("resources,none").unwrap(), FaultMix::none());
-        assert!(FaultMix::parse("resources,all").unwrap().has(FaultKind::NarrowUplink));
     }
 
     #[test]
     fn a_printed_mix_can_be_parsed_again() {
-        for list in ["all", "none", "-crashes", "loss=3,ring", "disks,kill", "all,resources"] {
+        for list in ["all", "none", "-crashes", "loss=3,ring", "disks,kill", "-resources"] {
             let mix = FaultMix::parse(list).unwrap();
             assert_eq!(FaultMix::parse(&mix.to_string()).unwrap(), mix, "{list}");
         }

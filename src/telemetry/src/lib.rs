@@ -43,8 +43,8 @@ pub use clocks::Clocks;
 pub use dial_error::{DialError, TlsProblem};
 pub use event::{
     ClientFact, DecisionCause, DiskFact, Event, EventKind, EventQuorum, Fact, FaultFact, FoundOnDisk,
-    HealFact, LifecycleFact, Loss, MessageId, MessageKey, Place, ProtocolFact, RequestFact, RequestName,
-    SnapshotFact, StoreFact, TracedMessage,
+    HealFact, LifecycleFact, LinkFact, Loss, MessageId, MessageKey, Place, ProtocolFact, RequestFact,
+    RequestName, SnapshotFact, StoreFact, TracedMessage,
 };
 pub use export::{jsonl, mermaid, perfetto, read_jsonl};
 pub use health::{

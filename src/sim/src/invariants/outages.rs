@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::transport::LinkEvent;
 use consensusctl_core::{FaultModel, Input, NodeId, Output, Time, TraceEvent};
 use consensusctl_engine::StepObserver;
 
@@ -28,7 +29,7 @@ pub(crate) struct Outages {
     started: Time,
     /// The time of the latest step.
     now: Time,
-    /// The sender of the message that the latest step has handled.
+    /// The sender of the message, or of the part of a message, that the latest step has handled.
     sender: Option<NodeId>,
     reign: Option<Reign>,
     /// The total length of the reigns that have ended.
@@ -102,7 +103,9 @@ impl<P: Simulated> StepObserver<P> for Outages {
         self.now = now;
         self.sender = None;
         match *input {
-            Input::Message { from, .. } if from < NodeId::FIRST_CLIENT => {
+            Input::Message { from, .. } | Input::Link { peer: from, event: LinkEvent::Arriving { .. } }
+                if from < NodeId::FIRST_CLIENT =>
+            {
                 self.sender = Some(from);
                 self.isolation = Duration::ZERO;
                 self.last_event = now;

@@ -111,7 +111,12 @@ impl<P: Simulated> Session<P> {
         let is_notable = |event: &Event| match &event.fact {
             Fact::Receive(message) => is_idle || !is_heartbeat::<P>(message, committed.unwrap_or(0)),
             Fact::Protocol(_) => event.fact.changes_role(),
-            Fact::Send(_) | Fact::Timer | Fact::Disk(_) | Fact::Store(_) | Fact::Snapshot(_) => false,
+            Fact::Send(_)
+            | Fact::Timer
+            | Fact::Link(_)
+            | Fact::Disk(_)
+            | Fact::Store(_)
+            | Fact::Snapshot(_) => false,
             Fact::Request(_) | Fact::Client(_) | Fact::Lifecycle(_) | Fact::Fault(_) | Fact::Heal(_) => true,
         };
         self.run_until(began + SECOND_US, |world| {

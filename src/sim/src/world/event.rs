@@ -4,7 +4,8 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, VecDeque};
 
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{Rejection, Ticket};
+use consensusctl_core::transport::LinkEvent;
+use consensusctl_core::{NodeId, Rejection, Ticket};
 use consensusctl_engine as engine;
 use consensusctl_telemetry::MessageId;
 
@@ -104,6 +105,10 @@ pub(crate) enum StageStep<P: Simulated, W: Workload> {
     Links,
     /// The node tries to connect to each peer to which it has no connection.
     Dial,
+    /// The node looks for messages that wait in its uplink.
+    WatchUplink,
+    /// The node's links report these events, each with the link's peer.
+    LinkEvents(Vec<(NodeId, LinkEvent)>),
     /// A delayed report of another thread reaches the node's core, which runs the consensus protocol.
     Report(Box<engine::Event<P::Message>>),
     /// The protocol timer of a simulated node fires. The value is the time for which the timer was set.

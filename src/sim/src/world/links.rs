@@ -13,12 +13,13 @@ use consensusctl_coordination::{
     AddressBook, Commits, Greeting, Handshake, MarkerKeeper, Markers, MemberTracker, Peering,
 };
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
-use consensusctl_core::transport::Lane;
+use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{Configuration, FaultModel, Lsn, NodeId, VecMap};
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 
 use super::event::{SimEvent, StageStep};
 use super::node::{Availability, NodeCrash};
+use super::round_trips::RoundTrips;
 use super::{Workload, World};
 use crate::invariants::misfits::check_misfits;
 use crate::invariants::quorums::max_liars;
@@ -33,6 +34,9 @@ const WRITE_TICKS: u64 = MarkerKeeper::INTERVAL.as_micros() as u64 / TICK_US;
 
 /// After how many ticks a node probes its connections: as often as a real node.
 const PROBE_TICKS: u64 = 4;
+
+/// How often a liar trickles bytes in each tick: often enough to hold a timer of 100 ms.
+const TRICKLES_PER_TICK: u64 = 3;
 
 /// The links of a running node.
 pub(crate) struct NodeLinks {
@@ -58,6 +62,10 @@ pub(crate) struct NodeLinks {
     /// independently of the code under test.
     told: BTreeMap<usize, RollbackMarker>,
     ticks: u64,
+    /// The round trips to each peer, by the peer's position.
+    round_trips: VecMap<usize, RoundTrips>,
+    /// Whether a look at the node's uplink is scheduled.
+    pub(super) watches_uplink: bool,
 }
 
 impl NodeLinks {
@@ -86,6 +94,8 @@ impl NodeLinks {
             named: BTreeMap::new(),
             told: BTreeMap::new(),
             ticks: 0,
+            round_trips: VecMap::new(),
+            watches_uplink: false,
         }
     }
 
@@ -134,13 +144,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.later(from, 0, StageStep::Dial);
         }
         let (caller, target) = if matches!(lane, Lane::Request(_)) { (from, to) } else { (to, from) };
+        self.is_open(caller, target)
+    }
+
+    /// Whether `caller` has a connection to `target` that both ends accept.
+    fn is_open(&self, caller: usize, target: usize) -> bool {
         let links = |n: usize| self.nodes[n].replica.as_ref().map(|replica| &replica.links);
         let refuses = |n: usize, peer: usize| {
             !self.nodes[n].byzantine && links(n).is_some_and(|it| it.cut_off.contains(&self.nodes[peer].id))
         };
         let is_open =
-            self.nodes[from].byzantine || self.nodes[to].byzantine || self.is_connected(caller, target);
-        is_open && !refuses(from, to) && !refuses(to, from)
+            self.nodes[caller].byzantine || self.nodes[target].byzantine || self.is_connected(caller, target);
+        is_open && !refuses(caller, target) && !refuses(target, caller)
     }
 
     fn is_connected(&self, caller: usize, target: usize) -> bool {
@@ -169,9 +184,36 @@ impl<P: Simulated, W: Workload> World<P, W> {
         changes.is_removed && !self.nodes[n].byzantine
     }
 
-    /// Runs the periodic work of node `n`: wakes its idle threads, writes rollback markers and dials peers.
+    /// Queues the round trip from node `n` to `peer` for the next batch, if the round trip has changed. Also schedules
+    /// the bytes that a lying peer trickles until the next tick.
+    fn observe_link(&mut self, n: usize, peer: usize) {
+        let id = self.nodes[peer].id;
+        let is_known = self.replica(n).links.addresses.peers().contains_key(&id);
+        if id == self.nodes[n].id || !is_known || !self.nodes[peer].is_awake() || !self.is_open(n, peer) {
+            return;
+        }
+        let Some(measured) = self.sample_round_trip(n, peer) else { return };
+        let lies = self.nodes[peer].is_lying();
+        let sample = self.plan.link_forgery.round_trip.filter(|_| lies).unwrap_or(measured);
+        let now = self.now;
+        let replica = self.replica(n);
+        if let Some(round_trip) = replica.links.round_trips.entry(peer).or_default().add(now, sample) {
+            replica.loops.core.push_link_event(id, LinkEvent::RoundTrip(round_trip));
+        }
+        if lies && !self.plan.link_forgery.trickle.is_empty() {
+            for number in 0..TRICKLES_PER_TICK {
+                let events = self.plan.link_forgery.trickle.iter().map(|event| (id, *event)).collect();
+                self.later(n, number * TICK_US / TRICKLES_PER_TICK, StageStep::LinkEvents(events));
+            }
+        }
+    }
+
+    /// Runs the periodic work of node `n`: observes links, wakes idle threads, writes rollback markers and dials peers.
     pub(super) fn on_links_tick(&mut self, n: usize) -> CheckResult {
         self.later(n, TICK_US, StageStep::Links);
+        for peer in 0..self.plan.participants.nodes {
+            self.observe_link(n, peer);
+        }
         // The tasks of a real node wake the core regularly, by asking for its status.
         self.run_batch(n)?;
         let id = self.nodes[n].id;
@@ -211,13 +253,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Both must be running, unpaused and able to exchange messages. In addition, `caller` must be honest and know the
     /// correct address of `target`.
     fn reaches(&self, caller: usize, target: usize) -> bool {
-        let is_awake = |n: usize| self.nodes[n].replica.is_some() && self.nodes[n].pause.faults == 0;
         let id = self.nodes[target].id;
         let addresses =
             self.nodes[caller].replica.as_ref().and_then(|it| it.links.addresses.peers().get(&id));
         !self.nodes[caller].byzantine
-            && is_awake(caller)
-            && is_awake(target)
+            && self.nodes[caller].is_awake()
+            && self.nodes[target].is_awake()
             && self.hear_each_other(caller, target)
             && addresses.is_some_and(|addresses| addresses.contains(&address_of(id)))
     }

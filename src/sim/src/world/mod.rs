@@ -6,6 +6,7 @@
 mod costs;
 pub(crate) mod event;
 mod lifecycle;
+mod link_forgery;
 pub(crate) mod links;
 pub(crate) mod network;
 pub(crate) mod node;
@@ -13,6 +14,7 @@ mod overhead;
 pub(crate) mod participants;
 pub(crate) mod phases;
 mod resources;
+mod round_trips;
 mod scene;
 pub(crate) mod stages;
 pub(crate) mod voting_clients;
@@ -29,6 +31,7 @@ use consensusctl_telemetry::MessageId;
 use consensusctl_wal::WalOptions;
 use costs::Costs;
 use event::{AttemptResult, EventQueue, Phase, Sent, SimEvent};
+use link_forgery::LinkForgery;
 use network::{Delivery, Network};
 use node::{ReplyTo, SimNode};
 use overhead::Overhead;
@@ -85,6 +88,8 @@ pub(crate) enum RngStream {
     Commands,
     Processes,
     Restore,
+    Frames,
+    LinkForgery,
     Clients = 1000,
     Watchers = 2000,
     Holders = 3000,
@@ -133,6 +138,7 @@ pub(crate) struct RunPlan<P: Simulated> {
     pub(crate) piece_delay: u64,
     /// The approximate size of a snapshot's pieces, in bytes.
     pub(crate) piece_bytes: usize,
+    link_forgery: LinkForgery,
 }
 
 /// When the run reached each phase.
@@ -226,6 +232,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         let (piece_delay, piece_bytes) = Self::draw_pieces(&options, &workload, &mut settings);
         let plan = RunPlan {
+            link_forgery: Self::draw_link_forgery(&options),
             schedule,
             settings: protocol,
             piece_delay,
@@ -243,7 +250,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             node.attack = plan.participants.attack(node.id, seed);
         }
         let min_faults = max_liars(P::FAULT_MODEL, plan.participants.bootstrap().len());
-        let network = if W::IS_INTERACTIVE { Network::calm } else { Network::new };
+        let network = Self::draw_network(&plan.options, nodes.len());
         let costs = if W::IS_INTERACTIVE || plan.options.is_realistic() { Costs::lowest } else { Costs::new };
         Self {
             operator: Operator::new(min_faults, varied(RngStream::Commands)),
@@ -255,7 +262,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             observed,
             now: 0,
             queue: EventQueue::new(),
-            network: network(nodes.len(), varied(RngStream::Network)),
+            network,
             waiting: Vec::new(),
             nodes,
             workload,
@@ -265,6 +272,25 @@ impl<P: Simulated, W: Workload> World<P, W> {
             unauthenticated: varied(RngStream::Unauthenticated),
             costs: costs(varied(RngStream::Execution)),
         }
+    }
+
+    fn draw_network(options: &RunOptions, nodes: usize) -> Network {
+        let rng = Rng::new(options.variant_seed(), RngStream::Network as u64);
+        if W::IS_INTERACTIVE {
+            Network::calm(nodes, rng)
+        } else if options.is_realistic() {
+            Network::local(nodes, rng)
+        } else {
+            Network::new(nodes, rng)
+        }
+    }
+
+    /// Draws how liars mislead links. In a run without random faults, liars run only their named attacks.
+    fn draw_link_forgery(options: &RunOptions) -> LinkForgery {
+        if W::IS_INTERACTIVE || options.faults.is_none() {
+            return LinkForgery::default();
+        }
+        LinkForgery::draw(Rng::new(options.seed, RngStream::LinkForgery as u64), P::LANES.len())
     }
 
     /// Draws the longest time for a piece of a snapshot in microseconds, and the size of a piece in bytes.
@@ -306,6 +332,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Runs until the end, or until an invariant is violated.
     pub(crate) fn run(&mut self) -> CheckResult {
         self.restore_backup()?;
+        self.choose_frames();
         self.limit_hosts();
         // These join later, if at all.
         for n in self.plan.participants.bootstrap().len()..self.plan.participants.nodes {

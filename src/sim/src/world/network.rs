@@ -9,6 +9,12 @@ use consensusctl_scenario::{self as scenario, FaultKind, LinkEffect, Partition};
 
 use crate::nemesis::schedule::Injection;
 
+/// The rate of a fault that affects every message, in thousandths.
+const ALWAYS: u64 = 1000;
+
+/// From this rate on, in thousandths, a fault is expected to strike one of a link's recent heartbeats.
+const FREQUENT: u64 = 100;
+
 /// What the network does with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
@@ -61,6 +67,12 @@ struct LinkFault {
     until: u64,
 }
 
+impl LinkFault {
+    fn affects(&self, link: usize, kind: &str) -> bool {
+        self.links[link] && (self.kinds.is_empty() || self.kinds.contains(kind))
+    }
+}
+
 /// Whether a fault affects messages of this kind, from the node at position `from` to the node at position `to`.
 pub(super) fn applies_to_message(fault: &scenario::LinkFault, from: usize, to: usize, kind: &str) -> bool {
     fault.affects(NodeId::from_position(from), NodeId::from_position(to))
@@ -91,6 +103,11 @@ impl Network {
         Self { delay: (3_000, 5_000), ..Self::new(nodes, rng) }
     }
 
+    /// A local network for scenarios about performance, whose expectations must not depend on a random distance.
+    pub(crate) fn local(nodes: usize, rng: Rng) -> Self {
+        Self { delay: (100, 400), ..Self::new(nodes, rng) }
+    }
+
     /// Replaces the random generator, so that message delays differ from now on.
     pub(crate) fn fork(&mut self, rng: Rng) {
         self.rng = rng;
@@ -114,6 +131,24 @@ impl Network {
         active.filter(|fault| !faults.contains(fault)).cloned().collect()
     }
 
+    /// The shortest and the longest usual delay of messages of this kind, in microseconds; `None` if none gets through.
+    pub(crate) fn delays(&self, from: usize, to: usize, kind: &str) -> Option<[u64; 2]> {
+        let link = from * self.nodes + to;
+        let (mut shortest, mut longest) = self.delay;
+        for active in self.link_faults.iter().filter(|active| active.affects(link, kind)) {
+            match (active.fault, active.per_mille) {
+                (FaultKind::Clog, _) | (FaultKind::Loss, ALWAYS) => return None,
+                (FaultKind::Delay | FaultKind::Reorder, ALWAYS) => {
+                    shortest += active.delay.0;
+                    longest += active.delay.1;
+                }
+                (FaultKind::Delay | FaultKind::Reorder, FREQUENT..) => longest += active.delay.1,
+                _ => {}
+            }
+        }
+        self.connects(from, to).then_some([shortest, longest])
+    }
+
     /// Determines what happens to a message.
     pub(crate) fn route(&mut self, now: u64, from: usize, to: usize, kind: &str) -> Delivery {
         let link = from * self.nodes + to;
@@ -124,7 +159,7 @@ impl Network {
         let mut keeps_order = true;
         let mut again = None;
         for link_fault in &self.link_faults {
-            if !link_fault.links[link] || !link_fault.kinds.is_empty() && !link_fault.kinds.contains(kind) {
+            if !link_fault.affects(link, kind) {
                 continue;
             }
             if link_fault.fault == FaultKind::Clog {

@@ -329,6 +329,11 @@ impl<P: Simulated, W: Workload> SimNode<P, W> {
         self.availability != Availability::InService || self.storage.rot.is_some()
     }
 
+    /// Whether the node is running, and is not paused.
+    pub(crate) fn is_awake(&self) -> bool {
+        self.replica.is_some() && self.pause.faults == 0
+    }
+
     /// Whether the node is running and has not crashed since this incarnation started.
     pub(crate) fn runs(&self, incarnation: u32) -> bool {
         self.incarnation == incarnation && self.replica.is_some()
@@ -351,6 +356,8 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) apply: ApplyThread<W::Machine>,
     /// What the node has done since it started, for charts.
     pub(crate) totals: Totals,
+    /// The planned epochs in the status when the faults ended; 0 if the node has started since.
+    pub(crate) planned_until_calm: u64,
     /// Keeps the directory locked.
     _data_dir: DataDir,
 }
@@ -380,6 +387,7 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             log: LogThread { last_lsn: recovery.last_lsn, old_segments, busy: true, ..LogThread::default() },
             apply: ApplyThread::default(),
             totals: Totals::default(),
+            planned_until_calm: 0,
             _data_dir: data_dir,
         }
     }
@@ -455,7 +463,7 @@ pub(crate) struct Arrival<M> {
 /// Tracks when a simulated node last heard from each peer, and for how long it has led without a quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Contact {
-    /// When the last message of each other node arrived, by this node's clock.
+    /// When the last bytes from each other node arrived, by this node's clock.
     pub(crate) heard: VecMap<NodeId, Time>,
     /// How many times in a row this node's timer has expired while it led without a quorum.
     pub(crate) alone: u32,

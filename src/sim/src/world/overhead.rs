@@ -41,6 +41,24 @@ pub(crate) struct Overhead {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
+    /// Records the totals at the end of the faults. The limits apply to all later work.
+    pub(super) fn begin_to_count_overhead(&mut self) {
+        self.progress.overhead_until_calm = Some(self.overhead());
+        for replica in self.nodes.iter_mut().filter_map(|node| node.replica.as_mut()) {
+            replica.planned_until_calm = replica.sequencer.status().planned_epochs;
+        }
+    }
+
+    /// The most epochs that an honest node has spent on planned turns of the leaders since the faults ended.
+    fn planned_epochs(&self) -> u64 {
+        let honest =
+            self.nodes.iter().filter(|node| !node.byzantine).filter_map(|node| node.replica.as_ref());
+        let counts = honest.map(|replica| {
+            replica.sequencer.status().planned_epochs.saturating_sub(replica.planned_until_calm)
+        });
+        counts.max().unwrap_or(0)
+    }
+
     /// Returns the simulation's running totals of messages, bytes, syncs and other work by honest nodes.
     pub(crate) fn overhead(&self) -> Overhead {
         let honest = self.observed.traffic.iter().zip(&self.nodes).filter(|(_, sender)| !sender.byzantine);
@@ -73,7 +91,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let slots = now.slots - before.slots;
         let election_bytes = P::election_bytes(&self.plan.settings, self.plan.participants.nodes);
         let bounds = [
-            ("elections-end", "leaders were elected", now.elections - before.elections, P::MOST_ELECTIONS),
+            (
+                "elections-end",
+                "leaders were elected",
+                now.elections - before.elections,
+                P::MOST_ELECTIONS.map(|most| most + self.planned_epochs()),
+            ),
             (
                 "messages-are-needed",
                 "messages were sent",

@@ -5,6 +5,7 @@ use std::path::Path;
 use consensusctl_core::MemberRole;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
+use consensusctl_core::transport::TRANSFER_PATIENCE;
 use consensusctl_wal::Disk as _;
 
 use super::event::{Phase, SimEvent};
@@ -39,7 +40,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match phase {
             Phase::Calm => {
                 self.progress.calm = Some(self.now);
-                self.progress.overhead_until_calm = Some(self.overhead());
+                self.begin_to_count_overhead();
                 let rng = Rng::new(self.plan.options.seed, RngStream::Calm as u64);
                 self.calm_down(rng);
                 Ok(())
@@ -97,6 +98,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
             + bound
             + self.snapshot_time()
             + faulty * P::longest_view_change(&self.plan.settings)
+            + self.trickle_time()
+    }
+
+    /// For how long the run's liars can hold timers by trickling bytes, one liar after another, in microseconds.
+    fn trickle_time(&self) -> u64 {
+        if self.plan.link_forgery.trickle.is_empty() {
+            return 0;
+        }
+        self.plan.participants.malicious.len() as u64 * TRANSFER_PATIENCE.limit.as_micros() as u64
     }
 
     /// How long it may take to read or write all pieces of the largest snapshot, in microseconds.
@@ -142,7 +152,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let left_behind = self.left_behind(&able);
         let since = self.now - self.progress.quiet.unwrap_or(self.now);
         // One node may have to read two snapshots for all others: the one that is under way, and its last one.
-        let is_overdue = since > CONVERGED_BOUND + 2 * self.nodes.len() as u64 * self.snapshot_time();
+        let is_overdue = since
+            > CONVERGED_BOUND + self.trickle_time() + 2 * self.nodes.len() as u64 * self.snapshot_time();
         if let (Some((_, applied, digest)), None) = (states.first(), &unfinished)
             && are_equal
             && left_behind.is_none()

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::faults::{FaultFact, HealFact, LifecycleFact};
 use super::kind::EventKind;
+use super::link::LinkFact;
 use super::message::TracedMessage;
 use super::place::Place;
 use super::protocol::ProtocolFact;
@@ -25,6 +26,8 @@ pub enum Fact {
     Request(RequestFact),
     /// The protocol's timer expires.
     Timer,
+    /// A link reports a message that is still under way.
+    Link(LinkFact),
     /// The protocol decides something.
     Protocol(ProtocolFact),
     /// A record is written, or the disk reports something.
@@ -49,6 +52,7 @@ impl Fact {
     pub const fn kind(&self) -> EventKind {
         match self {
             Self::Timer => EventKind::Timer,
+            Self::Link(_) => EventKind::Link,
             Self::Send(_) => EventKind::Send,
             Self::Receive(_) => EventKind::Receive,
             Self::Request(_) => EventKind::Request,
@@ -154,7 +158,7 @@ impl Fact {
                 HealFact::Reconnected | HealFact::LinksWork | HealFact::DiskWorks | HealFact::StopsLying
             ),
             Self::Client(fact) => matches!(fact, ClientFact::Answered { .. } | ClientFact::Rejected { .. }),
-            Self::Timer | Self::Snapshot(_) => false,
+            Self::Timer | Self::Link(_) | Self::Snapshot(_) => false,
         }
     }
 }
@@ -165,6 +169,7 @@ impl fmt::Display for Fact {
             Self::Send(message) => write!(f, "→ {message}"),
             Self::Receive(message) => write!(f, "← {message}"),
             Self::Timer => f.write_str("timeout"),
+            Self::Link(fact) => fact.fmt(f),
             Self::Request(fact) => fact.fmt(f),
             Self::Protocol(fact) => fact.fmt(f),
             Self::Disk(fact) => fact.fmt(f),

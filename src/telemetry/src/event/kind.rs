@@ -31,6 +31,8 @@ kinds! {
     Request = "request",
     /// A timer expires.
     Timer = "timer",
+    /// A link reports a message that is still under way.
+    Link = "link",
     /// Decisions of the protocol: role changes, and ignored messages.
     Protocol = "protocol",
     /// A record is written, or the disk reports something.

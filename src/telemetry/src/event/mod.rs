@@ -8,6 +8,7 @@
 mod fact;
 mod faults;
 mod kind;
+mod link;
 mod message;
 mod place;
 mod protocol;
@@ -22,6 +23,7 @@ use consensusctl_core::NodeId;
 pub use fact::Fact;
 pub use faults::{FaultFact, FoundOnDisk, HealFact, LifecycleFact};
 pub use kind::EventKind;
+pub use link::LinkFact;
 pub use message::{Loss, MessageId, TracedMessage};
 pub use place::Place;
 pub use protocol::{EventQuorum, ProtocolFact};

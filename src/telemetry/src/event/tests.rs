@@ -28,6 +28,7 @@ fn an_event_of_each_kind_survives_its_json_whatever_its_text() {
         Fact::Receive(TracedMessage { lost: Some(Loss::Fault("loss".to_owned())), ..sent }),
         RequestFact::Accepted { request: request.clone(), operation: None }.into(),
         Fact::Timer,
+        Fact::Link(LinkFact::Queued { peer: N1, rpc: "Append".to_owned() }),
         became_candidate().into(),
         DiskFact::Slow.into(),
         StoreFact::Committed { slots: (3, 5), unit: "index".to_owned() }.into(),

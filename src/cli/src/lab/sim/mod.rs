@@ -108,7 +108,7 @@ pub(crate) struct SimArgs {
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     rate: u64,
     /// The faults to inject: `all`, `none`, or a list of groups (links, partitions, crashes, nodes, disks, resources)
-    /// and single faults. `all` leaves out the group `resources`. `NAME=WEIGHT` sets how often a fault occurs, `-NAME`
+    /// and single faults. `NAME=WEIGHT` sets how often a fault occurs, `-NAME`
     /// excludes it; see docs/reference/simulator.md
     #[arg(long, value_name = "LIST", default_value = "all", value_parser = FaultMix::parse, allow_hyphen_values = true)]
     faults: FaultMix,
@@ -124,8 +124,8 @@ pub(crate) struct SimArgs {
     /// Trace only these nodes, by id
     #[arg(long, value_name = "IDS", requires = "trace", value_delimiter = ',')]
     trace_nodes: Vec<NodeId>,
-    /// Trace only these kinds of events: send, receive, request, timer, protocol, disk, store, snapshot, life, fault,
-    /// client, or types of messages, such as `AppendEntries`
+    /// Trace only these kinds of events: send, receive, request, timer, link, protocol, disk, store, snapshot, life,
+    /// fault, client, or types of messages, such as `AppendEntries`
     #[arg(long, value_name = "KINDS", requires = "trace", value_delimiter = ',')]
     trace_kinds: Vec<String>,
     /// Inject only these faults in the run of `--seed`, by their numbers in the report of a failure; or `none`

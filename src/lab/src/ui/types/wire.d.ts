@@ -34,6 +34,7 @@ type EventKind =
   | "receive"
   | "request"
   | "timer"
+  | "link"
   | "protocol"
   | "disk"
   | "store"

@@ -13,11 +13,14 @@ use consensusctl_kv::{
     TxnRequest,
 };
 
-use super::settings::{SteadyMix, WorkloadSettings};
+use super::settings::{LARGE_VALUE_BYTES, SteadyMix, WorkloadSettings};
 
 /// How many keys a transaction writes to fill the store. So many keys still fit within the small request size limit of
 /// simulated nodes.
 pub(super) const BULK_KEYS: usize = 50;
+
+/// How many plain puts in a thousand have a large value, in a run with such values. More would slow the run down.
+const LARGE_VALUE_PER_MILLE: u64 = 100;
 
 /// A generator of random requests for one simulated client.
 #[derive(Debug)]
@@ -30,6 +33,7 @@ pub(super) struct Requests {
     /// A stack of operations that the client sends before it draws random ones.
     planned: Vec<Op>,
     written: u64,
+    has_large_values: bool,
     /// The last key that the client read, with its revision and value.
     seen: Option<(Bytes, i64, Bytes)>,
 }
@@ -56,7 +60,15 @@ impl Requests {
                 [44, 20, 10, 16, 90, 3 * u32::from(is_large), 1, 6, users, alarms, of_admin(true, 8, 0), 1]
             }
         };
-        let mut requests = Self { client, generator, weights, planned: Vec::new(), written: 0, seen: None };
+        let mut requests = Self {
+            client,
+            generator,
+            weights,
+            planned: Vec::new(),
+            written: 0,
+            has_large_values: settings.has_large_values(),
+            seen: None,
+        };
         let share =
             (client * BULK_KEYS..settings.keys.len()).step_by(clients * BULK_KEYS).filter(|_| is_large);
         requests.planned = share.map(|first| requests.bulk_put(first)).collect();
@@ -77,7 +89,7 @@ impl Requests {
                 let key = generator.key(rng);
                 Op::Put(PutRequest {
                     key,
-                    value: self.value(rng),
+                    value: self.value_of_any_size(rng),
                     prev_kv: rng.chance(500),
                     ..Default::default()
                 })
@@ -123,6 +135,17 @@ impl Requests {
             ".".repeat(rng.below(self.generator.padding + 1) as usize)
         )
         .into()
+    }
+
+    /// A unique value, which is sometimes large.
+    fn value_of_any_size(&mut self, rng: &mut Rng) -> Bytes {
+        let value = self.value(rng);
+        if !self.has_large_values || !rng.chance(LARGE_VALUE_PER_MILLE) {
+            return value;
+        }
+        let mut padded = value.to_vec();
+        padded.resize(LARGE_VALUE_BYTES, b'.');
+        padded.into()
     }
 
     fn bulk_put(&self, first: usize) -> Op {

@@ -21,6 +21,10 @@ const MEMORY_STEP: u64 = 8000;
 /// A size of memory in bytes whose default quota no run reaches. The quota is still so small that members vote at once.
 const AMPLE_MEMORY: u64 = 1 << 30;
 
+/// The size of a large value, in bytes. A transaction with one such value fits into the 4 KiB that simulated nodes allow
+/// for a request. On the narrowest uplink, the copies for two peers take half a second.
+pub(super) const LARGE_VALUE_BYTES: usize = 2500;
+
 /// How often the clients of a scenario about performance send each kind of request, as weights. None of these requests
 /// is invalid, so each failure is the cluster's.
 #[derive(Clone, Copy, Debug)]
@@ -165,6 +169,13 @@ impl WorkloadSettings {
         self.has_locks = scenario.may_start(ClientKind::Locks);
         self.shares_sessions = false;
         self.is_bursty = false;
+    }
+
+    /// Whether some puts have large values. This is so if the limits on results and watches leave room for such values.
+    pub(super) fn has_large_values(&self) -> bool {
+        self.steady_mix.is_none()
+            && self.store.max_result_bytes == StoreConfig::default().max_result_bytes
+            && self.buffer_bytes > LARGE_VALUE_BYTES
     }
 
     /// The limits in the settings of `member`. `is_calm` is whether the faults have ended.

@@ -16,7 +16,7 @@ use pipe::Pipe;
 use processor::Processor;
 use uplink::Uplink;
 
-use super::{Workload, World};
+use super::{RngStream, Workload, World};
 use crate::nemesis::schedule::Injection;
 
 /// The bandwidth of a healthy uplink, in bytes per second: 1 Gbit/s.
@@ -27,6 +27,13 @@ const DISK_RATE: u64 = 500_000_000;
 
 /// The bandwidths of the fault `narrow-uplink`, in bytes per second. The rates are low because simulated values are small.
 const NARROW_UPLINK_RATES: [u64; 4] = [10_000, 50_000, 250_000, 2_500_000];
+
+/// The size of a frame in a run whose frames are scaled down like its values, in bytes. Without such runs, nearly every
+/// message of a sweep would fit into one frame, and so would never be reported as arriving.
+const SMALL_FRAME_BYTES: usize = 512;
+
+/// How many runs in a thousand have small frames, unless they follow a scenario.
+const SMALL_FRAMES_PER_MILLE: u64 = 700;
 
 /// The throughputs of the fault `narrow-disk`, in bytes per second.
 const NARROW_DISK_RATES: [u64; 3] = [50_000, 500_000, 5_000_000];
@@ -143,6 +150,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
         done_at
+    }
+
+    /// Scales the frames of all uplinks down in some runs.
+    pub(super) fn choose_frames(&mut self) {
+        let mut rng = Rng::new(self.plan.options.seed, RngStream::Frames as u64);
+        if self.plan.options.script().is_none() && rng.chance(SMALL_FRAMES_PER_MILLE) {
+            for node in &mut self.nodes {
+                node.host.uplink.frame_bytes = SMALL_FRAME_BYTES;
+            }
+        }
     }
 
     /// Applies the section `[hosts]` of the run's scenario, if there is one.

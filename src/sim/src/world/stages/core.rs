@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::transport::CHECKS_PER_TURN;
+use consensusctl_core::transport::{CHECKS_PER_TURN, LinkEvent};
 use consensusctl_core::{
     Checked, Decode as _, Index, Input, Message as _, NodeId, Refused, Ticket, TraceEvent,
 };
@@ -228,6 +228,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if replica.core.waking { Ok(()) } else { self.run_core(n) }
     }
 
+    /// Passes events of its links to the core of node `n`.
+    pub(crate) fn on_link_events(&mut self, n: usize, events: Vec<(NodeId, LinkEvent)>) -> CheckResult {
+        let replica = self.replica(n);
+        let needs_batch = !events.is_empty() && !replica.core.waking;
+        for (peer, event) in events {
+            replica.loops.core.push_link_event(peer, event);
+        }
+        if needs_batch { self.run_core(n) } else { Ok(()) }
+    }
+
     /// Schedules a batch of the core of node `n`, unless a batch is scheduled already.
     pub(super) fn wake_core(&mut self, n: usize) {
         if !std::mem::replace(&mut self.replica(n).core.waking, true) {
@@ -375,6 +385,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 if !self.nodes[n].byzantine {
                     self.observed.invariants.arrived(id, *from, message.get());
                 }
+            }
+            Input::Link { peer, event: LinkEvent::Arriving { .. } } => {
+                let now = self.nodes[n].clock.at(self.now);
+                self.replica(n).core.contact.heard.insert(*peer, now);
             }
             Input::Propose(proposals) => {
                 self.replica(n).core.pending.extend(proposals.iter().map(|proposal| proposal.id));

@@ -27,6 +27,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             StageStep::FromClient(message) => self.deliver(n, None, message)?,
             StageStep::Links => self.on_links_tick(n)?,
             StageStep::Dial => self.dial_all(n, false)?,
+            StageStep::WatchUplink => self.on_watch_uplink(n)?,
+            StageStep::LinkEvents(events) => self.on_link_events(n, events)?,
             StageStep::Report(event) => self.on_report(n, *event)?,
             StageStep::Timer(at) => self.on_timer(n, at)?,
             StageStep::Wake => self.wake(n)?,

@@ -1,13 +1,14 @@
 //! Turns what happens in the world into the events of the trace.
 
 use consensusctl_core::simulation::Simulated;
+use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{Input, InstallProgress, Message as _, NodeId, Pressure, TraceEvent};
 use consensusctl_engine::{Event, ExecutorWork};
 use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry as telemetry;
 use consensusctl_telemetry::{
-    DiskFact, EventKind, Fact, FoundOnDisk, LifecycleFact, Loss, MessageId, Place, ProtocolFact, RequestFact,
-    SnapshotFact, StoreFact, TracedMessage,
+    DiskFact, EventKind, Fact, FoundOnDisk, LifecycleFact, LinkFact, Loss, MessageId, Place, ProtocolFact,
+    RequestFact, SnapshotFact, StoreFact, TracedMessage,
 };
 
 use crate::world::event::Sent;
@@ -108,16 +109,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let fact = match event {
             Event::Input(input) => self.fact_of(input),
             Event::Installed(installed) if installed.repair => {
-                SnapshotFact::Repaired { index: installed.meta.index }.into()
+                Some(SnapshotFact::Repaired { index: installed.meta.index }.into())
             }
-            Event::Installed(installed) => SnapshotFact::Installed { index: installed.meta.index }.into(),
+            Event::Installed(installed) => {
+                Some(SnapshotFact::Installed { index: installed.meta.index }.into())
+            }
         };
-        self.trace_at(n, || fact);
+        if let Some(fact) = fact {
+            self.trace_at(n, || fact);
+        }
     }
 
-    fn fact_of(&self, input: &Input<P::Message>) -> Fact {
+    /// Describes an input; `None` if traces leave the input out.
+    fn fact_of(&self, input: &Input<P::Message>) -> Option<Fact> {
         let lies = |id: NodeId| self.nodes.iter().any(|node| node.id == id && node.is_lying());
-        match input {
+        Some(match input {
             Input::Message { from, message } => {
                 let id = self.trace.cause.map(|cause| cause.id);
                 let peer = self.trace.cause.map_or(Place::of(*from), |cause| cause.from);
@@ -132,7 +138,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             Input::Read(reads) => RequestFact::ReadsAccepted { reads: reads.clone() }.into(),
             Input::TransferLeadership(to) => RequestFact::TransferRequested { to: *to }.into(),
-            Input::Timeout | Input::Link { .. } => Fact::Timer,
+            Input::Timeout => Fact::Timer,
+            Input::Link { peer, event } => Fact::Link(link_fact::<P>(Place::Node(*peer), *event)?),
             Input::Durable(lsn) => DiskFact::SyncReported { up_to: *lsn }.into(),
             Input::Records(read) => {
                 let peer = Place::Node(read.peer);
@@ -157,12 +164,22 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 SnapshotFact::PieceRead { index: piece.meta.index, piece: piece.number }.into()
             }
             Input::Install(progress) => install_fact(progress).into(),
-        }
+        })
     }
 }
 
 fn traced<P: Simulated>(message: &P::Message, id: Option<MessageId>, peer: Place) -> TracedMessage {
     TracedMessage::new(message.kind(), id, peer, &message.outline(), P::describe(message))
+}
+
+/// Describes a slow transfer. Round trips are left out, because even healthy links report them.
+fn link_fact<P: Simulated>(peer: Place, event: LinkEvent) -> Option<LinkFact> {
+    let rpc_of = |lane: Lane| P::LANES[lane.number()].to_owned();
+    match event {
+        LinkEvent::Arriving { lane, bytes } => Some(LinkFact::Arriving { peer, rpc: rpc_of(lane), bytes }),
+        LinkEvent::Queued { lane } => Some(LinkFact::Queued { peer, rpc: rpc_of(lane) }),
+        LinkEvent::RoundTrip(_) => None,
+    }
 }
 
 fn install_fact(progress: &InstallProgress) -> SnapshotFact {
@@ -178,8 +195,9 @@ fn install_fact(progress: &InstallProgress) -> SnapshotFact {
 
 /// Whether events of this `kind` are added to the trace.
 ///
-/// Only interactive runs leave events out. They omit timer and disk events, which are very frequent, and request
+/// Only interactive runs leave events out. They omit timer, link and disk events, which are very frequent, and request
 /// events, which their workload reports itself.
 pub(super) fn is_traced<W: Workload>(kind: EventKind) -> bool {
-    !W::IS_INTERACTIVE || !matches!(kind, EventKind::Timer | EventKind::Disk | EventKind::Request)
+    !W::IS_INTERACTIVE
+        || !matches!(kind, EventKind::Timer | EventKind::Link | EventKind::Disk | EventKind::Request)
 }

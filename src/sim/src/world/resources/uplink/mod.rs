@@ -11,18 +11,23 @@
 //!
 //! Nothing overtakes bytes in the interface's queue, so the time at which they leave is known when they enter. While that
 //! queue has room, a message costs one division and no event.
+//!
+//! A receiver learns of an incomplete message frame by frame. Behind a throttle, the bytes arrive evenly instead.
+
+mod progress;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use consensusctl_core::transport::{Lane, PEER_QUEUE, fits_peer_budget};
+use progress::{Paced, Progress, REPORT_AFTER_US};
 
 use super::pipe::Pipe;
 
 /// The largest HTTP/2 frame, in bytes: the default of RFC 9113, which nodes do not change.
 const FRAME_BYTES: usize = 16 << 10;
 
-/// How many unsent bytes a connection's socket takes. A real kernel adapts this size to the connection.
-const SOCKET_BYTES: usize = 128 << 10;
+/// How many unsent frames a connection's socket takes. Real nodes keep this amount small with `TCP_NOTSENT_LOWAT`.
+const SOCKET_FRAMES: usize = 2;
 
 /// The payload of a TCP packet on Ethernet, in bytes.
 const PACKET_BYTES: usize = 1448;
@@ -55,12 +60,32 @@ impl StreamId {
         let is_dialed = matches!(lane, Lane::Request(_));
         Self { connection: ConnectionId { peer, is_dialed }, rpc: lane.number() }
     }
+
+    /// The position of the receiving node.
+    pub(super) const fn peer(self) -> usize {
+        self.connection.peer
+    }
+
+    pub(super) const fn lane(self) -> Lane {
+        if self.connection.is_dialed { Lane::Request(self.rpc) } else { Lane::Response(self.rpc) }
+    }
+}
+
+/// Some bytes of a message.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Part {
+    pub(super) stream: StreamId,
+    /// The type of the message.
+    pub(super) kind: &'static str,
+    pub(super) bytes: usize,
 }
 
 /// A message that a node hands to its uplink.
 pub(super) struct Outgoing<M> {
     pub(super) stream: StreamId,
     pub(super) message: M,
+    /// The type of the message.
+    pub(super) kind: &'static str,
     /// The size of the message, in bytes.
     pub(super) size: usize,
     /// When the node's processor has finished the message.
@@ -87,6 +112,8 @@ pub(super) struct Packet<M> {
     pub(super) leaves_at: u64,
     /// The message whose last byte is in the packet, if any.
     pub(super) completes: Option<M>,
+    /// What the receiver's link reports of an incomplete message when the packet arrives, if anything.
+    pub(super) reports: Option<Part>,
 }
 
 /// The counts of a stream's messages that are not yet completely in the socket, and the stream's throttle.
@@ -108,6 +135,8 @@ struct Stream<M> {
 /// Bytes of one message in a socket.
 struct Chunk<M> {
     bytes: usize,
+    /// The frame that ends with these bytes, if any.
+    frame: Option<Part>,
     completes: Option<M>,
 }
 
@@ -163,12 +192,13 @@ impl<M> Connection<M> {
     }
 
     /// Moves frames from the streams to the socket, until the socket is full or the streams are empty.
-    fn fill_socket(&mut self, backlogs: &mut BTreeMap<StreamId, Backlog>) {
-        while self.socket_bytes < SOCKET_BYTES
+    fn fill_socket(&mut self, backlogs: &mut BTreeMap<StreamId, Backlog>, frame_bytes: usize) {
+        while self.socket_bytes < SOCKET_FRAMES * frame_bytes
             && let Some(stream) = self.streams.items.front_mut()
         {
             let unwritten = stream.queue[0].size + HEADER_BYTES - stream.written;
-            let bytes = unwritten.min(self.streams.left_of_turn);
+            let bytes = unwritten.min(self.streams.left_of_turn).min(frame_bytes);
+            let frame = Some(Part { stream: stream.id, kind: stream.queue[0].kind, bytes });
             stream.written += bytes;
             let completed = stream.queue.pop_front_if(|_| bytes == unwritten);
             if let Some(completed) = &completed {
@@ -179,7 +209,11 @@ impl<M> Connection<M> {
             }
             let is_done = stream.queue.is_empty();
             self.streams.spend(bytes, is_done);
-            self.socket.push_back(Chunk { bytes, completes: completed.map(|outgoing| outgoing.message) });
+            self.socket.push_back(Chunk {
+                bytes,
+                frame,
+                completes: completed.map(|outgoing| outgoing.message),
+            });
             self.socket_bytes += bytes;
         }
     }
@@ -190,13 +224,17 @@ impl<M> Connection<M> {
         self.socket[0].bytes -= bytes;
         self.socket_bytes -= bytes;
         let emptied = self.socket.pop_front_if(|chunk| chunk.bytes == 0);
-        Chunk { bytes, completes: emptied.and_then(|chunk| chunk.completes) }
+        let frame = emptied.as_ref().and_then(|chunk| chunk.frame);
+        Chunk { bytes, frame, completes: emptied.and_then(|chunk| chunk.completes) }
     }
 }
 
 /// Everything that a host has yet to send to its peers. All times are microseconds of the run.
 pub(super) struct Uplink<M> {
     pub(super) interface: Pipe,
+    /// The size of the largest frame.
+    pub(super) frame_bytes: usize,
+    progress: BTreeMap<StreamId, Progress>,
     /// The messages that wait for the processor or a throttle, by the end of the wait and then by their number.
     held: BTreeMap<(u64, u64), Outgoing<M>>,
     /// The number of messages that were ever held.
@@ -210,6 +248,8 @@ impl<M> Uplink<M> {
     pub(super) const fn new(rate: u64) -> Self {
         Self {
             interface: Pipe::new(rate),
+            frame_bytes: FRAME_BYTES,
+            progress: BTreeMap::new(),
             held: BTreeMap::new(),
             held_so_far: 0,
             backlogs: BTreeMap::new(),
@@ -237,6 +277,13 @@ impl<M> Uplink<M> {
         if outgoing.throttle_us > 0 {
             due = due.max(backlog.throttled_until) + outgoing.throttle_us;
             backlog.throttled_until = due;
+            self.progress.entry(outgoing.stream).or_default().paced.push_back(Paced {
+                whole: Part { stream: outgoing.stream, kind: outgoing.kind, bytes: outgoing.size },
+                ready_at: outgoing.ready_at,
+                begins_at: due - outgoing.throttle_us,
+                ends_at: due,
+                reported_bytes: 0,
+            });
         }
         self.held_so_far += 1;
         self.held.insert((due, self.held_so_far), outgoing);
@@ -260,18 +307,49 @@ impl<M> Uplink<M> {
             let id = outgoing.stream.connection;
             let connection = self.connections.find_or_add(|open| open.id == id, || Connection::new(id));
             connection.push(outgoing);
-            connection.fill_socket(&mut self.backlogs);
+            connection.fill_socket(&mut self.backlogs, self.frame_bytes);
         }
         if self.interface.busy_until() >= now + INTERFACE_QUEUE_US {
             return None;
         }
         let connection = self.connections.items.front_mut()?;
-        let Chunk { bytes, completes } = connection.take(self.connections.left_of_turn);
-        connection.fill_socket(&mut self.backlogs);
+        let Chunk { bytes, frame, completes } = connection.take(self.connections.left_of_turn);
+        connection.fill_socket(&mut self.backlogs, self.frame_bytes);
         let to = connection.id.peer;
         let is_done = connection.socket.is_empty();
         self.connections.spend(bytes, is_done);
-        Some(Packet { to, leaves_at: self.interface.carry(now, bytes as u64), completes })
+        let leaves_at = self.interface.carry(now, bytes as u64);
+        let reports = frame.and_then(|frame| {
+            self.progress.entry(frame.stream).or_default().on_frame(leaves_at, frame, completes.is_some())
+        });
+        Some(Packet { to, leaves_at, completes, reports })
+    }
+
+    /// Returns the bytes of slow messages that throttles have passed since the previous call.
+    pub(super) fn take_paced(&mut self, now: u64) -> Vec<Part> {
+        self.progress.values_mut().filter_map(|progress| progress.take_paced(now)).collect()
+    }
+
+    /// The streams on which a message has waited long enough to be reported. A node cannot see into its sockets.
+    pub(super) fn queued(&self, now: u64) -> BTreeSet<StreamId> {
+        let streams = self.connections.items.iter().flat_map(|connection| &connection.streams.items);
+        let unwritten = streams.map(|stream| (stream.id, stream.queue[0].ready_at));
+        let throttled =
+            self.progress.iter().filter_map(|(id, progress)| Some((*id, progress.throttled_since(now)?)));
+        unwritten
+            .chain(throttled)
+            .filter(|(_, since)| since + REPORT_AFTER_US <= now)
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    /// Estimates how long a heartbeat for `peer` waits on this host, while all busy connections take turns.
+    pub(super) fn heartbeat_wait(&self, now: u64, peer: usize) -> u64 {
+        let busy = &self.connections.items;
+        let to_peer = busy.iter().filter(|connection| connection.id.peer == peer);
+        let ahead = to_peer.map(|connection| connection.socket_bytes).max().unwrap_or(0);
+        let mut interface = self.interface;
+        interface.carry(now, (ahead * busy.len()) as u64) - now
     }
 
     /// When to ask for packets again, so that the interface stays busy; `None` if nothing waits.
@@ -294,6 +372,7 @@ impl<M> Uplink<M> {
         }
         for stream in streams {
             self.backlogs.entry(stream).or_default().throttled_until = 0;
+            self.progress.entry(stream).or_default().paced.clear();
         }
     }
 
@@ -301,6 +380,7 @@ impl<M> Uplink<M> {
     pub(super) fn disconnect(&mut self, is_broken: impl Fn(usize) -> bool) {
         self.held.retain(|_, outgoing| !is_broken(outgoing.stream.connection.peer));
         self.backlogs.retain(|stream, _| !is_broken(stream.connection.peer));
+        self.progress.retain(|stream, _| !is_broken(stream.connection.peer));
         self.connections.items.retain(|connection| !is_broken(connection.id.peer));
     }
 }

@@ -7,7 +7,7 @@ const BULK: StreamId = StreamId::of(1, Lane::Request(0));
 
 /// A message that takes `bytes` on the wire.
 fn outgoing(message: &'static str, stream: StreamId, bytes: usize) -> Outgoing<&'static str> {
-    Outgoing { stream, message, size: bytes - HEADER_BYTES, ready_at: 0, throttle_us: 0 }
+    Outgoing { stream, message, kind: message, size: bytes - HEADER_BYTES, ready_at: 0, throttle_us: 0 }
 }
 
 /// Runs the uplink until it is idle. Returns when each queued message has left.
@@ -41,7 +41,7 @@ fn an_ample_uplink_needs_no_event() {
 #[test]
 fn a_small_message_waits_for_what_it_shares_with_a_large_one() {
     assert_eq!(wait_on(BULK), LARGE);
-    assert_eq!(wait_on(StreamId::of(1, Lane::Request(1))), SOCKET_BYTES + FRAME_BYTES);
+    assert_eq!(wait_on(StreamId::of(1, Lane::Request(1))), (SOCKET_FRAMES + 1) * FRAME_BYTES);
     assert_eq!(wait_on(StreamId::of(1, Lane::Response(0))), PACKET_BYTES);
     assert_eq!(wait_on(StreamId::of(2, Lane::Request(0))), PACKET_BYTES);
 }
@@ -99,4 +99,41 @@ fn a_lifted_throttle_frees_only_its_own_streams() {
     uplink.send(0, Outgoing { throttle_us: 1000, ..outgoing("later", BULK, 100) });
     let expected = [("first", 100), ("second", 200), ("later", 1100), ("other", 5100)];
     assert_eq!(drain(&mut uplink), BTreeMap::from(expected));
+}
+
+#[test]
+fn only_a_slow_message_is_reported_and_only_in_whole_frames() {
+    for (rate, expected) in [(RATE, vec![2 * FRAME_BYTES, FRAME_BYTES]), (4 * RATE, Vec::new())] {
+        let mut uplink = Uplink::new(rate);
+        uplink.send(0, outgoing("large", BULK, 4 * FRAME_BYTES));
+        let mut reported = Vec::new();
+        while let Some(now) = uplink.next_packet_at() {
+            while let Some(packet) = uplink.next_packet(now) {
+                reported.extend(packet.reports.map(|part| part.bytes));
+            }
+        }
+        assert_eq!(reported, expected);
+    }
+}
+
+#[test]
+fn a_message_counts_as_queued_until_it_has_left() {
+    for throttle_us in [0, 100_000] {
+        let mut uplink = Uplink::new(RATE);
+        uplink.send(0, Outgoing { throttle_us, ..outgoing("large", BULK, LARGE) });
+        uplink.next_packet(0);
+        assert!(uplink.queued(REPORT_AFTER_US - 1).is_empty());
+        assert_eq!(uplink.queued(REPORT_AFTER_US), BTreeSet::from([BULK]));
+        let left_at = drain(&mut uplink)["large"];
+        assert!(uplink.queued(left_at as u64).is_empty());
+    }
+}
+
+#[test]
+fn a_throttle_passes_bytes_evenly() {
+    let mut uplink = Uplink::new(RATE);
+    uplink.send(0, Outgoing { throttle_us: 100_000, ..outgoing("slow", BULK, 100 + HEADER_BYTES) });
+    let passed =
+        [5000, 20_000, 50_000, 100_000].map(|now| uplink.take_paced(now).pop().map(|part| part.bytes));
+    assert_eq!(passed, [None, Some(20), Some(30), None]);
 }
