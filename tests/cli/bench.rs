@@ -50,6 +50,25 @@ fn assert_sound(one: &Value) {
 }
 
 #[test]
+fn an_attack_is_compared_with_a_control_in_both_roles() {
+    let temp = tempfile::tempdir().unwrap();
+    let args = ["bench", "attacks", "--attack", "delay:by=10ms"];
+    let results = run(temp.path(), &[&args[..], BRIEF].concat()).ok().json();
+    let costs = results["attacks"].as_array().unwrap();
+    let roles: Vec<_> = costs.iter().map(|cost| cost["role"].as_str().unwrap()).collect();
+    assert_eq!(roles, ["primary", "backup"]);
+    for cost in costs {
+        assert_eq!(cost["attack"], "delay:by=10ms");
+        let goodput = number(&cost["attacked"]["per_second"]) / number(&cost["control"]["per_second"]);
+        assert!((number(&cost["goodput_ratio"]) - goodput).abs() < 1e-6, "{cost:#}");
+        assert!(cost["attacked"]["unplanned_epochs"].is_u64(), "{cost:#}");
+    }
+    let refused = run(temp.path(), &["bench", "attacks", "--attack", "delay:by=soon"]).stderr;
+    assert!(refused.contains("`soon` is not a whole number of ms or s"), "{refused}");
+    assert_nothing_is_left(temp.path());
+}
+
+#[test]
 fn two_protocols_are_measured_side_by_side() {
     let temp = tempfile::tempdir().unwrap();
     let plot = temp.path().join("put.svg");
@@ -364,7 +383,7 @@ fn the_commands_in_the_documents_are_valid() {
         .map(|file| fs::read_to_string(file).unwrap());
     let commands = text.iter().flat_map(|text| text.lines()).filter_map(|line| line.strip_prefix("$ "));
     let commands: Vec<&str> = commands.filter(|command| command.starts_with("consensusctl bench")).collect();
-    assert_eq!(commands.len(), 18, "one for each table of figures: {commands:?}");
+    assert_eq!(commands.len(), 20, "one for each table of figures: {commands:?}");
     for command in commands {
         let parsed = consensusctl_cli::Cli::try_parse_from(command.split_whitespace());
         assert!(parsed.is_ok(), "{command}: {}", parsed.unwrap_err());

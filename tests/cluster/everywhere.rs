@@ -219,7 +219,7 @@ const ELSEWHERE: &str =
     "top, import, export, etcd, evidence show, evidence verify, member move, member recover, node install";
 
 const WITHOUT_A_CLUSTER: &str = "cluster up, cluster new, cluster list, keys generate, trace export, byzantine list, learn, \
-                                 check, test, sim, bench growth, bench kubernetes, version, completions";
+                                 check, test, sim, bench growth, bench kubernetes, bench attacks, version, completions";
 
 #[test]
 fn no_subcommand_is_left_out() {

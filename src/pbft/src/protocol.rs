@@ -78,7 +78,9 @@ impl Protocol for Pbft {
             adversary.observe(*from, message.get(), &mut extra);
         }
         if adversary.delivers(&input) {
+            self.replica.set_proposes_singly(adversary.proposes_singly());
             self.replica.handle(now, input, out);
+            self.replica.set_proposes_singly(false);
         }
         adversary.update(now, self.replica.view());
         adversary.set_members(&self.replica.context().quorum);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::vec;
 
 use consensusctl_core::simulation::Rng;
-use consensusctl_core::{AttackKind, FaultModel, MessageKind, NodeId};
+use consensusctl_core::{Attack, AttackKind, FaultModel, MessageKind, NodeId};
 
 use crate::active::ActiveFaults;
 use crate::faults::list;
@@ -43,6 +43,8 @@ pub struct Engine {
     pub fault_model: FaultModel,
     /// The attacks that nodes can run.
     pub attacks: &'static [AttackKind],
+    /// Refuses an attack whose aim the protocol does not understand.
+    pub check_aim: fn(&Attack) -> Result<(), String>,
     /// The types of messages that link faults can name.
     pub message_kinds: &'static [MessageKind],
     /// Whether the engine can do a rolling restart. If not, the script restarts one node after another.
@@ -58,6 +60,7 @@ impl Engine {
             name: name.to_owned(),
             fault_model,
             attacks: &[],
+            check_aim: |_| Ok(()),
             message_kinds: &[],
             rolls: false,
             has_details: false,
@@ -71,7 +74,10 @@ impl Engine {
     }
 
     pub(crate) fn check_attack(&self, attack: &AttackSpec) -> Result<()> {
-        attack.complete(self.needs_attacks()?.name, 0).check(self.attacks).map_err(Invalid::new)
+        attack.check_single_aim().map_err(Invalid::new)?;
+        let attack = attack.complete(self.needs_attacks()?.name, 0);
+        attack.check(self.attacks).map_err(Invalid::new)?;
+        (self.check_aim)(&attack).map_err(Invalid::new)
     }
 }
 

@@ -167,9 +167,11 @@ impl Entry {
         }
     }
 
-    /// Looks up one of the protocol's attacks by name. If `name` is `None`, returns the default attack.
-    pub fn attack_kind(&self, name: Option<&str>) -> Option<&'static AttackKind> {
-        self.attacks.iter().find(|attack_kind| name.is_none_or(|name| attack_kind.name == name))
+    /// Looks up one of the protocol's attacks by its label. If `label` is `None`, returns the default attack.
+    pub fn attack_kind(&self, label: Option<&str>) -> Option<&'static AttackKind> {
+        let Some(label) = label else { return self.attacks.first() };
+        let name = Attack::from_label(label, 0).attack_kind;
+        self.attacks.iter().find(|attack_kind| attack_kind.name == name)
     }
 
     /// The size of the smallest cluster that tolerates this number of faults.

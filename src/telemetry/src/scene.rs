@@ -27,8 +27,8 @@ pub struct ProtocolInfo {
     pub chooses_successor: bool,
     /// The protocol's kinds of messages.
     pub messages: &'static [MessageKind],
-    /// The names and summaries of the protocol's attacks.
-    pub attacks: Vec<(&'static str, &'static str)>,
+    /// The label and the summary of each [variant](AttackKind::variants) of the protocol's attacks.
+    pub attacks: Vec<(String, &'static str)>,
 }
 
 impl ProtocolInfo {
@@ -46,7 +46,10 @@ impl ProtocolInfo {
         messages: &'static [MessageKind],
         attacks: &[AttackKind],
     ) -> Self {
-        let attacks = attacks.iter().map(|attack| (attack.name, attack.summary)).collect();
+        let attacks = attacks
+            .iter()
+            .flat_map(|kind| kind.variants().into_iter().map(move |label| (label, kind.summary)))
+            .collect();
         Self { name, words, chooses_successor, messages, attacks }
     }
 }

@@ -103,8 +103,8 @@ struct LaunchArgs {
     /// The port of the first node; the others use the ports after it [default: 5001 for raft, 6001 for pbft]
     #[arg(long, value_name = "BASE", value_parser = parse::port)]
     port: Option<u16>,
-    /// Make a node Byzantine, for example 4 or 4=equivocate (see `byzantine list`); this lasts until `byzantine clear`
-    /// or --malicious none
+    /// Make a node Byzantine, for example 4, 4=equivocate or 4=delay:by=100ms (see `byzantine list`); this lasts until
+    /// `byzantine clear` or --malicious none
     #[arg(long, value_name = "ID[=ATTACK]", value_delimiter = ',')]
     malicious: Vec<AdversaryChoice>,
     /// Run all nodes in a single process, instead of one process for each

@@ -17,6 +17,7 @@ const SET_EXAMPLES: &str = "\
 Examples:
   consensusctl byzantine set 4   the default attack
   consensusctl byzantine set primary equivocate
+  consensusctl byzantine set primary delay:by=100ms
   consensusctl byzantine set 1 equivocate --probability 0.2 --from-view 3 --seed 7
 
 The node must be running. The attack is active when the command returns. Under a supervisor, it survives kills, \

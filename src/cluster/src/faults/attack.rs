@@ -13,6 +13,7 @@ use crate::{AttackSpec, Error, Result};
 /// run.
 pub fn attack_for(spec: &AttackSpec, entry: &Entry, cluster_id: u64, id: NodeId) -> Result<Attack> {
     let default = entry.attacks.first().ok_or_else(|| only_crashes(entry))?.name;
+    spec.check_single_aim().map_err(Error::usage)?;
     let attack = spec.complete(default, seed_of(cluster_id, id));
     check(&attack, entry)?;
     Ok(attack)
@@ -38,7 +39,7 @@ pub(crate) fn check(attack: &Attack, entry: &Entry) -> Result<()> {
 /// Lists the attacks of a protocol, for hints.
 fn known(entry: &Entry) -> String {
     let line = |known: &consensusctl_core::AttackKind| {
-        let aim = known.aim.map(|aim| format!(" (target: {aim})")).unwrap_or_default();
+        let aim = known.aim.map(|aim| format!(" (aim: {aim})")).unwrap_or_default();
         format!("\n  {}: {}{aim}", known.name, known.summary)
     };
     format!("attacks of {}:{}", entry.name, entry.attacks.iter().map(line).collect::<String>())

@@ -18,7 +18,7 @@ use super::etcd::Etcd;
 use super::{BenchTarget, Echo, Figures, Load, Operation, Outage, measure};
 
 /// How long to wait for a cluster's leader before a measurement.
-const LEADER_TIMEOUT: Duration = Duration::from_mins(1);
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A system that can be measured.
 #[derive(Clone, Debug)]

@@ -7,15 +7,20 @@
 //! machine affects all of them alike. It compares two protocols by their ratio within each round, and by how much that
 //! varies between rounds ([`Ratio`]).
 //!
+//! [`measure_attack()`] compares a cluster under attack with the same cluster before the attack.
+//!
 //! Only one protocol is measured at a time. A cluster of the user is measured only if the user named it.
 
+mod attacks;
 pub(crate) mod compare;
 mod etcd;
 pub mod plot;
+mod processors;
 mod summary;
 
 use std::fmt;
 
+pub use attacks::{AttackCase, AttackCost, AttackPlan, AttackerRole, ServiceLevel, measure_attack};
 pub use compare::{Measurement, Plan, System, Update, compare, count_runs};
 pub use consensusctl_load::*;
 use serde::Serialize;

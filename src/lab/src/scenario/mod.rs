@@ -101,6 +101,7 @@ impl Subject {
         match self {
             Self::Protocol(entry) => Engine {
                 attacks: entry.attacks,
+                check_aim: entry.check_attack,
                 message_kinds: entry.message_kinds,
                 rolls: true,
                 has_details: true,

@@ -6,7 +6,7 @@ use consensusctl_cluster::status::Health;
 use consensusctl_cluster::{
     Cluster, ClusterStatus, DiskFault, LinkEffect, LinkFault, NodeState, ObservedNode, Roster,
 };
-use consensusctl_core::NodeId;
+use consensusctl_core::{Attack, NodeId};
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::Place;
 use consensusctl_telemetry::scene::{LogView, ProtocolInfo, Scene, SceneLink, SceneNode};
@@ -45,7 +45,7 @@ pub(super) fn scene(
                 other => other.name(),
             },
             member_role: node.standing,
-            attack: node.malicious.clone(),
+            attack: node.attack.as_ref().map(Attack::label),
             disk: disk.map(|disk| disk.to_string()),
             status: node.replica().cloned(),
             epoch: node.epoch().map(status.entry().show_epoch),

@@ -14,7 +14,7 @@ use crate::proof::{ConfigurationChain, Quorum, Signer};
 /// The messages that a Byzantine replica sends.
 pub(super) type Outbox = Vec<Outgoing<Message>>;
 
-/// The implementation of an attack. A strategy stands between an honest replica and the network, and never affects the
+/// The implementation of an attack. A strategy stands between an honest replica and the network, and never corrupts the
 /// replica's own state.
 pub(super) trait AttackStrategy: Debug + Send {
     /// Intercepts a message that the replica wants to send, and adds the messages to send in its place to `out`. By
@@ -30,6 +30,11 @@ pub(super) trait AttackStrategy: Debug + Send {
     /// Whether the replica receives a message that arrived. If not, it is as if the message had been lost.
     fn delivers(&mut self, _me: &FaultyReplica, _from: NodeId, _message: &Message) -> bool {
         true
+    }
+
+    /// Whether the replica, as primary, is to put only one request into each slot.
+    fn proposes_singly(&self) -> bool {
+        false
     }
 
     /// The false history of membership changes that the attack shows to the operator; `None` to show the true history.

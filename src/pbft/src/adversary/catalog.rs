@@ -19,9 +19,11 @@ use super::ordering::skip_ahead::SkipAhead;
 use super::ordering::wrong_digest::WrongDigest;
 use super::timing::censor::Censor;
 use super::timing::delay::Delay;
+use super::timing::drag;
 use super::timing::flood::Flood;
 use super::timing::replay::Replay;
 use super::timing::silent::Silent;
+use super::timing::starve::Starve;
 
 /// The constructors, in the order of [`ATTACKS`].
 const CONSTRUCTORS: [Constructor; ATTACKS.len()] = [
@@ -38,7 +40,9 @@ const CONSTRUCTORS: [Constructor; ATTACKS.len()] = [
     |_| Ok(Box::new(WrongReply)),
     |_| Ok(Box::new(Mutate::default())),
     |_| Ok(Box::new(Recombine::default())),
-    |_| Ok(Box::new(Delay::default())),
+    |aim| Ok(Box::new(Delay::new(aim)?)),
+    drag::create,
+    |aim| Ok(Box::new(Starve::new(aim)?)),
     |aim| Ok(Box::new(Censor::new(aim)?)),
     |_| Ok(Box::new(Flood::default())),
     |_| Ok(Box::new(FalseMembers::forged())),
@@ -122,11 +126,22 @@ pub(crate) const ATTACKS: &[AttackKind] = &[
         Proof::Possible,
         "uses the signatures of other replicas for votes, certificates and states that it has changed",
     ),
+    AttackKind::new("delay", Proof::Never, "as primary, proposes late; as backup, votes equally late")
+        .aimed_at("by=TIME, such as by=100ms; by default until just before the backups' timers expire")
+        .with_sample_aims(&["by=1ms", "by=10ms", "by=100ms", "by=1000ms"]),
     AttackKind::new(
-        "delay",
+        "drag",
         Proof::Never,
-        "as primary, proposes just before the backups' timers expire; as backup, votes equally late",
-    ),
+        "as primary, slows the cluster down, but stays below the limits at which backups call a primary slow",
+    )
+    .aimed_at("on=proposals (the default), on=batches or on=agreement")
+    .with_sample_aims(&["on=batches", "on=agreement"]),
+    AttackKind::new(
+        "starve",
+        Proof::Never,
+        "as primary, drops the requests of one client, and orders them only when a backup relays them",
+    )
+    .aimed_at("client=ID; by default the first client that sends a request"),
     AttackKind::new(
         "censor",
         Proof::Never,
@@ -137,7 +152,8 @@ pub(crate) const ATTACKS: &[AttackKind] = &[
         "flood",
         Proof::Possible,
         "sends all replicas requests, votes, queries and garbage without end",
-    ),
+    )
+    .processor_bound(),
     AttackKind::new(
         "forge-members",
         Proof::Never,
@@ -181,6 +197,8 @@ pub(crate) const TOLERATED: &[&str] = &[
     "mutate",
     "recombine",
     "delay",
+    "drag",
+    "starve",
     "censor",
     "flood",
 ];

@@ -2,7 +2,8 @@
 //!
 //! Nodes and the simulator run [`Pbft`](crate::Pbft). It consists of the honest [`Replica`](crate::replica::Replica)
 //! and, while the replica is told to attack, an [`Adversary`] around it, which sees all incoming messages and alters
-//! the outgoing ones. The honest code knows nothing about the adversary.
+//! the outgoing ones. The honest code knows nothing about the adversary. It only has switches for the choices of a
+//! primary that no altered message can imitate, such as the size of a batch.
 //!
 //! # What it can do
 //!
@@ -137,8 +138,17 @@ impl Adversary {
     /// Whether to apply the attack to this message, or to behave honestly. The answer is the same for all messages
     /// about one slot, and after a restart.
     fn lies_about(&self, message: &Message) -> bool {
+        self.takes_occasion(|| occasion::draw(&self.me, message))
+    }
+
+    /// Whether the replica, as primary, is to put only one request into each slot that it proposes now.
+    pub(crate) fn proposes_singly(&self) -> bool {
+        self.strategy.proposes_singly() && self.takes_occasion(|| occasion::draw_now(&self.me))
+    }
+
+    /// Whether to attack on the occasion whose pseudorandom number `draw` returns.
+    fn takes_occasion(&self, draw: impl FnOnce() -> u16) -> bool {
         let always = self.per_mille == Attack::ALWAYS;
-        let drawn = || occasion::draw(&self.me, message) < self.per_mille;
-        self.me.view >= self.from_view && (always || drawn())
+        self.me.view >= self.from_view && (always || draw() < self.per_mille)
     }
 }

@@ -20,13 +20,22 @@ const REQUEST: u64 = 5;
 const STATE: u64 = 6;
 const EVIDENCE: u64 = 7;
 const MEMBERS: u64 = 8;
+const MOMENT: u64 = 9;
 
 /// Draws the pseudorandom number below [`Attack::ALWAYS`] that decides whether to attack a message.
 ///
 /// Messages about the same subject, such as one slot in one view, get the same number. So an equivocation affects
 /// either all messages about a slot or none.
 pub(super) fn draw(me: &FaultyReplica, message: &Message) -> u16 {
-    let [kind, one, two, three] = subject(message);
+    draw_about(me, subject(message))
+}
+
+/// Draws the number that decides whether to attack at the current time, for a choice that concerns no message.
+pub(super) fn draw_now(me: &FaultyReplica) -> u16 {
+    draw_about(me, [MOMENT, me.now.since_origin().as_micros() as u64, 0, 0])
+}
+
+fn draw_about(me: &FaultyReplica, [kind, one, two, three]: [u64; 4]) -> u16 {
     let drawn = me.choose(Attack::ALWAYS.into(), &[OCCASION, kind, one, two, three]);
     u16::try_from(drawn).unwrap_or(Attack::ALWAYS)
 }

@@ -43,6 +43,8 @@ pub(crate) struct Replica {
     checkpoints: Checkpoints,
     transfer: StateTransfer,
     pool: Pool,
+    /// Whether this replica, as primary, puts only one request into each slot. Only an attack sets this.
+    proposes_singly: bool,
     /// The built-in PBFT client, which submits the commands that are proposed at this node.
     client: Client,
     reads: Reads,

@@ -17,13 +17,21 @@ impl Replica {
             && self.ctx.disk.pressure() == Pressure::Ok
             && self.ordering.may_propose(&at, &self.ctx)
         {
-            let batch = self.pool.next_batch(&self.ctx.options);
+            let mut batch = self.pool.next_batch(&self.ctx.options);
+            if self.proposes_singly {
+                batch.0.truncate(1);
+            }
             if batch.is_null() {
                 return;
             }
             let accepted = self.ordering.propose(batch, &at, &mut self.ctx, out);
             self.note_accepted(accepted);
         }
+    }
+
+    /// Sets whether this replica, as primary, puts only one request into each slot.
+    pub(crate) fn set_proposes_singly(&mut self, proposes_singly: bool) {
+        self.proposes_singly = proposes_singly;
     }
 
     pub(super) fn on_pre_prepare(

@@ -258,6 +258,7 @@ impl Replica {
             ordering,
             checkpoints,
             transfer: StateTransfer::default(),
+            proposes_singly: false,
             pool,
             pace: Pace::default(),
             suspicions: Suspicions::default(),

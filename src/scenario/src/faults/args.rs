@@ -215,10 +215,10 @@ pub struct AttackArgs {
     /// The nodes: ids, `primary`, `backup` (picks one), `all`, or a comma-separated list
     #[arg(value_name = "TARGET", value_parser = Target::parse_list)]
     pub nodes: Targets,
-    /// The attack, from `byzantine list` [default: the first one there]
+    /// The attack from `byzantine list`, as NAME or NAME:AIM [default: the first one there]
     #[arg(value_name = "ATTACK")]
     attack_kind: Option<String>,
-    /// The client or key to target, as client=ID or key=PREFIX, for attacks that accept one: see `byzantine list`
+    /// The target or amount, such as client=ID or by=100ms, for attacks that accept one: see `byzantine list`
     #[arg(long, value_name = "AIM")]
     aim: Option<String>,
     /// Short for --aim client=ID

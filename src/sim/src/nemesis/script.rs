@@ -82,6 +82,7 @@ struct Asking {
 pub(crate) fn engine<P: Simulated>() -> Engine {
     Engine {
         attacks: P::ATTACKS,
+        check_aim: P::check_attack,
         message_kinds: P::Message::KINDS,
         has_details: true,
         ..Engine::new(P::NAME, P::FAULT_MODEL)
@@ -406,7 +407,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             && !std::mem::replace(&mut node.byzantine, true)
         {
             self.observed.invariants.corrupted(node.id);
-            self.plan.participants.corrupt::<P>(node.id, &attack.attack_kind);
+            self.plan.participants.corrupt::<P>(node.id, &attack.label());
         }
         node.is_dormant = attack.is_none();
         node.attack.clone_from(&attack);

@@ -142,7 +142,7 @@ impl<P: Simulated> World<P, UserWorkload> {
                 self.trace_at_each(ids, HealFact::StopsLying);
             }
             Fault::SetAttack { ids, attack: Some(attack) } => {
-                let name = attack.complete(P::ATTACKS[0].name, 0).attack_kind;
+                let name = attack.complete(P::ATTACKS[0].name, 0).label();
                 self.trace_at_each(ids, FaultFact::StartsLying { attack: name });
             }
             Fault::Partition(partition) if partition.is_healed() => {

@@ -48,6 +48,7 @@ enum ParticipantStream {
     Adversaries,
     Keys,
     Late,
+    Aims,
 }
 
 /// The nodes of a run.
@@ -55,7 +56,7 @@ enum ParticipantStream {
 pub struct Participants {
     /// The number of nodes.
     pub nodes: usize,
-    /// The Byzantine nodes and their attacks, in ascending order of ids.
+    /// The Byzantine nodes and the [labels](Attack::label) of their attacks, in ascending order of ids.
     pub malicious: Vec<(NodeId, String)>,
     /// How many nodes join only later. The cluster starts with the others.
     pub late: usize,
@@ -165,7 +166,7 @@ impl Participants {
     pub(crate) fn attack(&self, id: NodeId, seed: u64) -> Option<Attack> {
         let mut adversaries = self.malicious.iter().filter(|(_, attack_kind)| attack_kind != TWIN);
         let (_, attack_kind) = adversaries.find(|(adversary, _)| *adversary == id)?;
-        Some(Attack::new(attack_kind, seed))
+        Some(Attack::from_label(attack_kind, seed))
     }
 }
 
@@ -236,6 +237,16 @@ fn attacks<P: Simulated>() -> Vec<&'static str> {
     [P::TOLERATED_ATTACKS, &[TWIN], P::ATTACKS_ON_HISTORY].concat()
 }
 
+/// Draws the label of one [variant](AttackKind::variants) of the attack `name`, such as the amount of a delay.
+///
+/// All nodes of a run draw the same variant of an attack, so that they collude.
+fn variant<P: Simulated>(name: &str, seed: u64) -> String {
+    let Some(kind) = P::ATTACKS.iter().find(|kind| kind.name == name) else { return name.to_owned() };
+    let variants = kind.variants();
+    let mut rng = Rng::new(seed, ParticipantStream::Aims as u64);
+    rng.pick(&variants).clone()
+}
+
 fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -> Vec<(NodeId, String)> {
     let mut rng = Rng::new(seed, ParticipantStream::Adversaries as u64);
     let tolerated = max_faulty(P::FAULT_MODEL, nodes) as u64;
@@ -255,11 +266,12 @@ fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -
     let more = if several { rng.between(1, tolerated - 1) } else { 0 };
     let attacks = attacks::<P>();
     let leading = attacks[attack_kind];
-    let mut adversaries = vec![(first, leading.to_owned())];
+    let mut adversaries = vec![(first, variant::<P>(leading, seed))];
     adversaries.extend(others.into_iter().take(more as usize).map(|id| {
         let choices =
             [leading, leading, P::ACCOMPLICE.unwrap_or(leading), *rng.pick(&attacks), *rng.pick(&attacks)];
-        (id, (*rng.pick(&choices)).to_owned())
+        let name = *rng.pick(&choices);
+        (id, variant::<P>(name, seed))
     }));
     adversaries
 }
@@ -282,13 +294,15 @@ pub(crate) fn check_adversaries<P: Simulated>(
     adversaries: &[(NodeId, String)],
     nodes: Option<usize>,
 ) -> Result<(), String> {
-    check(adversaries, nodes.unwrap_or_else(|| P::SIZES.iter().copied().min().unwrap_or(1)), P::ATTACKS)
+    check(adversaries, nodes.unwrap_or_else(|| P::SIZES.iter().copied().min().unwrap_or(1)), P::ATTACKS)?;
+    let mut attackers = adversaries.iter().filter(|(_, label)| label != TWIN);
+    attackers.try_for_each(|(_, label)| P::check_attack(&Attack::from_label(label, 0)))
 }
 
 fn check(adversaries: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind]) -> Result<(), String> {
     for (position, (id, attack_kind)) in adversaries.iter().enumerate() {
         if attack_kind != TWIN || attacks.is_empty() {
-            Attack::new(attack_kind, 0).check(attacks)?;
+            Attack::from_label(attack_kind, 0).check(attacks)?;
         }
         if id.0 > nodes as u64 {
             return Err(format!("there is no node {id}: set the number of nodes with --nodes"));

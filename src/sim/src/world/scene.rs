@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{NodeId, Proofs, Role, StateMachine as _};
+use consensusctl_core::{Attack, NodeId, Proofs, Role, StateMachine as _};
 use consensusctl_scenario::{LinkEffect, LinkFault, Partition};
 use consensusctl_telemetry::Standing;
 use consensusctl_telemetry::scene::{Charge, LogView, Scene, SceneLink, SceneNode};
@@ -62,7 +62,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let status = replica.map(|replica| replica.sequencer.status());
         let inspection = replica.map(|replica| replica.sequencer.protocol().inspect(node.clock.at(self.now)));
         let member = self.observed.members.committed.get(node.id);
-        let attack = node.attack.as_ref().map_or(TWIN, |attack| &attack.attack_kind);
+        let attack = node.attack.as_ref().map_or_else(|| TWIN.to_owned(), Attack::label);
         SceneNode {
             id: node.id,
             state: match node.replica {
@@ -72,7 +72,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 None => "stopped",
             },
             member_role: Some(member.map_or(Standing::NotAMember, |member| Standing::Member(member.role()))),
-            attack: node.is_lying().then(|| attack.to_owned()),
+            attack: node.is_lying().then_some(attack),
             disk: node.storage.fault().map(|fault| fault.to_string()),
             epoch: status.as_ref().map(|status| P::show_epoch(status.epoch)),
             status,

@@ -17,7 +17,11 @@ use consensusctl_server::registry::Entry;
 use crate::{CliError, CliResult};
 
 /// The default number of connections that callers share.
-const DEFAULT_CONNECTIONS: usize = 8;
+pub(super) const DEFAULT_CONNECTIONS: usize = 8;
+/// The default size of a value, in bytes.
+pub(super) const DEFAULT_VALUE_BYTES: usize = 256;
+/// The default number of keys.
+pub(super) const DEFAULT_KEYS: u64 = 1000;
 /// The default number of rounds when protocols are compared: enough for a median.
 const DEFAULT_ROUNDS: u32 = 3;
 /// The lowest rate that can be requested, in calls per second.
@@ -56,10 +60,10 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "S", default_value = "1", value_parser = warm_up)]
     warm_up: f64,
     /// The size of each value
-    #[arg(long, value_name = "BYTES", default_value = "256", value_parser = value_size)]
+    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT_VALUE_BYTES, value_parser = value_size)]
     value_size: usize,
     /// The number of keys
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_KEYS, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     keys: u64,
     /// How many times to run all measurements [default: 3 with --protocol or --compare, otherwise 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -391,7 +395,7 @@ fn protocols(names: &[String]) -> CliResult<Vec<&'static Entry>> {
 }
 
 /// Removes duplicates, and keeps the order.
-fn distinct<T: PartialEq>(all: Vec<T>) -> Vec<T> {
+pub(super) fn distinct<T: PartialEq>(all: Vec<T>) -> Vec<T> {
     let mut distinct = Vec::new();
     for one in all {
         if !distinct.contains(&one) {
@@ -405,7 +409,7 @@ pub(super) fn watchers(text: &str) -> Result<usize, String> {
     if text == "0" { Ok(0) } else { callers(text) }
 }
 
-fn callers(text: &str) -> Result<usize, String> {
+pub(super) fn callers(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(0) => Err("must be at least 1".to_owned()),
         Ok(count) if count <= MAX_CONCURRENCY => Ok(count),
@@ -414,7 +418,7 @@ fn callers(text: &str) -> Result<usize, String> {
     }
 }
 
-fn seconds(text: &str) -> Result<f64, String> {
+pub(super) fn seconds(text: &str) -> Result<f64, String> {
     let given = warm_up(text)?;
     if given > 0.0 { Ok(given) } else { Err("must be greater than 0".to_owned()) }
 }
@@ -428,7 +432,7 @@ fn rate(text: &str) -> Result<f64, String> {
     }
 }
 
-fn warm_up(text: &str) -> Result<f64, String> {
+pub(super) fn warm_up(text: &str) -> Result<f64, String> {
     let given: f64 = text.parse().map_err(|_| "must be a number of seconds".to_owned())?;
     if (0.0..=MAX_SECONDS).contains(&given) {
         Ok(given)

@@ -1,6 +1,7 @@
 //! `consensusctl bench`: measures clusters under load, and compares protocols.
 
 mod args;
+mod attacks;
 mod print;
 
 use std::collections::BTreeSet;
@@ -38,6 +39,7 @@ Examples:
   consensusctl bench put --watchers 100                          also measure how quickly changes arrive
   consensusctl bench growth --compare etcd --mib 64,512,2048     what a write costs as the store grows
   consensusctl bench kubernetes --compare etcd                   the load of a Kubernetes API server
+  consensusctl bench attacks                                     what each attack of one liar costs
   consensusctl bench put --api client --batch 128                many commands in each message
   consensusctl bench get --serializable                          measure the running cluster
   consensusctl bench get --endpoints 10.0.0.1:5001,10.0.0.2:5001
@@ -125,11 +127,17 @@ pub(crate) enum BenchCommand {
         #[arg(long, value_name = "N", default_value = "300", value_parser = args::watchers)]
         watchers: usize,
     },
+    /// Measure what each attack of one Byzantine node costs
+    ///
+    /// Callers write keys at the honest nodes. Goodput and latency are shown as ratios to a control without faults.
+    #[command(after_help = attacks::EXAMPLES)]
+    Attacks(attacks::AttackBenchArgs),
 }
 
 /// Makes the measurements and prints the results, even if it ends early.
 pub(crate) async fn run(context: &mut CliContext<'_>, command: BenchCommand) -> CliResult {
     let mut settings = match command {
+        BenchCommand::Attacks(args) => return Box::pin(attacks::run(context, &args)).await,
         BenchCommand::Put { load, watchers, batch } => {
             load.validate(Operation::Put)?.with_watchers(watchers)?.with_batch(batch.into())?
         }
@@ -165,9 +173,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BenchCommand) -> 
         return Err(CliError::failed(format!("--syscalls: cannot count system calls with perf: {error}"))
             .hint("install perf (on Debian: package linux-perf), and run this as root"));
     }
-    if cfg!(debug_assertions) {
-        context.out.warn("this is a debug build, so the results mean little; use cargo build --profile dist");
-    }
+    warn_of_debug_build(context);
     context.out.yield_to(settings.plot.iter().chain(&settings.history))?;
     let interrupt = Interrupt::listen()?;
     let mut measured = Vec::new();
@@ -186,6 +192,21 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BenchCommand) -> 
     results.verdict()
 }
 
+fn warn_of_debug_build(context: &mut CliContext<'_>) {
+    if cfg!(debug_assertions) {
+        context.out.warn("this is a debug build, so the results mean little; use cargo build --profile dist");
+    }
+}
+
+/// Warns if the files of temporary clusters would be in memory.
+fn warn_of_free_syncs(context: &mut CliContext<'_>) {
+    let dir = std::env::temp_dir();
+    if in_memory(&dir) {
+        let message = format!("{} is in memory, where an fsync costs nothing", dir.display());
+        context.out.warn(&format!("{message}; set TMPDIR to a directory on a disk"));
+    }
+}
+
 /// Measures protocols in turn, on temporary clusters.
 async fn measure_temporary(
     context: &mut CliContext<'_>,
@@ -195,11 +216,7 @@ async fn measure_temporary(
     measured: &mut Vec<Measurement>,
 ) -> CliResult {
     let program = this_program()?;
-    let dir = std::env::temp_dir();
-    if in_memory(&dir) {
-        let message = format!("{} is in memory, where an fsync costs nothing", dir.display());
-        context.out.warn(&format!("{message}; set TMPDIR to a directory on a disk"));
-    }
+    warn_of_free_syncs(context);
     let plan = Plan {
         systems: clusters.systems.clone(),
         nodes: clusters.nodes,

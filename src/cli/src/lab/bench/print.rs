@@ -28,7 +28,7 @@ pub(super) struct BenchResults<'a> {
 
 /// The machine that the benchmark ran on. The kind of its disk is not known here.
 #[derive(Debug, Serialize)]
-struct Machine {
+pub(super) struct Machine {
     os: &'static str,
     arch: &'static str,
     cores: usize,
@@ -36,7 +36,13 @@ struct Machine {
 }
 
 impl Machine {
-    fn this() -> Self {
+    /// The build and the machine, for the heading of a table.
+    pub(super) fn describe(&self) -> String {
+        let Self { os, arch, cores, build } = self;
+        format!("{build} build on {os}/{arch} with {}", counted(*cores as u64, "core", "cores"))
+    }
+
+    pub(super) fn this() -> Self {
         Self {
             os: std::env::consts::OS,
             arch: std::env::consts::ARCH,
@@ -92,7 +98,6 @@ impl<'a> BenchResults<'a> {
             return out.document(self);
         }
         let Load { connections, seconds, warm_up_seconds, keys, .. } = self.load;
-        let Machine { os, arch, cores, build } = &self.machine;
         let is_growth = self.load.operation == Operation::Growth;
         let (size, window) = if is_growth {
             (counted(self.load.concurrency as u64, "caller", "callers"), "whole snapshot cycles".to_owned())
@@ -100,11 +105,11 @@ impl<'a> BenchResults<'a> {
             (counted(*keys, "key", "keys"), format!("{seconds} s after {warm_up_seconds} s"))
         };
         out.line(&format!(
-            "{}; {size}, {}, {} x {window}; {build} build on {os}/{arch} with {}\n",
+            "{}; {size}, {}, {} x {window}; {}\n",
             self.title(),
             counted(*connections as u64, "connection", "connections"),
             self.rounds,
-            counted(*cores as u64, "core", "cores")
+            self.machine.describe()
         ))?;
         if is_growth {
             return self.print_growth(out);

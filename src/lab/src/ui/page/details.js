@@ -111,6 +111,8 @@ export class Details {
     /** @type {SelectOption[]} */
     const options = [["", "none"]];
     for (const [name, summary] of attacks) options.push([name, `${name}: ${summary}`]);
+    // The command line can set any aim, and the list has only the usual ones.
+    if (node.attack && attacks.every(([name]) => name !== node.attack)) options.push([node.attack, node.attack]);
     return el("label", { class: "field" }, "attack", this.#select(node, options, node.attack ?? "", lieRequest));
   }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::text::joined;
-use consensusctl_core::{Encode as _, Message as _, Sha256};
+use consensusctl_core::{AttackKind, Encode as _, Message as _, Sha256};
 
 use super::*;
 use crate::message::FetchState;
@@ -69,8 +69,8 @@ fn each_attack_deviates_as_recorded_for_its_seed() {
     let rounds: Vec<_> =
         (1..=ROUNDS).map(|round| (round, traffic(&signers, 2, round), traffic(&signers, 3, round))).collect();
     let mut lines = Vec::new();
-    for kind in ATTACKS {
-        let attack = Attack::new(kind.name, 7);
+    for label in ATTACKS.iter().flat_map(AttackKind::variants) {
+        let attack = Attack::from_label(&label, 7);
         let byzantine =
             Adversary::new(&attack, signers.signer(2), signers.quorum.clone(), Options::default());
         let mut byzantine = byzantine.unwrap().knowing(signers.configurations());
@@ -88,7 +88,7 @@ fn each_attack_deviates_as_recorded_for_its_seed() {
                 deviations.fingerprint.update(&deadline.since_origin().as_micros().to_le_bytes());
             }
         }
-        lines.push(format!("{} ({})", kind.name, deviations.fingerprint.finalize().short()));
+        lines.push(format!("{label} ({})", deviations.fingerprint.finalize().short()));
         for (verb, counts) in deviations.counts {
             let counts: Vec<_> = counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
             lines.extend(counts.chunks(6).map(|counts| format!("  {verb} {}", joined(counts.iter()))));

@@ -3,6 +3,7 @@
 mod golden;
 mod members;
 mod messages;
+mod timing;
 mod view_change;
 
 use std::collections::BTreeMap;
@@ -24,9 +25,9 @@ fn keys(of: u64, n: u64) -> Keys {
     Keys::new(secret(of), (1..=n).map(|id| (NodeId(id), secret(id).public())).collect())
 }
 
-/// Creates an adversary for replica 1 in a cluster of `n`. It performs `attack_kind` at every opportunity.
-fn adversary(attack_kind: &str, n: u64) -> Adversary {
-    with_attack(&Attack::new(attack_kind, 7), n).unwrap()
+/// Creates an adversary for replica 1 in a cluster of `n`. It always performs the attack with this label.
+fn adversary(label: &str, n: u64) -> Adversary {
+    with_attack(&Attack::from_label(label, 7), n).unwrap()
 }
 
 /// Creates an adversary that runs `attack` as replica 1 in a cluster of `n` replicas.

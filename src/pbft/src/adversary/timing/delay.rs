@@ -1,26 +1,31 @@
 //! A replica that proposes and votes late.
 
-use std::collections::VecDeque;
+use std::time::Duration;
 
 use consensusctl_core::{Outgoing, Time};
 
+use super::held::{HeldMessages, almost_a_timeout};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields};
 use crate::message::Message;
 
-/// How long the adversary delays messages, in tenths of the request timeout.
-///
-/// The remaining tenths let a busy machine reach agreement before the request times out.
-const DELAY_TENTHS: u32 = 8;
+/// The longest delay that can be asked for, in seconds. A longer delay has the same effect as silence.
+const MAX_AMOUNT_SECONDS: u64 = 60;
 
-/// The maximum number of messages that are held back. Above that, the oldest one is sent early.
-const MAX_HELD: usize = 4096;
-
-/// The attack that delays messages until just before the backups' timers would expire.
+/// The attack that delays messages by a fixed amount.
 ///
 /// A primary delays its proposals, and a backup delays its votes by the same time. Messages are not reordered.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Delay {
-    held: VecDeque<(Time, Outgoing<Message>)>,
+    /// How long messages are held; `None` to hold them until just before the backups' timers would expire.
+    amount: Option<Duration>,
+    held: HeldMessages,
+}
+
+impl Delay {
+    /// Creates the attack with the amount in `aim`, such as `by=100ms` or `by=2s`.
+    pub(crate) fn new(aim: Option<&str>) -> Result<Self, String> {
+        Ok(Self { amount: aim.map(parse_amount).transpose()?, held: HeldMessages::default() })
+    }
 }
 
 impl AttackStrategy for Delay {
@@ -28,21 +33,32 @@ impl AttackStrategy for Delay {
         if !is_held(me, &outgoing.message) {
             return out.push(outgoing);
         }
-        self.held.push_back((me.now + me.options.request_timer() * DELAY_TENTHS / 10, outgoing));
-        if self.held.len() > MAX_HELD {
-            out.extend(self.held.pop_front().map(|(_, oldest)| oldest));
-        }
+        let amount = self.amount.unwrap_or_else(|| almost_a_timeout(me));
+        self.held.hold(outgoing, me.now + amount, out);
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.held.front().map(|(due, _)| *due)
+        self.held.deadline()
     }
 
     fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
-        while let Some((_, outgoing)) = self.held.pop_front_if(|(due, _)| *due <= me.now) {
-            out.push(outgoing);
-        }
+        self.held.release(me.now, out);
     }
+}
+
+fn parse_amount(aim: &str) -> Result<Duration, String> {
+    let Some(time) = aim.strip_prefix("by=") else {
+        return Err(format!("`delay` takes by=TIME as its aim, such as by=100ms, not `{aim}`"));
+    };
+    let amount = match time.strip_suffix("ms") {
+        Some(millis) => millis.parse().ok().map(Duration::from_millis),
+        None => time.strip_suffix('s').and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs),
+    };
+    let amount = amount.ok_or_else(|| format!("`{time}` is not a whole number of ms or s, such as 100ms"))?;
+    if amount.is_zero() || amount > Duration::from_secs(MAX_AMOUNT_SECONDS) {
+        return Err(format!("the delay is {time}, but must be between 1ms and {MAX_AMOUNT_SECONDS}s"));
+    }
+    Ok(amount)
 }
 
 fn is_held(me: &FaultyReplica, message: &Message) -> bool {
