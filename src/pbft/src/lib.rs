@@ -60,7 +60,8 @@
 //! |---|---|---|
 //! | `ordering` | the slots, from the PRE-PREPARE to the store; missing batches | TOCS §4.3 |
 //! | `checkpoints` | checkpoints, the low water mark, wrong states | TOCS §4.4 |
-//! | `views` | the view, view changes and their timer | OSDI'99 §4.4, TOCS §4.5 |
+//! | `views` | the view, view changes and their timer; the turns of the primaries | OSDI'99 §4.4, TOCS §4.5, Aardvark §4.3 |
+//! | `patience` | how slow the machines and links are, and which time does not count against the primary | |
 //! | `transfer` | the state that is being fetched | TOCS §4.6 |
 //! | `requests` | the requests that wait here, in a fair queue | TOCS §4.2 |
 //! | `peers` | the other replicas: their last STATUS, and what they may still be sent | TOCS §5.2 |
@@ -141,6 +142,8 @@
 //!   this timer doubles with each view change.
 //! - After an execution, the timers shrink only as far as the recent waits of requests allow. The papers reset them. With
 //!   disks or links that are too slow for them, the view changes would then never end, with a little progress in each view.
+//! - The timers follow the measured speed of the machines and links, and stop for large messages: see `patience`.
+//! - Under load, the replicas take turns as primary: see `views::turn`.
 //! - Replicas leave a primary as soon as there is proof against it, and skip its later views: see
 //!   `replica::conviction`.
 //! - A NEW-VIEW contains complete VIEW-CHANGEs, so it proves itself, and any replica in an earlier view can follow it.
@@ -172,8 +175,8 @@
 //! - Proactive recovery. A replica that has lost its log returns with a new key.
 //! - Evidence against clients, and of wrong results: `evidence` describes what convicts a replica and what does not.
 //! - Replacing a faulty primary while no request is waiting, unless there is proof against it.
-//! - Replacing a primary that is slow only with requests that no backup knows yet, or that puts few requests into each
-//!   slot: `observers::pace` describes what a backup cannot see.
+//! - Detecting a primary that is slow only with requests that no backup knows yet, or that puts few requests into each
+//!   slot: `observers::pace` describes what a backup cannot see. Such a primary stays until its turn ends.
 
 mod adversary;
 mod check;

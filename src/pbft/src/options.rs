@@ -2,11 +2,18 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES};
+use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES, RemovedOption};
 use serde::{Deserialize, Serialize};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
+
+/// The former minimum of the time that a primary may take for a proposal.
+pub(crate) const SLOW_PRIMARY: RemovedOption = RemovedOption {
+    name: "slow_primary_ms",
+    harmless_values: &["250"],
+    remedy: "the replicas now measure how fast a primary should be; delete the line",
+};
 
 /// The settings of PBFT. Each limit bounds something that would otherwise grow without end. `checkpoint_interval`,
 /// `window` and the limits of batches and requests must be the same on all replicas, because they determine which
@@ -20,13 +27,6 @@ pub struct Options {
     pub window: u64,
     /// How long a backup waits for a request to be ordered before it asks for another primary.
     pub request_timer_ms: u64,
-    /// The median request delay above which the primary may be replaced for being slow, in milliseconds.
-    ///
-    /// Only time in which the primary was free to propose a batch counts as delay. The primary is replaced only if it
-    /// also exceeds the limits that the replicas derive from their own measurements.
-    ///
-    /// The value is capped at half of the request timeout. 0 disables the check.
-    pub slow_primary_ms: u64,
     /// How long a replica initially waits for the NEW-VIEW. Doubles with each failed view change.
     pub view_change_timer_ms: u64,
     /// The upper limit of the request timer and of the view change timer.
@@ -41,7 +41,8 @@ pub struct Options {
     pub max_batch_requests: usize,
     /// The maximum size of the commands in a batch, in bytes, unless a single request is larger.
     pub max_batch_bytes: usize,
-    /// The maximum number of batches that a primary has proposed but not yet executed.
+    /// The maximum number of batches that a primary has proposed but not yet executed. With 0, the number follows
+    /// the round trip to the other replicas.
     pub max_in_flight: u64,
     /// The maximum size of one command, in bytes.
     pub max_request_bytes: usize,
@@ -75,17 +76,13 @@ impl Default for Options {
             checkpoint_interval: 128,
             window: 256,
             request_timer_ms: 500,
-            // Half of the request timer. A small machine under load needs far less than this for a slot.
-            slow_primary_ms: 250,
             view_change_timer_ms: 1000,
             max_timer_ms: 30_000,
             client_retry_ms: 300,
             status_interval_ms: 100,
             max_batch_requests: 1024,
             max_batch_bytes: MIB,
-            // While one batch is being agreed on, the next one fills. With more, batches are smaller, and each has its
-            // own signatures and syncs. That pays off only if round trips take longer than these.
-            max_in_flight: 1,
+            max_in_flight: 0,
             // The store's limit for a request, 1.5 MiB, and some room for its encoding.
             max_request_bytes: 1536 * KIB + 64 * KIB,
             max_pending_requests: 16_384,
@@ -110,7 +107,6 @@ impl Options {
             ("status_interval_ms", self.status_interval_ms),
             ("max_batch_requests", self.max_batch_requests as u64),
             ("max_batch_bytes", self.max_batch_bytes as u64),
-            ("max_in_flight", self.max_in_flight),
             ("max_request_bytes", self.max_request_bytes as u64),
             ("max_pending_requests", self.max_pending_requests as u64),
             ("max_client_requests", self.max_client_requests as u64),
@@ -205,13 +201,6 @@ impl Options {
         Duration::from_millis(self.request_timer_ms)
     }
 
-    /// Returns [`slow_primary_ms`](Self::slow_primary_ms) as a duration, capped at half of the request timeout.
-    ///
-    /// Without the cap, a request could time out before the primary is found to be slow.
-    pub(crate) fn slow_primary(&self) -> Duration {
-        Duration::from_millis(self.slow_primary_ms).min(self.request_timer() / 2)
-    }
-
     pub(crate) fn view_change_timer(&self) -> Duration {
         Duration::from_millis(self.view_change_timer_ms)
     }
@@ -299,11 +288,5 @@ mod tests {
     fn a_timer_above_the_maximum_is_named() {
         let options = Options { request_timer_ms: 60_000, ..Options::default() };
         assert_eq!(options.validate().unwrap_err().other, Some("request_timer_ms"));
-    }
-
-    #[test]
-    fn a_primary_counts_as_slow_before_a_request_times_out() {
-        let options = Options { request_timer_ms: 100, ..Options::default() };
-        assert_eq!(options.slow_primary(), Duration::from_millis(50));
     }
 }

@@ -9,7 +9,8 @@ use consensusctl_core::{
     Attack, AttackKind, BootstrapMember, ByzantineFaults, Configuration, Digest, DisasterRecovery, Encode,
     FailureDetection, FaultModel, Input, Inspection, InvalidOption, Judgement, NodeId, OptionRules, Output,
     Presentation, Proofs, Protocol, ProvenMembers, Reconfiguration, RecoverError, Recovered, Refused,
-    Remains, Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster, Vocabulary,
+    Remains, RemovedOption, Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
+    Vocabulary,
 };
 
 use crate::adversary;
@@ -18,7 +19,7 @@ use crate::check::Checker;
 use crate::describe;
 use crate::evidence::judge_bytes;
 use crate::message::{Checkpoint, Message, Sequence, Stable, View, largest_record};
-use crate::options::Options;
+use crate::options::{Options, SLOW_PRIMARY};
 use crate::proof::{ConfigurationChain, Quorum, Signer, encode_chain};
 use crate::replica::Replica;
 use crate::state::context::ReplicaContext;
@@ -34,6 +35,11 @@ pub struct Pbft {
 impl Pbft {
     pub(crate) fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    #[cfg(test)]
+    pub(crate) fn replica_mut(&mut self) -> &mut Replica {
+        &mut self.replica
     }
 
     /// The view that the replica is in, or wants to enter.
@@ -105,6 +111,8 @@ impl Protocol for Pbft {
 }
 
 impl OptionRules for Pbft {
+    const REMOVED_OPTIONS: &'static [RemovedOption] = &[SLOW_PRIMARY];
+
     fn check_options(options: &Options) -> Result<(), InvalidOption> {
         options.validate()
     }
@@ -217,11 +225,12 @@ impl ByzantineFaults for Pbft {
                 .map(|adversary| adversary.knowing(configurations.clone()))
         };
         self.adversary = attack.map(adversary).transpose()?;
+        self.replica.set_overstays(self.adversary.is_some());
         Ok(())
     }
 
-    fn note_refused(&mut self, now: Time, from: NodeId, count: u64) {
-        self.replica.note_refused(now, from, count);
+    fn note_refused(&mut self, _now: Time, from: NodeId, count: u64) {
+        self.replica.note_refused(from, count);
     }
 
     fn evidence(&self) -> Proofs {

@@ -21,6 +21,7 @@ use consensusctl_core::{Lsn, NodeId};
 use super::Replica;
 use crate::message::{Message, View};
 use crate::state::context::Out;
+use crate::state::views::Departure;
 
 impl Replica {
     /// Whether this replica refuses to follow the primary of `view`.
@@ -43,7 +44,8 @@ impl Replica {
         while self.rejects_primary_of(view) {
             view = view.next();
         }
-        self.start_view_change(view, "the primary is convicted", out);
+        let departure = if self.is_handing_over() { Departure::Planned } else { Departure::Unplanned };
+        self.leave_view(view, departure, "the primary is convicted", out);
     }
 
     /// Sends the peer `from` the proof that the primary of its `view` is Byzantine, if this replica has such proof.

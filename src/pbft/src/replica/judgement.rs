@@ -3,16 +3,70 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{NodeId, RequestId, Time};
 
 use super::Replica;
-use crate::message::Reply;
+use crate::message::{Reply, lanes};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
+use crate::state::patience::{Interval, transfer_time};
+use crate::state::peers::CATCH_UP_PERIOD;
 
 /// How long a lagging replica may spend catching up before it blames the primary for a delay, in multiples of the
 /// request timeout.
 const CATCH_UP_TIMEOUTS: u32 = 2;
+
+/// The time that counts against the primary.
+impl Replica {
+    /// Moves all of the replica's clocks on to the time of a new input.
+    pub(super) fn advance_clock(&mut self, now: Time) {
+        let length = now.since(self.ctx.now);
+        if length.is_zero() {
+            return;
+        }
+        let lateness = now.since(self.peers.status_due()).min(length);
+        let hears_primary =
+            self.ctx.patience.awaits_transfer() && self.peers.hears(self.primary(), &self.ctx);
+        self.ctx.now = now;
+        let excused =
+            self.ctx.patience.pass(Interval { end: now, length, lateness }, hears_primary, &self.ctx.options);
+        self.views.postpone(excused);
+        self.count_room(excused);
+        // A primary's own pauses use up its turn, so that its clock is not behind the clocks of the backups.
+        let of_turn = if self.is_primary() { length } else { length.saturating_sub(lateness) };
+        self.turn.pass(of_turn, self.pool.commands(), &self.ctx);
+    }
+
+    pub(super) fn on_link_event(&mut self, peer: NodeId, event: LinkEvent) {
+        self.ctx.paths.on_event(self.ctx.now, peer, event);
+        let timeout = self.request_timeout();
+        match event {
+            LinkEvent::Arriving { bytes, .. } if self.ctx.is_peer(peer) => {
+                self.peers.note_heard(peer, &self.ctx);
+                let time = transfer_time(bytes, self.ctx.others().count());
+                self.ctx.patience.on_arriving(time, timeout);
+            }
+            LinkEvent::Queued { lane: Lane::Request(lanes::REQUEST) } if peer == self.primary() => {
+                self.ctx.patience.on_queued(timeout);
+            }
+            LinkEvent::RoundTrip(_) => {
+                let voters = self.ctx.others().filter(|id| self.ctx.quorum.contains(*id));
+                let round_trips: Vec<_> = voters.map(|id| self.ctx.paths.to(id).round_trip()).collect();
+                self.ctx.patience.set_round_trips(&round_trips, self.ctx.quorum.f());
+            }
+            LinkEvent::Arriving { .. } | LinkEvent::Queued { .. } => {}
+        }
+    }
+
+    /// Whether proposals have recently taken long to leave the primary, which makes the votes of an honest `backup` late.
+    pub(super) fn has_slow_proposals(&self, backup: NodeId) -> bool {
+        let lane = Lane::Request(lanes::PRE_PREPARE);
+        let arriving = self.ctx.paths.to(self.primary()).last_arriving(lane);
+        let queued = self.ctx.paths.to(backup).last_queued(lane);
+        arriving.max(queued).is_some_and(|at| self.ctx.now.since(at) < CATCH_UP_PERIOD)
+    }
+}
 
 /// The request timer.
 impl Replica {
@@ -39,14 +93,26 @@ impl Replica {
     }
 
     /// Since when this backup has been able to hold the primary responsible for delays; `None` if it currently cannot.
-    fn judges_since(&self) -> Option<Time> {
+    pub(super) fn judges_since(&self) -> Option<Time> {
         self.pace.judges_since().filter(|_| self.views.is_active() && !self.is_primary())
     }
 
     /// When the oldest request has waited too long, so that this backup asks for another primary.
     pub(super) fn request_deadline(&self) -> Option<Time> {
         let since = self.judges_since()?.max(self.pool.oldest()?);
-        Some(since + self.request_timeout())
+        let timeout = self.adapted_timeout() + self.ctx.patience.excused_since(since);
+        Some(since + timeout.min(self.ctx.options.max_timer()))
+    }
+
+    /// The request timeout, lengthened to what the machines and links call for. A silent primary gets no extra time.
+    pub(super) fn adapted_timeout(&self) -> Duration {
+        let configured = self.request_timeout();
+        let measured = self.ctx.patience.least_timeout();
+        if measured > configured && self.peers.hears(self.primary(), &self.ctx) {
+            measured
+        } else {
+            configured
+        }
     }
 
     /// Records how long the oldest pending request has waited, so that the timeouts can adapt to the cluster's speed.
@@ -62,7 +128,7 @@ impl Replica {
     /// the simulator.
     pub(crate) fn timed_request(&self) -> Option<(u64, Duration)> {
         self.judges_since()?;
-        Some((self.pool.oldest_ticket()?, self.request_timeout()))
+        Some((self.pool.oldest_ticket()?, self.adapted_timeout()))
     }
 
     /// How long a request may wait before this replica asks for a view change. The timeout grows with view changes, and
@@ -118,9 +184,9 @@ impl Replica {
 impl Replica {
     /// Updates the total time during which the primary was free to propose another batch. Only this time counts when
     /// the primary's speed is judged.
-    pub(super) fn count_room(&mut self) {
+    pub(super) fn count_room(&mut self, excused: Duration) {
         let room = self.pace.count_room(self.ordering.executed(), &self.position(), &self.ctx);
-        self.pool.add_room(room);
+        self.pool.add_room(room.saturating_sub(excused));
     }
 
     /// Whether the primary is slower than allowed, as far as this replica can judge.
@@ -130,7 +196,6 @@ impl Replica {
 
     /// Asks for the next view if the primary is slower than allowed.
     pub(super) fn judge_pace(&mut self, out: &mut Out) {
-        self.pace.forget_replaced(&self.ctx);
         if self.is_primary_slow() {
             self.suspicions.suspect(self.primary(), Symptom::SlowPrimary, &self.ctx);
             self.start_view_change(self.view().next(), "the primary is too slow", out);

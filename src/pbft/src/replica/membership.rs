@@ -67,7 +67,9 @@ impl Replica {
         let is_new = |id: &NodeId| latest.verifier.key(*id) != former.verifier.key(*id);
         let new: Vec<NodeId> = self.ctx.others().filter(is_new).collect();
         self.peers.reconfigure(&new, &self.ctx);
-        self.pace.on_left(self.ctx.quorum.weak());
+        self.pace.on_left(&self.ctx);
+        self.turn.begin(after);
+        self.ctx.patience.on_progress();
         self.detector.reconfigure(after);
         self.reads.reconfigure(self.ctx.now);
         // The former members introduce themselves to the new ones.

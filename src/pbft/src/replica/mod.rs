@@ -16,7 +16,10 @@ mod resend;
 pub(crate) mod salvage;
 mod status;
 mod transfer;
+mod turns;
 mod views;
+
+use std::time::Duration;
 
 use consensusctl_core::{Checked, Input, Message as _, NodeId, Time, TraceEvent};
 pub(crate) use salvage::salvage;
@@ -32,7 +35,7 @@ use crate::state::peers::Peers;
 use crate::state::reads::Reads;
 use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
-use crate::state::views::Views;
+use crate::state::views::{Turn, Views};
 
 /// An honest PBFT replica.
 #[derive(Debug)]
@@ -50,6 +53,9 @@ pub(crate) struct Replica {
     reads: Reads,
     peers: Peers,
     pace: Pace,
+    turn: Turn,
+    /// Whether this replica runs an attack, and so does not resign at the end of its turn.
+    overstays: bool,
     suspicions: Suspicions,
     disputes: Disputes,
     detector: Detector,
@@ -60,16 +66,17 @@ pub(crate) struct Replica {
 impl Replica {
     /// Handles one input and appends the results to `out`.
     pub(crate) fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Out) {
-        self.ctx.now = self.ctx.now.max(now);
-        self.count_room();
+        self.advance_clock(now);
         self.count_durable_votes(out);
         match input {
             Input::Message { from, message } => self.on_message(from, message, out),
-            Input::Link { peer, event } => self.ctx.paths.on_event(self.ctx.now, peer, event),
+            Input::Link { peer, event } => self.on_link_event(peer, event),
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Read(ids) => self.on_read(ids, out),
             Input::Timeout => {}
             Input::Durable(lsn) => {
+                let sync_time = self.ctx.disk.lag(self.ctx.now);
+                self.ctx.patience.note_delay(sync_time, self.ctx.now, &self.ctx.options);
                 self.ctx.disk.on_durable(self.ctx.now, lsn);
                 self.count_durable_votes(out);
                 if self.ctx.disk.retention_due {
@@ -95,7 +102,7 @@ impl Replica {
         self.ask_for_more(out);
         self.advance_reads(out);
         self.propose(out);
-        self.count_room();
+        self.count_room(Duration::ZERO);
         self.note_wait();
         self.assert_invariants();
     }
@@ -197,6 +204,8 @@ impl Replica {
         self.on_transfer_timer(out);
         self.on_status_timer(out);
         self.judge_pace(out);
+        self.end_turn(out);
+        self.skip_unfit_successor(out);
         // Last, because the others choose the next view no matter who its primary is.
         self.leave_convicted_primary(out);
     }
@@ -209,8 +218,10 @@ impl Replica {
         let timers = [
             self.client.next_deadline(),
             self.reads.deadline(),
-            self.request_deadline(),
-            self.views.deadline(),
+            self.request_deadline()
+                .or(self.views.deadline())
+                .filter(|_| !self.ctx.patience.awaits_transfer()),
+            self.proposal_deadline(),
             self.transfer.deadline(),
             Some(self.peers.status_due()),
         ];
@@ -218,8 +229,7 @@ impl Replica {
     }
 
     /// Records that `times` messages from the peer `from` failed validation.
-    pub(crate) fn note_refused(&mut self, now: Time, from: NodeId, times: u64) {
-        self.ctx.now = self.ctx.now.max(now);
+    pub(crate) fn note_refused(&mut self, from: NodeId, times: u64) {
         self.suspicions.note_refused(from, times, &self.ctx);
     }
 }

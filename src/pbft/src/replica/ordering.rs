@@ -1,16 +1,18 @@
 //! The normal case: connects the slots with the requests, the pace of the primary, and the evidence.
 
-use consensusctl_core::{NodeId, Pressure, probe};
+use consensusctl_core::transport::TRANSFER_REPORT_INTERVAL;
+use consensusctl_core::{NodeId, Pressure, Time, probe};
 
 use super::Replica;
 use crate::evidence::Retained;
 use crate::message::{Batch, Commit, FetchBatch, PrePrepare, Prepare, Sequence, Signed};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
+use crate::state::patience::transfer_time;
 
 impl Replica {
     /// Proposes the waiting requests, if this replica is the primary: in as many slots as may be in flight, each as
-    /// full as possible. No timer makes a batch wait for more requests.
+    /// full as possible. With no slot in flight, a batch never waits for more requests.
     pub(super) fn propose(&mut self, out: &mut Out) {
         let at = self.position();
         while at.is_primary(&self.ctx)
@@ -32,6 +34,11 @@ impl Replica {
     /// Sets whether this replica, as primary, puts only one request into each slot.
     pub(crate) fn set_proposes_singly(&mut self, proposes_singly: bool) {
         self.proposes_singly = proposes_singly;
+    }
+
+    /// When the primary may propose another slot without waiting for the slots in flight.
+    pub(super) fn proposal_deadline(&self) -> Option<Time> {
+        self.is_primary().then(|| self.ordering.next_overlap(&self.ctx))?.filter(|from| *from > self.ctx.now)
     }
 
     pub(super) fn on_pre_prepare(
@@ -77,6 +84,9 @@ impl Replica {
         let Some(sequence) = accepted else { return };
         let Some(batch) = self.ordering.accepted_batch(sequence) else { return };
         let waited = self.pool.note_ordered(batch, sequence, &self.ctx.options);
+        // The beginning of a transfer is not excused, because links report it with a delay.
+        let unreported = transfer_time(batch.size(), 1).min(2 * TRANSFER_REPORT_INTERVAL);
+        let waited = waited.map(|waited| waited.saturating_sub(unreported));
         // Slots that a NEW-VIEW proposes again do not show how fast its primary is.
         if !self.is_primary()
             && sequence > self.ordering.proposed()
@@ -132,7 +142,10 @@ impl Replica {
         if faults.contradicts && !is_own {
             self.suspicions.suspect(replica, Symptom::WrongVote, &self.ctx);
         }
-        if faults.late && !self.peers.is_catching_up(replica, self.ctx.now) {
+        if faults.late
+            && !self.peers.is_catching_up(replica, self.ctx.now)
+            && !self.has_slow_proposals(replica)
+        {
             self.suspicions.suspect(replica, Symptom::LateVotes, &self.ctx);
         }
         self.try_decide(sequence, from, out);
@@ -160,7 +173,10 @@ impl Replica {
             let Some(execution) = self.ordering.execute_next(&at, &mut self.ctx, out) else { return };
             if execution.is_progress {
                 self.views.await_progress(execution.sequence);
+                let commands = execution.batch.0.iter().map(|request| request.body.commands.len()).sum();
+                self.turn.on_executed(commands, self.ctx.now);
             }
+            self.ctx.patience.on_progress();
             if let Some(displaced) = &execution.displaced {
                 self.pool.take_back(displaced);
             }

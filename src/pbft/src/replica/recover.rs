@@ -27,7 +27,7 @@ use crate::state::reads::Reads;
 use crate::state::record::Record;
 use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
-use crate::state::views::Views;
+use crate::state::views::{Turn, Views};
 
 /// The replica's state as rebuilt from the log records read so far.
 #[derive(Default)]
@@ -261,6 +261,8 @@ impl Replica {
             proposes_singly: false,
             pool,
             pace: Pace::default(),
+            turn: Turn::default(),
+            overstays: false,
             suspicions: Suspicions::default(),
             disputes: Disputes::default(),
             detector: Detector::recover(evidence, &replay.evidence),

@@ -1,6 +1,8 @@
 //! How the replica sees itself and the cluster, in protocol-independent terms.
 
-use consensusctl_core::{Index, InspectedTimer, Inspection, NodeId, PeerStatus, Pressure, Status, Time};
+use consensusctl_core::{
+    Index, InspectedTimer, Inspection, NodeId, PeerStatus, Pressure, Role, Status, Time,
+};
 
 use super::Replica;
 
@@ -9,9 +11,10 @@ impl Replica {
         let low_water_mark = self.checkpoints.low_water_mark().0;
         let is_durable = self.ctx.disk.is_durable(self.views.configuration_lsn());
         Status {
-            role: self.views.role(&self.ctx),
+            role: self.shown_role(),
+            planned_epochs: self.turn.planned_views(),
             epoch: self.view().0,
-            leader: (self.views.is_active() && !self.ctx.is_recovering()).then(|| self.primary()),
+            leader: (self.has_primary() && !self.ctx.is_recovering()).then(|| self.primary()),
             last: self.ordering.last().0,
             committed: self.ordering.executed().0,
             applied: self.ordering.applied().0,
@@ -39,13 +42,27 @@ impl Replica {
         }
     }
 
+    /// Whether the replica's view is installed, or is about to be installed as planned.
+    fn has_primary(&self) -> bool {
+        self.views.is_active() || self.is_handing_over()
+    }
+
+    /// The replica's role. During a planned view change, this is its role in the next view.
+    fn shown_role(&self) -> Role {
+        match (self.is_handing_over(), self.primary() == self.ctx.id) {
+            (true, true) => Role::Leader,
+            (true, false) => Role::Follower,
+            (false, _) => self.views.role(&self.ctx),
+        }
+    }
+
     /// The last slots with their votes, and the timer that leads to a view change.
     pub(crate) fn inspection(&self, now: Time) -> Inspection {
         let newest =
             self.ordering.slots().iter().rev().filter_map(|(sequence, slot)| slot.inspect(*sequence));
         let mut slots: Vec<_> = newest.take(Inspection::SLOTS).collect();
         slots.reverse();
-        let request = self.request_deadline().map(|due| ("request timer", due, self.request_timeout()));
+        let request = self.request_deadline().map(|due| ("request timer", due, self.adapted_timeout()));
         let view_change =
             || Some(("view-change timer", self.views.deadline()?, self.ctx.options.view_change_timer()));
         let timer = request.or_else(view_change).map(|(name, due, of)| {
@@ -55,12 +72,12 @@ impl Replica {
         Inspection { slots, timer, ..Inspection::default() }
     }
 
-    /// Returns the current primary; `None` during a view change, or while this replica does not hear from a quorum.
+    /// Returns the current primary; `None` during an unplanned view change, or while this replica hears no quorum.
     ///
     /// The primary is returned even if it is silent, so that this node keeps sending requests, such as votes to expire
     /// a lease. This matters because a primary is replaced only after a request times out.
     pub(crate) fn working_primary(&self) -> Option<NodeId> {
-        (self.views.is_active() && self.peers.hears_a_quorum(&self.ctx)).then(|| self.primary())
+        (self.has_primary() && self.peers.hears_a_quorum(&self.ctx)).then(|| self.primary())
     }
 
     fn peers_status(&self) -> Vec<PeerStatus> {
@@ -104,7 +121,7 @@ impl Replica {
             let quorum = self.ctx.quorum.quorum();
             why.push(format!("hears {heard} of {n} replicas, itself included; a quorum is {quorum}"));
         }
-        if !self.views.is_active() {
+        if !self.has_primary() {
             let view = self.view();
             let primary = self.primary();
             let quorum = self.ctx.quorum.quorum();
@@ -124,9 +141,11 @@ impl Replica {
         if self.views.is_active() && !self.pool.is_empty() && full {
             why.push("the window is full: no new checkpoint has become stable".to_owned());
         }
-        if let Some(waited) = self.pool.oldest().map(|since| self.ctx.now.since(since))
-            && waited >= self.ctx.options.request_timer()
+        let usual = self.ctx.options.request_timer().max(self.ctx.patience.least_timeout());
+        if let Some(since) = self.pool.oldest()
+            && self.ctx.now >= since + usual + self.ctx.patience.excused_since(since)
         {
+            let waited = self.ctx.now.since(since);
             why.push(format!("a request has been waiting to be ordered for {:.1} s", waited.as_secs_f64()));
         }
         match self.ctx.disk.pressure() {

@@ -6,15 +6,23 @@ use super::Replica;
 use crate::message::{NewView, Signed, View, ViewChange};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
-use crate::state::views::Plan;
+use crate::state::views::{Departure, Plan};
 
 impl Replica {
-    /// Starts a view change to `view`. Does nothing if this replica is not a voter, or if its disk is too far behind.
+    /// Starts an unplanned view change to `view`.
     pub(super) fn start_view_change(&mut self, view: View, why: &'static str, out: &mut Out) {
+        self.leave_view(view, Departure::Unplanned, why, out);
+    }
+
+    /// Starts a view change to `view`. Does nothing if this replica is not a voter, or if its disk is too far behind.
+    pub(super) fn leave_view(&mut self, view: View, departure: Departure, why: &'static str, out: &mut Out) {
         if self.ctx.disk.is_behind() || !self.ctx.is_voter() {
             return;
         }
-        self.pace.on_left(self.ctx.quorum.weak());
+        self.note_departure(view, departure);
+        if departure == Departure::Unplanned {
+            self.views.back_off();
+        }
         let body = ViewChange {
             view,
             stable: self.checkpoints.stable().clone(),
@@ -24,6 +32,13 @@ impl Replica {
         probe!(Trigger, "a replica leaves its view");
         self.views.leave(body, why, &mut self.ctx, out);
         self.settle_view_change(out);
+    }
+
+    /// Ends the measurements of the current view, before the replica moves on to `view`.
+    fn note_departure(&mut self, view: View, departure: Departure) {
+        self.pace.on_left(&self.ctx);
+        self.turn.on_left(self.views.view(), view, departure, self.ctx.now);
+        self.ctx.patience.on_progress();
     }
 
     /// Starts a view change in response to an operator's request to transfer leadership.
@@ -53,10 +68,10 @@ impl Replica {
     pub(super) fn settle_view_change(&mut self, out: &mut Out) {
         if let Some(view) = self.views.view_to_join(&self.ctx) {
             probe!("a replica joins a view change");
-            self.start_view_change(view, "f + 1 replicas want another view", out);
+            self.leave_view(view, self.departure_of_others(), "f + 1 replicas want another view", out);
         }
         if self.views.has_primary_resigned(&self.ctx) {
-            self.start_view_change(self.view().next(), "the primary has resigned", out);
+            self.leave_view(self.view().next(), self.departure_of_others(), "the primary has resigned", out);
         }
         if let Some((new_view, lsn)) = self.views.try_new_view(&mut self.ctx, out) {
             probe!(Trigger, "a primary announces its view");
@@ -98,12 +113,15 @@ impl Replica {
     fn enter_view(&mut self, new_view: Signed<NewView>, lsn: Lsn, out: &mut Out) {
         let plan = Plan::of(&new_view.body.view_changes);
         let pre_prepares = new_view.body.pre_prepares.clone();
-        self.pace.on_left(self.ctx.quorum.weak());
+        if new_view.body.view > self.view() {
+            self.note_departure(new_view.body.view, self.departure_of_others());
+        }
         self.views.enter(new_view, lsn, &self.ctx, out);
         probe!("a new view begins above the stable checkpoint", if plan.stable.sequence() > self.checkpoints.low_water_mark());
         self.become_stable(plan.stable.clone(), out);
         let at = self.position();
         self.ordering.begin_view(plan.last().max(at.low_water_mark));
+        self.turn.begin(at.low_water_mark);
         self.pool.restart(self.ctx.now);
         probe!(Trigger, "a new view takes over slots", if !pre_prepares.is_empty());
         for pre_prepare in pre_prepares {

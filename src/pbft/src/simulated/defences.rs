@@ -153,7 +153,8 @@ impl Measurements {
             *wait = fresh;
         }
         wait.patience = wait.patience.max(patience);
-        let waited = replica.context().now.since(wait.since);
+        let excused = replica.context().patience.excused_since(wait.since);
+        let waited = replica.context().now.since(wait.since + excused);
         if waited <= wait.patience {
             return Ok(());
         }

@@ -5,6 +5,7 @@
 //! was down, as long as it has not caught up with them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Committed, Configuration, Digest, NodeId, RequestId, Time, VecMap};
@@ -28,11 +29,20 @@ const CATCHES_UP_FOR: u32 = 4;
 /// The wait doubles each time they join that replica.
 const FOLLOWED_AFTER: u32 = 20;
 
-/// How many slots the primary must have proposed late before a replica may request a view change on grounds of
-/// slowness.
-///
-/// Replicas rate the primary by its median delay over eight slots, so four late slots can be enough.
-const SLOW_SLOTS: usize = 4;
+/// The time after which one doubling of that wait is forgiven, in seconds.
+const FORGIVEN_AFTER_SECONDS: u64 = 120;
+
+/// For how long requests must have waited for their proposals in total before a replica may find the primary slow, in
+/// request timeouts. One slot counts for half a timeout at most.
+const SLOW_AFTER: u32 = 2;
+
+/// The number of commands that a replica must have seen before a turn can end.
+const LOAD_COMMANDS: usize = 32;
+
+/// How many status intervals a successor must have been silent to miss its turn.
+const SILENT_INTERVALS: u32 = 5;
+/// By how many slots a successor must lag to miss its turn.
+const FAR_BEHIND: u64 = 128;
 
 /// Checks that honest replicas ask for a view change only with a valid reason.
 #[derive(Debug)]
@@ -59,8 +69,12 @@ struct ObservedReplica {
     executed: Sequence,
     /// The highest view that each other replica has asked for.
     wanted: VecMap<NodeId, View>,
-    /// How many slots of this view contain a request that had to wait for a long time.
-    slow_slots: usize,
+    /// For how long the slots of this view have kept requests waiting, in total.
+    delay: Duration,
+    /// The number of commands that the replica has accepted in this view.
+    commands: usize,
+    /// The last STATUS of each peer, and when it arrived.
+    heard: VecMap<NodeId, (Status, Time)>,
     /// When the replica started, and up to which slot the others had executed by then.
     started: (Time, Sequence),
     /// The committed sequence number that each honest peer has reported to this replica in a STATUS message.
@@ -70,9 +84,9 @@ struct ObservedReplica {
     ///
     /// It takes STATUS messages from f + 1 honest peers to learn this.
     informed: Option<Time>,
-    /// For each peer: since when it has been waiting for a later view, if it is, and how often this replica has changed
-    /// views just to join it.
-    lone_view_changes: VecMap<NodeId, (Option<Time>, u32)>,
+    /// For each peer: since when it has been waiting for a later view, if it is, how often this replica has changed
+    /// views just to join it, and when this replica last did so.
+    lone_view_changes: VecMap<NodeId, (Option<Time>, u32, Time)>,
     /// The requests that reached the replica in the current simulation step, and have not been given a timestamp yet.
     arrived: Vec<RequestId>,
     statuses: Vec<Status>,
@@ -198,8 +212,16 @@ impl Departures {
                     let ids = self.batches.get(&digest).map_or(&[][..], Vec::as_slice);
                     let waited =
                         ids.iter().filter_map(|id| state.known.get(id)).map(|since| now.since(*since));
-                    state.slow_slots +=
-                        usize::from(waited.max() > Some(replica.context().options.slow_primary()));
+                    let longest = waited.max().unwrap_or_default();
+                    state.delay += longest.min(
+                        replica
+                            .context()
+                            .options
+                            .request_timer()
+                            .max(replica.context().patience.least_timeout())
+                            / 2,
+                    );
+                    state.commands += ids.len();
                 }
                 // When the log drops old records, it repeats the last one about the view.
                 ViewEvent::Left(view) if view == state.view => {}
@@ -226,8 +248,9 @@ impl Departures {
     }
 
     fn note_status(&self, state: &mut ObservedReplica, status: Status, now: Time) {
+        state.heard.insert(status.replica, (status, now));
         let waits = !status.active && status.view > state.view;
-        let (since, _) = state.lone_view_changes.entry(status.replica).or_default();
+        let (since, ..) = state.lone_view_changes.entry(status.replica).or_default();
         *since = waits.then(|| since.unwrap_or(now));
         if !self.adversaries.contains(&status.replica) {
             state.reported.insert(status.replica, status.committed);
@@ -251,7 +274,8 @@ impl Departures {
     /// Whether `replica` has a legitimate reason to leave its current view and request a change to `view`.
     fn may_leave(&self, state: &ObservedReplica, view: View, replica: &Replica) -> bool {
         let has_reason = if state.active {
-            state.slow_slots >= SLOW_SLOTS
+            state.delay > replica.context().options.request_timer() * SLOW_AFTER
+                || self.may_end_turn(state, replica)
                 || self.has_primary_resigned(state, replica)
                 || self.is_request_ignored(state, replica)
         } else {
@@ -291,7 +315,32 @@ impl Departures {
         let wanting = state.wanted.values().filter(|wanted| **wanted >= state.view).count() + 1;
         let waited = replica.context().now.since(state.since);
         wanting >= self.voter_sets.thresholds(state.view).quorum
-            && waited >= replica.context().options.view_change_timer()
+            && (waited >= replica.context().options.view_change_timer() || self.may_skip_turn(state, replica))
+    }
+
+    /// Whether the view has had enough time and load for its primary's turn to end. A primary may resign after three
+    /// fifths of its turn. A backup waits for the whole turn.
+    fn may_end_turn(&self, state: &ObservedReplica, replica: &Replica) -> bool {
+        let context = replica.context();
+        let turn = context.options.request_timer() * context.quorum.n() as u32 * 5 / 2;
+        let is_primary = self.voter_sets.primary(state.view) == Some(context.id);
+        let shortest = if is_primary { turn * 3 / 5 } else { turn };
+        context.now.since(state.since) >= shortest
+            && state.commands + state.known.len() >= LOAD_COMMANDS
+            && self.voter_sets.thresholds(state.view).f > 0
+    }
+
+    /// Whether the replica is in a planned view change, and the next primary has not shown that it is ready.
+    fn may_skip_turn(&self, state: &ObservedReplica, replica: &Replica) -> bool {
+        let context = replica.context();
+        let furthest = state.heard.values().map(|(status, _)| status.committed.0).max().unwrap_or(0);
+        let is_ready = |(status, at): &(Status, Time)| {
+            context.now.since(*at) < context.options.status_interval() * SILENT_INTERVALS
+                && status.fetching == Sequence::ZERO
+                && furthest - status.committed.0 <= FAR_BEHIND
+        };
+        let successor = self.voter_sets.primary(state.view).and_then(|id| state.heard.get(&id));
+        replica.has_left_as_planned() && !successor.is_some_and(is_ready)
     }
 
     /// Whether the replica may request `view` under the rule for joining other replicas' view change.
@@ -338,7 +387,8 @@ impl ObservedReplica {
         self.view = view;
         self.active = active;
         self.since = now;
-        self.slow_slots = 0;
+        self.delay = Duration::ZERO;
+        self.commands = 0;
     }
 }
 
@@ -358,15 +408,21 @@ fn is_catching_up(state: &ObservedReplica, replica: &Replica) -> bool {
 fn may_follow(state: &mut ObservedReplica, view: View, replica: &Replica) -> bool {
     let context = replica.context();
     let first = context.options.request_timer() * FOLLOWED_AFTER;
-    let has_waited = |(since, followed): &&mut (Option<Time>, u32)| {
-        since.is_some_and(|since| context.now.since(since) >= first * (1 << *followed))
+    let doublings = |followed: u32, at| {
+        followed.saturating_sub((context.now.since(at).as_secs() / FORGIVEN_AFTER_SECONDS) as u32)
+    };
+    let has_waited = |(since, followed, at): &&mut (Option<Time>, u32, Time)| {
+        since.is_some_and(|since| context.now.since(since) >= first * (1 << doublings(*followed, *at)))
     };
     if !state.active || view != state.view.next() {
         return false;
     }
-    let Some((since, followed)) = state.lone_view_changes.values_mut().find(has_waited) else { return false };
+    let Some((since, followed, at)) = state.lone_view_changes.values_mut().find(has_waited) else {
+        return false;
+    };
     *since = None;
-    *followed += 1;
+    *followed = doublings(*followed, *at) + 1;
+    *at = context.now;
     true
 }
 

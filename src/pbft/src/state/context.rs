@@ -9,6 +9,7 @@ use consensusctl_core::{
 };
 
 use super::disk::ReplicaDisk;
+use super::patience::Patience;
 use super::record::Record;
 use crate::message::{
     Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, View,
@@ -51,6 +52,7 @@ pub(crate) struct ReplicaContext {
     pub(crate) disk: ReplicaDisk,
     /// What the links to the other replicas have reported.
     pub(crate) paths: Paths,
+    pub(crate) patience: Patience,
     /// This replica's own votes that count once their records are durable.
     votes: VecDeque<(Lsn, OwnVote)>,
 }
@@ -130,6 +132,7 @@ impl ReplicaContext {
             now: setup.now,
             disk,
             paths: Paths::default(),
+            patience: Patience::default(),
             votes: VecDeque::new(),
         }
     }

@@ -6,6 +6,7 @@ pub(crate) mod context;
 pub(crate) mod disk;
 pub(crate) mod observers;
 pub(crate) mod ordering;
+pub(crate) mod patience;
 pub(crate) mod peers;
 pub(crate) mod reads;
 pub(crate) mod record;

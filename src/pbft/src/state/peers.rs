@@ -39,6 +39,9 @@ const HEARD_INTERVALS: u32 = 5;
 /// Some slack is needed because a STATUS is outdated when it arrives: under full load, about this many slots are
 /// executed while it is in transit.
 const LAG_THRESHOLD: u64 = 8;
+/// The number of slots by which a replica may trail others and still get its turn as primary. The fastest clusters execute
+/// fewer slots between two STATUS messages.
+const MAX_LEADER_LAG: u64 = 128;
 /// The number of status intervals without a message after which a peer counts as absent.
 const AWAY_INTERVALS: u32 = 3;
 /// The grace period in which a peer that was unreachable is assumed to be catching up.
@@ -166,6 +169,11 @@ fn slots_at_once(ctx: &ReplicaContext) -> usize {
     SLOTS_AT_ONCE.min(ctx.options.window as usize)
 }
 
+/// How long a peer counts as reachable after its last message. On slow machines, honest peers are silent for longer.
+fn longest_silence(ctx: &ReplicaContext) -> Duration {
+    (ctx.options.status_interval() * HEARD_INTERVALS).max(ctx.patience.least_timeout() / 2)
+}
+
 impl Peers {
     /// Creates an entry for each peer, treating it as having just become reachable.
     pub(crate) fn new(ctx: &ReplicaContext) -> Self {
@@ -192,7 +200,7 @@ impl Peers {
     /// Whether messages from a quorum, including this replica, arrive here.
     pub(crate) fn hears_a_quorum(&self, ctx: &ReplicaContext) -> bool {
         // This runs several times in each step, so it looks up no peer and stops at a quorum.
-        let recent = ctx.options.status_interval() * HEARD_INTERVALS;
+        let recent = longest_silence(ctx);
         let needed = ctx.quorum.quorum() - usize::from(ctx.quorum.contains(ctx.id));
         let heard = self.others.iter().filter(|(_, peer)| peer.heard_within(recent, ctx.now));
         heard.filter(|(id, _)| ctx.quorum.contains(**id)).take(needed).count() == needed
@@ -200,12 +208,22 @@ impl Peers {
 
     /// Whether a replica was heard recently.
     pub(crate) fn hears(&self, id: NodeId, ctx: &ReplicaContext) -> bool {
-        self.heard_within(id, ctx.options.status_interval() * HEARD_INTERVALS, ctx)
+        self.heard_within(id, longest_silence(ctx), ctx)
     }
 
     /// Whether a replica was heard less than `recent` ago.
     pub(crate) fn heard_within(&self, id: NodeId, recent: Duration, ctx: &ReplicaContext) -> bool {
         id == ctx.id || self.others.get(&id).is_some_and(|peer| peer.heard_within(recent, ctx.now))
+    }
+
+    /// Whether a replica could order requests at once if it became the primary: it is heard, and not far behind.
+    pub(crate) fn could_lead(&self, id: NodeId, ctx: &ReplicaContext) -> bool {
+        let status = self.others.get(&id).and_then(|peer| peer.status);
+        let lags = |status: Status| {
+            status.fetching > Sequence::ZERO
+                || self.settled(ctx).0.saturating_sub(status.committed.0) > MAX_LEADER_LAG
+        };
+        self.hears(id, ctx) && !status.is_some_and(lags)
     }
 
     /// Notes that a message from a peer has arrived.

@@ -233,6 +233,11 @@ impl Cluster {
         self.node(id).pbft.as_ref().expect("the node runs").replica()
     }
 
+    /// Keeps a replica from resigning at the end of its turn.
+    pub(super) fn overstay(&mut self, id: u64) {
+        self.node_mut(id).pbft.as_mut().unwrap().replica_mut().set_overstays(true);
+    }
+
     pub(super) fn status(&self, id: u64) -> Status {
         self.node(id).pbft.as_ref().expect("the node runs").status()
     }

@@ -10,6 +10,7 @@ mod interface;
 mod normal;
 mod notation;
 mod pace;
+mod patience;
 mod promises;
 mod reads;
 mod requests;

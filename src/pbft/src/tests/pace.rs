@@ -38,13 +38,9 @@ fn a_primary_just_below_the_request_timer_is_replaced() {
     let mut cluster = Cluster::new(4);
     put_all_slowly(&mut cluster, 1..=2, 400, 0);
     assert!((2..=4).all(|id| suspected(&cluster, id).is_empty()), "two slow slots are not suspicious");
-    put_all_slowly(&mut cluster, 3..=7, 400, 0);
-    assert!(
-        (2..=4).all(|id| suspected(&cluster, id) == [(1, "slow".into())]),
-        "the suspicion comes before the view change"
-    );
+    put_all_slowly(&mut cluster, 3..=4, 400, 0);
     assert_eq!(cluster.view(2), 0, "a few slow slots are not enough");
-    put_all_slowly(&mut cluster, 8..=9, 400, 0);
+    put_all_slowly(&mut cluster, 5..=7, 400, 0);
     assert!((1..=4).all(|id| cluster.view(id) == 1 && cluster.is_active(id)));
     assert!((2..=4).any(|id| cluster.node(id).traced("too slow")));
     assert!((2..=4).any(|id| suspected(&cluster, id).contains(&(1, "slow".into()))), "the suspicion remains");
@@ -53,10 +49,15 @@ fn a_primary_just_below_the_request_timer_is_replaced() {
 }
 
 #[test]
-fn a_primary_below_the_minimum_limit_stays() {
-    let mut cluster = Cluster::new(4);
-    put_all_slowly(&mut cluster, 1..=24, 200, 0);
-    assert!((1..=4).all(|id| cluster.view(id) == 0));
+fn a_small_delay_costs_the_role_only_if_it_affects_many_requests() {
+    for (pause_ms, view) in [(0, 1), (800, 0)] {
+        let mut cluster = Cluster::new(4);
+        for counter in 1..=40 {
+            put_slowly(&mut cluster, counter, 40, 0);
+            cluster.advance(pause_ms);
+        }
+        assert!((1..=4).all(|id| cluster.view(id) == view), "pauses of {pause_ms} ms");
+    }
 }
 
 #[test]
@@ -89,11 +90,16 @@ fn the_request_timer_follows_slow_disks_up_and_down() {
         let settled = cluster.view(1);
         load_slow_disks(&mut cluster, &mut counter, (sync_ms, 120), pause);
         assert!((1..=4).all(|id| cluster.view(id) == settled), "{sync_ms} ms, {pause}: after view {settled}");
-        assert!(cluster.replica(1).request_timeout() > Options::default().request_timer());
+        let timeout =
+            cluster.replica(1).context().patience.least_timeout().max(cluster.replica(1).request_timeout());
+        assert!(timeout > Options::default().request_timer(), "{sync_ms} ms, {pause}");
         load_slow_disks(&mut cluster, &mut counter, (20, 150), 10);
         assert!(
             (1..=4).all(|id| cluster.replica(id).request_timeout() == Options::default().request_timer())
         );
+        (1..=4).for_each(|id| cluster.node_mut(id).disk_on = true);
+        cluster.advance(14_000);
+        assert!(cluster.replica(1).context().patience.least_timeout() < Options::default().request_timer());
     }
 }
 
@@ -161,18 +167,10 @@ fn a_cluster_that_is_slow_for_an_unknown_reason_settles_after_f_plus_1_primaries
 #[test]
 fn two_slow_primaries_in_a_row_are_replaced_if_f_is_2() {
     let mut cluster = Cluster::new(7);
-    put_all_slowly(&mut cluster, 1..=16, 400, 0);
+    put_all_slowly(&mut cluster, 1..=12, 400, 0);
     assert_eq!(cluster.view(4), 2);
-    put_all_slowly(&mut cluster, 17..=40, 0, 0);
+    put_all_slowly(&mut cluster, 13..=40, 0, 0);
     assert!((1..=7).all(|id| cluster.view(id) == 2));
-}
-
-#[test]
-fn slow_primaries_stay_if_the_option_is_0() {
-    let disabled = |options: &mut Options| options.slow_primary_ms = 0;
-    let mut cluster = Cluster::with_options(4, disabled);
-    put_all_slowly(&mut cluster, 1..=20, 400, 0);
-    assert!((1..=4).all(|id| cluster.view(id) == 0));
 }
 
 #[test]

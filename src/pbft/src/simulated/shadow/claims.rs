@@ -1,6 +1,7 @@
 //! Checks what a replica says about itself, so that leases, the operator and the other checks may rely on these claims.
 
 use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::transport::LinkEvent;
 use consensusctl_core::{
     FailureDetection as _, Input, InstallFailure, InstallProgress, NodeId, Protocol as _, Time, VecMap,
 };
@@ -17,6 +18,10 @@ const EXAMINED_WINDOWS: u64 = 2;
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     contacts: VecMap<NodeId, Contact>,
+    /// Whether the view is installed, or a planned view change is on time.
+    has_primary: bool,
+    /// The time of the last step that began in an installed view.
+    last_installed: Time,
     /// The view, the leader and the need for a key in the last status that was judged.
     shown: Option<(View, Option<NodeId>, bool)>,
     /// How the input of the current step may make a state transfer fail.
@@ -27,8 +32,8 @@ pub(super) struct Claims {
 
 #[derive(Debug, Default)]
 struct Contact {
-    /// Until when the peer's last message shows that the peer is reachable.
-    until: Time,
+    /// When the peer's last message, or a part of a message, has arrived.
+    heard: Time,
     /// Whether a STATUS of the peer has arrived in the current configuration. Until then, the replica may choose
     /// whether the peer counts as reachable.
     has_reported: bool,
@@ -43,9 +48,12 @@ impl Claims {
             }
             _ => None,
         };
+        if let Input::Link { peer, event: LinkEvent::Arriving { .. } } = input {
+            self.contacts.entry(*peer).or_default().heard = facts.now;
+        }
         let Input::Message { from, message } = input else { return };
         let contact = self.contacts.entry(*from).or_default();
-        contact.until = facts.now + facts.intervals(HEARD_INTERVALS);
+        contact.heard = facts.now;
         contact.has_reported |=
             matches!(message.get(), Message::Status(signed) if signed.body.replica == *from);
     }
@@ -56,6 +64,7 @@ impl Claims {
                 contact.has_reported = false;
             }
         }
+        self.check_handover(facts, protocol.replica())?;
         self.check_working_leader(facts, protocol.working_leader())?;
         self.check_status(facts, protocol)?;
         self.check_blame(facts, protocol.replica())?;
@@ -68,13 +77,33 @@ impl Claims {
         check_convictions(facts, protocol.replica())
     }
 
+    /// Checks that the replica hides a planned view change for one request timeout at most.
+    fn check_handover(&mut self, facts: &Facts, replica: &Replica) -> CheckResult {
+        if !facts.earlier.is_changing {
+            self.last_installed = facts.now;
+        }
+        self.has_primary = !facts.current.is_changing || replica.is_handing_over();
+        if facts.current.is_changing && self.has_primary {
+            let waited = facts.now.since(self.last_installed);
+            ensure!(
+                facts,
+                waited < replica.request_timeout().max(facts.least_timeout),
+                "claims-are-true",
+                "names a primary after {waited:?} without a view"
+            );
+        }
+        Ok(())
+    }
+
     /// Checks that the replica counts on its primary exactly while the view is installed and a quorum is reachable.
     fn check_working_leader(&self, facts: &Facts, claimed: Option<NodeId>) -> CheckResult {
-        let counts =
-            |contact: &Contact| facts.now < contact.until && (contact.has_reported || claimed.is_some());
+        let silence = facts.intervals(HEARD_INTERVALS).max(facts.least_timeout / 2);
+        let counts = |contact: &Contact| {
+            facts.now < contact.heard + silence && (contact.has_reported || claimed.is_some())
+        };
         let is_heard = |id: &&NodeId| **id == facts.id || self.contacts.get(*id).is_some_and(counts);
         let heard = facts.members().voters.iter().filter(is_heard).count();
-        let works = !facts.current.is_changing && heard >= facts.members().thresholds().quorum;
+        let works = self.has_primary && heard >= facts.members().thresholds().quorum;
         ensure!(
             facts,
             claimed == works.then(|| facts.primary()),
@@ -102,7 +131,7 @@ impl Claims {
 
     /// Checks the replica's status whenever its view, its leader or its need for a key must change.
     fn check_status(&mut self, facts: &Facts, protocol: &Pbft) -> CheckResult {
-        let leader = (!facts.current.is_changing && !facts.is_recovering).then(|| facts.primary());
+        let leader = (self.has_primary && !facts.is_recovering).then(|| facts.primary());
         let expected = (facts.current.view, leader, facts.is_recovering);
         if self.shown.replace(expected) == Some(expected) {
             return Ok(());

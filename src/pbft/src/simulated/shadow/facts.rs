@@ -65,6 +65,16 @@ pub(super) struct Facts {
     pub(super) read_timeout: Duration,
     /// The time of the current step, by the replica's clock.
     pub(super) now: Time,
+    /// The time of the previous step; `None` in the first step.
+    previous: Option<Time>,
+    /// By how much the current step is later than the status timer has asked for.
+    pub(super) lateness: Duration,
+    /// How much of the time since the previous step the replica does not count. `excuses` checks this claim.
+    pub(super) excused: Duration,
+    /// The shortest timeout that fits the replica's measurements. `excuses` checks this claim.
+    pub(super) least_timeout: Duration,
+    /// Whether the replica takes its current view change for the end of a turn.
+    pub(super) is_planned: bool,
     pub(super) log: ShadowLog,
     /// The replica's progress before the current step.
     pub(super) earlier: Standing,
@@ -193,6 +203,8 @@ impl Facts {
             self.options.clone_from(options);
             self.read_timeout = read_timeout;
         }
+        self.previous = self.next_tick.map(|_| self.now);
+        self.lateness = now.since(self.next_tick.unwrap_or(now));
         self.now = now;
         self.earlier = self.current;
         self.views_left = 0;
@@ -244,6 +256,10 @@ impl Facts {
 
     /// Follows the records and slots in `out`, and checks that the replica's memory agrees with them.
     pub(super) fn follow_output(&mut self, replica: &Replica, out: &Out) -> CheckResult {
+        let patience = &replica.context().patience;
+        self.excused = patience.excused_since(self.previous.unwrap_or(self.now));
+        self.least_timeout = patience.least_timeout();
+        self.is_planned = replica.has_left_as_planned();
         for (lsn, record) in &out.records {
             self.check_record(*lsn, record)?;
             self.log.append(*lsn, record);

@@ -20,6 +20,8 @@ pub(super) struct Handover {
     duty: Option<Duty>,
     /// Since when a quorum has wanted the view that the replica waits for, or a later view.
     quorum_since: Option<Time>,
+    /// The longest timeout that the measurements of the replica have called for during this view change.
+    least_timeout: Duration,
     /// The replica's request timeout after its last step; zero before its first step.
     request_timeout: Duration,
     /// Whether the replica has left a view since its store last executed a slot in an installed view.
@@ -103,6 +105,7 @@ impl Handover {
             *self = Self::default();
         }
         self.check_backoff(facts, request_timeout)?;
+        self.least_timeout = self.least_timeout.max(facts.least_timeout);
         let duty = self.duty.take();
         if facts.is_disk_behind() {
             self.quorum_since = None;
@@ -139,15 +142,15 @@ impl Handover {
 
     /// Checks that the timeout grows only with view changes, and doubles with each view that fails to make progress.
     fn check_backoff(&mut self, facts: &Facts, timeout: Duration) -> CheckResult {
-        if timeout == self.request_timeout && facts.views_left == 0 {
+        if timeout == self.request_timeout && (facts.views_left == 0 || facts.is_planned) {
             return Ok(());
         }
         let initial = Duration::from_millis(facts.options.request_timer_ms);
         let limit = Duration::from_millis(facts.options.max_timer_ms);
         let former = std::mem::replace(&mut self.request_timeout, timeout).max(initial);
         let longest = former.saturating_mul(2_u32.saturating_pow(facts.views_left)).min(limit);
-        let shortest = if self.has_left { longest } else { initial };
-        self.has_left |= facts.views_left > 0 && !facts.has_reconfigured();
+        let shortest = if self.has_left && !facts.is_planned { longest } else { initial };
+        self.has_left |= facts.views_left > 0 && !facts.is_planned && !facts.has_reconfigured();
         ensure!(
             facts,
             (shortest..=longest).contains(&timeout),
@@ -163,6 +166,7 @@ impl Handover {
         let Standing { view, is_changing, .. } = facts.current;
         if !is_changing || view != facts.earlier.view || !facts.is_voter() {
             self.quorum_since = None;
+            self.least_timeout = facts.least_timeout;
             return Ok(());
         }
         let own = usize::from(facts.log.written.left_at <= facts.log.durable);
@@ -170,7 +174,9 @@ impl Handover {
         if own + others < facts.members().thresholds().quorum {
             return Ok(());
         }
-        let waited = facts.now.since(*self.quorum_since.get_or_insert(facts.now));
+        let since = self.quorum_since.map_or(facts.now, |since| since + facts.excused);
+        self.quorum_since = Some(since);
+        let waited = facts.now.since(since);
         // Both timers double together, until the request timer reaches the common limit.
         let options = &facts.options;
         let request_ms = self.request_timeout.as_millis() as u64;
@@ -179,7 +185,7 @@ impl Handover {
             if request_ms < options.max_timer_ms { doubled_ms.min(options.max_timer_ms) } else { request_ms };
         ensure!(
             facts,
-            waited <= Duration::from_millis(timeout_ms),
+            waited <= Duration::from_millis(timeout_ms).max(self.least_timeout),
             "view-changes-time-out",
             "has waited {waited:?} for view {view}, with a timeout of {timeout_ms} ms"
         );

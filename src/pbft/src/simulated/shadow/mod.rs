@@ -18,6 +18,7 @@ macro_rules! ensure {
 
 mod claims;
 mod commands;
+mod excuses;
 mod facts;
 mod fetching;
 mod handover;
@@ -36,6 +37,7 @@ use claims::Claims;
 use commands::Commands;
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Input, Lsn, NodeId, SnapshotMeta, Time};
+use excuses::Excuses;
 use facts::Facts;
 use fetching::Fetching;
 use handover::Handover;
@@ -62,6 +64,7 @@ pub(super) struct Shadow {
 #[derive(Debug, Default)]
 struct Checks {
     claims: Claims,
+    excuses: Excuses,
     reads: Reads,
     commands: Commands,
     serving: Serving,
@@ -120,6 +123,7 @@ impl Shadow {
     ) {
         let Self { facts, checks } = self;
         facts.begin_step(now, options, read_timeout);
+        checks.excuses.before(facts, input);
         checks.claims.before(facts, input);
         if facts.is_recovering && matches!(input, Input::Message { .. }) {
             return;
@@ -143,6 +147,7 @@ impl Shadow {
         let Self { facts, checks } = self;
         let replica = protocol.replica();
         facts.follow_output(replica, out)?;
+        checks.excuses.after(facts, out, replica.request_timeout())?;
         checks.claims.after(facts, protocol)?;
         retention::check(facts, out)?;
         retention::check_suspicions(facts, replica)?;

@@ -16,10 +16,16 @@ use crate::state::record::Record;
 
 /// The longest pause to catch up, in request timeouts.
 const CATCH_UP_TIMEOUTS: u32 = 2;
-/// A primary is judged by the median delay of this many slots.
+/// A primary that is far too slow with this many slots in a row must be left.
 const MEASURED_SLOTS: usize = 8;
 /// How long a primary may take for a proposal, as a multiple of the time that the agreement on a slot takes.
 const AGREEMENT_FACTOR: u32 = 4;
+/// For how long an executed command counts as full load.
+const LOAD_PER_COMMAND: Duration = Duration::from_millis(10);
+/// For how long a burst of commands counts as full load at most.
+const MAX_LOAD_AHEAD: Duration = Duration::from_secs(1);
+/// By how many request timeouts a primary may overstay its turn.
+const GRACE_TIMEOUTS: u32 = 3;
 
 /// What one backup has seen of its primary.
 #[derive(Debug, Default)]
@@ -42,6 +48,12 @@ pub(super) struct Patience {
 struct Pace {
     /// The highest slot that the primary has proposed.
     proposed: Sequence,
+    /// The slots of this view that the backup has accepted, and has not executed since.
+    accepted: BTreeSet<Sequence>,
+    /// Since when the executed commands have amounted to full load.
+    loaded_since: Time,
+    /// When the full load ends, unless more commands are executed.
+    loaded_until: Time,
     /// Whether a slot that the primary has proposed is not executed.
     is_busy: bool,
     /// When `is_busy` has last changed.
@@ -52,6 +64,8 @@ struct Pace {
     delays: [Duration; MEASURED_SLOTS],
     /// The number of slots for which a delay was measured.
     measured: usize,
+    /// The longest timeout that the measurements of the backup have called for in this view.
+    least_timeout: Duration,
 }
 
 impl Patience {
@@ -85,6 +99,14 @@ impl Patience {
         adversaries: &BTreeSet<NodeId>,
     ) -> CheckResult {
         let view = facts.current.view;
+        // Excused time counts as if the requests had arrived later.
+        if !facts.excused.is_zero() {
+            for since in self.relayed.values_mut().chain(&mut self.judges_since) {
+                *since = *since + facts.excused;
+            }
+            self.pace.measured = 0;
+        }
+        self.pace.least_timeout = self.pace.least_timeout.max(facts.least_timeout);
         let is_new_view = view != facts.earlier.view;
         if is_new_view {
             self.ended_views += usize::from(!facts.earlier.is_changing);
@@ -109,6 +131,7 @@ impl Patience {
         let judges = !self.relayed.is_empty() && facts.now >= self.pauses_until && can_judge(facts);
         self.judges_since = judges.then(|| self.judges_since.unwrap_or(facts.now));
         self.follow_slots(facts, out);
+        self.check_turn(facts, out, timeout)?;
         self.forget(out.request_status.iter().copied());
         // A backup whose timer expires may first ask its store whether the request was executed.
         let Some(judges_since) = self.judges_since.filter(|_| out.request_status.is_empty()) else {
@@ -119,7 +142,7 @@ impl Patience {
                 let waited = facts.now.since(judges_since.max(*relayed));
                 ensure!(
                     facts,
-                    waited <= timeout,
+                    waited <= timeout.max(facts.least_timeout),
                     "requests-time-out",
                     "stays in view {view}, but has waited {waited:?} for {id} with a timeout of {timeout:?}"
                 );
@@ -137,6 +160,32 @@ impl Patience {
         Ok(())
     }
 
+    /// Checks that no primary stays beyond its turn while the backup sees full load without a pause.
+    fn check_turn(&mut self, facts: &Facts, out: &Out, timeout: Duration) -> CheckResult {
+        if facts.now > self.pace.loaded_until || !facts.excused.is_zero() {
+            self.pace.loaded_since = facts.now;
+            self.pace.loaded_until = facts.now;
+        }
+        self.pace.loaded_since = self.pace.loaded_since + facts.lateness;
+        for slot in out.committed.iter().filter(|slot| self.pace.accepted.remove(&slot.index.into())) {
+            let until = self.pace.loaded_until + LOAD_PER_COMMAND * slot.proposals.len() as u32;
+            self.pace.loaded_until = until.min(facts.now + MAX_LOAD_AHEAD);
+        }
+        let takes_turns =
+            facts.is_tick && facts.members().thresholds().f > 0 && !facts.has_configuration_ended();
+        if takes_turns && facts.now >= self.pauses_until && can_judge(facts) {
+            let loaded = facts.now.since(self.pace.loaded_since);
+            let turn_ms = facts.options.request_timer_ms * facts.members().voters.len() as u64 * 5 / 2;
+            ensure!(
+                facts,
+                loaded <= Duration::from_millis(turn_ms) + timeout.max(facts.least_timeout) * GRACE_TIMEOUTS,
+                "turns-end",
+                "keeps its primary after {loaded:?} of full load"
+            );
+        }
+        Ok(())
+    }
+
     fn follow_slots(&mut self, facts: &Facts, out: &Out) {
         for (_, record) in &out.records {
             match record {
@@ -151,6 +200,7 @@ impl Patience {
                     let delay =
                         batch.as_ref().filter(|_| is_next).and_then(|batch| self.delay_of(batch, facts.now));
                     self.pace.proposed = self.pace.proposed.max(at);
+                    self.pace.accepted.insert(at);
                     self.pace.measured += usize::from(delay.is_some());
                     self.pace.delays.rotate_right(1);
                     self.pace.delays[0] = delay.unwrap_or_default();
@@ -182,12 +232,12 @@ impl Pace {
     }
 
     fn is_slow(&self, facts: &Facts) -> bool {
-        if self.is_busy || self.measured < MEASURED_SLOTS || facts.options.slow_primary_ms == 0 {
+        if self.is_busy || self.measured < MEASURED_SLOTS {
             return false;
         }
-        let allowed = Duration::from_millis(facts.options.slow_primary_ms)
-            .max(self.longest_agreement * AGREEMENT_FACTOR);
-        self.delays.iter().filter(|delay| **delay > allowed).count() > MEASURED_SLOTS / 2
+        let allowed = (self.longest_agreement * AGREEMENT_FACTOR).max(self.least_timeout / 4);
+        let timeout = Duration::from_millis(facts.options.request_timer_ms).max(self.least_timeout);
+        self.delays.iter().all(|delay| *delay > allowed + timeout / 2)
     }
 }
 

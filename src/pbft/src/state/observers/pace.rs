@@ -8,8 +8,7 @@
 //! responsible for this wait, whereas waiting for room is caused by load. So is waiting behind a long queue: only the
 //! time since the last slot that was full counts.
 //!
-//! The limit is the highest of these values, of which the first two are measured on the same machines and under the
-//! same load:
+//! The limit is the highest of these values, which are all measured on the same machines and under the same load:
 //!
 //! - A multiple of the time that the replicas take to agree on a slot once it is proposed. The agreement takes two
 //!   rounds of messages and two disk writes, and a request's way through the primary takes one of each. Both take
@@ -17,10 +16,11 @@
 //! - A multiple of the wait under the best of the last f + 1 primaries that were replaced. One of them is honest, so
 //!   this speed can be expected. If all primaries are slow for an unknown reason, the view changes end once each
 //!   replica has left f + 1 primaries other than itself.
-//! - A minimum, `slow_primary_ms`. A short pause or a slow sync is no reason to leave.
+//! - The time of a message and a sync, as this replica has measured them (`patience`).
 //!
-//! The median of the last [`WINDOW_SLOTS`] slots counts, so that neither a single long wait nor a few fast slots decide. As
-//! in every view change, the others join only if f + 1 replicas find the primary slow.
+//! Waits above the limit add up to a *debt*, which shorter waits and the passing of time pay off. The backup leaves a
+//! primary whose debt is high. So neither a single long wait nor a few fast slots decide, and a small excess matters only
+//! if it affects many requests. As in every view change, the others join only if f + 1 replicas find the primary slow.
 //!
 //! # What a backup sees
 //!
@@ -36,8 +36,7 @@
 //! - A primary that is slow only while f other replicas are down, and also votes late. Then there is no agreement
 //!   without it, so it controls how long the agreement takes.
 //!
-//! The request timer limits the harm in all of these cases, because each client sends unanswered requests again, to all
-//! replicas.
+//! Turns limit the harm in all of these cases (`views::turn`). Without load, the request timer does.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -47,10 +46,7 @@ use consensusctl_core::{Time, VecMap};
 use crate::message::Sequence;
 use crate::state::context::{Position, ReplicaContext};
 
-/// The number of recent slots over which the primary's speed is measured.
-///
-/// If requests arrive one at a time, and the primary delays each almost until it times out, these slots take about four
-/// seconds.
+/// The number of recent slots whose median is taken.
 const WINDOW_SLOTS: usize = 8;
 /// How long the primary may take to propose a request, as a multiple of the median time from PRE-PREPARE to decision.
 ///
@@ -60,11 +56,28 @@ const AGREEMENT_FACTOR: u32 = 4;
 /// primary took. The factor allows for measurements that vary.
 const PREDECESSOR_FACTOR: u32 = 2;
 
+/// How long the primary may take to propose a request, in steps: a sync and a message.
+const PROPOSAL_STEPS: u32 = 2;
+/// The debt at which a backup leaves the primary, in request timeouts.
+const MAX_DEBT_TIMEOUTS: u32 = 2;
+/// One slot adds at most the highest debt divided by this number.
+const MIN_SLOW_SLOTS: u32 = 4;
+/// The time between two slots, divided by this number, is forgiven. So a primary may waste a twentieth of the time.
+const FORGIVENESS_DIVISOR: u32 = 20;
+
+fn max_debt(ctx: &ReplicaContext) -> Duration {
+    ctx.options.request_timer().max(ctx.patience.least_timeout()) * MAX_DEBT_TIMEOUTS
+}
+
 /// What this replica measures about the primary's speed.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     /// For each recent slot of this view, how long its requests waited although the primary was free to propose them.
     waits: VecDeque<Duration>,
+    /// By how much the waits of this view have exceeded the limit.
+    debt: Duration,
+    /// When the last wait was measured.
+    measured_at: Time,
     /// How long the last slots took from their PRE-PREPARE to their decision.
     agreements: VecDeque<Duration>,
     /// The time at which each undecided slot was proposed. The log window limits the number of entries.
@@ -122,7 +135,8 @@ impl Pace {
     /// and zero otherwise.
     pub(crate) fn count_room(&mut self, executed: Sequence, at: &Position, ctx: &ReplicaContext) -> Duration {
         let counted = self.room.unwrap_or(ctx.now);
-        let has_room = self.last.0.saturating_sub(executed.0) < ctx.options.max_in_flight
+        // If the number of slots follows the round trip, a backup can be sure of only one.
+        let has_room = self.last.0.saturating_sub(executed.0) < ctx.options.max_in_flight.max(1)
             && self.last < at.high_water_mark;
         let watched = self.judges_since.is_some() && !at.is_primary(ctx);
         self.room = (has_room && watched).then_some(ctx.now);
@@ -141,36 +155,31 @@ impl Pace {
         let waited = waited.filter(|_| self.judges_since.is_some());
         self.under_way.insert(sequence, ctx.now);
         self.last = self.last.max(sequence);
-        if let Some(waited) = waited {
-            keep(&mut self.waits, waited, WINDOW_SLOTS);
+        let Some(waited) = waited else { return false };
+        keep(&mut self.waits, waited, WINDOW_SLOTS);
+        let limit = self.limit(ctx);
+        // Once a primary has proved to be fast, its slow predecessors excuse nobody.
+        if self.waits.len() == WINDOW_SLOTS && median(&self.waits) <= Some(limit) {
+            self.replaced.clear();
         }
-        let floor = ctx.options.slow_primary();
-        let allowed = || self.allowed(floor, ctx.quorum.weak());
-        !floor.is_zero() && waited.is_some_and(|waited| waited > floor && waited > allowed())
+        let best = self.replaced.iter().min().filter(|_| self.replaced.len() >= ctx.quorum.weak());
+        let allowed = limit.max(best.copied().unwrap_or_default() * PREDECESSOR_FACTOR);
+        let charged = waited.min(allowed + max_debt(ctx) / MIN_SLOW_SLOTS);
+        // A long pause forgives little, so that a primary that delays rare requests is noticed too.
+        let pause = ctx.now.since(self.measured_at).min(max_debt(ctx));
+        self.debt = (self.debt + charged).saturating_sub(allowed + pause / FORGIVENESS_DIVISOR);
+        self.measured_at = ctx.now;
+        waited > allowed && self.is_suspicious(ctx)
+    }
+
+    /// Whether the primary has run up half of the debt that is allowed.
+    pub(crate) fn is_suspicious(&self, ctx: &ReplicaContext) -> bool {
+        self.debt > max_debt(ctx) / 2
     }
 
     /// Whether the primary is slower than allowed, as far as this replica can judge.
     pub(crate) fn is_primary_slow(&self, at: &Position, ctx: &ReplicaContext) -> bool {
-        let floor = ctx.options.slow_primary();
-        // Usually no wait is long, so that the medians are not needed.
-        if self.waits.iter().all(|waited| *waited <= floor) {
-            return false;
-        }
-        let judges = self.judges_since.is_some() && at.active && !at.is_primary(ctx) && !floor.is_zero();
-        let allowed = || self.allowed(floor, ctx.quorum.weak());
-        judges && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
-    }
-
-    /// Forgets how slow the replaced primaries were, once the current primary has proved to be fast.
-    ///
-    /// The delay that a primary is allowed depends on its predecessors' delays, so their old measurements would keep
-    /// that limit too high.
-    pub(crate) fn forget_replaced(&mut self, ctx: &ReplicaContext) {
-        if !self.replaced.is_empty()
-            && self.measured().is_some_and(|measured| measured <= ctx.options.slow_primary())
-        {
-            self.replaced.clear();
-        }
+        self.debt > max_debt(ctx) && self.judges_since.is_some() && at.active && !at.is_primary(ctx)
     }
 
     /// Whether a slot that the primary of this view proposed has been decided since the time `since`.
@@ -185,29 +194,18 @@ impl Pace {
         }
     }
 
-    /// Returns the median time that requests waited for the primary; `None` until `WINDOW_SLOTS` slots have been
-    /// measured.
-    fn measured(&self) -> Option<Duration> {
-        (self.waits.len() == WINDOW_SLOTS).then(|| median(&self.waits)).flatten()
+    /// How long the primary may take to propose a request, unless its predecessors were slow too.
+    fn limit(&self, ctx: &ReplicaContext) -> Duration {
+        let agreement = median(&self.agreements).unwrap_or_default();
+        (agreement * AGREEMENT_FACTOR).max(ctx.patience.step() * PROPOSAL_STEPS)
     }
 
-    /// Returns how long the primary may take to propose a request, which is at least `floor`.
-    ///
-    /// The limit grows with the measured time to decide a slot. Once `primaries` replaced primaries have been measured,
-    /// it also grows with the time that the fastest of them took.
-    fn allowed(&self, floor: Duration, primaries: usize) -> Duration {
-        let agreement = median(&self.agreements).unwrap_or_default() * AGREEMENT_FACTOR;
-        let best = self.replaced.iter().min().filter(|_| self.replaced.len() >= primaries);
-        floor.max(agreement).max(best.copied().unwrap_or_default() * PREDECESSOR_FACTOR)
-    }
-
-    /// Resets the measurements of the primary's speed when a view ends.
-    ///
-    /// The outgoing primary's result is added to a history of at most `primaries` entries.
-    pub(crate) fn on_left(&mut self, primaries: usize) {
-        if let Some(measured) = self.measured() {
-            keep(&mut self.replaced, measured, primaries);
+    /// Resets the measurements of the primary's speed when a view ends, and remembers the speed of a slow primary.
+    pub(crate) fn on_left(&mut self, ctx: &ReplicaContext) {
+        if let Some(measured) = median(&self.waits).filter(|_| self.is_suspicious(ctx)) {
+            keep(&mut self.replaced, measured, ctx.quorum.weak());
         }
+        self.debt = Duration::ZERO;
         self.waits.clear();
         self.under_way.clear();
         self.last = Sequence::ZERO;

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! 1. A suspicion has no consequences: no replica is refused, excluded or accused because of it. Replicas leave a view
-//!    only for the reasons in `replica` (`judgement`, `conviction`, `views`).
+//!    only for the reasons in `replica` (`judgement`, `conviction`, `turns`, `views`).
 //! 2. The memory is bounded: one count and two times for each peer and kind.
 //! 3. Suspicions expire: an observation that does not occur again within [`OBSERVATION_LIFETIME`] is forgotten.
 //!
@@ -48,6 +48,8 @@ pub(crate) enum Symptom {
     Invalid,
     /// As primary, the peer kept requests waiting: see `pace`.
     SlowPrimary,
+    /// As primary, the peer did not resign at the end of its turn.
+    Overstays,
     /// As primary, the peer ordered other requests, but not one that waited until the timer expired.
     Censors,
     /// As primary, the peer was reachable, but ordered nothing until a request's timer expired.
@@ -75,6 +77,7 @@ impl Symptom {
         match self {
             Self::Invalid => "invalid messages",
             Self::SlowPrimary | Self::LateVotes => "slow",
+            Self::Overstays => "overstays",
             Self::Censors => "censors",
             Self::LeavesOut => "leaves out requests",
             Self::Stalls => "stalls",
@@ -90,6 +93,7 @@ impl Symptom {
         match self {
             Self::Invalid => "its messages are refused: invalid signatures or a wrong format",
             Self::SlowPrimary => "as primary, it kept requests waiting although it had room for them",
+            Self::Overstays => "as primary, it did not resign at the end of its turn",
             Self::Censors => "as primary, it ignored a request while it ordered others",
             Self::LeavesOut => "as primary, it was reachable but did not order a request in time",
             Self::Stalls => "as primary, it was not reachable or did not start its view",
@@ -109,6 +113,7 @@ impl Symptom {
         match self {
             Self::LateVotes => 8,
             Self::SlowPrimary | Self::Floods | Self::Replays => 3,
+            Self::Overstays => 2,
             _ => 1,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use consensusctl_core::{Digest, Lsn, NodeId};
+use consensusctl_core::{Digest, Lsn, NodeId, Time};
 
 use super::fetch::Fetches;
 use super::slot::{Accepted, Slot};
@@ -18,6 +18,8 @@ pub(crate) struct Ordering {
     pub(super) slots: BTreeMap<Sequence, Slot>,
     /// The last slot that this replica proposed, as the primary of the view.
     pub(super) proposed: Sequence,
+    /// When this replica last proposed a slot.
+    pub(super) proposed_at: Time,
     /// The last slot that was handed to the store.
     pub(super) executed: Sequence,
     /// The last slot that the store has executed.
@@ -211,8 +213,15 @@ impl Ordering {
         ctx: &mut ReplicaContext,
     ) -> Self {
         let fetches = Fetches::default();
-        let mut ordering =
-            Self { slots, proposed: Sequence::ZERO, executed, applied: executed, more: true, fetches };
+        let mut ordering = Self {
+            slots,
+            proposed: Sequence::ZERO,
+            proposed_at: ctx.now,
+            executed,
+            applied: executed,
+            more: true,
+            fetches,
+        };
         ordering.forget(executed.min(at.low_water_mark), at);
         ordering.resume_new_view(new_view, at);
         let last = ordering.slots.iter().filter(|(_, slot)| slot.accepted_in(at.view).is_some());

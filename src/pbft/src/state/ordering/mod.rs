@@ -6,6 +6,7 @@
 mod fetch;
 mod log;
 mod phases;
+mod pipeline;
 mod resend;
 mod slot;
 

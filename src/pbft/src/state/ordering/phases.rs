@@ -9,10 +9,12 @@
 //! Methods that may accept a PRE-PREPARE return its sequence number if they did, and if the slot has not been executed.
 
 use consensusctl_core::{
-    Committed, Digest, Index, MessagePhase, NodeId, Pressure, Proposal, QuorumReached, RequestId, TraceEvent,
+    Committed, Digest, Index, MessagePhase, NodeId, Pressure, Proposal, QuorumReached, RequestId, Time,
+    TraceEvent,
 };
 
 use super::log::Ordering;
+use super::pipeline::Pipeline;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, Commit, Message, PrePrepare, Prepare, Prepared, Sequence, Signed};
 use crate::state::context::{Handled, Out, OwnVote, Position, ReplicaContext};
@@ -42,12 +44,23 @@ pub(crate) struct ExecutedSlot {
 }
 
 impl Ordering {
-    /// Whether the primary may propose another batch: neither the high water mark nor `max_in_flight` is reached, and
-    /// no membership change is pending.
+    /// Whether the primary may propose another batch: the window and the [`Pipeline`] have room, and no membership change
+    /// is pending.
     pub(crate) fn may_propose(&self, at: &Position, ctx: &ReplicaContext) -> bool {
         self.proposed < at.high_water_mark
             && ctx.successor.is_none()
-            && self.proposed.0.saturating_sub(self.executed.0) < ctx.options.max_in_flight
+            && (self.proposed <= self.executed || self.next_overlap(ctx).is_some_and(|from| from <= ctx.now))
+    }
+
+    /// When the primary may add a slot to those in flight; `None` if no slot is in flight, or if the pipeline is full.
+    pub(crate) fn next_overlap(&self, ctx: &ReplicaContext) -> Option<Time> {
+        let pipeline = Pipeline::of(ctx);
+        if !(1..pipeline.slots).contains(&self.proposed.0.saturating_sub(self.executed.0)) {
+            return None;
+        }
+        let in_flight = self.slots.range(self.executed.next()..=self.proposed);
+        let bytes: usize = in_flight.filter_map(|(_, slot)| slot.accepted_batch()).map(Batch::size).sum();
+        (bytes < pipeline.bytes).then(|| self.proposed_at + pipeline.spacing)
     }
 
     /// Proposes a batch, as the primary.
@@ -59,6 +72,7 @@ impl Ordering {
         out: &mut Out,
     ) -> Option<Sequence> {
         self.proposed = self.proposed.next();
+        self.proposed_at = ctx.now;
         let view = at.view;
         let sequence = self.proposed;
         let digest = batch.digest();
@@ -334,7 +348,7 @@ impl Ordering {
         ctx: &ReplicaContext,
     ) -> Handled<CommitFaults> {
         let body = commit.body;
-        let patience = ctx.options.request_timer() / 2;
+        let patience = (ctx.options.request_timer() / 2).max(ctx.patience.least_timeout());
         if ctx.configurations.of_slot(body.sequence).after() != body.view.config_index() {
             return Err("its view is one of former members, who do not order this slot");
         }

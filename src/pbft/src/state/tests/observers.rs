@@ -50,16 +50,15 @@ fn late_votes_are_reported_with_their_times_once_they_continue_and_until_they_ex
     }
 }
 
-/// Measures eight slots, whose times are in milliseconds. Returns whether the primary is too slow.
+/// Measures many slots at one instant, whose times are in milliseconds. Returns whether the primary is too slow.
 fn is_slow(pace: &mut Pace, wait: u64, agreement: u64) -> bool {
     let ctx = context();
     let mut is_late = false;
     pace.judge(true, Sequence::ZERO, ctx.now);
-    for slot in (1..=8).map(Sequence) {
+    for slot in (1..=1001).map(Sequence) {
         is_late = pace.on_accepted(slot, Some(Duration::from_millis(wait)), &ctx);
         pace.on_decided(slot, at(agreement));
     }
-    pace.forget_replaced(&ctx);
     assert_eq!(pace.is_primary_slow(&position(0), &ctx), is_late);
     assert!(!pace.is_primary_slow(&Position { active: false, ..position(0) }, &ctx));
     assert!(!pace.decided_since(at(agreement)));
@@ -69,14 +68,14 @@ fn is_slow(pace: &mut Pace, wait: u64, agreement: u64) -> bool {
 #[test]
 fn a_primary_may_take_four_agreements_or_twice_as_long_as_the_best_of_f_plus_1_predecessors() {
     let cases: [(&[u64], u64, u64); 5] =
-        [(&[], 0, 250), (&[], 100, 400), (&[300], 0, 250), (&[260, 300, 400], 0, 600), (&[300, 250], 0, 250)];
+        [(&[], 1, 4), (&[], 100, 400), (&[300], 1, 4), (&[100, 300, 400], 1, 600), (&[300, 300, 4], 1, 4)];
     for (predecessors, agreement, limit) in cases {
         let mut pace = Pace::default();
         for wait in predecessors {
-            is_slow(&mut pace, *wait, 0);
-            pace.on_left(2);
+            is_slow(&mut pace, *wait, 1);
+            pace.on_left(&context());
         }
-        assert_eq!([limit + 1, limit].map(|wait| is_slow(&mut pace, wait, agreement)), [true, false]);
+        assert_eq!([limit, limit + 1].map(|wait| is_slow(&mut pace, wait, agreement)), [false, true]);
     }
 }
 

@@ -44,7 +44,10 @@ fn the_request_timeout_shrinks_to_more_than_twice_the_recent_wait_once_that_is_k
         let mut ctx = context();
         let mut out = Out::default();
         let mut views = waiting_for(1);
-        (2..=3).for_each(|view| views.leave(view_change(2, view).body, "a test", &mut ctx, &mut out));
+        for view in 2..=3 {
+            views.back_off();
+            views.leave(view_change(2, view).body, "a test", &mut ctx, &mut out);
+        }
         views.enter(Signers::new(4).new_view(View(3), Vec::new()), Lsn::ZERO, &ctx, &mut out);
         assert!(views.on_view_change(view_change(1, 3)).is_err());
         ctx.now = at(wait);

@@ -154,6 +154,16 @@ impl Views {
         self.changes.deadline()
     }
 
+    /// Lengthens the timeouts, because a view has failed.
+    pub(crate) fn back_off(&mut self) {
+        self.changes.back_off();
+    }
+
+    /// Moves the deadline of the view change by `time` that does not count against the next primary.
+    pub(crate) fn postpone(&mut self, time: Duration) {
+        self.changes.postpone(time);
+    }
+
     /// Notes that a slot of the installed view has been handed to the store.
     pub(crate) fn await_progress(&mut self, sequence: Sequence) {
         self.changes.await_progress(sequence);
@@ -179,7 +189,7 @@ impl Views {
     pub(crate) fn is_overdue(&mut self, ctx: &ReplicaContext) -> bool {
         let due = self.changes.deadline().is_some_and(|deadline| deadline <= ctx.now);
         if due && ctx.disk.is_behind() {
-            self.changes.restart_timer(ctx.now, &ctx.options);
+            self.changes.restart_timer(ctx);
             return false;
         }
         due
@@ -192,7 +202,7 @@ impl Views {
     pub(crate) fn start_timer(&mut self, ctx: &ReplicaContext) {
         let quorum_left = self.changes.wanting(self.view) >= ctx.quorum.quorum();
         if !self.active && quorum_left {
-            self.changes.start_timer(ctx.now, &ctx.options);
+            self.changes.start_timer(ctx);
         }
     }
 }

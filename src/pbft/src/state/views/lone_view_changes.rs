@@ -6,7 +6,8 @@
 //! others follow it after a while, even if no request is waiting.
 //!
 //! The others do not follow the replica immediately, because Byzantine replicas could then keep the cluster busy with
-//! view changes. Each time a replica is followed, its next wait doubles.
+//! view changes. Each time a replica is followed, its next wait doubles. The wait shrinks again while the replica
+//! stays with the others.
 
 use std::time::Duration;
 
@@ -20,6 +21,10 @@ use crate::options::Options;
 const FIRST_WAIT: u32 = 20;
 /// The maximum time that a replica waits before it joins a view change that only one peer has requested.
 const LONGEST_WAIT: Duration = Duration::from_hours(1);
+
+/// A replica's wait is halved for each such period in which the replica was not followed. So a Byzantine replica causes
+/// about one view change per period in the long run.
+const HALF_LIFE: Duration = Duration::from_mins(2);
 
 /// Tracks how long each replica has been requesting a view change that the other replicas have not joined.
 #[derive(Debug, Default)]
@@ -37,13 +42,20 @@ struct LoneViewChange {
     ///
     /// The delay before the replica does so again doubles each time.
     followed: u32,
+    /// When this replica last joined the peer.
+    followed_at: Time,
 }
 
 impl LoneViewChange {
+    fn doublings(&self, now: Time) -> u32 {
+        let forgiven = now.since(self.followed_at).as_secs() / HALF_LIFE.as_secs();
+        self.followed.saturating_sub(forgiven as u32)
+    }
+
     fn has_waited(&self, now: Time, options: &Options) -> bool {
         let Some(since) = self.since else { return false };
         let first = options.request_timer().saturating_mul(FIRST_WAIT);
-        let wait = Backoff { first, limit: LONGEST_WAIT }.delay(self.followed);
+        let wait = Backoff { first, limit: LONGEST_WAIT }.delay(self.doublings(now));
         now.since(since) >= wait
     }
 }
@@ -76,7 +88,8 @@ impl LoneViewChanges {
             |(id, lone): &(&NodeId, &mut LoneViewChange)| lone.has_waited(now, options) && may_follow(**id);
         let Some((_, lone)) = self.of.iter_mut().find(waited) else { return false };
         lone.since = None;
-        lone.followed = lone.followed.saturating_add(1);
+        lone.followed = lone.doublings(now) + 1;
+        lone.followed_at = now;
         true
     }
 }
@@ -88,10 +101,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_wait_of_a_replica_shrinks_while_it_stays_with_the_others() {
+        for (quiet_seconds, wait_seconds) in [(0, 40), (120, 20), (240, 10), (9000, 10)] {
+            let since = Time::ZERO + Duration::from_secs(quiet_seconds);
+            let lone = LoneViewChange { since: Some(since), followed: 2, ..LoneViewChange::default() };
+            let has_waited =
+                |seconds| lone.has_waited(since + Duration::from_secs(seconds), &Options::default());
+            assert_eq!([wait_seconds - 1, wait_seconds].map(has_waited), [false, true]);
+        }
+    }
+
+    #[test]
     fn a_replica_is_not_followed_beyond_the_view_that_it_wants() {
         for (installed, follows) in [(1, true), (2, false)] {
-            let waiting =
-                LoneViewChange { since: Some(Time::ZERO), wanted: Some(Epoch(2).into()), followed: 0 };
+            let waiting = LoneViewChange {
+                since: Some(Time::ZERO),
+                wanted: Some(Epoch(2).into()),
+                ..LoneViewChange::default()
+            };
             let mut lone = LoneViewChanges { of: VecMap::from_iter([(NodeId(2), waiting)]) };
             lone.installed(Epoch(installed).into());
             assert_eq!(lone.follow(Time::ZERO + LONGEST_WAIT, &Options::default(), |_| true), follows);

@@ -10,7 +10,9 @@
 mod current;
 mod lone_view_changes;
 mod new_view;
+mod turn;
 mod view_changes;
 
 pub(crate) use current::Views;
 pub(crate) use new_view::Plan;
+pub(crate) use turn::{Departure, Turn};

@@ -7,6 +7,7 @@ use consensusctl_core::{Backoff, Lsn, NodeId, Time};
 
 use crate::message::{Sequence, Signed, View, ViewChange};
 use crate::options::Options;
+use crate::state::context::ReplicaContext;
 
 /// The maximum number of VIEW-CHANGEs that are stored for each sender.
 ///
@@ -34,7 +35,8 @@ pub(super) struct ViewChanges {
     deadline: Option<Time>,
     /// The level of exponential backoff for the request and view change timeouts.
     ///
-    /// Each view change adds one. Levels 0 and 1 use the configured timeouts, and each further level doubles them.
+    /// Each unplanned view change adds one.
+    /// Levels 0 and 1 use the configured timeouts, and each further level doubles them.
     backoff: u32,
     /// Maps each value of `backoff` to the last time that a request in this view was slow enough to need it.
     ///
@@ -65,25 +67,34 @@ impl ViewChanges {
         self.own.as_ref().map_or(Lsn::ZERO, |(_, lsn)| *lsn)
     }
 
-    /// Records that this replica has started a view change, and increases the backoff.
+    /// Records that this replica has started a view change.
     ///
     /// `own` is the replica's VIEW-CHANGE, and `lsn` is the number of its log record.
     pub(super) fn leave(&mut self, own: Signed<ViewChange>, lsn: Lsn) {
-        self.backoff = self.backoff.saturating_add(1);
         self.progress = None;
         self.deadline = None;
         self.own = Some((own, lsn));
     }
 
+    pub(super) fn back_off(&mut self) {
+        self.backoff = self.backoff.saturating_add(1);
+    }
+
+    pub(super) fn postpone(&mut self, time: Duration) {
+        self.deadline = self.deadline.map(|deadline| deadline + time);
+    }
+
     /// Starts the view-change timer, unless it is already running.
-    pub(super) fn start_timer(&mut self, now: Time, options: &Options) {
+    pub(super) fn start_timer(&mut self, ctx: &ReplicaContext) {
         if self.deadline.is_none() {
-            self.restart_timer(now, options);
+            self.restart_timer(ctx);
         }
     }
 
-    pub(super) fn restart_timer(&mut self, now: Time, options: &Options) {
-        self.deadline = Some(now + with_backoff(options.view_change_timer(), self.backoff, options));
+    pub(super) fn restart_timer(&mut self, ctx: &ReplicaContext) {
+        let configured = with_backoff(ctx.options.view_change_timer(), self.backoff, &ctx.options);
+        let timeout = configured.max(ctx.patience.least_timeout()).min(ctx.options.max_timer());
+        self.deadline = Some(ctx.now + timeout);
     }
 
     /// When the view change times out.

@@ -368,6 +368,11 @@ impl Pool {
         self.admitted
     }
 
+    /// The number of commands in the waiting requests.
+    pub(crate) fn commands(&self) -> usize {
+        self.by_id.len()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }

@@ -1,0 +1,164 @@
+//! [`Turn`]: under load, the replicas take turns as primary (Aardvark, NSDI'09 §4.3).
+//!
+//! A faulty primary has many ways to be slow that no backup can tell from bad luck. Turns bound the damage of all of them:
+//! each of n replicas is the primary for about one n-th of the time.
+//!
+//! A turn is measured by a clock that runs under load, and runs back without load. So a quiet cluster keeps its primary.
+//! Each replica has a clock of its own. The clocks nearly agree, because they follow the executed commands.
+//!
+//! An honest primary resigns before its turn is over. The primary prefers the moment at which a checkpoint has become
+//! stable, because the view change then has almost no slots to carry over. The backups leave a primary that overstays.
+
+use std::time::Duration;
+
+use consensusctl_core::Time;
+
+use crate::message::{Sequence, View};
+use crate::state::context::ReplicaContext;
+
+/// For how long each executed command lets the clock run. The clock runs all the time at 100 commands per second. Below
+/// half of that rate, the clock runs back more than it advances.
+const LOAD_PER_COMMAND: Duration = Duration::from_millis(10);
+/// For how long after a burst of commands the clock runs at most.
+const MAX_LOAD_AHEAD: Duration = Duration::from_secs(1);
+/// For how many turns after a heavy load any waiting request lets the clock run. Otherwise, a primary could stop its
+/// clock by being very slow.
+const HEAVY_LOAD_TURNS: u32 = 2;
+
+/// The number of waiting commands that counts as load in a cluster that has not been fast recently.
+const BACKLOG_COMMANDS: usize = 32;
+/// How many times as long a turn lasts with such a backlog. The likely cause is a narrow link, which another primary
+/// would not widen.
+const BACKLOG_SLOWDOWN: u32 = 12;
+
+/// The length of a turn for each voter, in percent of `request_timer_ms`: five seconds for four voters, by default. Larger
+/// clusters have longer turns, because their view changes cost more.
+const LENGTH_PERCENT_PER_VOTER: u32 = 250;
+/// The part of its turn after which a primary may resign at a checkpoint, in percent.
+const EARLIEST_END_PERCENT: u32 = 60;
+/// The part of a turn after which a backup expects the resignation, in percent. The margin allows for clocks that differ.
+const EXPECTED_END_PERCENT: u32 = 40;
+/// How long the backups wait for a resignation after the end of a turn, in request timeouts.
+const GRACE_TIMEOUTS: u32 = 2;
+
+/// How much of its turn the current primary has used.
+#[derive(Debug, Default)]
+pub(crate) struct Turn {
+    used: Duration,
+    /// For how much longer the executed commands let the clock run.
+    load_ahead: Duration,
+    /// When the load last exceeded the rate at which the clock runs all the time.
+    heavy_load: Option<Time>,
+    /// Whether a slot of this turn has been executed.
+    has_executed: bool,
+    /// The last stable checkpoint, and how much of the turn was used when the checkpoint became stable.
+    checkpoint: (Sequence, Duration),
+    /// When the planned view change began that is under way.
+    handover: Option<Time>,
+    /// The number of views that planned view changes have ended.
+    planned_views: u64,
+}
+
+/// The length of a turn; `None` in a cluster that tolerates no faulty replica, and so needs no turns.
+fn length(ctx: &ReplicaContext) -> Option<Duration> {
+    let percent = LENGTH_PERCENT_PER_VOTER * ctx.quorum.n() as u32;
+    (ctx.quorum.f() > 0).then(|| ctx.options.request_timer().saturating_mul(percent) / 100)
+}
+
+/// The clock.
+impl Turn {
+    /// Starts the turn of a new primary, whose view begins at the checkpoint `stable`.
+    pub(crate) fn begin(&mut self, stable: Sequence) {
+        self.used = Duration::ZERO;
+        self.has_executed = false;
+        self.checkpoint = (stable, Duration::ZERO);
+        self.handover = None;
+    }
+
+    /// Counts the commands of a slot that the current primary has ordered.
+    pub(crate) fn on_executed(&mut self, commands: usize, now: Time) {
+        self.has_executed = true;
+        self.load_ahead += LOAD_PER_COMMAND * commands as u32;
+        if self.load_ahead > MAX_LOAD_AHEAD {
+            self.load_ahead = MAX_LOAD_AHEAD;
+            self.heavy_load = Some(now);
+        }
+    }
+
+    /// Lets `time` pass, during which `waiting` commands have waited at this replica.
+    pub(crate) fn pass(&mut self, time: Duration, waiting: usize, ctx: &ReplicaContext) {
+        let loaded = time.min(self.load_ahead);
+        let rest = time.saturating_sub(loaded);
+        self.load_ahead = self.load_ahead.saturating_sub(loaded);
+        self.used += loaded;
+        let is_recent = |at| length(ctx).is_some_and(|length| ctx.now.since(at) / HEAVY_LOAD_TURNS < length);
+        if waiting > 0 && self.heavy_load.is_some_and(is_recent) {
+            self.used += rest;
+        } else if waiting >= BACKLOG_COMMANDS {
+            self.used += rest / BACKLOG_SLOWDOWN;
+        } else {
+            self.used = self.used.saturating_sub(rest);
+        }
+    }
+
+    /// Whether the primary should resign now. `stable` is its last stable checkpoint.
+    ///
+    /// The primary resigns at the last checkpoint that it expects within its turn, or else at the end of the turn. A turn
+    /// always includes a slot, because turns would otherwise prevent all progress on a very slow network.
+    pub(crate) fn should_resign(&mut self, stable: Sequence, ctx: &ReplicaContext) -> bool {
+        let Some(length) = length(ctx).filter(|_| self.has_executed) else { return false };
+        let (previous, used_then) = self.checkpoint;
+        if stable == previous {
+            return self.used >= length;
+        }
+        self.checkpoint = (stable, self.used);
+        let period = self.used.saturating_sub(used_then);
+        let next_checkpoint = self.used + period + period / 2;
+        next_checkpoint >= length && self.used >= length / 100 * EARLIEST_END_PERCENT
+    }
+
+    /// Whether an honest primary may resign about now. `timeout` is the current request timeout.
+    pub(crate) fn is_ending(&self, timeout: Duration, ctx: &ReplicaContext) -> bool {
+        length(ctx).is_some_and(|length| {
+            (length / 100 * EXPECTED_END_PERCENT..length + timeout).contains(&self.used)
+        })
+    }
+
+    /// Whether an honest primary would have resigned by now. `timeout` is the current request timeout.
+    pub(crate) fn is_overstayed(&self, timeout: Duration, ctx: &ReplicaContext) -> bool {
+        self.used > timeout
+            && length(ctx).is_some_and(|length| self.used >= length + timeout * GRACE_TIMEOUTS)
+    }
+}
+
+/// Why a replica leaves a view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Departure {
+    /// A turn is over. The timeouts stay as they are.
+    Planned,
+    /// Something has failed, or the operator has intervened. The timeouts grow.
+    Unplanned,
+}
+
+/// Planned view changes.
+impl Turn {
+    /// Records that the replica moves from one view to a later view.
+    pub(crate) fn on_left(&mut self, from: View, to: View, departure: Departure, now: Time) {
+        if departure == Departure::Planned {
+            self.planned_views = self.planned_views.saturating_add(to.0 - from.0);
+            self.handover.get_or_insert(now);
+        } else {
+            self.handover = None;
+        }
+    }
+
+    /// When the planned view change began that is under way.
+    pub(crate) fn handover(&self) -> Option<Time> {
+        self.handover
+    }
+
+    /// The number of views that planned view changes have ended since the replica started.
+    pub(crate) fn planned_views(&self) -> u64 {
+        self.planned_views
+    }
+}

@@ -1,0 +1,141 @@
+//! Narrow links, distant hosts, paused replicas, and the turns of the primaries.
+
+use std::time::Duration;
+
+use consensusctl_core::transport::{Lane, LinkEvent, RoundTrip};
+use consensusctl_core::{Input, NodeId};
+
+use super::cluster::Cluster;
+use crate::message::lanes;
+
+/// A cluster whose backups wait for a request, and get no proposal.
+fn with_a_waiting_request() -> Cluster {
+    let mut cluster = Cluster::new(4);
+    cluster.put(1, "a");
+    cluster.advance(200);
+    cluster.hold("PrePrepare");
+    cluster.send_to_all(&cluster.sign(2, "b"));
+    cluster
+}
+
+/// Reports `bytes` of a proposal to each backup every 100 ms. Returns after how many milliseconds they leave the view.
+fn trickle(cluster: &mut Cluster, bytes: usize) -> u64 {
+    let event = LinkEvent::Arriving { lane: Lane::Request(lanes::PRE_PREPARE), bytes };
+    let mut waited = 0;
+    while cluster.view(2) == 0 {
+        (2..=4).for_each(|id| cluster.handle(id, Input::Link { peer: NodeId(1), event }));
+        cluster.advance(100);
+        waited += 100;
+    }
+    waited
+}
+
+fn set_round_trips(cluster: &mut Cluster, to: &[u64], milliseconds: u64) {
+    let time = Duration::from_millis(milliseconds);
+    let event = LinkEvent::RoundTrip(RoundTrip { shortest: time, longest: time });
+    for id in 1..=4 {
+        for peer in to.iter().filter(|peer| **peer != id) {
+            cluster.handle(id, Input::Link { peer: NodeId(*peer), event });
+        }
+    }
+}
+
+#[test]
+fn arriving_bytes_buy_a_primary_a_bounded_time() {
+    for (bytes, expected_ms) in [(1, 500..=600), (2000, 900..=1100), (1 << 20, 10_400..=10_600)] {
+        let waited = trickle(&mut with_a_waiting_request(), bytes);
+        assert!(expected_ms.contains(&waited), "{bytes} bytes: {waited} ms");
+    }
+}
+
+#[test]
+fn a_primary_that_dies_during_a_transfer_loses_its_credit() {
+    let mut cluster = with_a_waiting_request();
+    let event = LinkEvent::Arriving { lane: Lane::Request(lanes::PRE_PREPARE), bytes: 1 << 20 };
+    (2..=4).for_each(|id| cluster.handle(id, Input::Link { peer: NodeId(1), event }));
+    cluster.crash(1);
+    cluster.advance(1100);
+    assert_eq!(cluster.view(2), 1);
+}
+
+#[test]
+fn a_replica_does_not_blame_the_primary_for_its_own_pauses() {
+    let mut cluster = with_a_waiting_request();
+    for _ in 0..3 {
+        cluster.pause(400);
+        cluster.advance(0);
+    }
+    assert_eq!(cluster.view(2), 0);
+    cluster.advance(300);
+    assert_eq!(cluster.view(2), 1);
+}
+
+#[test]
+fn only_round_trips_of_f_plus_1_peers_lengthen_the_timeout() {
+    for (distant, timeout_ms) in [(&[1][..], 0), (&[1, 3], 1200)] {
+        let mut cluster = Cluster::new(4);
+        set_round_trips(&mut cluster, distant, 300);
+        cluster.advance(3000);
+        assert_eq!(cluster.replica(2).context().patience.least_timeout().as_millis(), timeout_ms);
+    }
+}
+
+#[test]
+fn the_slots_in_flight_follow_the_round_trip_and_are_evenly_spaced() {
+    for (round_trip_ms, after_20_ms, in_the_end) in [(1, 1, 1), (10, 4, 4), (50, 2, 8)] {
+        let mut cluster = Cluster::with_options(4, |options| *options = crate::Options::default());
+        set_round_trips(&mut cluster, &[2, 3, 4], round_trip_ms);
+        cluster.hold("Commit");
+        let proposed: Vec<u64> = (1..=30)
+            .map(|counter| {
+                cluster.send(1, &cluster.sign(counter, "a"));
+                cluster.advance(4);
+                cluster.status(1).last
+            })
+            .collect();
+        assert_eq!((proposed[4], proposed[29]), (after_20_ms, in_the_end), "{round_trip_ms} ms");
+    }
+}
+
+/// Sends ten commands to all replicas after each `pause_ms`, for `seconds`. All commands must be executed at once.
+fn load(cluster: &mut Cluster, pause_ms: u64, seconds: u64) {
+    for round in 0..seconds * 1000 / pause_ms {
+        let applied = cluster.applied(4);
+        let request = cluster.signers.request(round * 10 + 1..=round * 10 + 10);
+        cluster.send_to_all(&request);
+        cluster.advance(0);
+        assert!(cluster.applied(4) > applied, "round {round}");
+        cluster.advance(pause_ms);
+    }
+}
+
+#[test]
+fn primaries_take_turns_only_under_load() {
+    for (pause_ms, turns) in [(100, 2), (250, 0)] {
+        let mut cluster = Cluster::new(4);
+        load(&mut cluster, pause_ms, 11);
+        cluster.advance(10_000);
+        for id in 1..=4 {
+            let status = cluster.status(id);
+            assert_eq!((status.epoch, status.planned_epochs), (turns, turns));
+            assert_eq!(status.suspicions, []);
+        }
+    }
+}
+
+#[test]
+fn a_silent_replica_misses_its_turn_without_a_timeout() {
+    let mut cluster = Cluster::new(4);
+    cluster.crash(2);
+    load(&mut cluster, 100, 6);
+    assert_eq!((cluster.view(4), cluster.status(4).planned_epochs), (2, 2));
+}
+
+#[test]
+fn the_backups_end_a_turn_if_they_get_no_resignation() {
+    let mut cluster = Cluster::new(4);
+    cluster.overstay(1);
+    load(&mut cluster, 100, 7);
+    assert_eq!((cluster.view(4), cluster.status(4).planned_epochs), (1, 0));
+    assert!((2..=4).any(|id| cluster.node(id).traced("overstayed")));
+}
