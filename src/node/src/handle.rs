@@ -178,7 +178,7 @@ impl<M: StateMachine> Handle<M> {
         Self { shared: Arc::clone(&self.shared), held: Some(Arc::new(permit)) }
     }
 
-    /// Proposes a command, and waits until this node has executed it; under BFT, until f + 1 replies match.
+    /// Proposes a command, and waits until this node has executed it. Under BFT, f + 1 matching replies also suffice.
     ///
     /// Any node takes commands, and retries them across a leader change; each is applied at most once. After an
     /// error, the command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again

@@ -3,12 +3,13 @@
 //! A retry goes to all replicas, which relay it to the primary. If requests are late because the cluster is busy,
 //! retries make the cluster busier. So the retry timer follows the latency, retries have a budget, and commands wait in
 //! the client instead of at the primary, where backups would take their delay for a fault. None of this lets a faulty
-//! primary stay much longer: only requests that the backups have timed count, and the oldest request is always sent
-//! again.
+//! primary stay much longer: the timer of small requests follows only requests that the backups have timed, and the
+//! oldest request is exempt from the budget.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use consensusctl_core::transport::TRANSFER_PATIENCE;
 use consensusctl_core::{Backoff, Time};
 
 use crate::message::REQUEST_BYTES;
@@ -29,6 +30,10 @@ pub(super) struct Congestion {
     retry: Duration,
     /// The latencies of the last requests, the oldest first.
     latencies: VecDeque<Duration>,
+    /// The shortest latency of a small request, which shows the distance between the hosts.
+    shortest: Option<Duration>,
+    /// The latency of recent large requests, for each KiB. The value rises at once, and falls in steps.
+    time_per_kib: Option<Duration>,
     /// The limit for the outstanding requests, in bytes. While the limit is reached, no other request is sent.
     window: usize,
     outstanding: usize,
@@ -39,7 +44,15 @@ pub(super) struct Congestion {
 impl Congestion {
     pub(super) fn new(retry: Duration) -> Self {
         let latencies = [Duration::ZERO; LATENCY_SAMPLES].into();
-        Self { retry, latencies, window: 4 * REQUEST_BYTES, outstanding: 0, retried: (Time::ZERO, 0) }
+        Self {
+            retry,
+            latencies,
+            shortest: None,
+            time_per_kib: None,
+            window: 4 * REQUEST_BYTES,
+            outstanding: 0,
+            retried: (Time::ZERO, 0),
+        }
     }
 
     pub(super) fn retry(&self) -> Duration {
@@ -54,16 +67,41 @@ impl Congestion {
         self.outstanding += bytes;
     }
 
-    /// Records that a request of size `bytes` has ended, and adapts the congestion window to its `latency`.
-    ///
-    /// The window halves if the latency exceeds half the shortest retry interval, and grows otherwise. `latency` is
-    /// `None` unless the request was first sent to all replicas and was answered in the same view.
-    pub(super) fn on_ended(&mut self, bytes: usize, latency: Option<Duration>) {
+    /// Records that a request of size `bytes` has ended.
+    pub(super) fn on_ended(&mut self, bytes: usize) {
         self.outstanding -= bytes;
-        let Some(latency) = latency else { return };
+    }
+
+    /// Records the latency of a small request that was first sent to all replicas, and was answered in the same view.
+    pub(super) fn on_small_latency(&mut self, latency: Duration) {
         self.latencies.pop_front();
         self.latencies.push_back(latency);
-        let window = if latency > self.retry / 2 { self.window / 2 } else { self.window + REQUEST_BYTES / 2 };
+        self.adapt_window(latency);
+        self.shortest = Some(self.shortest.map_or(latency, |shortest| shortest.min(latency)));
+    }
+
+    /// Records how long a large request of size `bytes` has taken.
+    pub(super) fn on_large_latency(&mut self, bytes: usize, latency: Duration) {
+        let earlier = self.time_per_kib.unwrap_or_default();
+        self.time_per_kib = Some((latency / kibibytes(bytes)).max(earlier / 2));
+        self.adapt_window(latency);
+    }
+
+    /// Discards the latency of large requests, because the cluster has fallen silent.
+    pub(super) fn forget_large_latency(&mut self) {
+        self.time_per_kib = None;
+    }
+
+    /// How long a large request of size `bytes` may take, judging by earlier ones; `None` without a measurement.
+    pub(super) fn large_timer(&self, bytes: usize) -> Option<Duration> {
+        let expected = self.time_per_kib?.saturating_mul(kibibytes(bytes));
+        Some(expected.saturating_mul(2).min(TRANSFER_PATIENCE.first))
+    }
+
+    /// Halves the window if `latency` indicates a queue, and grows the window otherwise. Distance alone is no queue.
+    fn adapt_window(&mut self, latency: Duration) {
+        let limit = (self.retry / 2).max(self.shortest.unwrap_or_default().saturating_mul(2));
+        let window = if latency > limit { self.window / 2 } else { self.window + REQUEST_BYTES / 2 };
         self.window = window.clamp(REQUEST_BYTES, MAX_WINDOW);
     }
 
@@ -87,6 +125,11 @@ impl Congestion {
     }
 }
 
+/// `bytes` in KiB, but at least 1.
+fn kibibytes(bytes: usize) -> u32 {
+    u32::try_from(bytes / 1024).unwrap_or(u32::MAX).max(1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -99,16 +142,25 @@ mod tests {
         for (latency, answers, requests) in
             [(RETRY, 1, 2), (RETRY, 5, 1), (RETRY / 2, 4, 3), (RETRY / 4, 40, 16)]
         {
-            (0..answers).for_each(|_| congestion.on_ended(0, Some(latency)));
+            (0..answers).for_each(|_| congestion.on_large_latency(REQUEST_BYTES, latency));
             assert_eq!(congestion.window, requests * REQUEST_BYTES, "{answers} answers after {latency:?}");
         }
+    }
+
+    #[test]
+    fn distance_alone_does_not_shrink_the_window() {
+        let mut congestion = Congestion::new(RETRY);
+        (0..40).for_each(|_| congestion.on_small_latency(2 * RETRY));
+        assert_eq!(congestion.window, MAX_WINDOW);
+        congestion.on_small_latency(5 * RETRY);
+        assert_eq!(congestion.window, MAX_WINDOW / 2);
     }
 
     #[test]
     fn the_timer_grows_only_when_most_answers_are_slow() {
         let mut congestion = Congestion::new(RETRY);
         for timer in [RETRY, RETRY, 4 * RETRY] {
-            congestion.on_ended(0, Some(2 * RETRY));
+            congestion.on_small_latency(2 * RETRY);
             assert_eq!(congestion.timer(0), timer);
         }
     }

@@ -2,11 +2,12 @@
 //! Accepts an answer once f + 1 replicas have given it, because one of them is honest.
 //!
 //! The same state machine is used in programs that connect to all replicas, and in each replica for its own callers. In
-//! a replica, the caller must deliver the messages from the replica to itself.
+//! a replica, the caller must deliver the messages from the replica to itself. A replica's callers trust that replica, so
+//! its client also accepts the replica's own results, and follows the replica's view.
 //!
 //! # Invariants
 //!
-//! 1. A single replica is never trusted: neither its answer nor its view.
+//! 1. No single replica is trusted, except for the client's own: neither its answer nor its view.
 //! 2. The counters of outstanding commands lie within `REQUEST_SPAN`, because the store keeps this many answers for
 //!    each incarnation of a client. So nothing is executed twice, and the answer to an outstanding command is never
 //!    dropped.
@@ -20,13 +21,15 @@
 //! - A client can have many outstanding requests; in the paper it has one. A request contains all commands that were
 //!   waiting. Replies are compared command by command, because replicas may group the results differently.
 //! - The client sends a request to all replicas if it does not know the view yet, and once in a while, so that the
-//!   backups can judge the primary. It does not do so for large requests (TOCS §5.1.5).
+//!   backups can judge the primary. So does a client that the primary ignores (see `audience`).
+//! - A large request goes only to the primary (unlike TOCS §5.1.5). Its retry waits while a transfer explains the delay.
 //! - The client's timer follows the latency, and the bytes that it sends and repeats are limited (see `congestion`).
 //! - If f + 1 replicas contradict an answer, the client sends it to the replicas, which would not learn of it otherwise
 //!   (see `observers::dispute`).
 //! - The client orders reads like writes (unlike §5.1.3). Optimised reads need a larger quorum, which a Byzantine
 //!   primary could block forever. A replica's own callers do not need the client for their reads (see `state::reads`).
 
+mod audience;
 mod congestion;
 mod queue;
 mod state;

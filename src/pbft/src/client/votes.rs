@@ -58,16 +58,17 @@ impl Votes {
         self.0.values().filter(|other| other.result == result).count()
     }
 
-    /// The replicas whose answer contradicts the accepted one, with their REPLYs if these are kept. A replica that has
-    /// forgotten the answer does not contradict it.
-    pub(super) fn dissenters(
-        &self,
-        accepted: &Outcome,
-    ) -> impl Iterator<Item = (NodeId, Option<&Signed<Reply>>)> {
-        let accepted = ResultSummary::from(accepted);
-        let dissenting = self.0.iter().filter(move |(_, vote)| {
-            matches!((accepted, vote.result), (ResultSummary::Known(right), ResultSummary::Known(other)) if right != other)
-        });
+    pub(super) fn has_voted(&self, replica: NodeId) -> bool {
+        self.0.contains_key(&replica)
+    }
+
+    /// The replicas whose answer contradicts the answer of `weak` others, with their REPLYs if these are kept. A replica
+    /// that has forgotten the answer does not contradict it.
+    pub(super) fn dissenters(&self, weak: usize) -> impl Iterator<Item = (NodeId, Option<&Signed<Reply>>)> {
+        let answers = || self.0.iter().filter(|(_, vote)| matches!(vote.result, ResultSummary::Known(_)));
+        let is_backed = move |result| answers().filter(|(_, vote)| vote.result == result).count() >= weak;
+        let is_settled = answers().any(|(_, vote)| is_backed(vote.result));
+        let dissenting = answers().filter(move |(_, vote)| is_settled && !is_backed(vote.result));
         dissenting.map(|(replica, vote)| (*replica, vote.reply.as_deref()))
     }
 }

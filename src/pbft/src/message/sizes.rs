@@ -1,5 +1,7 @@
 //! The kinds of messages, and their approximate sizes.
 
+use std::time::Duration;
+
 use consensusctl_core::{FaultModel, MessageKind, MessagePhase, Outcome, Outline};
 
 use super::content::{
@@ -21,7 +23,24 @@ impl Request {
     }
 }
 
+/// The size above which a request is large. Three copies of this size take half of the default retry interval on a
+/// narrow link.
+const LARGE_REQUEST_BYTES: usize = 32 * 1024;
+
+/// The time that one byte takes at 5 Mbit/s. Timers assume such a narrow link where they have no measurement.
+const NARROW_BYTE_TIME: Duration = Duration::from_nanos(1600);
+
 impl Signed<Request> {
+    /// Whether the request is so large that needless copies would congest a narrow link.
+    pub(crate) fn is_large(&self) -> bool {
+        self.size() > LARGE_REQUEST_BYTES
+    }
+
+    /// How long a narrow link takes to carry this number of copies of the request.
+    pub(crate) fn narrow_transfer_time(&self, copies: usize) -> Duration {
+        NARROW_BYTE_TIME * u32::try_from(self.size().saturating_mul(copies)).unwrap_or(u32::MAX)
+    }
+
     /// The approximate size in bytes, in memory, on disk or on the network.
     pub fn size(&self) -> usize {
         STATEMENT_BYTES + self.body.commands.len() * COMMAND_BYTES + self.body.command_bytes()

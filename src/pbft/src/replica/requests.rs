@@ -6,6 +6,10 @@
 //! and gives it a timer *of its own*: a primary that ignores one request cannot make up for it by ordering others
 //! (Aardvark, NSDI'09).
 //!
+//! A change of the primary loses no request. A replica keeps each request that it has from the client, also as primary
+//! and between views, and relays the request in each view that it enters. So a relayed copy that reaches a former
+//! primary is not needed.
+//!
 //! The paper times a request until it is executed. Here the timer ends when the request is decided together with
 //! everything before it, and is handed to the store. The execution time depends on the command, and another primary
 //! would not make it shorter.
@@ -20,18 +24,18 @@ use consensusctl_core::{
 };
 
 use super::Replica;
-use crate::message::{Message, Reply, Request, Signed};
+use crate::message::{Message, Reply, Request, Signed, View};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
-use crate::state::requests::{Admission, Results, Settled};
+use crate::state::requests::{Admission, Results, Route, Settled};
 
 /// The maximum size in bytes of the results in one REPLY, unless a single result is larger.
 const REPLY_BYTES: usize = 1 << 20;
 /// The maximum number of results in one REPLY.
 const REPLY_RESULTS: usize = 4096;
-/// The maximum number of requests that are relayed to a new primary when its view starts. The clients resend the others
-/// themselves.
-const RELAYED_AT_ONCE: usize = 256;
+/// The maximum number of requests that are relayed to a new primary when its view starts. This is all that two clients
+/// can have outstanding, and fits into a link's queue. The clients resend any others once they learn of the view.
+const RELAYED_AT_ONCE: usize = 2048;
 
 /// The assumed upper bound on the delay between validating a message and handling it.
 const MAX_HANDLING_DELAY: Duration = Duration::from_secs(10);
@@ -50,6 +54,7 @@ impl Replica {
         let reason = match self.ctx.disk.pressure() {
             _ if !self.ctx.is_member() => RejectReason::NoLeader,
             Pressure::Ok => {
+                self.tell_client_the_view(out);
                 let mut wanted = ClientOutput::default();
                 self.client.on_propose(self.ctx.now, proposals, &mut wanted);
                 return self.carry_out(wanted, out);
@@ -61,11 +66,38 @@ impl Replica {
         out.rejected.extend(proposals.into_iter().map(|proposal| (proposal.id, rejection.clone())));
     }
 
+    /// Lets this node's client follow the last view that this replica has entered.
+    fn tell_client_the_view(&mut self, out: &mut Out) {
+        let mut wanted = ClientOutput::default();
+        let has_slot = |request: &Signed<Request>| self.pool.has_slot(&request.signature);
+        self.client.follow_view(self.ctx.now, self.views.installed_view(), has_slot, &mut wanted);
+        self.carry_out(wanted, out);
+    }
+
+    /// Answers this node's callers from the replica's own execution.
+    ///
+    /// If the replica's state is known to have diverged, the callers wait for f + 1 replies instead.
+    fn answer_own_callers(&mut self, incarnation: u64, results: Results, out: &mut Out) {
+        if self.checkpoints.diverged().is_none() {
+            let mut wanted = ClientOutput::default();
+            self.client.on_executed(self.ctx.now, incarnation, results, &mut wanted);
+            self.carry_out(wanted, out);
+        }
+    }
+
     /// Runs the timers of this node's client.
     pub(super) fn drive_client(&mut self, out: &mut Out) {
         if self.client.next_deadline().is_some_and(|deadline| deadline <= self.ctx.now) {
             let mut wanted = ClientOutput::default();
-            self.client.run_timers(self.ctx.now, &mut wanted);
+            let primary = self.client.primary();
+            let route = Route { ctx: &self.ctx, primary };
+            let is_primary_alive =
+                self.peers.heard_within(primary, self.ctx.options.client_retry(), &self.ctx);
+            let is_under_way = |request: &Signed<Request>, sent_at| {
+                route.is_transferring(sent_at)
+                    || is_primary_alive && route.may_await_others(request, sent_at, &self.pool)
+            };
+            self.client.run_timers(self.ctx.now, is_under_way, &mut wanted);
             self.carry_out(wanted, out);
         }
     }
@@ -114,7 +146,12 @@ impl Replica {
             return Err("its client is no longer known");
         }
         if from != client && !self.is_primary() {
-            return Err("it was relayed to a replica that is not the primary");
+            // Honest backups relay requests to a primary until they learn that its view has ended.
+            return if self.was_primary() {
+                Ok(())
+            } else {
+                Err("it was relayed to a replica that is not the primary")
+            };
         }
         let name = request.signature;
         match self.pool.admit(request, self.ctx.now, &self.ctx.options) {
@@ -158,13 +195,41 @@ impl Replica {
         if !self.views.is_active() || self.is_primary() {
             return;
         }
-        if let Some(request) = self.pool.relay(name, self.ctx.now, self.ctx.options.status_interval()) {
-            self.ctx.send(self.primary(), Message::Request(request), Lsn::ZERO, out);
+        let route = Route { ctx: &self.ctx, primary: self.primary() };
+        let unrelayed = self.pool.unrelayed(name);
+        // This node's client sends the first copy of its own requests.
+        let is_sent = unrelayed.is_some_and(|request| self.client.awaits(&request.body));
+        if !is_sent && unrelayed.is_some_and(Signed::<Request>::is_large) && self.may_hold_relay(&route) {
+            return;
+        }
+        let due = self.pool.relay(name, self.ctx.now, &route.relay_rule(), route.path());
+        if let Some(request) = due.filter(|_| !is_sent) {
+            self.ctx.send(route.primary, Message::Request(request), Lsn::ZERO, out);
         }
     }
 
-    /// Relays the waiting requests to a new primary, which may not know any of them.
+    /// Whether the first relay of a large request can wait, because an arriving proposal may contain the request.
+    ///
+    /// The wait ends when half of the request timer is left, so that the primary is not blamed for a request that it
+    /// lacks. The primary of the previous view never waits, because it may have the only copy.
+    fn may_hold_relay(&self, route: &Route<'_>) -> bool {
+        let soon = self.ctx.now + self.request_timeout() / 2;
+        !self.was_primary()
+            && route.was_busy_within(self.ctx.options.status_interval())
+            && self.request_deadline().is_none_or(|deadline| deadline > soon)
+    }
+
+    /// Whether this replica was the primary of the view that it is leaving, or of the view before the current one.
+    fn was_primary(&self) -> bool {
+        let installed = self.views.installed_view();
+        let previous =
+            if self.views.is_active() && installed.number() > 0 { View(installed.0 - 1) } else { installed };
+        self.ctx.quorum.primary(previous) == self.ctx.id
+    }
+
+    /// Sends a new primary the requests of this node's client and the waiting requests. It may not know any of them.
     pub(super) fn relay_all(&mut self, out: &mut Out) {
+        self.tell_client_the_view(out);
         for name in self.pool.first_unordered(RELAYED_AT_ONCE) {
             self.relay(&name, out);
         }
@@ -203,11 +268,15 @@ impl Replica {
         }
     }
 
-    /// Sends a client the outcomes of its commands, split into REPLYs of bounded size.
+    /// Sends a client the outcomes of its commands, split into REPLYs of bounded size. This node's own client gets the
+    /// outcomes directly, without a signature.
     ///
     /// The client finds the primary from the view in a REPLY. So during a view change, REPLYs still carry the last
     /// installed view, because the next primary cannot serve requests yet.
     fn reply(&mut self, client: NodeId, incarnation: u64, results: Results, out: &mut Out) {
+        if client == self.ctx.id {
+            return self.answer_own_callers(incarnation, results, out);
+        }
         let is_known = self.ctx.configurations.latest().verifier.knows(client);
         if results.is_empty() || !is_known || !self.ctx.is_voter() {
             return;
@@ -219,11 +288,7 @@ impl Replica {
             let history = members.checkpoint().digest;
             let body = Reply { view, client, incarnation, results, replica, history };
             let reply = self.ctx.signer.sign(body);
-            if client == self.ctx.id {
-                self.on_reply(reply, out);
-            } else {
-                self.ctx.send(client, Message::Reply(reply), Lsn::ZERO, out);
-            }
+            self.ctx.send(client, Message::Reply(reply), Lsn::ZERO, out);
         }
     }
 }

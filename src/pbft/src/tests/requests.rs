@@ -1,10 +1,11 @@
 //! Requests of honest and faulty clients (TOCS §4.2).
 
 use bytes::Bytes;
-use consensusctl_core::{NodeId, Outcome, RequestId, WallTime};
+use consensusctl_core::transport::{Lane, LinkEvent};
+use consensusctl_core::{Input, NodeId, Outcome, RequestId, WallTime};
 
 use super::cluster::Cluster;
-use crate::message::{Message, Reply, Request, View};
+use crate::message::{Message, Reply, Request, View, lanes};
 use crate::testing::CLIENT;
 
 #[test]
@@ -187,4 +188,83 @@ fn a_replica_that_is_behind_still_judges_the_primary() {
     }
     assert_eq!((cluster.applied(1), cluster.applied(4)), (20, 0));
     cluster.wait_until("replica 4 to leave the view", |cluster| !cluster.is_active(4));
+}
+
+#[test]
+fn a_replica_answers_its_callers_from_its_own_execution_or_from_replies() {
+    for (id, missing) in [(1, "Reply"), (3, "Reply"), (3, "Commit")] {
+        let mut cluster = Cluster::new(4);
+        cluster.block_kind(missing, id);
+        cluster.propose(id, "a");
+        cluster.settle();
+        assert_eq!(cluster.node(id).answers.len(), 1, "replica {id} gets no {missing}");
+    }
+}
+
+/// No time passes in this test, so no retry can help.
+#[test]
+fn a_handover_loses_no_request_wherever_and_whenever_it_arrives() {
+    let phases = ["Request", "ViewChange", "NewView"];
+    for id in 1..=4 {
+        for delivered in 0..=phases.len() {
+            let mut cluster = Cluster::new(4);
+            cluster.propose(id, "sample");
+            cluster.settle();
+            cluster.propose(id, "lost");
+            cluster.lose(|_| true);
+            let before = cluster.sign(1, "before");
+            cluster.send(id, &before);
+            cluster.handle(1, Input::TransferLeadership(None));
+            cluster.deliver_kinds(&phases[..delivered]);
+            cluster.propose(id, "own");
+            let during = cluster.sign(2, "during");
+            cluster.send(id, &during);
+            cluster.settle();
+            assert_eq!((cluster.view(id), cluster.executed(id).len()), (1, 5), "at {id}, phase {delivered}");
+        }
+    }
+}
+
+/// Lets time pass while replica `id` sees `event` on its link to `peer`. Loses all messages, and counts the requests.
+fn count_requests(cluster: &mut Cluster, id: u64, peer: u64, event: LinkEvent, millis: u64) -> usize {
+    let count = std::cell::Cell::new(0);
+    for _ in 0..millis / 10 {
+        cluster.pause(10);
+        cluster.handle(id, Input::Link { peer: NodeId(peer), event });
+        cluster.lose(|envelope| {
+            count.set(count.get() + usize::from(matches!(envelope.message, Message::Request(_))));
+            true
+        });
+    }
+    count.get()
+}
+
+const ARRIVING: LinkEvent = LinkEvent::Arriving { lane: Lane::Request(lanes::PRE_PREPARE), bytes: 10_000 };
+const UNRELATED: LinkEvent = LinkEvent::Queued { lane: Lane::Request(lanes::EVIDENCE) };
+
+#[test]
+fn a_transfer_holds_the_retry_of_a_large_request_but_not_of_a_small_one() {
+    let queued = |lane| LinkEvent::Queued { lane: Lane::Request(lane) };
+    for (id, peer, event) in
+        [(3, 1, ARRIVING), (3, 1, queued(lanes::REQUEST)), (1, 3, queued(lanes::PRE_PREPARE))]
+    {
+        let mut cluster = Cluster::new(4);
+        cluster.propose(id, &"x".repeat(40_000));
+        assert_eq!(count_requests(&mut cluster, id, peer, event, 1000), usize::from(id != 1), "{event:?}");
+        assert!(count_requests(&mut cluster, id, peer, UNRELATED, 400) >= 3, "the transfer has ended");
+
+        let mut cluster = Cluster::new(4);
+        cluster.propose(id, "small");
+        assert!(count_requests(&mut cluster, id, peer, event, 310) >= 6, "a sample and a retry");
+    }
+}
+
+#[test]
+fn an_arriving_proposal_holds_the_relay_of_a_large_request() {
+    let mut cluster = Cluster::new(4);
+    count_requests(&mut cluster, 3, 1, ARRIVING, 10);
+    let request = cluster.sign(1, &"x".repeat(40_000));
+    cluster.send(3, &request);
+    assert_eq!(count_requests(&mut cluster, 3, 1, ARRIVING, 200), 0);
+    assert!(count_requests(&mut cluster, 3, 1, UNRELATED, 280) > 0);
 }

@@ -1,5 +1,6 @@
 //! [`Client`]: the commands and requests that are outstanding.
 
+mod built_in;
 mod voting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +11,7 @@ use consensusctl_core::{
     ClientOutput, ClientSetup, Distrust, NodeId, Outcome, Proposal, RejectReason, Rejection, RequestId, Time,
 };
 
+use super::audience::Audience;
 use super::congestion::Congestion;
 use super::queue::Queue;
 use super::votes::{ReportedViews, Votes};
@@ -20,11 +22,8 @@ use crate::message::{
 use crate::options::Options;
 use crate::proof::{ConfigurationChain, Signer, VerifiedConfiguration, digest_of};
 
-/// How often the client sends a request to all replicas instead of only to the primary.
-///
-/// Such requests let the backups measure how long the primary takes to order them (see `observers::pace`). The interval
-/// is short enough to detect a slow primary within seconds, yet adds little load.
-const BROADCAST_INTERVAL: Duration = Duration::from_millis(250);
+/// How often in each retry interval the client checks whether the transfer that holds a retry has ended.
+const HOLD_CHECKS: u32 = 4;
 
 /// The minimum time between two reports to the cluster that a given replica has sent a wrong reply.
 const DISPUTE_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,6 +53,8 @@ pub struct Client {
     queue: Queue,
     /// The commands that have been sent, by counter.
     commands: BTreeMap<u64, SentCommand>,
+    /// The votes on answered commands, by counter, while more replies are expected. Only a replica's client keeps them.
+    answered: BTreeMap<u64, Votes>,
     /// The requests that this client has sent and is still tracking, by request number.
     requests: BTreeMap<u64, SentRequest>,
     /// The scheduled retransmissions, as pairs of due time and request number.
@@ -61,8 +62,11 @@ pub struct Client {
     /// When each command times out, whether it was sent or not.
     deadlines: BTreeSet<(Time, u64)>,
     views: ReportedViews,
-    /// When a request was last sent to all replicas.
-    last_broadcast: Option<Time>,
+    /// The view that this client's own replica has entered; `None` outside of a replica.
+    replica_view: Option<View>,
+    audience: Audience,
+    /// When the latest REPLY arrived.
+    last_reply: Option<Time>,
     /// For each replica, when the client last reported a wrong reply from it to the other replicas.
     disputed: BTreeMap<NodeId, Time>,
     next_request: u64,
@@ -70,7 +74,7 @@ pub struct Client {
     newest: u64,
 }
 
-/// A command that was sent and waits for f + 1 equal results.
+/// A command that was sent and waits for its result.
 #[derive(Debug)]
 struct SentCommand {
     request: u64,
@@ -86,15 +90,24 @@ struct SentRequest {
     /// The size of all commands in the request, in bytes.
     bytes: usize,
     sent_at: Time,
+    /// When the latest copy of the request was sent.
+    last_sent_at: Time,
     /// The view in which the request was sent, or `None` if its latency is not measured.
     ///
-    /// Latency is measured only if the first attempt went to all replicas, because a faulty primary could otherwise
-    /// delay the request without the backups noticing.
+    /// A small request is measured only if the first attempt went to all replicas, because a faulty primary could
+    /// otherwise delay the request without the backups noticing.
     timed_in: Option<View>,
     /// Whether the request was sent only to the primary, rather than to all replicas.
     is_private: bool,
     retry_at: Time,
     doublings: u32,
+}
+
+/// How the wait for a command has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ending {
+    Answered,
+    TimedOut,
 }
 
 type ClientOut = ClientOutput<Message>;
@@ -139,24 +152,32 @@ impl Client {
             request_timeout,
             queue: Queue::default(),
             commands: BTreeMap::new(),
+            answered: BTreeMap::new(),
             requests: BTreeMap::new(),
             retries: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             views: ReportedViews::default(),
-            last_broadcast: None,
+            replica_view: None,
+            audience: Audience::default(),
+            last_reply: None,
             disputed: BTreeMap::new(),
             next_request: 0,
             newest: 0,
         }
     }
 
-    /// The highest view that f + 1 replicas have reached, according to their replies.
+    /// The highest view that f + 1 replicas have reported in their replies, or that the client's replica has entered.
     pub fn view(&self) -> View {
         self.confirmed_view().unwrap_or_default()
     }
 
+    /// The replica that the client takes for the primary.
+    pub(crate) fn primary(&self) -> NodeId {
+        self.members.quorum.primary(self.view())
+    }
+
     fn confirmed_view(&self) -> Option<View> {
-        self.views.confirmed(self.members.quorum.weak())
+        self.views.confirmed(self.members.quorum.weak()).max(self.replica_view)
     }
 
     /// Asks the replicas in `contacts` for configurations that are newer than the client's.
@@ -242,6 +263,8 @@ impl Client {
         if latest.after() <= self.members.after() || !self.trusts(&latest) {
             return;
         }
+        self.replica_view = self.is_built_in().then(|| View::first_after(latest.after()));
+        self.answered.clear();
         self.contacts = latest.quorum.members().to_vec();
         self.members = latest;
         self.views = ReportedViews::default();
@@ -310,12 +333,11 @@ impl Client {
     /// Sends a request, and returns `true` if it went only to the primary.
     ///
     /// The request goes to all replicas instead if the client does not know the current view, and hence the primary.
-    /// One request per [`BROADCAST_INTERVAL`] also goes to all replicas, so that the backups can measure the primary's
-    /// speed.
+    /// Some small requests also go to all replicas: see [`Audience`].
     fn send(&mut self, now: Time, request: &Signed<Request>, out: &mut ClientOut) -> bool {
-        let recently = self.last_broadcast.is_some_and(|last| now.since(last) < BROADCAST_INTERVAL);
-        let Some(view) = self.confirmed_view().filter(|_| recently) else {
-            self.last_broadcast = Some(now);
+        let is_private = request.is_large() || !self.audience.wants_broadcast(now);
+        let Some(view) = self.confirmed_view().filter(|_| is_private) else {
+            self.audience.on_broadcast(now);
             self.send_to_all(request, out);
             return false;
         };
@@ -326,6 +348,21 @@ impl Client {
     fn send_to_all(&self, request: &Signed<Request>, out: &mut ClientOut) {
         let to_each = |member: &NodeId| (*member, Message::Request(request.clone()));
         out.messages.extend(self.members.quorum.members().iter().map(to_each));
+    }
+
+    /// Sends the primary of a new view the requests that it may lack. The budget of retries would hold them back.
+    fn send_to_new_primary(
+        &mut self,
+        now: Time,
+        may_lack: impl Fn(&SentRequest) -> bool,
+        out: &mut ClientOut,
+    ) {
+        self.audience.rely_on_primary();
+        let primary = self.primary();
+        for sent in self.requests.values_mut().filter(|sent| may_lack(sent)) {
+            sent.last_sent_at = now;
+            out.messages.push((primary, Message::Request(sent.request.clone())));
+        }
     }
 
     fn remember(
@@ -346,7 +383,7 @@ impl Client {
         let bytes = taken.iter().map(|(_, proposal)| proposal.command.len()).sum();
         self.congestion.on_sent(bytes);
         let retry_at = now + self.congestion.timer(0);
-        let timed_in = self.confirmed_view().filter(|_| !is_private);
+        let timed_in = self.confirmed_view().filter(|_| !is_private || request.is_large());
         self.retries.insert((retry_at, number));
         self.requests.insert(
             number,
@@ -355,6 +392,7 @@ impl Client {
                 open: taken.len(),
                 bytes,
                 sent_at: now,
+                last_sent_at: now,
                 timed_in,
                 is_private,
                 retry_at,
@@ -375,32 +413,30 @@ impl Client {
         }
         let before = self.confirmed_view();
         self.views.insert(replica, view);
+        self.last_reply = Some(now);
         for (counter, result) in results {
-            let Some(command) = self.commands.get_mut(counter) else { continue };
+            let Some(command) = self.commands.get_mut(counter) else {
+                self.on_late_result(now, &reply, *counter, result, out);
+                continue;
+            };
             let votes = command.votes.insert(&reply, result);
             // Large answers are not kept. If this client asked again too early, the replicas may have dropped an answer
             // that is still on its way. So only the deadline ends the wait.
             if votes >= self.members.quorum.weak() && *result != Outcome::Forgotten {
-                let command = self.forget(*counter, Some(now)).expect("the command is outstanding");
-                self.dispute(now, &command.votes, result, out);
-                self.accept(*counter, result.clone(), out);
+                self.accept(now, *counter, result.clone(), out);
             }
         }
-        if let Some(view) = self.confirmed_view().filter(|view| Some(*view) > before) {
-            // The budget of retries would hold these back for long.
-            let lost = self.requests.values().filter(|sent| sent.is_private);
-            out.messages.extend(
-                lost.map(|sent| (self.members.quorum.primary(view), Message::Request(sent.request.clone()))),
-            );
+        if self.confirmed_view() > before {
+            self.send_to_new_primary(now, |sent| sent.is_private, out);
         }
         self.send_queued(now, out);
     }
 
-    /// Adds the replicas whose replies contradict the `accepted` result to `out.dissenters`.
+    /// Adds the replicas whose replies contradict f + 1 others to `out.dissenters`.
     ///
     /// Also forwards each dissenter's reply to the other replicas, at most once per dissenter and [`DISPUTE_INTERVAL`].
-    fn dispute(&mut self, now: Time, votes: &Votes, accepted: &Outcome, out: &mut ClientOut) {
-        for (dissenter, reply) in votes.dissenters(accepted) {
+    fn dispute(&mut self, now: Time, votes: &Votes, out: &mut ClientOut) {
+        for (dissenter, reply) in votes.dissenters(self.members.quorum.weak()) {
             out.dissenters.insert(dissenter);
             let recently = self.disputed.get(&dissenter).is_some_and(|at| now.since(*at) < DISPUTE_INTERVAL);
             let Some(reply) = reply.filter(|_| !recently) else { continue };
@@ -410,8 +446,11 @@ impl Client {
         }
     }
 
-    /// Accepts a result that f + 1 replicas gave, one of which is honest.
-    fn accept(&self, counter: u64, result: Outcome, out: &mut ClientOut) {
+    /// Ends an outstanding command with a result that f + 1 replicas gave, or that the client's own replica computed.
+    fn accept(&mut self, now: Time, counter: u64, result: Outcome, out: &mut ClientOut) {
+        let command = self.forget(now, counter, Ending::Answered).expect("the command is outstanding");
+        self.dispute(now, &command.votes, out);
+        self.await_late_replies(counter, command.votes);
         match result {
             Outcome::Answered(answer) => out.answers.push((self.request_id(counter), answer)),
             Outcome::Forgotten => unreachable!("only the deadline ends a command whose answer is forgotten"),
@@ -422,21 +461,48 @@ impl Client {
         }
     }
 
-    pub(crate) fn run_timers(&mut self, now: Time, out: &mut ClientOut) {
+    /// Rejects the commands that have timed out, and sends the retries that are due.
+    ///
+    /// `is_under_way` tells whether a transfer explains the wait for a large request that was sent at the given time.
+    pub(crate) fn run_timers(
+        &mut self,
+        now: Time,
+        is_under_way: impl Fn(&Signed<Request>, Time) -> bool,
+        out: &mut ClientOut,
+    ) {
         while let Some((_, counter)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
             let never_sent = !self.commands.contains_key(&counter);
-            self.forget(counter, None);
+            self.forget(now, counter, Ending::TimedOut);
             self.reject(counter, RejectReason::TimedOut, never_sent, out);
         }
         while let Some((_, number)) = self.retries.first().copied().filter(|(at, _)| *at <= now) {
             let is_oldest = self.requests.keys().next() == Some(&number);
-            if self.congestion.admit_retry(now, self.requests[&number].bytes, is_oldest) {
+            let sent = &self.requests[&number];
+            let is_held = sent.request.is_large()
+                && self.audience.may_hold(now)
+                && (now.since(sent.last_sent_at) < self.allowance_for_size(sent)
+                    || is_under_way(&sent.request, sent.last_sent_at));
+            if is_held {
+                self.set_timer(number, now + self.congestion.retry() / HOLD_CHECKS);
+            } else if self.congestion.admit_retry(now, sent.bytes, is_oldest) {
                 self.send_again(now, number, out);
             } else {
-                self.set_timer(now, number);
+                self.set_timer(number, now + self.congestion.timer(sent.doublings));
             }
         }
         self.send_queued(now, out);
+    }
+
+    /// How long a large request may take without any sign of a transfer.
+    ///
+    /// Only replicas learn of transfers from their links. So any other client assumes narrow links until it has a
+    /// measurement, but leaves half of a call's time for replacing the primary.
+    fn allowance_for_size(&self, sent: &SentRequest) -> Duration {
+        match self.congestion.large_timer(sent.bytes) {
+            Some(measured) => measured,
+            None if self.is_built_in() => Duration::ZERO,
+            None => sent.request.narrow_transfer_time(self.members.quorum.n()).min(self.request_timeout / 2),
+        }
     }
 
     /// Resends the request with this `number` to all replicas, and restarts its timer with backoff.
@@ -445,22 +511,28 @@ impl Client {
     fn send_again(&mut self, now: Time, number: u64, out: &mut ClientOut) {
         let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
         sent.doublings = sent.doublings.saturating_add(1);
+        if sent.request.is_large() {
+            self.audience.on_large_retry();
+        } else if sent.is_private {
+            self.audience.on_private_retry(now, sent.sent_at);
+        }
         sent.is_private = false;
+        sent.last_sent_at = now;
+        let retry_at = now + self.congestion.timer(sent.doublings);
         let request = sent.request.clone();
         self.send_to_all(&request, out);
-        self.set_timer(now, number);
+        self.set_timer(number, retry_at);
     }
 
-    fn set_timer(&mut self, now: Time, number: u64) {
+    fn set_timer(&mut self, number: u64, retry_at: Time) {
         let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
         self.retries.remove(&(sent.retry_at, number));
-        sent.retry_at = now + self.congestion.timer(sent.doublings);
+        sent.retry_at = retry_at;
         self.retries.insert((sent.retry_at, number));
     }
 
-    /// Stops tracking a command. `answered` is the time of its answer, or `None` if it timed out. Returns the command,
-    /// or `None` if it was still queued.
-    fn forget(&mut self, counter: u64, answered: Option<Time>) -> Option<SentCommand> {
+    /// Stops tracking a command. Returns the command, or `None` if it was still queued.
+    fn forget(&mut self, now: Time, counter: u64, ending: Ending) -> Option<SentCommand> {
         let Some(command) = self.commands.remove(&counter) else {
             let deadline = self.queue.remove(counter).expect("the command was sent or is queued");
             self.deadlines.remove(&(deadline, counter));
@@ -470,19 +542,51 @@ impl Client {
         let sent =
             self.requests.get_mut(&command.request).expect("the request of an outstanding command is kept");
         sent.open -= 1;
-        if sent.open == 0 {
-            let answered = answered.filter(|_| {
-                sent.timed_in.is_some() && sent.timed_in == self.views.confirmed(self.members.quorum.weak())
-            });
-            self.congestion.on_ended(sent.bytes, answered.map(|now| now.since(sent.sent_at)));
+        if sent.open == 0
+            && let Some(sent) = self.requests.remove(&command.request)
+        {
             self.retries.remove(&(sent.retry_at, command.request));
-            self.requests.remove(&command.request);
+            self.congestion.on_ended(sent.bytes);
+            match ending {
+                Ending::Answered => self.learn_from_answer(now, &sent),
+                Ending::TimedOut if sent.request.is_large() => self.learn_from_large_timeout(now, &sent),
+                Ending::TimedOut => {}
+            }
         }
         Some(command)
     }
 
+    fn learn_from_answer(&mut self, now: Time, sent: &SentRequest) {
+        if sent.is_private {
+            self.audience.rely_on_primary();
+        }
+        if sent.timed_in.is_none() || sent.timed_in != self.confirmed_view() {
+            return;
+        }
+        if sent.request.is_large() {
+            // The answer may belong to either copy. Counting the whole wait before the retry would double the timer
+            // with each request that the primary ignores. Counting half keeps the timer, and adds what was missing.
+            let before_retry = sent.last_sent_at.since(sent.sent_at);
+            self.congestion.on_large_latency(sent.bytes, before_retry / 2 + now.since(sent.last_sent_at));
+        } else {
+            self.congestion.on_small_latency(now.since(sent.sent_at));
+        }
+    }
+
+    /// Adapts to a large request that has timed out. Replies to other requests tell a slow cluster from a dead one.
+    fn learn_from_large_timeout(&mut self, now: Time, sent: &SentRequest) {
+        if sent.is_private && self.primary() != self.id {
+            self.audience.on_unseen_timeout(now);
+        }
+        if !self.is_built_in() && self.last_reply > Some(sent.sent_at) {
+            self.congestion.on_large_latency(sent.bytes, now.since(sent.last_sent_at));
+        } else {
+            self.congestion.forget_large_latency();
+        }
+    }
+
     fn reject(&self, counter: u64, reason: RejectReason, never_executed: bool, out: &mut ClientOut) {
-        let leader = Some(self.members.quorum.primary(self.view()));
+        let leader = Some(self.primary());
         out.rejected.push((self.request_id(counter), Rejection { reason, never_executed, leader }));
     }
 

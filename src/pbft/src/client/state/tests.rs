@@ -4,6 +4,7 @@ use bytes::Bytes;
 use consensusctl_core::{Configuration, Outcome, Signature, WallTime};
 
 use super::*;
+use crate::client::audience::{BROADCAST_INTERVAL, IGNORED_PERIOD, UNSEEN_PERIOD};
 use crate::message::{MAX_COMMANDS, REQUEST_BYTES};
 use crate::testing::{CLIENT, CLUSTER, Signers};
 
@@ -35,20 +36,24 @@ impl Harness {
     fn with_options(replicas: u64, options: &Options) -> Self {
         let mut harness = Self::without_view(replicas, options);
         (1..=replicas).for_each(|replica| harness.client.views.insert(NodeId(replica), View::ZERO));
-        harness.client.last_broadcast = Some(harness.now);
+        harness.client.audience.on_broadcast(harness.now);
         harness
     }
 
     fn without_view(replicas: u64, options: &Options) -> Self {
+        Self::with_id(CLIENT, replicas, options)
+    }
+
+    fn with_id(id: u64, replicas: u64, options: &Options) -> Self {
         let signers = Signers::new(replicas);
         let setup = ClientSetup {
             max_command_bytes: Options::default().max_request_bytes,
-            id: NodeId(CLIENT),
+            id: NodeId(id),
             incarnation: 1,
             cluster_id: CLUSTER,
             bootstrap: Configuration::without_addresses(signers.quorum.members().iter().copied()),
             contacts: Vec::new(),
-            keys: signers.keys(CLIENT),
+            keys: signers.keys(id),
             retry: RETRY,
             request_timeout: TIMEOUT,
         };
@@ -92,7 +97,7 @@ impl Harness {
 
     fn propose_bytes(&mut self, counters: impl IntoIterator<Item = u64>, length: usize) {
         let proposal = |counter| Proposal {
-            id: RequestId { origin: NodeId(CLIENT), incarnation: 1, counter },
+            id: RequestId { origin: self.client.id, incarnation: 1, counter },
             time: WallTime(9),
             command: vec![7; length].into(),
         };
@@ -112,7 +117,7 @@ impl Harness {
     fn outcomes(&mut self, replica: u64, view: u64, results: Vec<(u64, Outcome)>) {
         let body = Reply {
             view: View(view),
-            client: NodeId(CLIENT),
+            client: self.client.id,
             incarnation: 1,
             results,
             replica: NodeId(replica),
@@ -132,7 +137,7 @@ impl Harness {
 
     fn wait(&mut self, pause: Duration) {
         self.now = self.now + pause;
-        self.step(Client::run_timers);
+        self.step(|client, now, out| client.run_timers(now, |_, _| false, out));
     }
 
     /// The receivers of all requests since the last call.
@@ -462,7 +467,7 @@ fn large_commands_wait_for_the_window_and_their_retries_for_the_budget() {
     harness.propose_bytes(1..=6, REQUEST_BYTES);
     assert_eq!(harness.counters(), [[1], [2], [3], [4]]);
     harness.sent.clear();
-    harness.wait(RETRY);
+    harness.wait(TIMEOUT / 2);
     assert_eq!(harness.counters(), [[1]; 4], "only the oldest is repeated");
     harness.sent.clear();
     harness.reply(2, 1, &[(1, Some("a"))]);
@@ -479,7 +484,10 @@ fn latency_counts_only_if_the_backups_of_the_same_view_saw_the_request() {
     {
         let mut harness = Harness::new(4);
         for counter in 1..=5 {
-            harness.client.last_broadcast = (!is_broadcast).then_some(harness.now);
+            harness.client.audience = Audience::default();
+            if !is_broadcast {
+                harness.client.audience.on_broadcast(harness.now);
+            }
             harness.propose([counter]);
             harness.wait(2 * RETRY);
             for replica in [1, 2] {
@@ -487,5 +495,90 @@ fn latency_counts_only_if_the_backups_of_the_same_view_saw_the_request() {
             }
         }
         assert_eq!(harness.client.congestion.timer(0), timer);
+    }
+}
+
+/// Lets the client's own replica execute a command.
+fn execute(harness: &mut Harness, counter: u64, result: &'static str) {
+    let results = [(counter, Outcome::Answered(result.into()))];
+    harness.step(|client, now, out| client.on_executed(now, 1, results, out));
+}
+
+#[test]
+fn only_the_liar_is_reported_whenever_and_whatever_the_own_replica_executes() {
+    for own in ["yes", "lie"] {
+        for order in [[4, 2, 3], [2, 4, 3], [2, 3, 4]] {
+            for replies_before in 0..order.len() {
+                let mut harness = Harness::with_id(1, 4, &Options::default());
+                harness.propose([1]);
+                for (position, peer) in order.into_iter().enumerate() {
+                    if position == replies_before {
+                        execute(&mut harness, 1, own);
+                        assert_eq!(harness.answers.len(), 1);
+                    }
+                    harness.replies([peer], 1, if peer == 4 { "lie" } else { "yes" });
+                }
+                assert_eq!(harness.answers.len(), 1);
+                assert_eq!(harness.dissenters, [NodeId(4)], "{own} after {replies_before} of {order:?}");
+                assert!(harness.client.answered.is_empty());
+            }
+        }
+    }
+}
+
+#[test]
+fn a_limited_number_of_commands_waits_for_late_replies() {
+    let mut harness = Harness::with_id(1, 4, &Options::default());
+    harness.propose(1..=REQUEST_SPAN + 2);
+    (1..=REQUEST_SPAN + 2).for_each(|counter| execute(&mut harness, counter, "yes"));
+    assert_eq!(harness.client.answered.len(), built_in::MAX_ANSWERED);
+}
+
+#[test]
+fn a_large_request_is_no_sample_and_gets_time_for_its_size_until_the_links_prove_fast() {
+    let mut harness = Harness::new(4);
+    harness.wait(BROADCAST_INTERVAL);
+    harness.propose_bytes([1], REQUEST_BYTES);
+    harness.wait(4 * RETRY);
+    assert_eq!(harness.receivers(), [1]);
+
+    let mut harness = Harness::new(4);
+    harness.propose_bytes([1], REQUEST_BYTES);
+    harness.replies([1, 2], 1, "yes");
+    harness.propose_bytes([2], REQUEST_BYTES);
+    harness.wait(RETRY);
+    assert_eq!(harness.receivers(), [1, 1, 1, 2, 3, 4]);
+}
+
+#[test]
+fn endless_transfers_do_not_hide_large_requests_from_the_backups_forever() {
+    let mut harness = Harness::new(4);
+    for (counter, receivers) in [(1, 1), (2, 5), (3, 1)] {
+        harness.propose_bytes([counter], REQUEST_BYTES);
+        for pause in [TIMEOUT / 2, TIMEOUT / 2, UNSEEN_PERIOD] {
+            harness.now = harness.now + pause;
+            harness.step(|client, now, out| client.run_timers(now, |_, _| true, out));
+        }
+        assert_eq!(harness.receivers().len(), receivers);
+    }
+}
+
+#[test]
+fn a_client_that_the_primary_ignores_sends_to_all_replicas_for_a_while() {
+    let mut harness = Harness::new(4);
+    for counter in 1..=2 {
+        harness.propose([counter]);
+        assert_eq!(harness.receivers(), [1]);
+        harness.wait(RETRY);
+        harness.replies([2, 3], counter, "yes");
+        harness.sent.clear();
+    }
+    for (counter, pause, receivers) in
+        [(3, Duration::ZERO, 4), (4, IGNORED_PERIOD, 4), (5, Duration::ZERO, 1)]
+    {
+        harness.wait(pause);
+        harness.propose([counter]);
+        assert_eq!(harness.receivers().len(), receivers);
+        harness.replies([2, 3], counter, "yes");
     }
 }

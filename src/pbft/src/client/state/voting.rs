@@ -94,7 +94,7 @@ impl VotingClient for Client {
     }
 
     fn on_timeout(&mut self, now: Time, out: &mut ClientOut) {
-        self.run_timers(now, out);
+        self.run_timers(now, |_, _| false, out);
     }
 
     fn deadline(&self) -> Option<Time> {

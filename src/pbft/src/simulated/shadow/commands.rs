@@ -23,6 +23,8 @@ struct OpenCommand {
     request: Option<Signature>,
     /// The different answers that voters of the current configuration have given, each with its voter.
     answers: Vec<(NodeId, Bytes)>,
+    /// The answer of the replica's own store, given while its state was not known to have diverged.
+    own_answer: Option<Bytes>,
 }
 
 impl Commands {
@@ -45,19 +47,25 @@ impl Commands {
                     }
                 }
             }
-            Input::Applied { outcomes, .. } if facts.is_voter() => {
+            Input::Applied { outcomes, .. } if facts.current.diverged.is_none() => {
                 for (id, outcome) in outcomes {
-                    self.note_answer(facts.id, *id, outcome);
+                    self.note_own_answer(*id, outcome);
                 }
             }
-            Input::RequestStatuses(statuses) if facts.is_voter() => {
+            Input::RequestStatuses(statuses) if facts.current.diverged.is_none() => {
                 for (id, status) in statuses {
                     if let RequestStatus::Executed(outcome) = status {
-                        self.note_answer(facts.id, *id, outcome);
+                        self.note_own_answer(*id, outcome);
                     }
                 }
             }
             _ => {}
+        }
+    }
+
+    fn note_own_answer(&mut self, id: RequestId, outcome: &Outcome) {
+        if let Some((command, answer)) = self.0.get_mut(&id).zip(outcome.answer()) {
+            command.own_answer = Some(answer.clone());
         }
     }
 
@@ -74,11 +82,12 @@ impl Commands {
         for (id, answer) in &out.answers {
             let command = self.end(facts, *id)?;
             let votes = command.answers.iter().filter(|(_, given)| given == answer).count();
+            let is_own = command.own_answer.as_ref() == Some(answer);
             ensure!(
                 facts,
-                votes > facts.members().thresholds().f || facts.has_reconfigured(),
+                is_own || votes > facts.members().thresholds().f || facts.has_reconfigured(),
                 "answers-rest-on-a-quorum",
-                "accepts an answer to {id} that only {votes} voters have given"
+                "accepts an answer to {id} that is not its own, and that only {votes} voters have given"
             );
         }
         for (id, rejection) in &out.rejected {
@@ -91,7 +100,7 @@ impl Commands {
             );
         }
         if facts.has_reconfigured() {
-            self.0.values_mut().for_each(|command| command.answers.retain(|(voter, _)| *voter == facts.id));
+            self.0.values_mut().for_each(|command| command.answers.clear());
         }
         out.messages.iter().try_for_each(|sent| match &sent.message {
             Message::Request(request) if request.body.client == facts.id => {

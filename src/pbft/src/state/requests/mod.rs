@@ -3,5 +3,7 @@
 mod executed;
 mod fair_queue;
 mod pool;
+mod route;
 
 pub(crate) use pool::{Admission, Pool, Results, Settled};
+pub(crate) use route::Route;

@@ -9,7 +9,8 @@ mod ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_core::{Backoff, NodeId, Outcome, RequestId, Signature, Time};
+use consensusctl_core::transport::{Path, ResendRule, ResendTimer};
+use consensusctl_core::{NodeId, Outcome, RequestId, Signature, Time};
 
 use super::executed::ExecutedCommands;
 use super::fair_queue::{FairQueue, StartTag};
@@ -22,9 +23,6 @@ const CLIENT_SHARE: usize = 4;
 
 /// The approximate memory overhead of one command in the pool's lookup tables, in bytes.
 const COMMAND_BYTES: usize = 256;
-
-/// The longest pause between two relays of a request, as a multiple of the first pause: a few minutes.
-const MAX_RELAY_FACTOR: u32 = 2048;
 
 /// The waiting requests. The options limit their number and bytes, in total and for each client.
 #[derive(Debug, Default)]
@@ -88,8 +86,8 @@ struct Waiting {
     /// The total time for which the primary had been free to propose ([`Pool::room`]) when this request's timer
     /// started.
     room: Duration,
-    /// How often the request was relayed to the primary of this view, and when it may be relayed again.
-    relayed: (u32, Time),
+    /// The timer for relaying the request again; `None` until it is relayed to the primary of this view.
+    relayed: Option<ResendTimer>,
     /// How certain it is that the request has not been executed.
     certainty: Certainty,
 }
@@ -178,7 +176,7 @@ impl Pool {
         let results = Results::new();
         let tag = self.fair_queue.next(request.body.client, request.size());
         let since = now;
-        let relayed = (0, now);
+        let relayed = None;
         let room = self.room;
         let certainty =
             if is_new && self.executed.has_gap() { Certainty::Likely } else { Certainty::Certain };
@@ -377,19 +375,37 @@ impl Pool {
         self.waiting.len()
     }
 
-    /// Returns the request `name` if it should be relayed to the primary now; `None` if it is already proposed or was
-    /// relayed recently.
-    ///
-    /// The delay between relays starts at `pause` and doubles each time, so that a replica that is stuck does not keep
-    /// sending the same requests.
-    pub(crate) fn relay(&mut self, name: &Signature, now: Time, pause: Duration) -> Option<Signed<Request>> {
-        let waiting = self.waiting.get_mut(name)?;
-        let (times, due) = waiting.relayed;
-        if !self.unordered.contains_key(&waiting.tag) || now < due {
-            return None;
+    /// Whether the request `name` is in a slot of this view, or is being executed.
+    pub(crate) fn has_slot(&self, name: &Signature) -> bool {
+        self.ordered.contains_key(name) || self.executing.contains_key(name)
+    }
+
+    /// Whether any request is in a slot of this view that has not been handed to the store.
+    pub(crate) fn has_open_slot(&self) -> bool {
+        !self.ordered.is_empty()
+    }
+
+    /// Returns the waiting request `name`, unless it has been relayed in this view.
+    pub(crate) fn unrelayed(&self, name: &Signature) -> Option<&Signed<Request>> {
+        self.waiting.get(name).filter(|waiting| waiting.relayed.is_none()).map(|waiting| &waiting.request)
+    }
+
+    /// Returns the request `name` if it should be relayed over `path` now; `None` if it is already proposed, or if the
+    /// previous copy does not count as lost yet.
+    pub(crate) fn relay(
+        &mut self,
+        name: &Signature,
+        now: Time,
+        rule: &ResendRule,
+        path: &Path,
+    ) -> Option<Signed<Request>> {
+        let waiting =
+            self.waiting.get_mut(name).filter(|waiting| self.unordered.contains_key(&waiting.tag))?;
+        match &mut waiting.relayed {
+            Some(timer) if now < timer.deadline(rule, path) => return None,
+            Some(timer) => timer.back_off(now),
+            None => waiting.relayed = Some(ResendTimer::start(now)),
         }
-        let backoff = Backoff { first: pause, limit: pause.saturating_mul(MAX_RELAY_FACTOR) };
-        waiting.relayed = (times + 1, now + backoff.delay(times));
         Some(waiting.request.clone())
     }
 

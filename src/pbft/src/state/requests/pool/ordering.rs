@@ -117,7 +117,7 @@ impl Pool {
         for (name, waiting) in &mut self.waiting {
             waiting.since = now;
             waiting.room = self.room;
-            waiting.relayed = (0, now);
+            waiting.relayed = None;
             if waiting.ticket.is_some() {
                 self.unordered.insert(waiting.tag, *name);
             }

@@ -313,10 +313,15 @@ fn a_request_is_relayed_with_growing_pauses_until_it_is_ordered() {
     pool.admit(request.clone(), Time::ZERO, &Options::default());
     assert_eq!(pool.first_unordered(9), [name]);
     assert_eq!([1, 2].map(|now| pool.neglected(at(now), pause, 9).len()), [0, 1]);
-    let relayed: Vec<u64> = (0..20).filter(|now| pool.relay(&name, at(*now), pause).is_some()).collect();
+    let lane = consensusctl_core::transport::Lane::Request(0);
+    let timeout = consensusctl_core::Backoff { first: pause, limit: Duration::MAX };
+    let rule = ResendRule { request: lane, answer: lane, timeout };
+    let path = Path::default();
+    let relayed: Vec<u64> =
+        (0..20).filter(|now| pool.relay(&name, at(*now), &rule, &path).is_some()).collect();
     assert_eq!(relayed, [0, 2, 6, 14]);
     pool.note_ordered(&Batch(vec![request]), Sequence(1), &Options::default());
-    assert!(pool.relay(&name, at(99), pause).is_none() && pool.neglected(at(99), pause, 9).is_empty());
+    assert!(pool.relay(&name, at(99), &rule, &path).is_none() && pool.neglected(at(99), pause, 9).is_empty());
 }
 
 #[test]
