@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    ByzantineFaults as _, Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index, Input,
-    Install, InstallFailure, InstallProgress, Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest,
-    Pressure, Proposal, Protocol, ReadId, ReadRecords, RecordRequest, Recovered, Rejection, RequestId, Role,
-    Setup, SnapshotMeta, SnapshotPiece, SnapshotSize, Status, Time, TraceEvent, WallTime,
+    Attack, ByzantineFaults as _, Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index,
+    Input, Install, InstallFailure, InstallProgress, Lsn, Message as _, NodeId, Outgoing, Output,
+    PieceRequest, Pressure, Proposal, Protocol, ReadId, ReadRecords, RecordRequest, Recovered, Rejection,
+    RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, SnapshotSize, Status, Time, TraceEvent, WallTime,
 };
 
 use super::promises::Promises;
@@ -500,6 +500,12 @@ impl Cluster {
         node.durable.retain(|(lsn, _)| *lsn >= retained);
         self.release(id);
         self.handle(id, Input::Durable(last));
+    }
+
+    /// Makes replica `id` run the attack with this label, or makes the replica honest.
+    pub(super) fn set_attack(&mut self, id: u64, label: Option<&str>) {
+        let attack = label.map(|label| Attack::from_label(label, 1));
+        self.node_mut(id).pbft.as_mut().unwrap().set_attack(attack).unwrap();
     }
 
     pub(super) fn crash(&mut self, id: u64) {

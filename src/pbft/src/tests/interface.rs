@@ -7,6 +7,7 @@ use consensusctl_core::{
     Presentation as _, Protocol as _, Recovered, Setup, SnapshotMeta, Time, TrustedCluster,
 };
 
+use super::cluster::Cluster;
 use crate::message::{Batch, Evidence, Message, Sequence, SignedStatement, View};
 use crate::state::record::Record;
 use crate::testing::{CLUSTER, Signers, assert_golden};
@@ -166,4 +167,21 @@ fn a_replica_shows_forged_members_only_while_it_attacks() {
     assert!(!pbft.evidence().members.is_empty());
     pbft.set_attack(None).unwrap();
     assert!(pbft.evidence().members.is_empty());
+}
+
+#[test]
+fn a_primary_proposes_single_requests_only_while_it_drags_its_batches() {
+    let mut cluster = Cluster::with_options(4, |options| options.max_in_flight = 1);
+    for (attack, counters, slots) in [(Some("drag:on=batches"), 1..=4, 4), (None, 5..=8, 2)] {
+        cluster.set_attack(1, attack);
+        let before = cluster.applied(2);
+        cluster.hold("PrePrepare");
+        for counter in counters {
+            let request = cluster.sign(counter, "put");
+            cluster.send_to_all(&request);
+        }
+        cluster.stop_holding_and_deliver();
+        cluster.settle();
+        assert_eq!(cluster.applied(2) - before, slots, "{attack:?}");
+    }
 }

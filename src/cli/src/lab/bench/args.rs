@@ -63,7 +63,8 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "BYTES", default_value_t = DEFAULT_VALUE_BYTES, value_parser = value_size)]
     value_size: usize,
     /// The number of keys
-    #[arg(long, value_name = "N", default_value_t = DEFAULT_KEYS, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_KEYS)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     keys: u64,
     /// How many times to run all measurements [default: 3 with --protocol or --compare, otherwise 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
