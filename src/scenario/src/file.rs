@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use toml::Spanned;
 
 use crate::hosts::HostLimits;
-use crate::performance::{Goodput, LatencyLimits, Targets};
+use crate::performance::{Goodput, LatencyLimits, Ratio, Targets};
 use crate::step::{ScriptStep, duration};
 use crate::{Invalid, Mistake, Result, line_at};
 
@@ -211,6 +211,8 @@ pub struct Expectations {
     pub(crate) convicted: Vec<NodeId>,
     min_goodput: Option<Goodput>,
     max_latency: LatencyLimits,
+    min_goodput_ratio: Option<Ratio>,
+    max_median_ratio: Option<Ratio>,
     #[serde(deserialize_with = "some_count")]
     max_leader_changes: Option<u64>,
 }
@@ -221,6 +223,8 @@ impl Expectations {
         Targets {
             min_goodput: self.min_goodput,
             max_latency: self.max_latency.clone(),
+            min_goodput_ratio: self.min_goodput_ratio,
+            max_median_ratio: self.max_median_ratio,
             max_leader_changes: self.max_leader_changes,
         }
     }
@@ -234,6 +238,8 @@ impl Default for Expectations {
             convicted: Vec::new(),
             min_goodput: None,
             max_latency: LatencyLimits::default(),
+            min_goodput_ratio: None,
+            max_median_ratio: None,
             max_leader_changes: None,
         }
     }
@@ -367,11 +373,20 @@ impl Scenario {
         why.at(self.text.lines().position(sets).map_or(1, |index| index + 1))
     }
 
-    /// Refuses a scenario that names a setting which its protocol no longer has.
-    pub fn refuse_removed_settings(&self, removed: &[RemovedOption]) -> Result<(), Mistake> {
-        match removed.iter().find(|option| self.cluster.settings.contains_key(option.name)) {
-            Some(option) => Err(self.at(option.name, Invalid::new(option.refusal().to_string()))),
-            None => Ok(()),
+    /// Returns the scenario without the settings that its protocol no longer has. Fails if such a setting asks for
+    /// something that the protocol no longer does.
+    pub fn without_removed_settings(&self, removed: &[RemovedOption]) -> Result<Self, Mistake> {
+        let mut current = self.clone();
+        for option in removed {
+            let Some(value) = current.cluster.settings.remove(option.name) else { continue };
+            let is_harmless = |harmless: &&str| match &value {
+                toml::Value::Integer(number) => harmless.parse::<i64>() == Ok(*number),
+                other => other.as_str() == Some(*harmless),
+            };
+            if !option.harmless_values.iter().any(is_harmless) {
+                return Err(self.at(option.name, Invalid::new(option.refusal().to_string())));
+            }
         }
+        Ok(current)
     }
 }

@@ -113,6 +113,8 @@ pub struct Script {
     /// The blocks around the current step, the innermost last.
     blocks: Vec<Block>,
     variables: BTreeMap<String, String>,
+    /// The latest value that the seed has chosen for a variable. A failure names this value.
+    drawn: Option<String>,
     last_leader: Option<NodeId>,
     actions: VecDeque<Action>,
     /// The condition that the script waits for, when the wait began, and the wait's timeout.
@@ -154,6 +156,7 @@ impl Script {
             expansion: VecDeque::new(),
             blocks: Vec::new(),
             variables: BTreeMap::new(),
+            drawn: None,
             last_leader: None,
             actions: VecDeque::new(),
             waiting: None,
@@ -235,7 +238,10 @@ impl Script {
             .steps
             .get(self.begun.checked_sub(1)?)
             .filter(|step| !self.is_healed && step.line != IMPLIED_LINE)?;
-        Some(format!("line {line}: {text}"))
+        Some(match &self.drawn {
+            Some(drawn) => format!("line {line}: {text}, with `{drawn}`"),
+            None => format!("line {line}: {text}"),
+        })
     }
 
     /// All faults so far, with their durations.
@@ -314,13 +320,18 @@ impl Script {
             }
             Instruction::Wait(condition, limit) => self.waiting = Some((condition, view.now, limit)),
             Instruction::Let(name, value) => drop(self.variables.insert(name, value)),
+            Instruction::Draw(name, values) => {
+                let value = self.rng.pick(&values);
+                self.variables.insert(name, value.clone());
+                self.drawn = Some(value.clone());
+            }
             Instruction::Loop(name, values) => {
                 self.blocks.push(Block::Loop(self.begun, name, values.into_iter()));
                 self.repeat();
             }
-            Instruction::Measure => {
+            Instruction::Measure | Instruction::MeasureControl => {
                 self.blocks.push(Block::Measure);
-                self.meter.open(view.now);
+                self.meter.open(view.now, matches!(instruction, Instruction::MeasureControl));
             }
             Instruction::End => {
                 if let Some(Block::Measure) = self.blocks.pop() {
@@ -359,6 +370,7 @@ impl Scenario {
     pub fn check(&self, engine: &Engine, accepts: Accepts<'_>) -> Result<(), Mistake> {
         let nodes = self.cluster.nodes(engine.fault_model);
         self.check_protocol(&engine.name)?;
+        self.check_control()?;
         for (id, attack) in &self.cluster.malicious {
             let exists =
                 (1..=nodes).contains(&id.0).then_some(()).ok_or(Invalid::no_such_node(*id, 1..=nodes));
@@ -373,6 +385,18 @@ impl Scenario {
             .map(|leader| self.rehearse(engine, View::of_idle(nodes, leader), accepts).err());
         let all: Option<Vec<Mistake>> = mistakes.by_ref().collect();
         all.and_then(|all| all.into_iter().rev().max_by_key(|mistake| mistake.line)).map_or(Ok(()), Err)
+    }
+
+    /// Refuses an expected ratio, unless the first measuring window is a control and the last window is not.
+    fn check_control(&self) -> Result<(), Mistake> {
+        let Some(key) = self.expect.targets().key_that_needs_control() else { return Ok(()) };
+        let windows = self.steps.iter().filter(|step| step.text.starts_with("measure"));
+        let are_controls: Vec<bool> = windows.map(|step| step.text.ends_with("control")).collect();
+        if matches!(are_controls[..], [true, .., false]) {
+            return Ok(());
+        }
+        Err(self
+            .at(key, Invalid::new("a ratio needs a `measure control`, and a `measure` after the control")))
     }
 
     /// Refuses any other protocol or system than the one that the scenario names.
@@ -485,7 +509,11 @@ impl Scenario {
                 let why = Invalid::new("there is nothing to measure");
                 Err(why.hint("set `min_goodput`, `max_latency` or `max_leader_changes` in [expect]"))
             }
-            Instruction::Measure if script.is_measuring() => {
+            Instruction::MeasureControl if targets.key_that_needs_control().is_none() => {
+                let why = Invalid::new("nothing is compared with this control");
+                Err(why.hint("set `min_goodput_ratio` or `max_median_ratio` in [expect]"))
+            }
+            Instruction::Measure | Instruction::MeasureControl if script.is_measuring() => {
                 Err(Invalid::new("this `measure` is inside another `measure`"))
             }
             // Each configuration numbers its views anew.

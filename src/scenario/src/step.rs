@@ -93,10 +93,14 @@ pub(crate) enum Instruction {
     /// Waits for a condition, at most for this long.
     Wait(WaitCondition, Duration),
     Let(String, String),
+    /// Gives a variable one of these values, which the seed chooses.
+    Draw(String, Vec<String>),
     /// Runs the steps up to the `end` once for each value of a variable.
     Loop(String, Vec<String>),
     /// Measures the performance during the steps up to the `end`.
     Measure,
+    /// Measures the steps up to the `end`, as the control for later windows.
+    MeasureControl,
     End,
     Random(RandomArgs),
 }
@@ -215,6 +219,9 @@ impl StepContext<'_> {
             ["wait", ref condition @ ..] => Instruction::Wait(self.condition(condition)?, STEP_TIMEOUT),
             ["at", time] => Instruction::Wait(WaitCondition::Time(duration(time)?), STEP_TIMEOUT),
             ["at", ..] => return usage("at TIME"),
+            ["let", name, "=", "random", "attack"] => {
+                Instruction::Draw(variable(name)?, self.attack_arguments()?)
+            }
             ["let", name, "=", ref nodes @ ..] => Instruction::Let(variable(name)?, list(self.nodes(nodes)?)),
             ["let", ..] => return usage("let NAME = NODES"),
             ["repeat", rounds] => match number(rounds)? {
@@ -237,6 +244,7 @@ impl StepContext<'_> {
             }
             ["for", ..] => return usage("for NAME in NODES"),
             ["measure"] => Instruction::Measure,
+            ["measure", "control"] => Instruction::MeasureControl,
             ["measure", ..] => return usage("measure"),
             ["end"] => Instruction::End,
             ["end", ..] => return usage("end"),
@@ -309,6 +317,17 @@ impl StepContext<'_> {
             }
         };
         Ok(Instruction::Do(vec![Action::Fault(fault)]))
+    }
+
+    /// The arguments of `byzantine set` for each attack, without an aim and with each of its sample aims.
+    fn attack_arguments(&self) -> Result<Vec<String>> {
+        self.engine.needs_attacks()?;
+        let mut arguments = Vec::new();
+        for attack in self.engine.attacks {
+            arguments.push(attack.name.to_owned());
+            arguments.extend(attack.sample_aims.iter().map(|aim| format!("{} --aim {aim}", attack.name)));
+        }
+        Ok(arguments)
     }
 
     fn start_writer(&mut self, node: &str, writer: Writer) -> Result<Instruction, Unclear> {

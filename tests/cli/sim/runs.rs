@@ -12,7 +12,7 @@ use consensusctl_scenario::{Engine, Scenario};
 use consensusctl_sim::{
     FaultMix, RunOptions, RunReport, Shrunk, SimulatedMachine, Simulator, Sweep, Tracing, sweep,
 };
-use consensusctl_telemetry::{EventKind, Fact};
+use consensusctl_telemetry::{EventKind, Fact, LinkFact};
 
 /// The program's simulator of a protocol. `Simulator::of` would compile the simulator once more, which takes minutes.
 fn built_in(protocol: &str) -> Simulator {
@@ -337,9 +337,14 @@ fn each_fault_of_a_scenario_has_its_effect_until_it_is_healed() {
     assert!(failure_of("kill 1\nexpect served all", 1).unwrap().contains("each of [1] serves a client"));
 }
 
-const NARROW_LARGE_VALUE: &str = include_str!("../../weaknesses/narrow-large-value.toml");
-const SLOW_CATCH_UP: &str = include_str!("../../weaknesses/slow-catch-up.toml");
-const STARVED_PROCESSORS: &str = include_str!("../../weaknesses/starved-processors.toml");
+const FIELD_SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/field");
+
+/// Replacements that make the most expensive scenarios of `tests/field` cheap enough for every test run.
+const FIELD_SHORTCUTS: [(&str, &str); 3] = [
+    ("wait 20s", "wait 6s"),
+    ("wait 60s", "wait 20s"),
+    ("rate = 10000\nwrites = 64", "rate = 200\nwrites = 4"),
+];
 
 fn run_scenario(simulator: Simulator, text: &str, tracing: Tracing) -> RunReport {
     let scenario = Scenario::parse("test", text).unwrap();
@@ -347,37 +352,43 @@ fn run_scenario(simulator: Simulator, text: &str, tracing: Tracing) -> RunReport
 }
 
 #[test]
-fn known_weakness_large_values_on_narrow_links_disrupt_the_cluster() {
-    let narrow = NARROW_LARGE_VALUE.replace("wait 20s", "wait 5s");
-    let wide = narrow.replace("uplink =", "# uplink =");
-    let symptoms = [(built_in("raft"), "the leader changed"), (built_in("pbft"), "the goodput was")];
-    for (simulator, symptom) in symptoms {
-        let failure = run_scenario(simulator, &narrow, Tracing::Off).failure.unwrap();
-        assert!(failure.detail.contains(symptom), "{failure:?}");
-        assert_eq!(run_scenario(simulator, &wide, Tracing::Off).failure, None);
+fn each_field_scenario_passes_on_each_of_its_protocols() {
+    let mut failures = BTreeMap::new();
+    for file in std::fs::read_dir(FIELD_SCENARIOS).unwrap() {
+        let path = file.unwrap().path();
+        let full = std::fs::read_to_string(&path).unwrap();
+        let text = FIELD_SHORTCUTS.into_iter().fold(full, |text, (long, short)| text.replace(long, short));
+        let scenario = Scenario::parse("test", &text).unwrap();
+        for protocol in ["raft", "pbft"].into_iter().filter(|name| scenario.check_protocol(name).is_ok()) {
+            let failure = run_scenario(built_in(protocol), &text, Tracing::Off).failure;
+            failures.extend(failure.map(|failure| ((path.clone(), protocol), failure)));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn a_slow_pbft_replica_is_sent_at_most_twice_the_batches_that_it_has_missed() {
+    for text in
+        [include_str!("../../field/slow-catch-up.toml"), include_str!("../../field/starved-catch-up.toml")]
+    {
+        let report = run_scenario(built_in("pbft"), text, Tracing::All);
+        assert_eq!(report.failure, None);
+        let is_batch = |fact: &Fact| matches!(fact, Fact::Send(message) if message.name == "Batch");
+        let batches = report.trace.iter().filter(|event| is_batch(&event.fact)).count();
+        assert!(batches <= 200, "{batches} copies of 100 batches");
     }
 }
 
 #[test]
-fn known_weakness_a_pbft_replica_on_narrow_links_fetches_each_batch_many_times() {
-    let narrow = SLOW_CATCH_UP.replace("20s", "12s");
-    let report = run_scenario(built_in("pbft"), &narrow, Tracing::All);
-    let failure = report.failure.unwrap();
-    assert!(failure.detail.contains("wait caught-up 4"), "{failure:?}");
-    let is_fetch = |fact: &Fact| matches!(fact, Fact::Send(message) if message.name == "FetchBatch");
-    let fetches = report.trace.iter().filter(|event| is_fetch(&event.fact)).count();
-    assert!(fetches > 1000, "{fetches} requests for 100 batches");
-
-    let wide = narrow.replace("link set", "# link set");
-    assert_eq!(run_scenario(built_in("pbft"), &wide, Tracing::Off).failure, None);
-    assert_eq!(run_scenario(built_in("raft"), &narrow, Tracing::Off).failure, None);
-}
-
-#[test]
-fn known_weakness_pbft_on_starved_processors_replaces_honest_primaries() {
-    let failure = run_scenario(built_in("pbft"), STARVED_PROCESSORS, Tracing::Off).failure.unwrap();
-    assert!(failure.detail.contains("the leader changed"), "{failure:?}");
-    assert_eq!(run_scenario(built_in("raft"), STARVED_PROCESSORS, Tracing::Off).failure, None);
+fn only_narrow_links_report_transfers() {
+    for (fault, is_reported) in [("--delay 50ms", false), ("--throttle 100000", true)] {
+        let text = format!("steps = '''link set all all {fault}\nstart writer --bytes 20000\nwait 1s'''");
+        let trace = run_scenario(built_in("raft"), &text, Tracing::All).trace;
+        let arrives = trace.iter().any(|event| matches!(event.fact, Fact::Link(LinkFact::Arriving { .. })));
+        let waits = trace.iter().any(|event| matches!(event.fact, Fact::Link(LinkFact::Queued { .. })));
+        assert_eq!([arrives, waits], [is_reported; 2], "{fault}");
+    }
 }
 
 #[test]
@@ -394,11 +405,15 @@ fn a_healed_throttle_does_not_hold_up_the_next_throttle() {
 }
 
 #[test]
-fn a_scenario_with_a_removed_setting_is_refused() {
+fn a_scenario_with_a_removed_setting_is_refused_unless_the_value_is_harmless() {
     let text = "steps = 'wait 1s'\n[cluster.settings]\nrollback_protection = 'strict'";
     let scenario = Scenario::parse("test", text).unwrap();
     let mistake = built_in("raft").options_for(&scenario).unwrap_err();
     assert!(format!("{mistake:?}").contains("was removed: delete the setting"), "{mistake:?}");
+
+    let harmless = Scenario::parse("test", &text.replace("strict", "marker")).unwrap();
+    let options = built_in("raft").options_for(&harmless).unwrap();
+    assert!(options.scenario.unwrap().cluster.settings.is_empty());
 }
 
 #[test]

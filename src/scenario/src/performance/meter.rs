@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use consensusctl_core::{FaultModel, NodeId, Status};
 
-use super::targets::{Measurement, Targets};
+use super::targets::{Control, Measurement, Targets};
 use crate::{Failure, View, WriteEvent, WriteId};
 
 /// How many planned epochs one report can add. A liar could otherwise fill the meter's memory with one report.
@@ -16,6 +16,8 @@ const MAX_PLANNED_PER_REPORT: u64 = 64;
 #[derive(Debug)]
 pub(crate) struct Meter {
     targets: Targets,
+    /// The figures of the latest control window.
+    control: Option<Control>,
     fault_model: FaultModel,
     /// The writes in progress.
     pending: BTreeSet<WriteId>,
@@ -38,6 +40,8 @@ pub(crate) struct Meter {
 #[derive(Debug)]
 struct Window {
     opened: Duration,
+    /// Whether the window only provides the figures with which later windows are compared.
+    is_control: bool,
     /// The cluster's epoch when the window opened, or else the first epoch that became known.
     first_epoch: Option<u64>,
     /// Whether new writes no longer belong to the window.
@@ -51,6 +55,7 @@ impl Meter {
     pub(crate) const fn new(targets: Targets, fault_model: FaultModel) -> Self {
         Self {
             targets,
+            control: None,
             fault_model,
             pending: BTreeSet::new(),
             reported_epochs: BTreeMap::new(),
@@ -110,9 +115,10 @@ impl Meter {
     }
 
     /// Opens a window. The writes in progress belong to the window, so that a client that is stuck throughout counts.
-    pub(crate) fn open(&mut self, now: Duration) {
+    pub(crate) fn open(&mut self, now: Duration, is_control: bool) {
         self.window = Some(Window {
             opened: now,
+            is_control,
             first_epoch: self.epoch,
             is_closed: false,
             pending: self.pending.clone(),
@@ -135,17 +141,33 @@ impl Meter {
     ///
     /// The verdict is pending until each of the window's writes has ended, or has exceeded every limit on latency.
     pub(crate) fn poll_verdict(&mut self, now: Duration) -> Poll<Result<(), Failure>> {
-        let Some(window) = self.window.take_if(|window| window.is_closed) else { return Poll::Ready(Ok(())) };
+        let Some(mut window) = self.window.take_if(|window| window.is_closed) else {
+            return Poll::Ready(Ok(()));
+        };
         let longest = self.targets.longest_latency();
         if longest.is_some_and(|longest| window.pending.iter().any(|write| now <= write.began + longest)) {
             self.window = Some(window);
             return Poll::Pending;
         }
-        Poll::Ready(self.targets.judge(window.measured))
+        while let Some(unanswered) = window.pending.first().copied() {
+            window.end_write(unanswered, None);
+        }
+        if window.is_control {
+            return Poll::Ready(window.measured.to_control().map(|control| self.control = Some(control)));
+        }
+        Poll::Ready(self.targets.judge(window.measured, self.control))
     }
 }
 
 impl Window {
+    /// Records the outcome of a write, if the write belongs to the window. Only an acknowledged write has a latency.
+    fn end_write(&mut self, write: WriteId, latency: Option<Duration>) {
+        if self.pending.remove(&write) {
+            self.measured.latencies.extend(latency);
+            self.measured.by_client.entry(write.client).or_default().push(latency);
+        }
+    }
+
     fn observe(&mut self, event: WriteEvent) {
         match event {
             WriteEvent::Began(write) if !self.is_closed => {
@@ -153,10 +175,9 @@ impl Window {
             }
             WriteEvent::Acknowledged(write, at) => {
                 self.measured.acknowledged += u64::from(!self.is_closed);
-                let latency = self.pending.take(&write).map(|write| at.saturating_sub(write.began));
-                self.measured.latencies.extend(latency);
+                self.end_write(write, Some(at.saturating_sub(write.began)));
             }
-            WriteEvent::Failed(write) => drop(self.pending.remove(&write)),
+            WriteEvent::Failed(write) => self.end_write(write, None),
             WriteEvent::Began(_) | WriteEvent::WriterExhausted => {}
         }
     }

@@ -12,4 +12,4 @@ mod targets;
 mod tests;
 
 pub(crate) use meter::Meter;
-pub(crate) use targets::{Goodput, LatencyLimits, Targets};
+pub(crate) use targets::{Goodput, LatencyLimits, Ratio, Targets};

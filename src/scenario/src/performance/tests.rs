@@ -47,6 +47,21 @@ fn epochs(periods: &[(u64, [u64; 4])]) -> impl Fn(u64, &mut View) {
 }
 
 #[test]
+fn ratios_compare_with_the_control_and_notice_a_single_slow_client() {
+    let steps = format!("measure control\nat 500ms\nend\n{WINDOW}");
+    let calls = [(10, 20, true), (30, 40, true), (1100, 1110, true), (1200, 1210, true), (1300, 1350, true)];
+    for (expect, found) in [
+        ("min_goodput_ratio = 0.7", None),
+        ("min_goodput_ratio = 0.8", Some("the goodput was 3.00, and the control's 4.00")),
+        ("max_median_ratio = 6", None),
+        ("max_median_ratio = 4", Some("client 4 had 50.0ms, and the control 10.0ms")),
+    ] {
+        assert_eq!(miss(&steps, expect, writes(&calls)).as_deref(), found, "{expect}");
+    }
+    assert_eq!(miss(&steps, "min_goodput_ratio = 0.5", writes(&calls[2..])).as_deref(), Some("0 of 0 were"));
+}
+
+#[test]
 fn goodput_counts_only_the_acknowledgements_in_the_window() {
     let calls =
         [(10, 20, true), (900, 1100, true), (1200, 1300, false), (1400, 1500, true), (1900, 2100, true)];

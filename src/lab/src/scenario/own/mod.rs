@@ -55,7 +55,7 @@ pub(super) fn check(protocol: &Entry, scenario: &Scenario, engine: &Engine) -> R
         },
         _ => Ok(()),
     })?;
-    scenario.refuse_removed_settings(protocol.removed_options)?;
+    let scenario = scenario.without_removed_settings(protocol.removed_options)?;
     let mut options = (protocol.default_options)();
     for (name, value) in &scenario.cluster.settings {
         let known = joined(options.keys());
@@ -79,6 +79,9 @@ pub(super) async fn run(protocol: &'static Entry, run: &ScenarioRun<'_>) -> Resu
         config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
     }
     config.options.extend(spec.settings.clone());
+    for removed in protocol.removed_options {
+        config.options.remove(removed.name);
+    }
     let temporary = TemporaryCluster::new("consensusctl-test-", config, spec.nodes(protocol.fault_model))?;
     let mut boot = Boot { log: setup.log.clone(), ..temporary.boot(&setup.program, setup.in_process) };
     let adversary = |(id, attack): (&NodeId, &String)| AdversaryChoice::Node {
