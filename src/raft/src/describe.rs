@@ -65,6 +65,7 @@ pub(crate) fn appended(outcome: AppendOutcome) -> String {
         AppendOutcome::Conflict { prev_index, index, term } => {
             format!("conflict at {prev_index}, may match at {index}@{term}")
         }
+        AppendOutcome::Receiving => "still receiving".to_owned(),
         AppendOutcome::Full => "the disk is full".to_owned(),
     }
 }

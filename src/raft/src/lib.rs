@@ -49,6 +49,7 @@
 //! | the leader's side of replication, commitment | `server/replication.rs`, `progress.rs` | §5.3, §5.4.2, Diss. §10.2 |
 //! | the follower's side | `server/follower.rs` | §5.3 |
 //! | clients' commands | `server/proposals.rs` | §8, Diss. §6.3 |
+//! | slow links and late timers | `server/silence.rs`, `resend.rs`, `backlog.rs` | |
 //! | linearizable reads | `server/reads.rs` | Diss. §6.4 |
 //! | **a snapshot is triggered** | `trigger_snapshot_if_due` in `server/snapshot.rs` | §7 |
 //! | log compaction, sending and installing snapshots | `server/snapshot.rs` | §7, Diss. §5 |
@@ -104,6 +105,7 @@
 //!   leader probes its disk from time to time.
 //! - A server whose disk has not stored its term for an election timeout adopts no later term and sends nothing. Its
 //!   messages would have to wait for the disk, and would pile up until then.
+//! - The bytes of an incomplete message count as a heartbeat, and get an answer that confirms nothing.
 //! - A server records its commit index from time to time, and after a restart executes its log up to there.
 //! - A follower whose state machine is far behind acknowledges fewer entries than it has.
 //! - Membership changes always use joint consensus, even if only one member changes. A member that has lost its data

@@ -84,13 +84,14 @@ impl Protocol for Raft {
             }
             Input::Install(progress) => self.on_install(progress, out),
             Input::Storage(pressure) => self.on_storage(pressure, out),
-            Input::Link { .. } => {}
+            Input::Link { peer, event } => self.on_link(peer, event, out),
             Input::TransferLeadership(target) => match self.leading() {
                 Some(mut leading) => leading.on_transfer_leadership(target, out),
                 None => self.server.note("no transfer: not the leader", out),
             },
         }
         self.trim_log(out);
+        self.server.measure_backlog();
         self.assert_invariants(&before, out);
     }
 
@@ -193,6 +194,7 @@ impl ByzantineFaults for Raft {}
 impl Raft {
     /// Routes a message by its term (§5.1), then by its kind and this server's role.
     fn on_message(&mut self, from: NodeId, message: Message, out: &mut Out) {
+        self.server.arrivals.on_message(from, &message);
         // Any server of the cluster may be right, also one that this server does not know as a member (Diss. §4.1).
         let server = &self.server;
         if from == server.id {

@@ -131,6 +131,8 @@ pub(crate) enum AppendOutcome {
     },
     /// The disk is full, so no entries are accepted for now.
     Full,
+    /// A message of the leader is still arriving. This outcome is only a sign of life, and says nothing about the log.
+    Receiving,
 }
 
 /// A piece of a snapshot (§7, Diss. §5).
@@ -272,6 +274,7 @@ impl consensusctl_core::Message for Message {
                 AppendOutcome::Conflict { prev_index, .. } => {
                     Outline::declining("conflict at").number(prev_index.0)
                 }
+                AppendOutcome::Receiving => Outline::new("still receiving"),
                 AppendOutcome::Full => Outline::declining("the disk is full"),
             },
             Body::InstallSnapshot(piece) => {

@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 
+use consensusctl_core::transport::Paths;
 use consensusctl_core::{
     Committed, Configuration, Incomplete, Index, Lsn, NodeId, RecoverError, Recovered, Remains, Salvaged,
     Setup, SnapshotMeta, TrustedCluster,
@@ -24,9 +25,11 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng as _;
 
 use crate::options::Options;
+use crate::server::backlog::Backlog;
 use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
 use crate::server::reads::Reads;
+use crate::server::silence::Arrivals;
 use crate::server::{ClientRequests, Election, Server, Snapshots};
 use crate::storage::disk::ServerDisk;
 use crate::storage::log::Log;
@@ -64,6 +67,7 @@ pub(crate) fn recover(
         leader: None,
         last_heard: setup.now,
         deadline: setup.now,
+        is_postponed: false,
         removed: None,
         term_pending,
         rng: ChaCha8Rng::seed_from_u64(setup.seed),
@@ -99,6 +103,9 @@ pub(crate) fn recover(
             receiving: None,
             reset_pending,
         },
+        paths: Paths::default(),
+        arrivals: Arrivals::default(),
+        backlog: Backlog::new(),
     };
     server.plan_compaction();
     server.reset_election_timer();

@@ -7,6 +7,7 @@ use consensusctl_core::{Lsn, MessagePhase, NodeId, QuorumReached, Role, Time, Tr
 use super::{Out, Raft, RoleState, Server, ignore_kind};
 use crate::message::{Body, RequestVote, RequestVoteResponse};
 use crate::storage::record::Term;
+use crate::wire::REQUEST_VOTE;
 
 /// The state that a server has only while it campaigns.
 #[derive(Debug, Default)]
@@ -24,6 +25,8 @@ pub(crate) struct Campaign {
     pub(crate) refused: BTreeSet<NodeId>,
     /// When to ask again the servers that did not answer.
     pub(crate) retry_deadline: Time,
+    /// Whether the first requests are overdue, so that further requests are copies.
+    is_repeating: bool,
 }
 
 impl Campaign {
@@ -109,6 +112,7 @@ impl Campaigning<'_> {
         let Self { server, campaign } = self;
         if server.now >= campaign.retry_deadline {
             campaign.retry_deadline = server.now + server.options.vote_retry();
+            campaign.is_repeating = true;
             if !server.messages_blocked() {
                 server.broadcast_request_vote(campaign, out);
             }
@@ -121,7 +125,7 @@ impl Server {
     /// hearing from itself: it steps down on its own when a quorum does not respond.
     pub(crate) fn hears_from_leader(&self) -> bool {
         let heard = self.now.since(self.election.last_heard) < self.options.election_timeout_min();
-        self.is_leader() || (self.election.leader.is_some() && heard)
+        self.is_leader() || (self.election.leader.is_some() && heard) || self.receives_from_leader()
     }
 
     /// Returns the reason why this server cannot start an election now, or `None` if it can.
@@ -167,7 +171,8 @@ impl Server {
         };
         let voters = self.configuration().members().filter(|(id, member)| *id != self.id && member.votes());
         for (peer, _) in voters {
-            if !campaign.granted.contains(&peer) && !campaign.refused.contains(&peer) {
+            let is_queued = campaign.is_repeating && self.is_queued(peer, REQUEST_VOTE);
+            if !is_queued && !campaign.granted.contains(&peer) && !campaign.refused.contains(&peer) {
                 self.send(peer, Body::RequestVote(request.clone()), Lsn::ZERO, out);
             }
         }
@@ -253,6 +258,7 @@ impl Raft {
     /// The election timer, or a candidate's retry timer, may have expired (§5.2).
     pub(crate) fn on_election_timeout(&mut self, out: &mut Out) {
         let server = &mut self.server;
+        server.excuse_leader();
         if server.now >= server.election.deadline {
             server.reset_election_timer();
             if !server.may_campaign() {

@@ -121,7 +121,9 @@ impl Server {
             let acknowledged = match &message.body {
                 Body::AppendEntriesResponse(response) => match response.outcome {
                     AppendOutcome::Matched(index) => index,
-                    AppendOutcome::Conflict { .. } | AppendOutcome::Full => continue,
+                    AppendOutcome::Conflict { .. } | AppendOutcome::Full | AppendOutcome::Receiving => {
+                        continue;
+                    }
                 },
                 Body::InstallSnapshotResponse(response) if response.outcome == InstallOutcome::Done => {
                     response.index

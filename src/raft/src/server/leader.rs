@@ -11,6 +11,7 @@ use consensusctl_core::{Index, NodeId, RequestId, Role, Tally, Time, VecMap, pro
 use super::election::Elected;
 use super::progress::{Mode, Progress};
 use super::reads::ReadRequest;
+use super::resend::Resent;
 use super::transfer::{BECAUSE_OF_DISK, LeadershipTransfer};
 use super::{Out, Raft, RoleState, Server};
 use crate::message::Attempt;
@@ -24,6 +25,10 @@ pub(crate) struct Leader {
     pub(crate) term_start: Index,
     pub(crate) peers: VecMap<NodeId, Progress>,
     pub(crate) heartbeat_deadline: Time,
+    /// Until when the leader stays without a quorum, because the leader itself was late.
+    grace: Time,
+    /// Whether the last check found no quorum. Lateness then earns no further grace.
+    lacks_quorum: bool,
     /// The number of the latest heartbeat round with which the leader confirms its leadership for linearizable reads.
     pub(crate) round: u64,
     /// The reads that wait for a quorum to answer the current heartbeat round, with the commit index at which they will
@@ -62,7 +67,7 @@ impl Leader {
     /// How many voters responded within `time`, including `server`, the leader itself.
     pub(crate) fn reachable(&self, server: &Server, time: Duration) -> Tally {
         server.configuration().tally(|id| match self.peers.get(&id) {
-            Some(peer) => server.now.since(peer.last_heard) < time && server.counts(id, peer),
+            Some(peer) => server.silence_of(id, peer.last_heard) < time && server.counts(id, peer),
             None => id == server.id,
         })
     }
@@ -145,9 +150,16 @@ impl Leading<'_> {
         if server.now < self.leader.heartbeat_deadline {
             return Ok(());
         }
+        if !self.leader.lacks_quorum
+            && let Some(grace) = server.grace_after(self.leader.heartbeat_deadline)
+        {
+            self.leader.grace = self.leader.grace.max(grace);
+        }
         self.leader.heartbeat_deadline = server.now + server.options.heartbeat_interval();
         // Check-quorum (Diss. §6.2): otherwise the servers that still hear from this one would refuse to elect another.
-        if !self.leader.reachable(server, server.options.election_timeout_max()).is_quorum() {
+        let reachable = self.leader.reachable(server, server.options.election_timeout_max());
+        self.leader.lacks_quorum = !reachable.is_quorum();
+        if self.leader.lacks_quorum && server.now >= self.leader.grace {
             return Err(StepDown("no response from a quorum for an election timeout"));
         }
         // Detect a disk that stalls while there is nothing to write, before the next client does.
@@ -156,6 +168,8 @@ impl Leading<'_> {
             self.hand_over_leadership(BECAUSE_OF_DISK, out);
         }
         self.broadcast_heartbeat(out);
+        // Reads that began while the disk blocked messages have not joined a round yet.
+        self.request_own_reads(out);
         self.advance_rounds();
         self.advance_configuration(out);
         Ok(())
@@ -171,7 +185,8 @@ impl Leading<'_> {
             let Some(peer) = self.leader.peers.get_mut(&to) else { continue };
             // The response to a heartbeat shows where the logs match. It does not show whether a disk has space again,
             // so a follower whose disk was full gets an entry with it, as long as it answers at all.
-            let tries_disk = peer.full && self.server.is_active(peer);
+            let is_due = |timer| self.server.may_resend(Resent::Offer, to, timer);
+            let tries_disk = peer.full && peer.offer.is_none_or(is_due) && self.server.is_active(peer);
             if tries_disk && let Mode::Probe { waiting } = &mut peer.mode {
                 *waiting = false;
             }

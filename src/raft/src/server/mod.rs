@@ -7,6 +7,7 @@
 //! fields of each concern visible to all others. `protocol` dispatches the inputs to the handlers, which do not import
 //! it.
 
+pub(crate) mod backlog;
 pub(crate) mod election;
 mod follower;
 pub(crate) mod invariants;
@@ -17,12 +18,16 @@ mod progress;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 mod replication;
+pub(crate) mod resend;
+pub(crate) mod silence;
 pub(crate) mod snapshot;
 mod status;
 pub(crate) mod transfer;
 
 use std::time::Duration;
 
+use backlog::Backlog;
+use consensusctl_core::transport::Paths;
 use consensusctl_core::{
     CommitPoint, Configuration, DataId, Index, LostCommit, Lsn, Message as _, NodeId, Outgoing, Output, Role,
     SnapshotMeta, SnapshotSize, Time, TraceEvent,
@@ -34,6 +39,7 @@ use proposals::Proposals;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng as _;
 use reads::Reads;
+use silence::Arrivals;
 use snapshot::IncomingSnapshot;
 
 use crate::message::{Body, Message, Rpc};
@@ -89,6 +95,11 @@ pub(crate) struct Server {
     pub(crate) election: Election,
     pub(crate) clients: ClientRequests,
     pub(crate) snapshots: Snapshots,
+
+    /// What the links have reported.
+    pub(crate) paths: Paths,
+    pub(crate) arrivals: Arrivals,
+    pub(crate) backlog: Backlog,
 }
 
 /// Whom the server has voted for and follows, and when it campaigns itself.
@@ -101,6 +112,8 @@ pub(crate) struct Election {
     /// When a message from a leader last arrived; initially, when this server started.
     pub(crate) last_heard: Time,
     pub(crate) deadline: Time,
+    /// Whether `deadline` was postponed since the leader's last sign of life, because this server was late.
+    pub(crate) is_postponed: bool,
     /// The index at which this server was removed, if another server has said so.
     pub(crate) removed: Option<Index>,
     /// Whether the current term was inferred during recovery and still has to be written to disk.
@@ -116,7 +129,7 @@ pub(crate) struct ClientRequests {
     pub(crate) reads: Reads,
     /// How long each request may take.
     pub(crate) timeout: Duration,
-    /// When to resend requests that the leader did not answer.
+    /// When to look for requests whose resend timers have expired.
     pub(crate) retry_deadline: Time,
 }
 
@@ -278,6 +291,7 @@ impl Server {
     /// The timeout is drawn from the lowest third of the configured range, because it determines how long clients wait
     /// if the leader fails. After a split vote, timeouts are drawn from the whole range.
     pub(crate) fn await_leader(&mut self) {
+        self.election.is_postponed = false;
         self.draw_election_timeout(3);
     }
 

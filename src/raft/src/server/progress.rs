@@ -3,8 +3,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use consensusctl_core::transport::ResendTimer;
 use consensusctl_core::{DataId, Index, SnapshotMeta, Time};
 
+use super::resend::SMALL_BYTES;
 use crate::options::Options;
 
 /// What a leader knows about a follower.
@@ -21,6 +23,8 @@ pub(crate) struct Progress {
     pub(crate) mode: Mode,
     /// Whether the follower's disk is full. The follower then gets entries only with heartbeats.
     pub(crate) full: bool,
+    /// The timer of the last entry that was sent, if that entry was large and the disk was full.
+    pub(crate) offer: Option<ResendTimer>,
     /// Whether entries are being read from disk for the follower.
     pub(crate) is_reading: bool,
     /// Whether the follower was sent a snapshot in this term.
@@ -61,7 +65,9 @@ pub(crate) struct Sending {
     /// The number of snapshot pieces that were requested from the engine and have not been read yet.
     pub(crate) reading: u32,
     /// When to resend unconfirmed pieces.
-    pub(crate) deadline: Time,
+    pub(crate) timer: ResendTimer,
+    /// When the leader's disk last delivered a piece.
+    pub(crate) read_at: Time,
     /// The number of retries since a piece was last confirmed.
     pub(crate) retries: u32,
 }
@@ -76,6 +82,7 @@ impl Progress {
             next_index: last_index.next(),
             mode: Mode::Probe { waiting: false },
             full: false,
+            offer: None,
             is_reading: false,
             has_needed_snapshot: false,
             inflight: VecDeque::new(),
@@ -105,9 +112,24 @@ impl Progress {
     }
 
     /// Records that entries up to `last` were sent.
-    pub(crate) fn on_sent(&mut self, last: Index, bytes: usize) {
+    pub(crate) fn on_sent(&mut self, now: Time, last: Index, bytes: usize) {
+        let is_large = bytes > SMALL_BYTES;
+        if self.full && is_large {
+            self.offer.get_or_insert_default().back_off(now);
+        } else {
+            self.offer = None;
+        }
         match &mut self.mode {
-            Mode::Probe { waiting } => *waiting = true,
+            Mode::Probe { waiting } => {
+                *waiting = true;
+                self.clear_inflight();
+                // The answer to a heartbeat may end the probing while the follower still writes these entries.
+                // A small probe is then simply sent again, which is faster if the probe was lost.
+                if is_large {
+                    self.inflight.push_back((last, bytes));
+                    self.inflight_bytes = bytes;
+                }
+            }
             Mode::Replicate => {
                 self.inflight.push_back((last, bytes));
                 self.inflight_bytes += bytes;
@@ -131,7 +153,12 @@ impl Progress {
         self.full &= !progressed;
         match self.mode {
             // A late answer to an earlier message says nothing about the probe.
-            Mode::Probe { .. } if !self.full && index == self.match_index => self.mode = Mode::Replicate,
+            Mode::Probe { .. } if !self.full && index == self.match_index => {
+                if let Some((last, _)) = self.inflight.back() {
+                    self.next_index = last.next();
+                }
+                self.mode = Mode::Replicate;
+            }
             Mode::Snapshot(_) if self.match_index >= base => {
                 self.next_index = self.match_index.next();
                 self.mode = Mode::Replicate;
@@ -149,10 +176,12 @@ impl Progress {
     }
 
     /// Starts sending the snapshot `meta`.
-    pub(crate) fn become_snapshot(&mut self, meta: SnapshotMeta, deadline: Time) {
+    pub(crate) fn become_snapshot(&mut self, meta: SnapshotMeta, now: Time) {
         self.clear_inflight();
         self.has_needed_snapshot = true;
-        self.mode = Mode::Snapshot(Sending { meta, next: 0, asked: 0, reading: 0, deadline, retries: 0 });
+        let timer = ResendTimer::start(now);
+        self.mode =
+            Mode::Snapshot(Sending { meta, next: 0, asked: 0, reading: 0, timer, read_at: now, retries: 0 });
     }
 
     pub(crate) fn sending(&self) -> Option<&Sending> {
@@ -214,12 +243,12 @@ mod tests {
         let options = Options { max_inflight_bytes: 100, ..Options::default() };
         let mut peer = Progress::new(Index::ZERO, Time::ZERO);
         peer.on_matched(Index::ZERO, Index::ZERO);
-        peer.on_sent(Index(1), 60);
-        peer.on_sent(Index(2), 40);
+        peer.on_sent(Time::ZERO, Index(1), 60);
+        peer.on_sent(Time::ZERO, Index(2), 40);
         assert!(!peer.has_room(&options));
         peer.on_matched(Index(1), Index::ZERO);
         assert!(peer.has_room(&options));
-        peer.on_sent(Index(3), 60);
+        peer.on_sent(Time::ZERO, Index(3), 60);
         assert!(!peer.has_room(&options));
         peer.become_probe(Index(2), false);
         peer.on_matched(Index::ZERO, Index::ZERO);

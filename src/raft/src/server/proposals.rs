@@ -9,11 +9,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use consensusctl_core::transport::ResendTimer;
 use consensusctl_core::{
     Committed, Lsn, MembershipChange, NodeId, Pressure, Proposal, RejectReason, Rejection, RequestId, Time,
 };
 
 use super::leader::Leading;
+use super::resend::Resent;
 use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{Attempt, Body, Forward, ForwardRejected};
 use crate::options::MAX_MESSAGE_ITEMS;
@@ -34,8 +36,8 @@ struct Waiting {
     proposal: Proposal,
     /// How many times the proposal was forwarded.
     forwards: u32,
-    /// When the proposal was last forwarded.
-    forwarded_at: Time,
+    /// When to forward the proposal again; `None` until the proposal is forwarded to the current leader.
+    timer: Option<ResendTimer>,
     /// Whether the proposal was ever in this server's own log.
     logged: bool,
 }
@@ -54,6 +56,11 @@ impl Proposals {
         self.deadlines.front().map(|(deadline, _)| *deadline)
     }
 
+    /// The size of the waiting proposals.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     fn ids(&self) -> Vec<RequestId> {
         self.waiting.keys().copied().collect()
     }
@@ -61,7 +68,7 @@ impl Proposals {
     fn insert(&mut self, proposal: Proposal, deadline: Time) {
         self.bytes += proposal_size(&proposal);
         self.deadlines.push_back((deadline, proposal.id));
-        let waiting = Waiting { forwards: 0, forwarded_at: Time::ZERO, logged: false, proposal };
+        let waiting = Waiting { forwards: 0, timer: None, logged: false, proposal };
         self.waiting.insert(waiting.proposal.id, waiting);
     }
 
@@ -196,7 +203,7 @@ impl Server {
         self.may_append(proposal)
     }
 
-    /// Checks whether this server's disk and log can take the proposal.
+    /// Checks whether this server's disk, log and links can take the proposal.
     fn may_append(&self, proposal: &Proposal) -> Result<(), RejectReason> {
         if proposal.command.len() > self.options.max_request_bytes {
             return Err(RejectReason::TooLarge);
@@ -205,6 +212,7 @@ impl Server {
             Pressure::Ok if self.log.bytes() >= self.options.max_log_bytes && self.is_leader() => {
                 Err(RejectReason::TooManyRequests)
             }
+            Pressure::Ok if self.would_overload(proposal) => Err(RejectReason::TooManyRequests),
             Pressure::Ok => Ok(()),
             Pressure::Slow => Err(RejectReason::StorageSlow),
             Pressure::Full(_) => Err(RejectReason::StorageFull),
@@ -223,7 +231,10 @@ impl Server {
             let Some(waiting) = self.clients.proposals.waiting.get_mut(id) else { continue };
             let size = proposal_size(&waiting.proposal);
             waiting.forwards += 1;
-            waiting.forwarded_at = self.now;
+            match &mut waiting.timer {
+                Some(timer) => timer.back_off(self.now),
+                None => waiting.timer = Some(ResendTimer::start(self.now)),
+            }
             let proposal = waiting.proposal.clone();
             let is_full = batch.len() == MAX_MESSAGE_ITEMS || bytes + size > self.options.max_append_bytes;
             if !batch.is_empty() && is_full {
@@ -260,6 +271,7 @@ impl Server {
 
     /// Passes all waiting requests of this server's clients to the leader, because there is a new leader.
     pub(crate) fn forward_all(&mut self, out: &mut Out) {
+        self.clients.proposals.waiting.values_mut().for_each(|waiting| waiting.timer = None);
         self.forward(&self.clients.proposals.ids(), out);
         self.clients.reads.forget_attempts();
         self.ask_read_index(out);
@@ -276,12 +288,13 @@ impl Server {
 
     /// Resends requests that the leader has not answered for a while, because a message may have been lost.
     pub(crate) fn retry_requests(&mut self, out: &mut Out) {
-        let patience = self.options.retry_interval();
-        let unanswered = |waiting: &&Waiting| self.now.since(waiting.forwarded_at) >= patience;
+        let Some(leader) = self.election.leader else { return };
+        let is_due = |timer| self.may_resend(Resent::Forward, leader, timer);
+        let unanswered = |waiting: &&Waiting| waiting.timer.is_none_or(is_due);
         let waiting = self.clients.proposals.waiting.values().filter(unanswered);
         let ids: Vec<RequestId> = waiting.map(|waiting| waiting.proposal.id).collect();
         self.forward(&ids, out);
-        self.retry_reads(patience, out);
+        self.retry_reads(leader, out);
     }
 
     /// Stops tracking this server's pending proposals that appear in `committed`, because the state machine now answers

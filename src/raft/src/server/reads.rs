@@ -6,11 +6,11 @@
 //! round that started after the read arrived. One round serves all waiting reads. Reads that arrive during a round wait
 //! for the next one, which starts as soon as the current one ends.
 
-use std::time::Duration;
-
+use consensusctl_core::transport::ResendTimer;
 use consensusctl_core::{Lsn, NodeId, ReadId, RejectReason, Rejection, Time, probe};
 
 use super::leader::Leading;
+use super::resend::Resent;
 use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{Attempt, Body, ReadIndexResponse};
 
@@ -28,8 +28,10 @@ pub(crate) struct Reads {
 struct ReadGroup {
     ids: Vec<ReadId>,
     deadline: Time,
-    /// The id and the time of the pending read index request for these reads; `None` if a request still has to be made.
-    asked: Option<(Attempt, Time)>,
+    /// The id of the pending read index request for these reads; `None` if a request still has to be made.
+    asked: Option<Attempt>,
+    /// When to ask again; `None` until the current leader is asked.
+    timer: Option<ResendTimer>,
 }
 
 /// A request to the leader for the index at which linearizable reads may be served. It comes from a follower or from
@@ -56,13 +58,9 @@ impl Reads {
 
     /// Abandons all pending read index requests, because their leader is gone. The reads keep waiting.
     pub(crate) fn forget_attempts(&mut self) {
-        self.groups.iter_mut().for_each(|group| group.asked = None);
-    }
-
-    /// Abandons the read index requests made before `limit`, which are presumed lost. The reads keep waiting.
-    fn forget_attempts_before(&mut self, limit: Time) {
         for group in &mut self.groups {
-            group.asked = group.asked.filter(|(_, at)| *at > limit);
+            group.asked = None;
+            group.timer = None;
         }
     }
 
@@ -74,7 +72,11 @@ impl Reads {
         }
         self.attempt.counter += 1;
         for group in self.groups.iter_mut().filter(|group| group.asked.is_none()) {
-            group.asked = Some((self.attempt, now));
+            group.asked = Some(self.attempt);
+            match &mut group.timer {
+                Some(timer) => timer.back_off(now),
+                None => group.timer = Some(ResendTimer::start(now)),
+            }
         }
         Some(self.attempt)
     }
@@ -105,6 +107,7 @@ impl Raft {
             ids,
             deadline: server.now + server.clients.timeout,
             asked: None,
+            timer: None,
         });
         match self.leading() {
             Some(mut leading) => leading.request_own_reads(out),
@@ -197,10 +200,15 @@ impl Server {
         if self.messages_blocked() { None } else { self.clients.reads.new_attempt(self.now) }
     }
 
-    /// Repeats the read index request, with a new id, for reads that have had no answer for `patience`.
-    pub(crate) fn retry_reads(&mut self, patience: Duration, out: &mut Out) {
-        let limit = Time::from_origin(self.now.since_origin().saturating_sub(patience));
-        self.clients.reads.forget_attempts_before(limit);
+    /// Repeats the read index request, with a new id, for reads whose request to `leader` is presumed lost.
+    pub(crate) fn retry_reads(&mut self, leader: NodeId, out: &mut Out) {
+        let rule = Resent::ReadIndex.rule(&self.options);
+        let path = self.paths.to(leader);
+        for group in &mut self.clients.reads.groups {
+            if group.timer.is_some_and(|timer| self.now >= timer.deadline(&rule, path)) {
+                group.asked = None;
+            }
+        }
         self.ask_read_index(out);
     }
 
@@ -208,7 +216,7 @@ impl Server {
     pub(crate) fn on_read_index_response(&mut self, response: ReadIndexResponse, out: &mut Out) {
         let ReadIndexResponse { attempt, index } = response;
         probe!("a read point arrives for an earlier incarnation", if attempt.incarnation != self.clients.reads.attempt.incarnation);
-        let ids = self.clients.reads.take(|group| group.asked.is_some_and(|(asked, _)| asked == attempt));
+        let ids = self.clients.reads.take(|group| group.asked == Some(attempt));
         out.reads.extend(ids.into_iter().map(|id| (id, Ok(index))));
     }
 

@@ -88,7 +88,7 @@ impl Leading<'_> {
             return;
         };
         let last = last.index;
-        peer.on_sent(last, entries.iter().map(Entry::size).sum());
+        peer.on_sent(server.now, last, entries.iter().map(Entry::size).sum());
         let commit = server.commit_index.min(last);
         peer.commit_sent = peer.commit_sent.max(commit);
         let prev_index = first.prev();
@@ -164,6 +164,7 @@ impl Leading<'_> {
             AppendOutcome::Conflict { prev_index, index, term } => {
                 self.back_off(from, prev_index, (index, term), out);
             }
+            AppendOutcome::Receiving => return,
             AppendOutcome::Full => {
                 peer.full = true;
                 peer.become_probe(peer.match_index.next(), true);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use consensusctl_core::text::counted;
+use consensusctl_core::transport::ResendTimer;
 use consensusctl_core::{
     Index, Install, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, StoredAction,
     Time, TraceEvent, probe,
@@ -10,6 +11,7 @@ use consensusctl_core::{
 use super::leader::Leading;
 use super::membership::Configurations;
 use super::progress::{Mode, Progress, Sending};
+use super::resend::Resent;
 use super::{Out, Raft, Server, Snapshots, ignore_kind};
 use crate::message::{Body, InstallOutcome, InstallSnapshot, InstallSnapshotResponse};
 use crate::storage::log::Log;
@@ -184,11 +186,10 @@ impl Leading<'_> {
 
     /// Starts sending the newest snapshot to `to`, because its missing entries are gone.
     pub(crate) fn start_snapshot(&mut self, to: NodeId, out: &mut Out) {
-        let deadline = self.server.now + self.server.options.retry_interval();
         let Some(meta) = &self.server.snapshots.newest else { return };
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
         probe!(Trigger, "a leader starts to send a snapshot");
-        peer.become_snapshot(meta.clone(), deadline);
+        peer.become_snapshot(meta.clone(), self.server.now);
         out.trace.push(TraceEvent::Noted { what: "started sending a snapshot", index: meta.index });
         self.request_pieces(to, out);
     }
@@ -224,12 +225,14 @@ impl Leading<'_> {
     ///
     /// If the piece's snapshot no longer exists, the transfer starts over with the newest snapshot.
     pub(crate) fn on_piece(&mut self, piece: SnapshotPiece, out: &mut Out) {
+        let now = self.server.now;
         let newest = self.server.snapshot_index();
         let Some(sending) = self.sending(piece.peer) else { return };
         if sending.meta.index != piece.meta.index {
             return;
         }
         sending.reading = sending.reading.saturating_sub(1);
+        sending.read_at = now;
         match piece.data {
             _ if piece.number < sending.next => {}
             Some(data) => {
@@ -251,7 +254,6 @@ impl Leading<'_> {
         out: &mut Out,
     ) {
         let server = &*self.server;
-        let deadline = server.now + server.options.retry_interval();
         let Some(peer) = self.leader.peers.get_mut(&from) else { return };
         peer.last_heard = server.now;
         let Mode::Snapshot(sending) = &mut peer.mode else { return };
@@ -263,14 +265,14 @@ impl Leading<'_> {
             InstallOutcome::Next(0) if sending.next > 0 => (sending.next, sending.asked) = (0, 0),
             InstallOutcome::Next(next) if next > sending.next && next <= sending.asked => {
                 sending.next = next;
-                sending.deadline = deadline;
+                sending.timer.on_progress(server.now);
                 sending.retries = 0;
             }
             InstallOutcome::Failed => {
                 // Wait for the retry timer, because the cause, such as a full disk, probably still exists.
                 sending.next = 0;
                 sending.asked = sending.meta.pieces;
-                sending.deadline = deadline;
+                sending.timer = ResendTimer::start(server.now);
             }
             InstallOutcome::Done => {
                 peer.on_matched(response.index, server.log.base_index());
@@ -292,22 +294,23 @@ impl Leading<'_> {
     pub(crate) fn retry_snapshot(&mut self, to: NodeId, out: &mut Out) {
         let now = self.server.now;
         let newest = self.server.snapshot_index();
-        let deadline = now + self.server.options.retry_interval();
-        let is_active = self.leader.peers.get(&to).is_some_and(|peer| self.server.is_active(peer));
+        let server = &*self.server;
+        let is_overdue = |sending: &Sending| {
+            sending.reading == 0
+                && now.since(sending.read_at) >= server.options.retry_interval()
+                && server.may_resend(Resent::Piece, to, sending.timer)
+        };
+        let active = self.leader.peers.get(&to).filter(|peer| server.is_active(peer));
+        if !active.and_then(Progress::sending).is_some_and(is_overdue) {
+            return;
+        }
         let Some(sending) = self.sending(to) else { return };
-        if now < sending.deadline || !is_active {
-            return;
-        }
-        if sending.reading > 0 {
-            sending.deadline = deadline;
-            return;
-        }
         if newest > sending.meta.index && (sending.next == 0 || sending.retries >= MAX_PIECE_RETRIES) {
             return self.start_snapshot(to, out);
         }
         sending.retries += 1;
         sending.asked = sending.next;
-        sending.deadline = deadline;
+        sending.timer.back_off(now);
         self.request_pieces(to, out);
     }
 }
@@ -428,6 +431,14 @@ impl Server {
         } else if !receiving.is_complete() {
             let outcome = InstallOutcome::Next(receiving.handed);
             self.answer_install(from, piece.meta.index, outcome, out);
+        }
+    }
+
+    /// Keeps waiting for the snapshot from `from`, because a part of a piece has arrived.
+    pub(crate) fn await_piece(&mut self, from: NodeId) {
+        if let Some(receiving) = self.snapshots.receiving.as_mut().filter(|receiving| receiving.from == from)
+        {
+            receiving.deadline = self.now + self.options.retry_interval() * PIECE_TIMEOUT_INTERVALS;
         }
     }
 

@@ -5,6 +5,7 @@ use consensusctl_core::{Lsn, Member, MemberRole, NodeId, Time};
 use super::leader::{Leading, StepDown};
 use super::{Out, Raft, ignore_kind};
 use crate::message::Body;
+use crate::wire::TIMEOUT_NOW;
 
 /// The text in traces for a leadership transfer that the leader's disk has caused.
 pub(crate) const BECAUSE_OF_DISK: &str = "transfers leadership because of its disk";
@@ -15,6 +16,8 @@ pub(crate) struct LeadershipTransfer {
     pub(crate) target: NodeId,
     /// When the leader gives up the transfer and accepts proposals again.
     pub(crate) deadline: Time,
+    /// Whether `deadline` was postponed because the leader was late.
+    pub(crate) is_postponed: bool,
 }
 
 impl Leading<'_> {
@@ -61,7 +64,7 @@ impl Leading<'_> {
             return self.server.note("no transfer: the target is not another voter", out);
         }
         let deadline = self.server.now + self.server.options.election_timeout_max();
-        self.leader.transfer = Some(LeadershipTransfer { target, deadline });
+        self.leader.transfer = Some(LeadershipTransfer { target, deadline, is_postponed: false });
         self.server.note("leadership is being transferred", out);
         self.continue_transfer(target, out);
     }
@@ -69,7 +72,9 @@ impl Leading<'_> {
     /// Asks the target to start an election, once it has all entries. Repeats the request with each heartbeat, because
     /// the message may be lost. A duplicate is harmless, because the target is in a later term by then.
     pub(crate) fn continue_transfer(&mut self, peer: NodeId, out: &mut Out) {
-        if self.leader.transfer.is_none_or(|transfer| transfer.target != peer) {
+        if self.leader.transfer.is_none_or(|transfer| transfer.target != peer)
+            || self.server.is_queued(peer, TIMEOUT_NOW)
+        {
             return;
         }
         let last_index = self.server.log.last_index();
@@ -82,6 +87,14 @@ impl Leading<'_> {
     /// its disk is still stalled, the leader steps down instead.
     pub(crate) fn on_transfer_timeout(&mut self, out: &mut Out) -> Result<(), StepDown> {
         let server = &mut *self.server;
+        if let Some(grace) = server.grace_after(self.leader.heartbeat_deadline)
+            && let Some(transfer) = &mut self.leader.transfer
+            && grace > transfer.deadline
+            && !transfer.is_postponed
+        {
+            transfer.deadline = grace;
+            transfer.is_postponed = true;
+        }
         if self.leader.transfer.take_if(|transfer| server.now >= transfer.deadline).is_none() {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use super::disk::{DiskWrite, NodeView};
 use super::overhead::Overhead;
 use super::quorums::{Quorums, is_quorum, those};
 use super::shadow::{Shadow, Stimulus};
-use crate::message::{Body, Message};
+use crate::message::{AppendOutcome, Body, Message};
 use crate::server::Raft;
 use crate::storage::record::{Entry, Term};
 
@@ -76,6 +76,10 @@ impl RaftInvariants {
                 let newest = self.rounds.entry((term, node)).or_default();
                 *newest = append.round.max(*newest);
                 return Ok(());
+            }
+            // The bytes of an incomplete message show no term, so their answer may reach a server that does not lead.
+            Body::AppendEntriesResponse(response) if response.outcome == AppendOutcome::Receiving => {
+                (Some(&0), response.round)
             }
             Body::AppendEntriesResponse(response) => (self.rounds.get(&(term, to)), response.round),
             Body::RequestVote(request) => {

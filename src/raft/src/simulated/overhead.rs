@@ -213,7 +213,9 @@ impl LinkState {
     }
 
     fn answered(&mut self, outcome: AppendOutcome) {
-        self.heard();
+        if outcome != AppendOutcome::Receiving {
+            self.heard();
+        }
         match outcome {
             AppendOutcome::Matched(index) => {
                 self.steps = 0;
@@ -224,6 +226,7 @@ impl LinkState {
                 while self.unanswered.pop_front_if(|(last, _)| *last <= index).is_some() {}
             }
             AppendOutcome::Conflict { .. } => self.unanswered.clear(),
+            AppendOutcome::Receiving => {}
             AppendOutcome::Full => {
                 self.unanswered.clear();
                 self.full = true;

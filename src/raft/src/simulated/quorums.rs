@@ -10,7 +10,7 @@ use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::text::joined;
 use consensusctl_core::{Configuration, DataId, NodeId, ReadId, Role, VecMap};
 
-use crate::message::{Attempt, Body, Message};
+use crate::message::{AppendOutcome, Attempt, Body, Message};
 use crate::server::Raft;
 use crate::storage::record::Term;
 
@@ -110,7 +110,7 @@ impl Quorums {
             Body::RequestVoteResponse(response) if response.pre_vote && response.granted => {
                 server.pre_votes.insert((message.term, from));
             }
-            Body::AppendEntriesResponse(response) => {
+            Body::AppendEntriesResponse(response) if response.outcome != AppendOutcome::Receiving => {
                 let sent = server.rounds.get(&(message.term, response.round)).copied().unwrap_or_default();
                 let confirmed = server.confirmed.entry((from, response.data)).or_default();
                 *confirmed = sent.max(*confirmed);

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use consensusctl_core::simulation::{InvariantChecker, Simulated};
 use consensusctl_core::text::counted;
 use consensusctl_core::{
     Checked, Committed, Configuration, DataId, Digest, Encode as _, Index, Input, InstallProgress, Keys, Lsn,
@@ -37,6 +38,8 @@ pub(super) struct Cluster {
     /// The leader of each term.
     leaders: BTreeMap<Term, u64>,
     requests: u64,
+    /// The simulator's checker, if its shadows judge each step.
+    shadows: Option<<Raft as Simulated>::InvariantChecker>,
 }
 
 #[derive(Clone)]
@@ -126,6 +129,7 @@ impl Cluster {
             committed: BTreeMap::new(),
             leaders: BTreeMap::new(),
             requests: 0,
+            shadows: None,
         };
         for id in 1..=size {
             let setup = Setup {
@@ -158,6 +162,15 @@ impl Cluster {
         cluster
     }
 
+    /// An idle cluster of three, led by server 1, whose steps the simulator's shadows judge. No server may restart.
+    pub(super) fn shadowed(change: impl Fn(&mut Options)) -> Self {
+        let mut cluster = Self::with_options(3, change);
+        let shadows = cluster.shadows.insert(InvariantChecker::<Raft>::new(&[1, 2, 3].map(NodeId), 3, &[]));
+        shadows.set_request_timeout(REQUEST_TIMEOUT);
+        cluster.elect(1);
+        cluster
+    }
+
     pub(super) fn node(&self, id: u64) -> &Node {
         &self.nodes[&id]
     }
@@ -184,10 +197,16 @@ impl Cluster {
 
     pub(super) fn handle(&mut self, id: u64, input: Input<Message>) {
         let now = self.now;
-        let node = self.node_mut(id);
+        let node = self.nodes.get_mut(&id).expect("a known node");
         let Some(raft) = &mut node.raft else { return };
         let mut out = Output::default();
+        if let Some(shadows) = &mut self.shadows {
+            shadows.handling(NodeId(id), now, &node.setup.options, &input);
+        }
         raft.handle(now, input, &mut out);
+        if let Some(shadows) = &mut self.shadows {
+            shadows.handled(NodeId(id), raft, &out).expect("the shadow accepts the step");
+        }
         raft.assert_log_invariants();
         self.carry_out(id, out);
         self.check_between_servers(id);

@@ -12,6 +12,7 @@ mod proposals;
 mod reads;
 mod replication;
 mod rollback;
+mod slowness;
 mod snapshot;
 mod status;
 mod transfer;

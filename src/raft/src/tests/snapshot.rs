@@ -290,8 +290,8 @@ fn a_snapshot_that_makes_progress_is_completed_even_if_there_is_a_newer_one() {
 fn a_snapshot_without_progress_is_replaced_by_a_newer_one() {
     let mut cluster = sending_an_older_snapshot(eager);
     cluster.heal();
-    // The follower answers heartbeats, but no piece arrives.
-    for _ in 0..110 {
+    // The follower answers heartbeats, but no piece arrives. With backoff, the retries take more than 13 s.
+    for _ in 0..280 {
         cluster.timeout(1);
         cluster.network.retain(|envelope| !matches!(envelope.message.body, Body::InstallSnapshot(_)));
         cluster.settle();

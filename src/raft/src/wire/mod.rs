@@ -20,12 +20,12 @@ use crate::message::{Body, Message, Rpc};
 use crate::options::MAX_MESSAGE_ITEMS;
 use crate::server::Raft;
 
-const REQUEST_VOTE: usize = 0;
-const APPEND_ENTRIES: usize = 1;
-const INSTALL_SNAPSHOT: usize = 2;
-const TIMEOUT_NOW: usize = 3;
-const FORWARD: usize = 4;
-const READ_INDEX: usize = 5;
+pub(crate) const REQUEST_VOTE: usize = 0;
+pub(crate) const APPEND_ENTRIES: usize = 1;
+pub(crate) const INSTALL_SNAPSHOT: usize = 2;
+pub(crate) const TIMEOUT_NOW: usize = 3;
+pub(crate) const FORWARD: usize = 4;
+pub(crate) const READ_INDEX: usize = 5;
 /// The number of an obsolete gRPC stream (lane) that carries no messages. It remains because earlier builds of wire
 /// version 7 drop the connection if they cannot open it.
 const RECOVERY: usize = 6;

@@ -61,6 +61,9 @@ pub(super) fn append_entries_response(term: u64, body: &AppendEntriesResponse) -
         AppendOutcome::Conflict { prev_index, index, term } => {
             PbAppendOutcome::Conflict(Conflict { prev_log_index: prev_index.0, index: index.0, term: term.0 })
         }
+        // All logs match at index 0, so no real conflict looks like this one. Earlier builds take it as a sign of life
+        // too, whereas they would refuse a new outcome as malformed.
+        AppendOutcome::Receiving => PbAppendOutcome::Conflict(Conflict::default()),
         AppendOutcome::Full => PbAppendOutcome::Refusal(Refusal::Full.into()),
     };
     pb::AppendEntriesResponse { term, round: body.round, outcome: Some(outcome), data_id: body.data.0 }

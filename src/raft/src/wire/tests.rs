@@ -86,11 +86,12 @@ fn append_outcome() -> impl Strategy<Value = AppendOutcome> {
     prop_oneof![
         index().prop_map(AppendOutcome::Matched),
         (index(), index(), epoch()).prop_map(|(prev_index, index, term)| AppendOutcome::Conflict {
-            prev_index,
+            prev_index: prev_index.max(Index(1)),
             index,
             term,
         }),
         Just(AppendOutcome::Full),
+        Just(AppendOutcome::Receiving),
     ]
 }
 

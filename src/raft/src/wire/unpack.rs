@@ -76,6 +76,11 @@ fn field<T: Decode>(field: &'static str, bytes: Bytes) -> Result<T, Malformed> {
 pub(super) fn append_entries_response(response: &pb::AppendEntriesResponse) -> Result<Message, Malformed> {
     let outcome = match response.outcome.as_ref().ok_or(value("outcome", MISSING))? {
         PbAppendOutcome::MatchIndex(index) => AppendOutcome::Matched(Index(*index)),
+        PbAppendOutcome::Conflict(conflict)
+            if (conflict.prev_log_index, conflict.index, conflict.term) == (0, 0, 0) =>
+        {
+            AppendOutcome::Receiving
+        }
         PbAppendOutcome::Conflict(conflict) => AppendOutcome::Conflict {
             prev_index: Index(conflict.prev_log_index),
             index: Index(conflict.index),

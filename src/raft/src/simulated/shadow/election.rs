@@ -8,6 +8,7 @@ use consensusctl_core::{Configuration, FailureDetection as _, Input, NodeId, Rol
 
 use super::{Shadow, Step};
 use crate::message::{Body, Message, RequestVoteResponse};
+use crate::wire::REQUEST_VOTE;
 
 /// After a message of its leader, a server draws its election timeout from the lowest third of the configured range.
 const FOLLOWER_SPREAD_DIVISOR: u32 = 3;
@@ -21,8 +22,12 @@ pub(super) struct ShadowElection {
     pub(super) deadline: Option<Time>,
     /// Whether a leader has asked for the server's latest campaign.
     pub(super) is_successor: bool,
-    /// When the leader's last message arrived.
-    heard: Time,
+    /// When a leader's last message arrived, or when the server started or stopped leading.
+    pub(super) heard: Time,
+    /// The sender and the time of the last bytes that have counted as a leader's sign of life.
+    bytes: Option<(NodeId, Time)>,
+    /// Whether the server has overslept its election timeout since the leader's last sign of life.
+    has_overslept: bool,
     /// Whether a peer has reported the server's removal since the leader's last message.
     is_removed: bool,
     /// When the server must repeat its requests for votes; `None` outside a campaign.
@@ -41,7 +46,11 @@ impl Shadow {
     /// Whether the server leads, or has heard from its leader within the shortest election timeout.
     fn hears_leader(&self, step: &Step<'_>) -> bool {
         let is_recent = step.now < self.election.heard + step.shortest_timeout();
+        let is_arriving = |(peer, at): (NodeId, Time)| {
+            step.now < at + step.shortest_timeout() && self.credits_bytes(step, peer)
+        };
         self.election.leader.is_some_and(|leader| leader == self.id || is_recent)
+            || self.election.bytes.is_some_and(is_arriving)
     }
 
     /// Whether `configuration` names the server's data directory.
@@ -135,6 +144,10 @@ impl Shadow {
     /// Checks whom the server follows, and when the server campaigns.
     pub(super) fn check_election(&mut self, step: &Step<'_>, has_voted: bool) -> CheckResult {
         let role = step.replica.role();
+        self.note_lateness(step);
+        if step.earlier.role == Role::Leader && role != Role::Leader {
+            self.election.heard = step.now;
+        }
         // A server "stands" in the step in which it becomes the candidate of a new term.
         let stands = role == Role::Candidate && self.term > step.earlier.term;
         let campaigns = stands || role == Role::PreCandidate;
@@ -155,7 +168,8 @@ impl Shadow {
             "campaigns before its election timeout"
         );
         let is_asked = matches!(step.received(), Some((_, Body::TimeoutNow)));
-        let follows = self.note_election_message(step, stands)?;
+        let follows = self.note_election_message(step, stands)? || self.note_bytes(step);
+        self.election.has_overslept &= !follows;
         require!(
             role == Role::Follower || !(follows || has_voted),
             "terms-spread",
@@ -182,10 +196,32 @@ impl Shadow {
             self.election.retry = None;
         } else if begins || (!has_expired && self.election.retry.is_some_and(|retry| step.fires(retry))) {
             self.election.retry = Some(step.now + Duration::from_millis(step.options.vote_retry_ms));
-            self.check_vote_requests(step)?;
+            self.check_vote_requests(step, begins)?;
         }
         let steps_down = role == Role::Follower && step.earlier.role != role;
         self.check_election_timer(step, follows, has_voted || has_expired || stands || steps_down)
+    }
+
+    /// Postpones the election timeout of a follower that is late for the first time since it heard its leader.
+    fn note_lateness(&mut self, step: &Step<'_>) {
+        let election = &mut self.election;
+        if election.leader.is_some_and(|leader| leader != self.id)
+            && !election.has_overslept
+            && let Some(grace) = election.deadline.and_then(|deadline| step.grace(deadline))
+        {
+            election.deadline = Some(grace);
+            election.has_overslept = true;
+        }
+    }
+
+    /// Notes the bytes of an incomplete message. Returns whether the bytes are a sign of life of the leader.
+    fn note_bytes(&mut self, step: &Step<'_>) -> bool {
+        let Some((peer, _)) = step.arriving() else { return false };
+        let counts = step.earlier.role == Role::Follower && self.credits_bytes(step, peer);
+        if counts {
+            self.election.bytes = Some((peer, step.now));
+        }
+        counts
     }
 
     /// Notes what a message means for elections. Returns whether the message is a sign of life of the leader.
@@ -220,7 +256,9 @@ impl Shadow {
     }
 
     /// Checks that the server asks each voter that has not answered, and tells the truth about its log.
-    fn check_vote_requests(&self, step: &Step<'_>) -> CheckResult {
+    ///
+    /// Unless the campaign `begins`, a request that is still queued needs no copy.
+    fn check_vote_requests(&self, step: &Step<'_>, begins: bool) -> CheckResult {
         let is_truthful = |body: &Body| {
             let Body::RequestVote(request) = body else { return false };
             (request.last_term, request.last_index) == (self.log.last_term(), self.log.last_index())
@@ -229,8 +267,9 @@ impl Shadow {
         };
         for (peer, member) in self.log.configuration().members() {
             let is_due = member.votes() && peer != self.id && !self.election.answered.contains(&peer);
+            let is_queued = !begins && self.links.is_queued(step, peer, REQUEST_VOTE);
             require!(
-                !is_due || step.has_slow_disk() || step.sends(peer, is_truthful),
+                !is_due || is_queued || step.has_slow_disk() || step.sends(peer, is_truthful),
                 "campaigns-ask-all-voters",
                 "sends node {peer} no correct request for its vote in term {}",
                 self.term

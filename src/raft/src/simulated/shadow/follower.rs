@@ -8,6 +8,7 @@ use consensusctl_core::{
 use super::{Shadow, Step};
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, InstallSnapshot};
 use crate::storage::record::Entry;
+use crate::wire::INSTALL_SNAPSHOT;
 
 /// How long a follower waits for the next piece of a snapshot, in multiples of [`Step::patience`].
 const PIECE_PATIENCE: u32 = 8;
@@ -54,6 +55,11 @@ impl Shadow {
 
     /// Checks that the server writes, commits and stores what the input demands. Returns the due answer to entries.
     pub(super) fn check_following(&mut self, step: &Step<'_>) -> CheckResult<Option<AppendOutcome>> {
+        if let Some(receiving) = &mut self.receiving
+            && step.arriving() == Some((receiving.from, INSTALL_SNAPSHOT))
+        {
+            receiving.deadline = step.now + PIECE_PATIENCE * step.patience();
+        }
         let duty = match (step.received(), step.input) {
             (Some((_, Body::AppendEntries(append))), _) => self.duty_for_entries(append),
             (Some((from, Body::InstallSnapshot(piece))), _) => self.duty_for_piece(step, from, piece),

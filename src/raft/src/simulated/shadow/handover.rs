@@ -8,12 +8,24 @@ use super::replication::Follower;
 use super::{Shadow, Step};
 use crate::message::Body;
 use crate::server::RoleState;
+use crate::wire::TIMEOUT_NOW;
 
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Handover {
     target: NodeId,
     pub(super) deadline: Time,
+    is_postponed: bool,
+}
+
+impl Handover {
+    /// Moves the deadline to the end of a late leader's `grace`, but only once.
+    pub(super) fn postpone(&mut self, grace: Time) {
+        if !self.is_postponed && grace > self.deadline {
+            self.deadline = grace;
+            self.is_postponed = true;
+        }
+    }
 }
 
 impl Shadow {
@@ -25,7 +37,11 @@ impl Shadow {
         occasion: Occasion,
     ) -> CheckResult {
         let RoleState::Leader(leader) = &step.replica.state else { return Ok(()) };
-        let actual = leader.transfer.map(|it| Handover { target: it.target, deadline: it.deadline });
+        let actual = leader.transfer.map(|it| Handover {
+            target: it.target,
+            deadline: it.deadline,
+            is_postponed: it.is_postponed,
+        });
         let running = std::mem::replace(&mut tenure.handover, actual);
         let is_requested = matches!(step.input, Input::TransferLeadership(_));
         let has_disk_trouble = self.has_disk_trouble(step, occasion);
@@ -61,6 +77,7 @@ impl Shadow {
         let ready = actual.map(|handover| handover.target).filter(has_everything);
         probe!("a handover begins before its target has caught up", if begins && ready.is_none());
         let due = ready.filter(|id| begins || occasion.is_heartbeat || occasion.acknowledger() == Some(*id));
+        let due = due.filter(|id| !self.links.is_queued(step, *id, TIMEOUT_NOW));
         let mut asked = None;
         for (to, _) in step.sent().filter(|(_, body)| matches!(body, Body::TimeoutNow)) {
             asked = Some(to);

@@ -1,9 +1,9 @@
 //! A leader's term: heartbeats, resignation, commitment, membership changes and rounds for reads.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::transport::Lane;
 use consensusctl_core::{Configuration, Index, Input, NodeId, RequestId, Role, Time, VecMap, probe};
 
 use super::handover::Handover;
@@ -12,6 +12,7 @@ use super::{Shadow, Step};
 use crate::message::{AppendOutcome, Attempt, Body};
 use crate::simulated::quorums::is_quorum;
 use crate::storage::record::Entry;
+use crate::wire::FORWARD;
 
 /// What a server must know while it leads one term.
 #[derive(Debug, Default)]
@@ -23,6 +24,10 @@ pub(super) struct Tenure {
     pub(super) handover: Option<Handover>,
     /// When the next heartbeat is due.
     heartbeat: Time,
+    /// Until when the leader must stay without a quorum, because the leader was late.
+    grace: Time,
+    /// Whether the leader had no quorum at its last heartbeat.
+    lacks_quorum: bool,
     /// The requests in the uncommitted entries.
     uncommitted: BTreeSet<RequestId>,
     /// The newest `Forward` of each server.
@@ -65,6 +70,17 @@ impl Tenure {
         self.handover.map_or(self.heartbeat, |handover| handover.deadline.min(self.heartbeat))
     }
 
+    /// Gives the followers more time if the leader's heartbeat is late.
+    fn note_lateness(&mut self, step: &Step<'_>) {
+        let Some(grace) = step.grace(self.heartbeat) else { return };
+        if !self.lacks_quorum {
+            self.grace = self.grace.max(grace);
+        }
+        if let Some(handover) = &mut self.handover {
+            handover.postpone(grace);
+        }
+    }
+
     /// Whether a quorum agrees. `own` is the leader's own opinion.
     fn has_quorum(
         &self,
@@ -99,18 +115,21 @@ impl Shadow {
             let outcome = follower.on_response(self, step, body)?;
             Some((from, outcome))
         });
+        if !is_elected {
+            tenure.note_lateness(step);
+        }
         let occasion = Occasion {
             is_elected,
             is_heartbeat: !is_elected && step.fires(tenure.heartbeat),
             ends_handover: tenure.handover.take_if(|handover| step.fires(handover.deadline)).is_some(),
             answer,
         };
-        self.check_resignation(step, &tenure, occasion)?;
+        self.check_resignation(step, &mut tenure, occasion)?;
         if !leads {
             return Ok(());
         }
         if is_elected || occasion.is_heartbeat {
-            tenure.heartbeat = step.now + Duration::from_millis(step.options.heartbeat_interval_ms);
+            tenure.heartbeat = step.now + step.heartbeat_interval();
             require!(
                 self.disk.idle(step.now) < step.patience(),
                 "timers-are-punctual",
@@ -140,10 +159,19 @@ impl Shadow {
 
     /// Checks that a leader resigns in exactly two cases: the leader has lost its quorum, or a handover has failed
     /// while the leader has a stalled disk or no vote.
-    fn check_resignation(&self, step: &Step<'_>, tenure: &Tenure, occasion: Occasion) -> CheckResult {
+    fn check_resignation(&self, step: &Step<'_>, tenure: &mut Tenure, occasion: Occasion) -> CheckResult {
         let configuration = self.log.configuration();
-        let is_heard = |follower: &Follower| step.now < follower.heard + step.longest_timeout();
-        let is_alone = occasion.is_heartbeat && !tenure.has_quorum(configuration, true, is_heard);
+        let is_heard = |follower: &Follower| {
+            let forwarded = self.links.paths.to(follower.id).last_arriving(Lane::Request(FORWARD));
+            let credited = forwarded.unwrap_or_default().min(follower.heard + step.shortest_timeout());
+            step.now < follower.heard.max(credited) + step.longest_timeout()
+        };
+        if occasion.is_heartbeat {
+            // The leader checks its quorum before it appends a configuration.
+            let checked = &self.log.configurations_since(step.earlier.last)[0];
+            tenure.lacks_quorum = !tenure.has_quorum(checked, true, is_heard);
+        }
+        let is_alone = occasion.is_heartbeat && tenure.lacks_quorum && step.now >= tenure.grace;
         let must_go = occasion.ends_handover && (step.has_stalled_disk() || !self.votes_in(configuration));
         probe!("a handover fails, and the leader must go", if must_go);
         probe!(
@@ -303,6 +331,7 @@ impl Shadow {
                 tenure.reads.push((from, *attempt));
             }
         }
+        asks |= occasion.is_heartbeat && tenure.had_slow_disk;
         tenure.queued_reads += usize::from(asks);
         let earlier_round = tenure.round;
         for (to, body) in step.sent() {
@@ -329,8 +358,8 @@ impl Shadow {
         if tenure.round > earlier_round && !tenure.had_slow_disk && !self.is_reconfigured(step) {
             self.check_new_round(step, tenure.round)?;
         }
-        // A heartbeat shows the current round. The leader's own reads may still wait for a retry.
-        if occasion.is_heartbeat && !step.has_slow_disk() && !self.requests.has_reads() {
+        // A heartbeat shows the current round. The leader's own reads join a round with the heartbeat.
+        if occasion.is_heartbeat && !step.has_slow_disk() {
             tenure.had_slow_disk = false;
         }
         let has_reads = !tenure.reads.is_empty() || self.requests.has_reads();

@@ -24,6 +24,7 @@ mod election;
 mod follower;
 mod handover;
 mod leader;
+mod links;
 mod log;
 mod records;
 mod recovery;
@@ -39,6 +40,7 @@ use consensusctl_core::{Configuration, DataId, Index, Input, Lsn, NodeId, Protoc
 use election::ShadowElection;
 use follower::Receiving;
 use leader::Tenure;
+use links::ShadowLinks;
 use log::ShadowLog;
 use records::ShadowDisk;
 use requests::Requests;
@@ -81,6 +83,7 @@ pub(super) struct Shadow {
     taking: Option<Index>,
 
     disk: ShadowDisk,
+    links: ShadowLinks,
     election: ShadowElection,
     receiving: Option<Receiving>,
     requests: Requests,
@@ -100,6 +103,10 @@ impl Shadow {
 
     /// Judges the step in which `replica` has answered `stimulus` with `out`.
     pub(super) fn step(&mut self, stimulus: &Stimulus, replica: &Raft, out: &Out) -> CheckResult {
+        if self.role.is_none() {
+            // No input shows when the server has started.
+            self.election.heard = replica.server.election.last_heard;
+        }
         let earlier = Earlier {
             term: self.term,
             role: self.role.replace(replica.role()).unwrap_or(Role::Follower),
@@ -110,6 +117,7 @@ impl Shadow {
             pressure: self.disk.pressure,
         };
         self.note_report(stimulus);
+        self.links.note(stimulus.now, &stimulus.input);
         let Stimulus { now, request_timeout, options, input } = stimulus;
         let step = Step {
             now: *now,
@@ -134,6 +142,7 @@ impl Shadow {
         self.apply_committed(step)?;
         self.check_bookkeeping(step.replica)?;
         self.check_append_response(step, outcome)?;
+        self.check_link_answer(step)?;
         self.check_election(step, has_voted)?;
         self.check_sent_entries(step)?;
         self.check_requests(step)?;

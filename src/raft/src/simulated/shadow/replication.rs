@@ -12,6 +12,7 @@ use super::leader::Occasion;
 use super::sending::Sending;
 use super::{Shadow, Step};
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome};
+use crate::server::resend::SMALL_BYTES;
 use crate::storage::record::Record;
 
 /// What a leader has sent to one follower in its term, and what the follower has answered.
@@ -102,7 +103,7 @@ impl Follower {
     }
 
     /// Notes a message of the follower. Returns the outcome of a response to entries, unless the response comes from
-    /// an earlier data directory.
+    /// an earlier data directory or is only a sign of life.
     pub(super) fn on_response(
         &mut self,
         leader: &Shadow,
@@ -124,6 +125,7 @@ impl Follower {
                 match response.outcome {
                     AppendOutcome::Matched(index) => self.on_matched(leader, index),
                     AppendOutcome::Conflict { .. } => self.is_in_step = false,
+                    AppendOutcome::Receiving => return None,
                     AppendOutcome::Full => {
                         self.is_in_step = false;
                         self.is_full = true;
@@ -186,7 +188,9 @@ impl Follower {
         if self.is_in_step
             && (outcome.is_some() || last > step.earlier.last || !step.out.committed.is_empty())
         {
-            let sent = self.position.max(self.matched);
+            // A large probe stays in flight, although the heartbeats after the probe ask about an earlier position.
+            let large = self.unanswered.back().filter(|(_, bytes)| *bytes > SMALL_BYTES);
+            let sent = self.position.max(self.matched).max(large.map_or(Index::ZERO, |(end, _)| *end));
             require!(
                 sent >= last || self.is_reading || !self.has_room(step),
                 "entries-move-on",

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 
 use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::transport::ResendTimer;
 use consensusctl_core::{
     Input, MembershipChange, Pressure, ReadId, RejectReason, Rejection, RequestId, Role, Time, probe,
 };
 
 use super::{Shadow, Step};
 use crate::message::{Attempt, Body};
+use crate::server::backlog::MIN_LIMIT;
+use crate::server::resend::{Resent, SMALL_BYTES};
 use crate::storage::record::{Entry, proposal_size};
 
 /// The requests that a server has neither answered nor rejected. Ids grow with time, so the oldest request is first.
@@ -29,14 +32,17 @@ struct PendingProposal {
     is_membership_change: bool,
     /// How many times the server has forwarded the proposal or written the proposal to its log.
     copies: u32,
-    forwarded: Option<Time>,
+    /// The timer of the last copy for the current leader.
+    timer: Option<ResendTimer>,
 }
 
 #[derive(Debug)]
 struct PendingRead {
     deadline: Time,
-    /// The open request to the current leader, and when the request was sent.
-    asked: Option<(Attempt, Time)>,
+    /// The open request to the current leader.
+    asked: Option<Attempt>,
+    /// The timer of the last request to the current leader.
+    timer: Option<ResendTimer>,
 }
 
 /// Why a server must pass requests to its leader in a step, other than because the requests are new.
@@ -44,6 +50,14 @@ struct PendingRead {
 enum Resend {
     NewLeader,
     Retry,
+}
+
+/// Starts the timer of a request that is sent, with backoff if the request is a copy.
+fn note_sent(timer: &mut Option<ResendTimer>, now: Time) {
+    match timer {
+        Some(timer) => timer.back_off(now),
+        None => *timer = Some(ResendTimer::start(now)),
+    }
 }
 
 impl Requests {
@@ -86,14 +100,14 @@ impl Requests {
                             bytes,
                             is_membership_change,
                             copies: 0,
-                            forwarded: None,
+                            timer: None,
                         },
                     );
                 }
             }
-            Input::Read(ids) => self
-                .reads
-                .extend(ids.iter().map(|id| (*id, PendingRead { deadline: deadline(), asked: None }))),
+            Input::Read(ids) => self.reads.extend(
+                ids.iter().map(|id| (*id, PendingRead { deadline: deadline(), asked: None, timer: None })),
+            ),
             _ => {}
         }
     }
@@ -134,10 +148,12 @@ impl Shadow {
     }
 
     fn check_proposals(&mut self, step: &Step<'_>, resend: Option<Resend>) -> CheckResult {
-        let is_due = |pending: &PendingProposal| {
-            resend == Some(Resend::NewLeader)
-                || pending.forwarded.is_none_or(|at| step.fires(at + step.patience()))
-        };
+        if resend == Some(Resend::NewLeader) {
+            self.requests.proposals.values_mut().for_each(|pending| pending.timer = None);
+        }
+        let leader = self.election.leader;
+        let is_lost = |timer| leader.is_some_and(|to| self.links.is_lost(step, Resent::Forward, to, timer));
+        let is_due = |pending: &PendingProposal| pending.timer.is_none_or(is_lost);
         for (to, body) in step.sent() {
             let Body::Forward(forward) = body else { continue };
             let bytes: usize = forward.proposals.iter().map(proposal_size).sum();
@@ -156,7 +172,7 @@ impl Shadow {
                 );
                 if let Some(pending) = pending {
                     pending.copies += 1;
-                    pending.forwarded = Some(step.now);
+                    note_sent(&mut pending.timer, step.now);
                 }
             }
         }
@@ -176,11 +192,10 @@ impl Shadow {
         for id in committed.chain(step.out.rejected.iter().map(|(id, _)| *id)) {
             self.requests.remove(id);
         }
-        let is_left = |pending: &PendingProposal| is_due(pending) && pending.forwarded != Some(step.now);
         let proposals = &self.requests.proposals;
         let leaves_some = match step.input {
-            Input::Propose(new) => new.iter().filter_map(|proposal| proposals.get(&proposal.id)).any(is_left),
-            _ => resend.is_some() && proposals.values().any(is_left),
+            Input::Propose(new) => new.iter().filter_map(|proposal| proposals.get(&proposal.id)).any(is_due),
+            _ => resend.is_some() && proposals.values().any(is_due),
         };
         require!(
             !leaves_some || !self.can_reach_leader(step),
@@ -203,6 +218,7 @@ impl Shadow {
                 self.requests.proposals.len() > step.options.max_pending_requests
                     || self.requests.bytes > step.options.max_pending_bytes
                     || (step.earlier.role == Role::Leader && self.memory >= step.options.max_log_bytes)
+                    || (pending.bytes > SMALL_BYTES && self.may_be_congested(step))
             }
             RejectReason::TooLarge => pending.bytes > step.options.max_request_bytes,
             RejectReason::StorageSlow => self.disk.pressure == Pressure::Slow,
@@ -211,6 +227,14 @@ impl Shadow {
             RejectReason::Stopping => false,
         };
         has_reason && (!rejection.never_executed || pending.copies == 0)
+    }
+
+    /// Whether a link has recently been slow, and more bytes wait to be committed than the lowest limit allows.
+    fn may_be_congested(&self, step: &Step<'_>) -> bool {
+        let leads = step.earlier.role == Role::Leader;
+        let uncommitted = if leads { self.log.bytes(self.commit, self.log.last_index()) } else { 0 };
+        self.links.congested.is_some_and(|at| step.now < at + step.request_timeout)
+            && uncommitted.max(self.requests.bytes) >= MIN_LIMIT
     }
 
     /// Checks that a follower asks its leader for each read, and serves the read with the answer to that request.
@@ -222,7 +246,7 @@ impl Shadow {
             _ => None,
         };
         let point_of = |read: &PendingRead| {
-            let (attempt, _) = read.asked?;
+            let attempt = read.asked?;
             response.filter(|response| response.attempt == attempt).map(|response| response.index)
         };
         let leads = step.earlier.role == Role::Leader || step.replica.role() == Role::Leader;
@@ -258,18 +282,24 @@ impl Shadow {
             return Ok(());
         }
         let request = step.sent().find_map(|(to, body)| match body {
-            Body::ReadIndex(attempt) if self.election.leader == Some(to) => Some((*attempt, step.now)),
+            Body::ReadIndex(attempt) if self.election.leader == Some(to) => Some(*attempt),
             _ => None,
         });
+        let leader = self.election.leader;
+        let is_lost = |timer| leader.is_some_and(|to| self.links.is_lost(step, Resent::ReadIndex, to, timer));
         for (id, read) in reads {
-            let void = read
-                .asked
-                .take_if(|(_, at)| resend == Some(Resend::NewLeader) || step.fires(*at + step.patience()));
+            if resend == Some(Resend::NewLeader) {
+                read.timer = None;
+            }
+            let void = read.asked.take_if(|_| read.timer.is_none_or(is_lost));
             probe!(
                 "a forwarded read outlives its leader",
                 if void.is_some() && resend == Some(Resend::NewLeader)
             );
-            read.asked = read.asked.or(request);
+            if read.asked.is_none() && request.is_some() {
+                read.asked = request;
+                note_sent(&mut read.timer, step.now);
+            }
             require!(
                 read.asked.is_some() || !must_ask,
                 "reads-move-on",

@@ -1,12 +1,14 @@
 //! The snapshots that a leader sends: only when needed, in order, and from where the follower has got to (§7).
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::{Index, Input, PieceRequest, SnapshotPiece, Time, probe};
+use consensusctl_core::transport::ResendTimer;
+use consensusctl_core::{Index, Input, NodeId, PieceRequest, SnapshotPiece, Time, probe};
 
 use super::leader::Occasion;
 use super::replication::Follower;
 use super::{Shadow, Step};
 use crate::message::{Body, InstallOutcome};
+use crate::server::resend::Resent;
 
 /// How many retries in a row must fail before a leader gives up a partly sent snapshot.
 pub(super) const RETRIES: u32 = 3;
@@ -22,8 +24,8 @@ pub(super) struct Sending {
     next: u32,
     /// The number of pieces that are being read.
     reading: u32,
-    /// When the transfer began, advanced, failed or was retried.
-    since: Time,
+    /// Runs since the transfer began, advanced, failed or was retried.
+    timer: ResendTimer,
     /// When the disk last delivered a piece.
     read_at: Time,
     retries: u32,
@@ -41,7 +43,7 @@ impl Sending {
             }
             InstallOutcome::Next(stored) if self.confirmed < stored && stored <= self.next => {
                 self.confirmed = stored;
-                self.since = now;
+                self.timer.on_progress(now);
                 self.retries = 0;
             }
             InstallOutcome::Next(_) => {}
@@ -49,7 +51,7 @@ impl Sending {
                 self.confirmed = 0;
                 // No piece is due until the next retry.
                 self.next = self.pieces;
-                self.since = now;
+                self.timer = ResendTimer::start(now);
             }
             InstallOutcome::Done => self.is_over = true,
         }
@@ -84,13 +86,14 @@ impl Sending {
         Ok(())
     }
 
-    fn is_overdue(&self, step: &Step<'_>) -> bool {
-        self.reading == 0 && step.fires(self.since + step.patience())
+    fn is_overdue(&self, leader: &Shadow, step: &Step<'_>, to: NodeId) -> bool {
+        self.reading == 0 && leader.links.is_lost(step, Resent::Piece, to, self.timer)
     }
 
     /// Whether a newer snapshot is better for the follower than the rest of this snapshot.
-    fn should_give_way(&self, step: &Step<'_>) -> bool {
-        self.is_over || (self.is_overdue(step) && (self.confirmed == 0 || self.retries >= RETRIES))
+    fn should_give_way(&self, leader: &Shadow, step: &Step<'_>, to: NodeId) -> bool {
+        self.is_over
+            || (self.is_overdue(leader, step, to) && (self.confirmed == 0 || self.retries >= RETRIES))
     }
 
     fn has_room(&self, step: &Step<'_>) -> bool {
@@ -119,7 +122,7 @@ impl Follower {
         let Some(sending) = &self.sending else { return Ok(()) };
         let needs_retry = occasion.is_heartbeat
             && self.is_active(step)
-            && sending.is_overdue(step)
+            && sending.is_overdue(leader, step, id)
             && step.fires(sending.read_at + step.patience());
         require!(
             !sending.is_over && !sending.has_room(step) && !needs_retry,
@@ -136,8 +139,9 @@ impl Follower {
         request: &PieceRequest,
     ) -> CheckResult {
         let id = self.id;
-        let former =
-            self.sending.take_if(|sending| leader.snapshot > sending.index && sending.should_give_way(step));
+        let former = self
+            .sending
+            .take_if(|sending| leader.snapshot > sending.index && sending.should_give_way(leader, step, id));
         probe!("a leader starts over with a newer snapshot", if former.is_some());
         if self.sending.is_none() {
             let needed = step.next_index(id).unwrap_or_default().max(self.matched.next());
@@ -152,13 +156,13 @@ impl Follower {
         let sending = self.sending.get_or_insert_with(|| Sending {
             index: leader.snapshot,
             pieces: leader.snapshot_pieces,
-            since: step.now,
+            timer: ResendTimer::start(step.now),
             ..Sending::default()
         });
-        if sending.is_overdue(step) {
+        if sending.is_overdue(leader, step, id) {
             probe!("a leader resumes a partly sent snapshot", if sending.confirmed > 0);
             sending.next = sending.confirmed;
-            sending.since = step.now;
+            sending.timer.back_off(step.now);
             sending.retries += 1;
         }
         require!(

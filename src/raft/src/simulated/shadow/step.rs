@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{Index, Input, NodeId, Pressure, Role, Time};
 
 use crate::message::{Body, Message};
 use crate::options::Options;
 use crate::server::{Out, Raft};
 use crate::storage::record::{Entry, Record, Term};
+use crate::wire::{APPEND_ENTRIES, INSTALL_SNAPSHOT};
 
 /// An input, with the clock and the settings of the server that handles the input.
 #[derive(Debug)]
@@ -50,6 +52,13 @@ impl Step<'_> {
         let Input::Message { from, message } = self.input else { return None };
         let Message { term, body } = message.get();
         (self.earlier.term..=self.replica.term()).contains(term).then_some((*from, body))
+    }
+
+    /// The sender and the number of the lane, if a server that does not lead gets a part of a leader's message.
+    pub(super) fn arriving(&self) -> Option<(NodeId, usize)> {
+        let Input::Link { peer, event: LinkEvent::Arriving { lane, .. } } = self.input else { return None };
+        let is_from_leader = matches!(lane, Lane::Request(APPEND_ENTRIES | INSTALL_SNAPSHOT));
+        (is_from_leader && self.earlier.role != Role::Leader).then_some((*peer, lane.number()))
     }
 
     /// The receiver and the content of each message that the server has created.
@@ -100,6 +109,16 @@ impl Step<'_> {
         self.disk_lag >= self.longest_timeout()
     }
 
+    /// Until when the server must blame no peer, if a timer that was set for `due` fires late in this step.
+    pub(super) fn grace(&self, due: Time) -> Option<Time> {
+        let is_late = self.fires(due) && self.now > due + self.heartbeat_interval();
+        is_late.then(|| self.now + self.now.since(due).min(self.shortest_timeout()))
+    }
+
+    pub(super) fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.options.heartbeat_interval_ms)
+    }
+
     pub(super) fn shortest_timeout(&self) -> Duration {
         Duration::from_millis(self.options.election_timeout_min_ms)
     }
@@ -108,7 +127,7 @@ impl Step<'_> {
         Duration::from_millis(self.options.election_timeout_max_ms)
     }
 
-    /// How long a request stays unanswered before it is repeated.
+    /// How long a request at least stays unanswered before it is repeated.
     pub(super) fn patience(&self) -> Duration {
         2 * self.longest_timeout()
     }
