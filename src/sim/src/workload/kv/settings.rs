@@ -21,8 +21,8 @@ const MEMORY_STEP: u64 = 8000;
 /// A size of memory in bytes whose default quota no run reaches. The quota is still so small that members vote at once.
 const AMPLE_MEMORY: u64 = 1 << 30;
 
-/// The size of a large value, in bytes. A transaction with one such value fits into the 4 KiB that simulated nodes allow
-/// for a request. On the narrowest uplink, the copies for two peers take half a second.
+/// The size of a large value, in bytes. A transaction with one such value fits into the 4 KiB that simulated nodes
+/// allow for a request. On the narrowest uplink, the copies for two peers take half a second.
 pub(super) const LARGE_VALUE_BYTES: usize = 2500;
 
 /// How often the clients of a scenario about performance send each kind of request, as weights. None of these requests
