@@ -2,8 +2,8 @@
 //! Accepts an answer once f + 1 replicas have given it, because one of them is honest.
 //!
 //! The same state machine is used in programs that connect to all replicas, and in each replica for its own callers. In
-//! a replica, the caller must deliver the messages from the replica to itself. A replica's callers trust that replica, so
-//! its client also accepts the replica's own results, and follows the replica's view.
+//! a replica, the caller must deliver the messages from the replica to itself. A replica's callers trust that replica,
+//! so its client also accepts the replica's own results, and follows the replica's view.
 //!
 //! # Invariants
 //!
@@ -22,7 +22,7 @@
 //!   waiting. Replies are compared command by command, because replicas may group the results differently.
 //! - The client sends a request to all replicas if it does not know the view yet, and once in a while, so that the
 //!   backups can judge the primary. So does a client that the primary ignores (see `audience`).
-//! - A large request goes only to the primary (unlike TOCS §5.1.5). Its retry waits while a transfer explains the delay.
+//! - A large request goes only to the primary (unlike TOCS §5.1.5). Its retry waits while a transfer is under way.
 //! - The client's timer follows the latency, and the bytes that it sends and repeats are limited (see `congestion`).
 //! - If f + 1 replicas contradict an answer, the client sends it to the replicas, which would not learn of it otherwise
 //!   (see `observers::dispute`).

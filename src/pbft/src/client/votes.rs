@@ -62,8 +62,8 @@ impl Votes {
         self.0.contains_key(&replica)
     }
 
-    /// The replicas whose answer contradicts the answer of `weak` others, with their REPLYs if these are kept. A replica
-    /// that has forgotten the answer does not contradict it.
+    /// The replicas whose answer contradicts the answer of `weak` others, with their REPLYs if these are kept.
+    /// A replica that has forgotten the answer does not contradict it.
     pub(super) fn dissenters(&self, weak: usize) -> impl Iterator<Item = (NodeId, Option<&Signed<Reply>>)> {
         let answers = || self.0.iter().filter(|(_, vote)| matches!(vote.result, ResultSummary::Known(_)));
         let is_backed = move |result| answers().filter(|(_, vote)| vote.result == result).count() >= weak;

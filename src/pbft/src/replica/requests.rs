@@ -211,20 +211,19 @@ impl Replica {
     /// Whether the first relay of a large request can wait, because an arriving proposal may contain the request.
     ///
     /// The wait ends when half of the request timer is left, so that the primary is not blamed for a request that it
-    /// lacks. The primary of the previous view never waits, because it may have the only copy.
+    /// lacks. The previous primary never waits, because it may have the only copy.
     fn may_hold_relay(&self, route: &Route<'_>) -> bool {
-        let soon = self.ctx.now + self.request_timeout() / 2;
+        let soon = self.ctx.now + self.adapted_timeout() / 2;
         !self.was_primary()
             && route.was_busy_within(self.ctx.options.status_interval())
             && self.request_deadline().is_none_or(|deadline| deadline > soon)
     }
 
-    /// Whether this replica was the primary of the view that it is leaving, or of the view before the current one.
+    /// Whether this replica may have been the previous primary. A handover skips up to f views.
     fn was_primary(&self) -> bool {
-        let installed = self.views.installed_view();
-        let previous =
-            if self.views.is_active() && installed.number() > 0 { View(installed.0 - 1) } else { installed };
-        self.ctx.quorum.primary(previous) == self.ctx.id
+        let view = self.view();
+        let mut distances = (1..=view.number()).take(self.ctx.quorum.weak());
+        distances.any(|distance| self.ctx.quorum.primary(View(view.0 - distance)) == self.ctx.id)
     }
 
     /// Sends a new primary the requests of this node's client and the waiting requests. It may not know any of them.
