@@ -166,8 +166,8 @@ pub fn drop_removed_options(
 ) -> Result<(), InvalidOption> {
     for option in removed {
         let Some(value) = section.remove(option.name) else { continue };
-        let is_harmless = value.as_str().is_some_and(|value| option.harmless_values.contains(&value));
-        if !is_harmless {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        if !option.harmless_values.contains(&text.as_str()) {
             return Err(option.refusal());
         }
     }

@@ -66,7 +66,7 @@ impl TransferMeter {
         match event {
             LinkEvent::Arriving { .. } => transfers.arriving.mark(now),
             LinkEvent::Queued { .. } if now.since(transfers.heard) < RESPONSIVE_PERIOD => {
-                transfers.queued.mark(now)
+                transfers.queued.mark(now);
             }
             LinkEvent::Queued { .. } | LinkEvent::RoundTrip(_) => {}
         }

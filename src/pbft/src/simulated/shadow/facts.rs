@@ -58,6 +58,7 @@ pub(super) struct PeerReport {
 
 /// What all checks know about a replica.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub(super) struct Facts {
     pub(super) id: NodeId,
     pub(super) options: Options,

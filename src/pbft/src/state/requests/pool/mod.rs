@@ -380,6 +380,11 @@ impl Pool {
         self.ordered.contains_key(name) || self.executing.contains_key(name)
     }
 
+    /// Whether the oldest waiting request is in a slot of this view.
+    pub(crate) fn oldest_has_slot(&self) -> bool {
+        self.timed.values().next().is_some_and(|name| self.has_slot(name))
+    }
+
     /// Whether any request is in a slot of this view that has not been handed to the store.
     pub(crate) fn has_open_slot(&self) -> bool {
         !self.ordered.is_empty()
