@@ -1,5 +1,9 @@
 //! The numbers of the RPCs that carry the messages: their positions in `Wire::LANES`.
 
+use consensusctl_core::transport::Lane;
+
+use super::kinds::Message;
+
 pub(crate) const REQUEST: usize = 0;
 pub(crate) const PRE_PREPARE: usize = 1;
 pub(crate) const PREPARE: usize = 2;
@@ -14,3 +18,32 @@ pub(crate) const FETCH_STATE: usize = 10;
 pub(crate) const EVIDENCE: usize = 11;
 pub(crate) const MEMBERS: usize = 12;
 pub(crate) const READ: usize = 13;
+
+/// A lane that carries nothing, for the timers of messages that have no answer of any length.
+pub(crate) const NO_ANSWER: Lane = Lane::Response(STATUS);
+
+/// The lane that carries `message`.
+pub(crate) fn of(message: &Message) -> Lane {
+    match message {
+        Message::Request(_) => Lane::Request(REQUEST),
+        Message::PrePrepare { .. } => Lane::Request(PRE_PREPARE),
+        Message::Prepare(_) => Lane::Request(PREPARE),
+        Message::Commit(_) => Lane::Request(COMMIT),
+        Message::Reply(_) => Lane::Response(REPLY),
+        Message::Disputed(_) => Lane::Request(REPLY),
+        Message::Checkpoint(_) => Lane::Request(CHECKPOINT),
+        Message::Stable(_) => Lane::Response(CHECKPOINT),
+        Message::ViewChange(_) => Lane::Request(VIEW_CHANGE),
+        Message::NewView(_) => Lane::Request(NEW_VIEW),
+        Message::Status(_) => Lane::Request(STATUS),
+        Message::FetchBatch(_) => Lane::Request(FETCH_BATCH),
+        Message::Batch { .. } => Lane::Response(FETCH_BATCH),
+        Message::FetchState(_) => Lane::Request(FETCH_STATE),
+        Message::State(_) => Lane::Response(FETCH_STATE),
+        Message::Evidence(_) => Lane::Request(EVIDENCE),
+        Message::FetchMembers(_) | Message::Successors(_) => Lane::Request(MEMBERS),
+        Message::Members(_) => Lane::Response(MEMBERS),
+        Message::Read(_) => Lane::Request(READ),
+        Message::ReadReport(_) => Lane::Response(READ),
+    }
+}

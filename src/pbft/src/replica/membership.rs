@@ -28,6 +28,7 @@ use crate::message::{
     ConfigurationCertificate, FetchMembers, Message, Sequence, Stable, Status, View, config_certificate_size,
 };
 use crate::state::context::{Handled, Out};
+use crate::state::repeats::{Answer, Repeats};
 
 /// The approximate size limit for the membership changes in one message, in bytes.
 ///
@@ -72,6 +73,7 @@ impl Replica {
         self.ctx.patience.on_progress();
         self.detector.reconfigure(after);
         self.reads.reconfigure(self.ctx.now);
+        self.repeats = Repeats::default();
         // The former members introduce themselves to the new ones.
         for id in new.into_iter().filter(|_| former.quorum.contains(self.ctx.id)) {
             self.introduce_members(id, Index::ZERO, out);
@@ -95,11 +97,9 @@ impl Replica {
         out: &mut Out,
     ) -> Handled {
         if successors.is_empty() {
-            let pause = self.ctx.options.status_interval();
-            if self.asked_members.is_none_or(|asked| self.ctx.now.since(asked) >= pause) {
-                self.asked_members = Some(self.ctx.now);
-                let fetch = FetchMembers { after: self.ctx.configuration.index.into() };
-                self.ctx.send(from, Message::FetchMembers(fetch), Lsn::ZERO, out);
+            let fetch = Message::FetchMembers(FetchMembers { after: self.ctx.configuration.index.into() });
+            if self.repeats.admits(from, &fetch, &self.ctx) {
+                self.ctx.send(from, fetch, Lsn::ZERO, out);
             }
             return Ok(());
         }
@@ -122,6 +122,7 @@ impl Replica {
         if later.is_empty() {
             return Err("there are no later members");
         }
+        self.repeats.begin_answer(from, Answer::MembersAfter(fetch.after), &self.ctx)?;
         self.ctx.send(from, Message::Members(later), self.views.lsn(), out);
         Ok(())
     }
@@ -156,10 +157,12 @@ impl Replica {
     /// Sends the history of membership changes to each member that this replica has never heard from.
     ///
     /// This replica has to make the first contact, because a new member may not know any other member yet.
-    pub(super) fn invite_silent_members(&self, out: &mut Out) {
+    pub(super) fn invite_silent_members(&mut self, out: &mut Out) {
         if self.ctx.configuration.index > Index::ZERO && !self.ctx.is_recovering() {
+            let first = out.messages.len();
             let silent = self.peers.all().filter(|(_, status, _)| status.is_none());
             silent.for_each(|(id, ..)| self.introduce_members(id, Index::ZERO, out));
+            self.repeats.withhold_copies(first, &self.ctx, out);
         }
     }
 }

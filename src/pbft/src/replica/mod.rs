@@ -33,6 +33,7 @@ use crate::state::observers::{Disputes, Pace, Suspicions, Symptom};
 use crate::state::ordering::Ordering;
 use crate::state::peers::Peers;
 use crate::state::reads::Reads;
+use crate::state::repeats::Repeats;
 use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
 use crate::state::views::{Turn, Views};
@@ -59,8 +60,7 @@ pub(crate) struct Replica {
     suspicions: Suspicions,
     disputes: Disputes,
     detector: Detector,
-    /// When this replica last asked a peer for newer cluster configurations.
-    asked_members: Option<Time>,
+    repeats: Repeats,
 }
 
 impl Replica {
@@ -145,7 +145,7 @@ impl Replica {
             Message::NewView(new_view) => self.on_new_view(new_view, out)?,
             Message::Status(status) => self.on_status(from, status.body, out),
             Message::FetchBatch(fetch) => self.on_fetch_batch(from, fetch, out)?,
-            Message::Batch { sequence, batch } => self.on_batch(sequence, batch, out)?,
+            Message::Batch { sequence, batch } => self.on_batch(from, sequence, batch, out)?,
             Message::FetchState(fetch) => self.on_fetch_state(from, fetch, out)?,
             Message::State(state) => self.on_state(from, state, out)?,
             Message::Disputed(reply) => self.on_disputed(&reply.body, out)?,
@@ -222,7 +222,8 @@ impl Replica {
                 .or(self.views.deadline())
                 .filter(|_| !self.ctx.patience.awaits_transfer()),
             self.proposal_deadline(),
-            self.transfer.deadline(),
+            self.transfer.deadline(&self.ctx),
+            self.ordering.fetch_deadline(),
             Some(self.peers.status_due()),
         ];
         Time::earliest(&timers)

@@ -9,6 +9,7 @@ use crate::message::{Batch, Commit, FetchBatch, PrePrepare, Prepare, Sequence, S
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
 use crate::state::patience::transfer_time;
+use crate::state::repeats::Answer;
 
 impl Replica {
     /// Proposes the waiting requests, if this replica is the primary: in as many slots as may be in flight, each as
@@ -55,8 +56,15 @@ impl Replica {
     }
 
     /// Handles a batch that this replica requested.
-    pub(super) fn on_batch(&mut self, sequence: Sequence, batch: Batch, out: &mut Out) -> Handled {
-        let accepted = self.ordering.on_batch(sequence, batch, &self.position(), &mut self.ctx, out)?;
+    pub(super) fn on_batch(
+        &mut self,
+        from: NodeId,
+        sequence: Sequence,
+        batch: Batch,
+        out: &mut Out,
+    ) -> Handled {
+        let accepted =
+            self.ordering.on_batch(from, (sequence, batch), &self.position(), &mut self.ctx, out)?;
         probe!("a replica has fetched a batch");
         self.note_accepted(accepted);
         Ok(())
@@ -68,6 +76,7 @@ impl Replica {
             return Ok(());
         }
         self.peers.count_batch(from)?;
+        self.repeats.begin_answer(from, Answer::Batch(fetch.sequence), &self.ctx)?;
         self.ordering.on_fetch_batch(from, fetch, &self.ctx, out).or_else(|why| {
             let record = self.ctx.disk.archive.get(fetch.sequence).and_then(|slot| slot.batch);
             self.read_records(

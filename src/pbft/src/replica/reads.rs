@@ -52,10 +52,15 @@ impl Replica {
         let now = self.ctx.now;
         let quorum = self.ctx.quorum.quorum();
         if let Some(round) = self.reads.ask(now, quorum) {
+            let read = Message::Read(round);
+            let mut has_asked = self.ctx.quorum.n() == 1;
             for voter in self.ctx.others().filter(|id| self.ctx.quorum.contains(*id)) {
-                self.ctx.send(voter, Message::Read(round), Lsn::ZERO, out);
+                if self.repeats.admits(voter, &read, &self.ctx) {
+                    self.ctx.send(voter, read.clone(), Lsn::ZERO, out);
+                    has_asked = true;
+                }
             }
-            if self.ctx.is_voter() {
+            if has_asked && self.ctx.is_voter() {
                 self.reads.on_report(self.ctx.id, round, self.last_prepared());
             }
         }

@@ -25,6 +25,7 @@ use crate::state::ordering::{Accepted, Ordering, Slot, committed};
 use crate::state::peers::Peers;
 use crate::state::reads::Reads;
 use crate::state::record::Record;
+use crate::state::repeats::Repeats;
 use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
 use crate::state::views::{Turn, Views};
@@ -252,7 +253,7 @@ impl Replica {
             peers: Peers::new(&ctx),
             client: client(setup, &ctx),
             reads: Reads::new(setup.incarnation, setup.options.status_interval(), setup.request_timeout),
-            asked_members: None,
+            repeats: Repeats::default(),
             ctx,
             views,
             ordering,

@@ -4,12 +4,14 @@
 //! be lost without harm, and no replica has to remember who received what. The reports also show a replica which others
 //! it can hear.
 
+use consensusctl_core::transport::Lane;
 use consensusctl_core::{Decode as _, Lsn, NodeId, Pressure, ReadRecords, RecordRequest, probe};
 
 use super::Replica;
-use crate::message::{Message, Sequence, Status};
+use crate::message::{Message, Sequence, Status, lanes};
 use crate::state::context::{Handled, Out};
 use crate::state::record::Record;
+use crate::state::slot_help::{OwnProgress, Slots};
 
 impl Replica {
     pub(super) fn on_status_timer(&mut self, out: &mut Out) {
@@ -17,15 +19,17 @@ impl Replica {
             return;
         }
         self.recount(out);
-        self.broadcast_status(out);
+        let mut excused = self.peers.catching_up(self.ctx.now);
+        excused.extend(self.peers.own_helper(self.views.view(), &self.ctx));
+        self.repeat_status(out);
         self.invite_silent_members(out);
         // A primary should detect a disk that stalls while there is nothing to order, before the first request does.
         out.probe |=
             self.is_primary() && self.ctx.disk.probe(self.ctx.now, self.ctx.options.view_change_timer());
         let is_behind = self.peers.is_behind(self.ordering.executed(), &self.ctx);
-        self.suspicions.judge_traffic(self.ctx.now, &self.peers.catching_up(self.ctx.now), is_behind);
+        self.suspicions.judge_traffic(self.ctx.now, &excused, is_behind);
         self.accept_early(out);
-        self.ordering.fetch_again(&self.position(), &self.ctx, out);
+        self.repeats.forget_old(&self.ctx);
         self.consider_transfer(out);
         self.relay_neglected(out);
         self.trim_log(out);
@@ -61,18 +65,25 @@ impl Replica {
         }
     }
 
-    /// Asks a peer for more slots if this replica is far behind and has executed all that it was sent.
+    /// Sends the periodic STATUS to each peer for which no earlier STATUS is still queued.
+    fn repeat_status(&mut self, out: &mut Out) {
+        let Some(status) = self.report() else { return };
+        for peer in self.ctx.others().filter(|peer| !self.ctx.is_queued(*peer, Lane::Request(lanes::STATUS)))
+        {
+            self.ctx.send(peer, status.clone(), Lsn::ZERO, out);
+        }
+    }
+
+    /// Asks for missing batches. Also asks for more slots if this replica is far behind and has used all that it got.
     ///
     /// Without this request, the replica would get more slots only after its next periodic STATUS, and would catch up
     /// much more slowly.
     pub(super) fn ask_for_more(&mut self, out: &mut Out) {
         let executed = self.ordering.executed();
-        if executed < self.checkpoints.low_water_mark()
-            && let Some(peer) = self.peers.next_to_ask(executed, &self.ctx)
-            && let Some(status) = self.report()
-        {
-            self.ctx.send(peer, status, Lsn::ZERO, out);
+        if executed < self.checkpoints.low_water_mark() && self.peers.has_used_help(executed, &self.ctx) {
+            self.broadcast_status(out);
         }
+        self.ordering.fetch_missing(self.transfer.fetching(), &self.peers, &self.position(), &self.ctx, out);
     }
 
     /// Creates this replica's signed STATUS message, and records it as sent.
@@ -102,18 +113,26 @@ impl Replica {
         if status.replica != from {
             return;
         }
+        let first_proof = out.messages.len();
         self.help_with_members(&status, out);
         let at = self.position();
         self.views.note_status(&status, &self.ctx);
-        let progress = (at.low_water_mark, self.ordering.executed());
-        let Some(help) = self.peers.on_status(status, progress, &self.ctx) else { return };
-        if help.everything {
+        let executed = self.ordering.executed();
+        let known = self.slots().last_key_value().map_or(executed, |(last, _)| executed.max(*last));
+        let own = OwnProgress { stable: at.low_water_mark, executed, known };
+        let help = self.peers.on_status(status, own, &self.ctx);
+        if help.proofs {
             self.views.help(&status, &self.ctx, out);
             self.help_with_evidence(from, status.view, out);
             self.checkpoints.help(&status, &self.ctx, out);
         }
-        let archived = self.help_from_log(&status, help.slots, out);
-        self.ordering.help(&status, help.slots - archived, &at, &self.ctx, out);
+        self.repeats.withhold_copies(first_proof, &self.ctx, out);
+        if let Some(Slots { after, count }) = help.slots {
+            // The slots up to `after` are under way.
+            let expected = Status { committed: after, ..status };
+            let archived = self.help_from_log(&expected, count, out);
+            self.ordering.help(&expected, count - archived, &at, &self.ctx, out);
+        }
     }
 }
 
@@ -133,7 +152,7 @@ impl Replica {
             .collect();
         let count = records.len();
         if count > 0 {
-            // If too many reads are in progress, the next STATUS leads to another attempt.
+            // If too many reads are in progress, a later STATUS leads to another attempt.
             let _ = self.read_records(status.replica, records, out);
         }
         count

@@ -142,14 +142,14 @@ fn peers_with_former_members_are_told_about_the_change_and_do_not_count_for_read
 }
 
 #[test]
-fn announced_members_are_requested_once_in_an_interval() {
+fn announced_members_are_requested_from_each_announcer_with_backoff() {
     let mut replica = recover(2, Vec::new());
     let out = &mut Out::default();
-    for (now, from) in [(0, 1), (99, 3), (100, 4)] {
+    for (now, from) in [(0, 1), (49, 1), (49, 3), (50, 1), (149, 1)] {
         replica.ctx.now = at(now);
         replica.on_successors(NodeId(from), Vec::new(), out).unwrap();
     }
-    assert_eq!(receivers(out), [1, 4]);
+    assert_eq!(receivers(out), [1, 3, 1]);
 }
 
 #[test]

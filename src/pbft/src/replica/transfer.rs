@@ -9,6 +9,7 @@ use super::Replica;
 use crate::message::{FetchState, Message, Sequence, State};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
+use crate::state::repeats::Answer;
 use crate::state::transfer::{Next, Refusal, Situation};
 
 impl Replica {
@@ -18,6 +19,7 @@ impl Replica {
             stable: self.checkpoints.low_water_mark(),
             digest: self.checkpoints.stable().digest(),
             diverged: self.checkpoints.diverged().is_some(),
+            last_batch: self.ordering.last_fetched(&self.ctx),
         }
     }
 
@@ -114,6 +116,7 @@ impl Replica {
             let state = State { sequence, pieces: 0, number, data: None };
             self.ctx.send(from, Message::State(state), Lsn::ZERO, out);
         } else if self.ctx.is_peer(from) {
+            self.repeats.begin_answer(from, Answer::Piece(sequence, number), &self.ctx)?;
             self.peers.begin_piece(from)?;
             out.pieces.push(PieceRequest { to: from, index: Index(sequence.0), number, shared });
         }

@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
-use consensusctl_core::transport::Paths;
+use consensusctl_core::transport::{Lane, Paths};
 use consensusctl_core::{
     Configuration, Digest, Keys, Lsn, NodeId, Outgoing, Output, SecretKey, Setup, Time, TrustedCheckpoint,
 };
@@ -16,6 +17,9 @@ use crate::message::{
 };
 use crate::options::Options;
 use crate::proof::{ConfigurationChain, Quorum, Signer, VerifiedConfiguration, digest_of};
+
+/// For how long a link's report of a queued message applies. A link repeats the report twice within this time.
+const QUEUE_REPORT_LIFETIME: Duration = Duration::from_millis(50);
 
 /// The actions that a replica requests.
 pub(crate) type Out = Output<Message, Record>;
@@ -170,6 +174,11 @@ impl ReplicaContext {
         if self.disk.is_durable(lsn) {
             self.send(to, message, lsn, out);
         }
+    }
+
+    /// Whether a message for `to` still waits on this host to leave on `lane`.
+    pub(crate) fn is_queued(&self, to: NodeId, lane: Lane) -> bool {
+        self.paths.to(to).last_queued(lane).is_some_and(|seen| self.now.since(seen) < QUEUE_REPORT_LIFETIME)
     }
 
     /// Sends to all other replicas, including learners.

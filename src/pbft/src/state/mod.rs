@@ -10,7 +10,9 @@ pub(crate) mod patience;
 pub(crate) mod peers;
 pub(crate) mod reads;
 pub(crate) mod record;
+pub(crate) mod repeats;
 pub(crate) mod requests;
+pub(crate) mod slot_help;
 pub(crate) mod transfer;
 pub(crate) mod views;
 

@@ -9,22 +9,15 @@ use std::time::Duration;
 use consensusctl_core::{NodeId, Time, VecMap};
 
 use super::context::{Handled, ReplicaContext};
+use super::slot_help::{LAG_THRESHOLD, OwnProgress, SLOTS_AT_ONCE, SlotHelp, Slots, slots_at_once};
 use super::transfer::{PIECES_AT_ONCE, PIECES_PER_REPLICA};
-use crate::message::{Sequence, Status};
+use crate::message::{Sequence, Status, View};
 
-/// The maximum number of slots that are resent to a peer in response to one STATUS message.
-///
-/// A peer that makes no progress is sent fewer.
-pub(crate) const SLOTS_AT_ONCE: usize = 64;
-/// The longest pause in resending slots to a peer, measured in STATUS messages from that peer.
-///
-/// While the peer makes no progress, the pause grows exponentially up to this limit.
-const LONGEST_PAUSE: u32 = 15;
 /// The maximum number of batches that one peer may fetch per status interval.
 ///
 /// This bounds the cost of a flood of requests. A lagging peer can still fetch a whole window of slots within a few
 /// intervals.
-const BATCHES_AT_ONCE: usize = 128;
+pub(super) const BATCHES_AT_ONCE: usize = 128;
 /// The maximum number of concurrent log reads on behalf of one peer.
 ///
 /// This is enough for the batches that a lagging peer fetches at once, plus a few lists of COMMITs.
@@ -34,11 +27,6 @@ const READS_PER_REPLICA: usize = 2 * SLOTS_AT_ONCE;
 const REFUSALS_AT_ONCE: usize = PIECES_AT_ONCE as usize;
 /// How many status intervals a peer counts as reachable after its last message.
 const HEARD_INTERVALS: u32 = 5;
-/// The number of slots by which a replica may trail others before it counts as lagging.
-///
-/// Some slack is needed because a STATUS is outdated when it arrives: under full load, about this many slots are
-/// executed while it is in transit.
-const LAG_THRESHOLD: u64 = 8;
 /// The number of slots by which a replica may trail others and still get its turn as primary. The fastest clusters execute
 /// fewer slots between two STATUS messages.
 const MAX_LEADER_LAG: u64 = 128;
@@ -61,17 +49,15 @@ pub(crate) struct Peers {
     status_due: Time,
     /// The last executed slot that this replica has reported in a STATUS.
     reported: Sequence,
-    /// The replica that was last asked for more slots.
-    asked: NodeId,
 }
 
 /// What to send to a replica in answer to its STATUS.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Help {
-    /// The maximum number of slots whose messages are resent.
-    pub(crate) slots: usize,
-    /// Whether to resend everything that the peer lacks, such as the NEW-VIEW, rather than only the messages for slots.
-    pub(crate) everything: bool,
+    /// The slots whose votes are resent.
+    pub(crate) slots: Option<Slots>,
+    /// Whether to look for proofs that the peer lacks, such as the NEW-VIEW.
+    pub(crate) proofs: bool,
 }
 
 /// What is known about another replica.
@@ -83,12 +69,9 @@ struct PeerState {
     heard: Time,
     /// When the peer was heard again after an absence.
     returned: Option<Time>,
-    /// When the peer was last sent what it lacks.
+    /// When this replica last looked for proofs that the peer lacks.
     helped: Option<Time>,
-    /// Limits how many slots are resent to the peer in answer to its STATUS.
-    slot_limit: SlotLimit,
-    /// The last slot that the peer was sent in the latest answer to its STATUS; `None` if that answer had no slots.
-    sent: Option<Sequence>,
+    slot_help: SlotHelp,
     /// The number of batches that the peer has been sent in this status interval.
     batches: usize,
     /// How often in this status interval the peer was told that a requested snapshot piece is no longer available.
@@ -116,59 +99,6 @@ impl PeerState {
     }
 }
 
-/// Limits the slots that are sent to a peer.
-///
-/// A peer that reports the same progress again and again is lying, or does not use what it gets, for example because
-/// its disk has stalled. So the peer gets half as many slots each time. Finally it gets only the next slot, which is
-/// enough to continue, at longer and longer intervals. Without the limit, the peer would keep all others sending large
-/// batches forever, and a few Byzantine replicas could cause most of the traffic of a large cluster.
-#[derive(Clone, Copy, Debug)]
-struct SlotLimit {
-    /// The highest committed sequence number that the peer has reported in a STATUS.
-    furthest: Sequence,
-    /// Whether the peer has been behind this replica since it last made progress. If not, its lack of progress may only
-    /// mean that the cluster is idle.
-    was_behind: bool,
-    slots: usize,
-    /// The length of the current backoff: how many STATUS messages are skipped between two retransmissions of a slot.
-    pause: u32,
-    /// How many more STATUS messages to skip before a slot is resent.
-    left: u32,
-}
-
-impl Default for SlotLimit {
-    fn default() -> Self {
-        Self { furthest: Sequence::ZERO, was_behind: false, slots: 2 * SLOTS_AT_ONCE, pause: 0, left: 0 }
-    }
-}
-
-impl SlotLimit {
-    /// Updates the limit for a new STATUS, and returns how many slots to resend. `committed` is the peer's last
-    /// committed slot, and `executed` is this replica's last executed slot.
-    fn next(&mut self, committed: Sequence, executed: Sequence) -> usize {
-        let is_behind = committed < executed;
-        if committed > self.furthest || (is_behind && !self.was_behind) {
-            let furthest = self.furthest.max(committed);
-            *self = Self { furthest, was_behind: is_behind, slots: SLOTS_AT_ONCE, pause: 0, left: 0 };
-        } else if self.slots > 1 {
-            self.slots /= 2;
-        } else if self.left > 0 {
-            self.left -= 1;
-            return 0;
-        } else {
-            self.pause = (2 * self.pause + 1).min(LONGEST_PAUSE);
-            self.left = self.pause;
-        }
-        self.slots
-    }
-}
-
-/// Returns the maximum number of slots to send to a peer at once: `SLOTS_AT_ONCE`, capped by the size of the log
-/// window.
-fn slots_at_once(ctx: &ReplicaContext) -> usize {
-    SLOTS_AT_ONCE.min(ctx.options.window as usize)
-}
-
 /// How long a peer counts as reachable after its last message. On slow machines, honest peers are silent for longer.
 fn longest_silence(ctx: &ReplicaContext) -> Duration {
     (ctx.options.status_interval() * HEARD_INTERVALS).max(ctx.patience.least_timeout() / 2)
@@ -178,7 +108,7 @@ impl Peers {
     /// Creates an entry for each peer, treating it as having just become reachable.
     pub(crate) fn new(ctx: &ReplicaContext) -> Self {
         let others = ctx.others().map(|member| (member, PeerState::new(ctx.now))).collect();
-        Self { others, status_due: ctx.now, reported: Sequence::ZERO, asked: ctx.id }
+        Self { others, status_due: ctx.now, reported: Sequence::ZERO }
     }
 
     /// Handles a membership change: drops the peers that have left, and creates fresh entries for the `new` members.
@@ -296,41 +226,45 @@ impl Peers {
         self.others.iter().filter_map(needed).min()
     }
 
-    /// Records a peer's STATUS, and returns what should be resent to help the peer catch up. Returns `None` if the peer
-    /// was helped too recently.
-    ///
-    /// `stable` and `executed` are this replica's stable checkpoint and last executed slot.
-    pub(crate) fn on_status(
-        &mut self,
-        status: Status,
-        (stable, executed): (Sequence, Sequence),
-        ctx: &ReplicaContext,
-    ) -> Option<Help> {
-        let most = slots_at_once(ctx);
-        let peer = self.others.get_mut(&status.replica)?;
-        let before = peer.status.replace(status);
+    /// Records a peer's STATUS, and returns what should be resent to help the peer catch up.
+    pub(crate) fn on_status(&mut self, status: Status, own: OwnProgress, ctx: &ReplicaContext) -> Help {
+        let is_first_helper = self
+            .first_helper(status.replica, status.view, status.committed, ctx)
+            .is_none_or(|helper| helper == ctx.id);
+        let Some(peer) = self.others.get_mut(&status.replica) else { return Help::default() };
+        peer.status = Some(status);
         // After it has fetched a state, it still needs the slots that follow.
-        peer.catches_up = status.fetching > Sequence::ZERO || peer.catches_up && status.committed < stable;
-        // A flood of STATUS messages costs no more than a few of them. Only a replica that has executed all slots that
-        // it was sent, and is further than ever, gets the next ones at once. If it lies about that, it gets each slot
-        // once.
+        peer.catches_up =
+            status.fetching > Sequence::ZERO || peer.catches_up && status.committed < own.stable;
+        // A flood of STATUS messages costs no more than a few of them.
         let pause = ctx.options.status_interval() / 2;
-        let everything = peer.helped.is_none_or(|helped| ctx.now.since(helped) >= pause);
-        let is_further = status.committed > peer.slot_limit.furthest;
-        let has_used_all =
-            is_further && peer.sent.is_some_and(|sent| sent <= status.committed && sent <= executed);
-        if !everything && !has_used_all {
-            return None;
+        let proofs = peer.helped.is_none_or(|helped| ctx.now.since(helped) >= pause);
+        if proofs {
+            peer.helped = Some(ctx.now);
         }
-        peer.helped = Some(ctx.now);
-        // It gets slots only if it is stuck, because all replicas would otherwise send everything twice. It is stuck if
-        // it has committed nothing since its last STATUS, or is further behind than the slots that are in flight or
-        // were executed in the meantime.
-        let is_stuck = before.is_none_or(|before| before.committed == status.committed)
-            || status.committed.0 + ctx.options.max_in_flight.max(LAG_THRESHOLD) < executed.0;
-        let slots = if is_stuck { peer.slot_limit.next(status.committed, executed).min(most) } else { 0 };
-        peer.sent = is_stuck.then_some(Sequence(status.committed.0 + slots as u64));
-        Some(Help { slots, everything })
+        Help { slots: peer.slot_help.next(&status, own, is_first_helper, ctx), proofs }
+    }
+
+    /// The peer that sends far more than the others, because this replica's last STATUS has shown a lag.
+    pub(crate) fn own_helper(&self, view: View, ctx: &ReplicaContext) -> Option<NodeId> {
+        self.first_helper(ctx.id, view, self.reported, ctx).filter(|_| self.is_behind(self.reported, ctx))
+    }
+
+    /// The replica that answers a STATUS if its `sender` is far behind. The reachable backups take turns.
+    ///
+    /// The primary takes no turn, because its link is the busiest, and because it may have left the sender out.
+    fn first_helper(
+        &self,
+        sender: NodeId,
+        view: View,
+        committed: Sequence,
+        ctx: &ReplicaContext,
+    ) -> Option<NodeId> {
+        let excluded = [sender, ctx.quorum.primary(view)];
+        let can_help = |id: &NodeId| !excluded.contains(id) && self.hears(*id, ctx);
+        let mut helpers = ctx.quorum.members().iter().copied().filter(can_help);
+        let turn = (committed.0 / slots_at_once(ctx)).checked_rem(helpers.clone().count() as u64)?;
+        helpers.nth(turn as usize)
     }
 
     /// Records that this replica has sent a STATUS with `executed` as its last executed slot.
@@ -338,21 +272,9 @@ impl Peers {
         self.reported = executed;
     }
 
-    /// Chooses the peer to ask for more slots while this replica catches up, rotating among the peers that are ahead of
-    /// `executed`.
-    ///
-    /// Returns `None` if no peer is ahead. Also returns `None` until this replica has executed, since its last STATUS,
-    /// as many slots as a peer resends at once.
-    pub(crate) fn next_to_ask(&mut self, executed: Sequence, ctx: &ReplicaContext) -> Option<NodeId> {
-        if executed.0 < self.reported.0 + slots_at_once(ctx) as u64 {
-            return None;
-        }
-        let is_ahead =
-            |(_, peer): &(&NodeId, &PeerState)| peer.status.is_some_and(|status| status.committed > executed);
-        let after = self.others.range(self.asked.next()..).find(is_ahead);
-        let next = after.or_else(|| self.others.iter().find(is_ahead)).map(|(id, _)| *id)?;
-        self.asked = next;
-        Some(next)
+    /// Whether this replica has executed, since its last STATUS, as many slots as its peers resend at once.
+    pub(crate) fn has_used_help(&self, executed: Sequence, ctx: &ReplicaContext) -> bool {
+        executed.0 >= self.reported.0 + slots_at_once(ctx)
     }
 
     /// Counts a peer's request for a batch. Fails if the peer has exceeded its limit for this status interval.
@@ -418,26 +340,5 @@ impl Peers {
         if let Some(peer) = self.others.get_mut(&to) {
             peer.pieces = peer.pieces.saturating_sub(1);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replicas_that_make_no_progress_are_sent_fewer_and_fewer_slots() {
-        let mut slot_limit = SlotLimit::default();
-        let mut next = |committed| slot_limit.next(Sequence(committed), Sequence(u64::MAX));
-        assert_eq!([next(0), next(0), next(0)], [64, 32, 16]);
-        assert_eq!([next(3), next(3)], [64, 32]);
-        assert_eq!(
-            [next(0), next(3), next(0), next(3)],
-            [16, 8, 4, 2],
-            "going back and forth is no progress"
-        );
-        assert_eq!([next(3), next(3), next(3), next(3)], [1, 1, 0, 1], "the next slot is enough to continue");
-        assert_eq!([next(3), next(3), next(3), next(3)], [0, 0, 0, 1], "and comes less and less often");
-        assert_eq!(next(4), 64);
     }
 }

@@ -96,7 +96,8 @@ impl Reads {
     /// Returns the round for which a READ message should be sent now, or `None` if no message is due.
     ///
     /// Newly queued reads start a round as soon as the previous round has `quorum` answers. A READ is also due after
-    /// each retry interval, as long as any reads are waiting.
+    /// each retry interval, as long as any reads are waiting. [`Repeats`](super::repeats::Repeats) decides which
+    /// voters get another copy.
     pub(crate) fn ask(&mut self, now: Time, quorum: usize) -> Option<ReadRound> {
         let is_answered = self.rounds.back().is_none_or(|round| round.reports.len() >= quorum);
         let is_due = (is_answered && !self.next.is_empty()) || (self.retry_at <= now && !self.is_empty());

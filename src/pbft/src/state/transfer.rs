@@ -19,14 +19,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consensusctl_core::text::counted;
+use consensusctl_core::transport::{Lane, ResendRule, ResendTimer};
 use consensusctl_core::{
-    Configuration, Digest, Index, Install, Lsn, NodeId, SnapshotMeta, SnapshotPiece, StoredAction, Time,
-    TraceEvent,
+    Backoff, Configuration, Digest, Index, Install, Lsn, NodeId, SnapshotMeta, SnapshotPiece, StoredAction,
+    Time, TraceEvent,
 };
 
 use super::context::{Out, ReplicaContext};
-use super::peers::SLOTS_AT_ONCE;
-use crate::message::{FetchState, Message, Sequence, State};
+use super::slot_help::SLOTS_AT_ONCE;
+use crate::message::{FetchState, Message, Sequence, State, lanes};
 
 /// The maximum number of pieces that are requested at the same time.
 pub(crate) const PIECES_AT_ONCE: u32 = 4;
@@ -38,10 +39,17 @@ const MAX_PIECES: u32 = 1 << 20;
 /// The initial timeout for the next snapshot piece, in status intervals. When it expires, another peer is asked.
 const PATIENCE_INTERVALS: u32 = 10;
 /// The longest time for which a snapshot is fetched from one peer before switching to the next, in status intervals.
-/// This keeps a Byzantine peer from stalling the transfer by sending slowly.
+/// This keeps a Byzantine peer from stalling the transfer by sending slowly. Requested pieces that are arriving may
+/// still finish, for as long as a transfer can hold a [`ResendTimer`].
 const TURN_INTERVALS: u32 = 50;
+/// How often the timeouts for pieces double at most. After that, they have reached their limits.
+const MAX_DOUBLINGS: u32 = 3;
+/// The round trips that are added to [`GAP_INTERVALS`]: one for the votes and one for the batches, each tried twice.
+const GAP_ROUND_TRIPS: u32 = 4;
+/// The lane on which pieces arrive.
+const PIECES: Lane = Lane::Response(lanes::FETCH_STATE);
 /// How many status intervals a lagging replica tries to catch up from resent messages before it fetches a snapshot. The
-/// wait is renewed if the replica makes enough progress.
+/// wait is renewed if the replica makes enough progress, or if the batches of its next slots are arriving.
 const GAP_INTERVALS: u32 = 4;
 /// The number of snapshot bytes for which a lagging replica waits one extra status interval before it fetches a
 /// snapshot.
@@ -81,6 +89,8 @@ pub(crate) struct Situation {
     pub(crate) digest: Option<Digest>,
     /// Whether this replica's own state is wrong.
     pub(crate) diverged: bool,
+    /// When a batch for one of the next slots, or a part of such a batch, last arrived.
+    pub(crate) last_batch: Option<Time>,
 }
 
 impl Situation {
@@ -167,20 +177,24 @@ struct IncomingTransfer {
     ///
     /// Before the first request, this is when to stop waiting for ordinary messages to bring the replica up to date.
     deadline: Time,
-    /// When to switch to another peer, even if the current peer is still sending pieces.
+    /// From when on the current peer is asked for no more pieces.
     turn: Time,
-    /// How long to wait for the next piece of the snapshot, as a multiple of the interval between STATUS messages.
-    patience: u32,
-    /// A count of timeouts, used to detect that the timeout for a snapshot piece (`patience`) is too short.
+    /// When the current peer was first asked; `None` if no answer is expected from that peer.
+    asked: Option<Time>,
+    /// How often the timeout for a piece has been doubled.
+    doublings: u32,
+    /// A count of timeouts, used to detect that the timeout for a snapshot piece is too short.
     ///
     /// The count drops by one when a peer keeps sending until it is time to switch peers. When the count reaches the
-    /// number of peers, `patience` doubles.
+    /// number of peers, the timeout doubles.
     too_slow: usize,
     /// Set while the replica waits for retransmitted messages to catch up, and `None` once it fetches the snapshot
     /// instead.
     ///
     /// The value is the last slot that had been executed when the current wait began.
     waiting: Option<Sequence>,
+    /// When the current wait for messages began.
+    waiting_since: Time,
     /// How many times the replica has postponed the transfer to wait for peers to resend missed messages.
     ///
     /// The count is reset whenever the replica's lag has shrunk by more than a quarter.
@@ -196,8 +210,26 @@ impl IncomingTransfer {
         self.pieces.is_some_and(|pieces| self.handed == pieces)
     }
 
-    fn deadline(&self) -> Option<Time> {
-        (!self.is_complete()).then_some(self.deadline)
+    fn deadline(&self, ctx: &ReplicaContext) -> Option<Time> {
+        let held_until = self.awaited_since().map_or(Time::ZERO, |asked| self.timeout(asked, ctx));
+        (!self.is_complete()).then_some(self.deadline.max(held_until))
+    }
+
+    /// When the source's turn began; `None` if the source owes no piece.
+    fn awaited_since(&self) -> Option<Time> {
+        self.asked.filter(|_| self.handed < self.next)
+    }
+
+    /// When the source counts as silent, by a timer that has run since `started`.
+    fn timeout(&self, started: Time, ctx: &ReplicaContext) -> Time {
+        let interval = ctx.options.status_interval();
+        let timeout = Backoff { first: interval * PATIENCE_INTERVALS, limit: interval * TURN_INTERVALS };
+        let rule = ResendRule { request: Lane::Request(lanes::FETCH_STATE), answer: PIECES, timeout };
+        let mut timer = ResendTimer::start(started);
+        for _ in 0..self.doublings {
+            timer.back_off(started);
+        }
+        timer.deadline(&rule, ctx.paths.to(self.source))
     }
 
     /// Adapts the timeout for pieces before switching to another peer.
@@ -205,13 +237,15 @@ impl IncomingTransfer {
     /// If most peers time out, the timeout doubles, up to [`TURN_INTERVALS`]. Otherwise, with slow disks, each peer's
     /// pieces could arrive just after this replica has given up on that peer.
     fn end_turn(&mut self, ctx: &ReplicaContext) {
-        if self.turn <= ctx.now {
+        let is_cut_short = self.awaited_since().is_some()
+            && ctx.paths.to(self.source).last_arriving(PIECES) > Some(self.turn);
+        if self.turn <= ctx.now && !is_cut_short {
             self.too_slow = self.too_slow.saturating_sub(1);
             return;
         }
         self.too_slow += 1;
         if self.too_slow >= ctx.others().count() {
-            self.patience = (2 * self.patience).min(TURN_INTERVALS);
+            self.doublings = (self.doublings + 1).min(MAX_DOUBLINGS);
             self.too_slow = 0;
         }
     }
@@ -251,8 +285,8 @@ impl StateTransfer {
     }
 
     /// When the transfer times out and turns to the next peer; `None` if no pieces are outstanding.
-    pub(crate) fn deadline(&self) -> Option<Time> {
-        self.current.as_ref().and_then(IncomingTransfer::deadline)
+    pub(crate) fn deadline(&self, ctx: &ReplicaContext) -> Option<Time> {
+        self.current.as_ref().and_then(|transfer| transfer.deadline(ctx))
     }
 
     /// Returns the sequence number of the snapshot that is being fetched, or 0 if there is none.
@@ -289,7 +323,7 @@ impl StateTransfer {
         ctx: &ReplicaContext,
         out: &mut Out,
     ) -> Next {
-        let Situation { executed, stable, digest: Some(digest), diverged: repair } = *at else {
+        let Situation { executed, stable, digest: Some(digest), diverged: repair, .. } = *at else {
             return Next::Wait;
         };
         let settled = |transfer: &IncomingTransfer| transfer.is_complete() || transfer.newest == stable;
@@ -329,7 +363,7 @@ impl StateTransfer {
         let waits = !repair && self.current.is_none();
         let source = ctx.next_peer(self.current.as_ref().map_or(ctx.id, |transfer| transfer.source));
         let deadline = if waits { after_gap_wait(ctx) } else { ctx.now };
-        let patience = self.current.as_ref().map_or(PATIENCE_INTERVALS, |transfer| transfer.patience);
+        let doublings = self.current.as_ref().map_or(0, |transfer| transfer.doublings);
         self.current = Some(IncomingTransfer {
             sequence: at.stable,
             digest,
@@ -344,9 +378,11 @@ impl StateTransfer {
             refusals: 0,
             deadline,
             turn: deadline,
-            patience,
+            asked: None,
+            doublings,
             too_slow: 0,
             waiting: waits.then_some(at.executed),
+            waiting_since: ctx.now,
             waits: 0,
             gap: at.gap(),
             shared: repair.then(Bytes::new),
@@ -357,7 +393,8 @@ impl StateTransfer {
     /// Handles the transfer's timeout, if it is due. Keeps waiting if the replica is catching up well from resent
     /// messages, and otherwise requests the snapshot from the next peer.
     pub(crate) fn on_timer(&mut self, at: &Situation, ctx: &ReplicaContext, out: &mut Out) -> Next {
-        let is_due = |transfer: &&mut IncomingTransfer| transfer.deadline().is_some_and(|due| due <= ctx.now);
+        let is_due =
+            |transfer: &&mut IncomingTransfer| transfer.deadline(ctx).is_some_and(|due| due <= ctx.now);
         let Some(transfer) = self.current.as_mut().filter(is_due) else { return Next::Wait };
         if at.executed >= at.stable && !transfer.repair {
             self.abandon(out); // The missing messages have arrived.
@@ -368,10 +405,12 @@ impl StateTransfer {
             transfer.gap = at.gap();
         }
         let is_recent = self.installed.is_some_and(|(state, until)| at.executed > state && ctx.now < until);
-        let is_worth_waiting = |before| is_recent || (transfer.waits < GAP_WAITS && at.fills_the_gap(before));
+        let is_advancing = |before| at.fills_the_gap(before) || at.last_batch > Some(transfer.waiting_since);
+        let is_worth_waiting = |before| is_recent || (transfer.waits < GAP_WAITS && is_advancing(before));
         if transfer.waiting.is_some_and(is_worth_waiting) {
             transfer.waits += 1;
             transfer.waiting = Some(at.executed);
+            transfer.waiting_since = ctx.now;
             transfer.deadline = after_gap_wait(ctx);
             return Next::Wait;
         }
@@ -391,12 +430,14 @@ impl StateTransfer {
     fn ask_next_source(&mut self, progress: StoredPieces, ctx: &ReplicaContext, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         let source = ctx.next_peer(transfer.source);
-        transfer.deadline = after(transfer.patience, ctx);
+        transfer.deadline = after(PATIENCE_INTERVALS, ctx);
         if source == ctx.id {
             return Next::Wait; // A cluster of one has no other replica to ask.
         }
         let restart = progress == StoredPieces::Lost || transfer.handed == 0;
         transfer.source = source;
+        transfer.asked = Some(ctx.now);
+        transfer.deadline = transfer.timeout(ctx.now, ctx);
         if restart {
             transfer.pieces = None;
             transfer.handed = 0;
@@ -416,7 +457,7 @@ impl StateTransfer {
     /// Requests the next pieces. At first this is only the manifest, until the source has reported the number of
     /// pieces.
     pub(crate) fn ask_for_pieces(&mut self, ctx: &ReplicaContext, out: &mut Out) {
-        let Some(transfer) = &mut self.current else { return };
+        let Some(transfer) = self.current.as_mut().filter(|transfer| ctx.now < transfer.turn) else { return };
         let end = match transfer.pieces {
             Some(pieces) => pieces.min(transfer.handed + PIECES_AT_ONCE),
             None => 1, // The manifest.
@@ -456,7 +497,7 @@ impl StateTransfer {
         if (transfer.handed..transfer.next).contains(&number) {
             transfer.pieces = Some(pieces);
             transfer.arrived.insert(number, data);
-            let deadline = after(transfer.patience, ctx);
+            let deadline = transfer.timeout(ctx.now, ctx);
             transfer.deadline = deadline.min(transfer.turn);
             transfer.refusals = 0;
             transfer.hand_over(pieces, ctx, out);
@@ -475,6 +516,7 @@ impl StateTransfer {
     pub(crate) fn on_gone(&mut self, at: &Situation, ctx: &ReplicaContext, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         transfer.refusals += 1;
+        transfer.asked = None;
         if !transfer.refusals.is_multiple_of(ctx.others().count().max(1)) {
             return self.ask_next_source(StoredPieces::Kept, ctx, out);
         }
@@ -591,9 +633,11 @@ fn after(intervals: u32, ctx: &ReplicaContext) -> Time {
 /// Returns the time until which a lagging replica waits for its peers to resend the messages that it has missed.
 ///
 /// If it has made too little progress by then, it fetches a snapshot instead. The wait starts now, and grows with the
-/// size of a snapshot.
+/// size of a snapshot and with the round trip. A peer can forge its round trip, so that part is limited.
 fn after_gap_wait(ctx: &ReplicaContext) -> Time {
-    after(GAP_INTERVALS + (ctx.disk.snapshot_size.0 / BYTES_PER_GAP_INTERVAL) as u32, ctx)
+    let longest = ctx.others().map(|peer| ctx.paths.to(peer).round_trip().longest).max().unwrap_or_default();
+    let round_trips = longest.min(ctx.options.status_interval() * GAP_INTERVALS) * GAP_ROUND_TRIPS;
+    after(GAP_INTERVALS + (ctx.disk.snapshot_size.0 / BYTES_PER_GAP_INTERVAL) as u32, ctx) + round_trips
 }
 
 #[cfg(test)]
@@ -605,7 +649,8 @@ mod tests {
         let fills = |before, executed, stable| {
             let executed = Sequence(executed);
             let stable = Sequence(stable);
-            Situation { executed, stable, digest: None, diverged: false }.fills_the_gap(Sequence(before))
+            Situation { executed, stable, digest: None, diverged: false, last_batch: None }
+                .fills_the_gap(Sequence(before))
         };
         assert!(fills(1, 2, 4));
         assert!(!fills(2, 2, 4), "nothing has arrived");

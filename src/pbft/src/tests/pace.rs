@@ -325,10 +325,10 @@ fn with_forty_slots() -> Cluster {
     cluster
 }
 
-/// Advances time by `millis`, then sends replica 1 a STATUS in which replica 4 claims to have committed up to slot
+/// Advances time by `millis`, then sends replica 2 a STATUS in which replica 4 claims to have committed up to slot
 /// `committed`.
 ///
-/// Returns the number of messages that replica 1 sends back.
+/// Returns the number of messages that replica 2 sends back. That replica is the first helper for these slots.
 fn claim(cluster: &mut Cluster, committed: u64, millis: u64) -> usize {
     let zero = sequence(0);
     let committed = sequence(committed);
@@ -339,8 +339,8 @@ fn claim(cluster: &mut Cluster, committed: u64, millis: u64) -> usize {
     let status = Message::Status(cluster.signers.signer(4).sign(status));
     cluster.tick(millis);
     cluster.lose(|_| true);
-    cluster.inject(4, 1, status);
-    let answers = cluster.network.iter().filter(|envelope| (envelope.from, envelope.to) == (1, 4)).count();
+    cluster.inject(4, 2, status);
+    let answers = cluster.network.iter().filter(|envelope| (envelope.from, envelope.to) == (2, 4)).count();
     cluster.lose(|_| true);
     answers
 }
@@ -351,7 +351,7 @@ fn a_replica_that_keeps_claiming_to_have_nothing_is_sent_less_and_less() {
     let mut cluster = with_forty_slots();
     let first = claim(&mut cluster, 0, 60);
     assert!(first > 40, "at first it is sent everything: {first}");
-    let last: usize = (0..40).map(|_| claim(&mut cluster, 0, 60)).skip(24).sum();
+    let last: usize = (0..100).map(|_| claim(&mut cluster, 0, 60)).skip(60).sum();
     assert!((1..12).contains(&last), "later it is sent only the next slot from time to time: {last}");
 }
 
@@ -360,9 +360,9 @@ fn only_a_replica_that_is_further_than_ever_is_sent_the_next_slots_at_once() {
     let mut cluster = with_forty_slots();
     let start_over = |cluster: &mut Cluster| (0..10).for_each(|_| _ = claim(cluster, 0, 60));
     start_over(&mut cluster);
-    assert!(claim(&mut cluster, 4, 0) > 0, "it has used what it was sent");
+    assert!(claim(&mut cluster, 16, 0) > 0, "it has used what it was sent");
     start_over(&mut cluster);
-    assert_eq!(claim(&mut cluster, 4, 0), 0, "it was sent these slots before");
+    assert_eq!(claim(&mut cluster, 16, 0), 0, "it was sent these slots before");
 }
 
 #[test]

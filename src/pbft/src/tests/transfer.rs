@@ -1,12 +1,14 @@
 //! How replicas that were away catch up (TOCS §4.6, §5.2).
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use consensusctl_core::{Index, Input, InstallFailure, InstallProgress, NodeId, SnapshotSize};
+use consensusctl_core::transport::LinkEvent;
+use consensusctl_core::{Index, Input, InstallFailure, InstallProgress, Message as _, NodeId, SnapshotSize};
 
 use super::cluster::{Cluster, PIECES};
-use crate::message::{FetchMembers, FetchState, Message, Sequence, Status, View};
+use crate::message::{FetchMembers, FetchState, Message, Sequence, Status, View, lanes};
 use crate::testing::Signers;
 
 fn fill(cluster: &mut Cluster, counters: std::ops::RangeInclusive<u64>) {
@@ -449,4 +451,65 @@ fn a_fetched_state_is_kept_even_if_its_checkpoint_was_never_stable_here() {
             |envelope| matches!(&envelope.message, Message::State(state) if state.data.is_some())
         )
     );
+}
+
+/// Delivers the messages for replica 4 at 10 Mbit/s until that replica has executed `slots` slots. Returns their size.
+fn catch_up_on_a_narrow_link(cluster: &mut Cluster, slots: u64) -> usize {
+    const BYTES_PER_STEP: usize = 12_500;
+    let mut streams: BTreeMap<_, VecDeque<_>> = BTreeMap::new();
+    let mut total = 0;
+    for _ in 0..3000 {
+        if cluster.applied(4) == slots {
+            return total;
+        }
+        cluster.pause(10);
+        (1..=4).for_each(|id| cluster.handle(id, Input::Timeout));
+        while cluster.deliver_if(|envelope| envelope.to != 4) {}
+        for envelope in cluster.network.drain(..) {
+            let size = envelope.message.size();
+            total += size;
+            streams
+                .entry((envelope.from, lanes::of(&envelope.message)))
+                .or_default()
+                .push_back((size, envelope));
+        }
+        streams.retain(|_, stream| !stream.is_empty());
+        let share = BYTES_PER_STEP / streams.len().max(1);
+        for (&(from, lane), stream) in &mut streams {
+            let mut bytes = share;
+            while let Some((left, envelope)) = stream.pop_front_if(|(left, _)| *left <= bytes) {
+                bytes -= left;
+                cluster.deliver(envelope);
+            }
+            if let Some((left, _)) = stream.front_mut() {
+                *left -= bytes;
+                cluster.handle(
+                    4,
+                    Input::Link { peer: NodeId(from), event: LinkEvent::Arriving { lane, bytes } },
+                );
+                cluster.handle(from, Input::Link { peer: NodeId(4), event: LinkEvent::Queued { lane } });
+            }
+        }
+    }
+    panic!("replica 4 is still at slot {} after {total} bytes", cluster.applied(4));
+}
+
+#[test]
+fn a_replica_on_a_narrow_link_receives_at_most_twice_what_it_has_missed() {
+    for (slots, bytes) in [(20, 120_000), (140, 3000)] {
+        let mut cluster = Cluster::with_options(4, |options| {
+            options.checkpoint_interval = 16;
+            options.window = 256;
+            options.snapshot_bytes = 16 << 20;
+        });
+        cluster.isolate(4);
+        (1..=slots).for_each(|counter| cluster.put(counter, &"x".repeat(bytes)));
+        cluster.heal();
+        let received = catch_up_on_a_narrow_link(&mut cluster, slots);
+        assert!(
+            received <= 2 * bytes * slots as usize,
+            "{received} bytes for {slots} slots of {bytes} bytes"
+        );
+        assert!(!cluster.node(4).traced("fetches a state"));
+    }
 }

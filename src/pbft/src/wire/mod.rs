@@ -19,8 +19,8 @@ use shape::Shape;
 
 use crate::message::Message;
 use crate::message::lanes::{
-    CHECKPOINT, COMMIT, EVIDENCE, FETCH_BATCH, FETCH_STATE, MEMBERS, NEW_VIEW, PRE_PREPARE, PREPARE, READ,
-    REPLY, REQUEST, STATUS, VIEW_CHANGE,
+    self, CHECKPOINT, COMMIT, EVIDENCE, FETCH_BATCH, FETCH_STATE, MEMBERS, NEW_VIEW, PRE_PREPARE, PREPARE,
+    READ, REPLY, REQUEST, STATUS, VIEW_CHANGE,
 };
 use crate::protocol::Pbft;
 
@@ -63,28 +63,7 @@ impl Wire for Pbft {
     /// Chooses the gRPC stream that carries a message. A reply is sent on the stream that its receiver opened, because
     /// a node cannot call a client.
     fn lane(message: &Message) -> Lane {
-        match message {
-            Message::Request(_) => Lane::Request(REQUEST),
-            Message::PrePrepare { .. } => Lane::Request(PRE_PREPARE),
-            Message::Prepare(_) => Lane::Request(PREPARE),
-            Message::Commit(_) => Lane::Request(COMMIT),
-            Message::Reply(_) => Lane::Response(REPLY),
-            Message::Disputed(_) => Lane::Request(REPLY),
-            Message::Checkpoint(_) => Lane::Request(CHECKPOINT),
-            Message::Stable(_) => Lane::Response(CHECKPOINT),
-            Message::ViewChange(_) => Lane::Request(VIEW_CHANGE),
-            Message::NewView(_) => Lane::Request(NEW_VIEW),
-            Message::Status(_) => Lane::Request(STATUS),
-            Message::FetchBatch(_) => Lane::Request(FETCH_BATCH),
-            Message::Batch { .. } => Lane::Response(FETCH_BATCH),
-            Message::FetchState(_) => Lane::Request(FETCH_STATE),
-            Message::State(_) => Lane::Response(FETCH_STATE),
-            Message::Evidence(_) => Lane::Request(EVIDENCE),
-            Message::FetchMembers(_) | Message::Successors(_) => Lane::Request(MEMBERS),
-            Message::Members(_) => Lane::Response(MEMBERS),
-            Message::Read(_) => Lane::Request(READ),
-            Message::ReadReport(_) => Lane::Response(READ),
-        }
+        lanes::of(message)
     }
 
     fn incarnation(message: &Message) -> Option<u64> {

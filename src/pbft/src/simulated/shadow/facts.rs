@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::transport::{Lane, Paths};
 use consensusctl_core::{
     Digest, Encode as _, Input, InstallProgress, Lsn, NodeId, Pressure, SnapshotMeta, Time, VecMap, probe,
 };
@@ -32,6 +33,12 @@ pub(super) const SLIGHTLY_BEHIND: u64 = 8;
 
 /// How many status intervals a peer counts as reachable after its last message.
 pub(super) const HEARD_INTERVALS: u64 = 5;
+
+/// For how long after a link's report a message may count as queued.
+const QUEUED_FOR: Duration = Duration::from_millis(50);
+
+/// The longest pause between two copies of a proof or a READ, in status intervals.
+pub(super) const REPEAT_INTERVALS: u64 = 4;
 
 /// The progress of a replica at one moment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -93,6 +100,8 @@ pub(super) struct Facts {
     /// The size of a snapshot, as last reported to the replica; zero before the first report.
     pub(super) snapshot_bytes: usize,
     pub(super) pressure: Pressure,
+    /// What the links have reported since the replica started.
+    pub(super) paths: Paths,
     /// The reports that have arrived since the last membership change.
     pub(super) reports: VecMap<NodeId, PeerReport>,
     /// The members against which the replica holds evidence. `accusations` checks that evidence.
@@ -162,6 +171,11 @@ impl Facts {
         self.log.unsynced_bytes > self.options.max_undurable_bytes
     }
 
+    /// Until when the replica may assume that a message for `peer` is queued on `lane`.
+    pub(super) fn queued_until(&self, peer: NodeId, lane: Lane) -> Time {
+        self.paths.to(peer).last_queued(lane).map_or(Time::ZERO, |seen| seen + QUEUED_FOR)
+    }
+
     /// The duration of `count` status intervals.
     pub(super) fn intervals(&self, count: u64) -> Duration {
         Duration::from_millis(self.options.status_interval_ms * count)
@@ -224,6 +238,7 @@ impl Facts {
                     self.note_status(signed.body);
                 }
             }
+            Input::Link { peer, event } => self.paths.on_event(self.now, *peer, *event),
             Input::Durable(lsn) => self.log.sync(*lsn),
             Input::Checkpointed { index, digest } if index.0 <= self.current.executed.0 => {
                 self.states.insert((*index).into(), *digest);

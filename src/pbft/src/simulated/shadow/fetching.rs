@@ -3,13 +3,15 @@
 //! A *turn* is the time for which the replica asks one peer, the *source*.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{Input, Install, InstallProgress, NodeId, Pressure, StoredAction, Time, probe};
 
 use super::facts::{Facts, Standing};
-use crate::message::{FetchState, Message, Sequence, State};
+use crate::message::{FetchState, Message, Sequence, State, lanes};
 use crate::state::context::Out;
 
 /// How many pieces a replica requests ahead of the pieces that it has stored.
@@ -27,6 +29,13 @@ const GAP_INTERVALS: u64 = 4;
 /// The replica may finish a wait of [`GAP_INTERVALS`] in which it has made progress, and then wait once more. The rest
 /// is a margin, because the check also counts intervals that have only begun.
 const STALLED_INTERVALS: u64 = 3 * GAP_INTERVALS;
+/// How many round trips the two waits of a stalled replica may take in addition. Each counts for at most
+/// [`GAP_INTERVALS`].
+const STALLED_ROUND_TRIPS: u32 = 8;
+/// For how long bytes in transit may prolong a turn, until all peers have had a turn.
+const FIRST_HOLD: Duration = Duration::from_secs(10);
+/// For how long bytes in transit may prolong any turn.
+const LONGEST_HOLD: Duration = Duration::from_secs(80);
 
 /// The state transfers to one replica.
 #[derive(Debug, Default)]
@@ -34,10 +43,12 @@ pub(super) struct Fetching {
     transfer: Option<Transfer>,
     /// Since when the replica has been behind its stable checkpoint.
     behind_since: Option<Time>,
-    /// For how many status intervals the replica has needed a state without fetching one.
+    /// For how many status intervals the replica has needed a state without fetching one or receiving batches.
     stalled: u64,
     /// Until when the replica may put off a transfer, because it has just installed a state.
     rests_until: Time,
+    /// The longest round trip that any link has reported.
+    round_trip: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -241,7 +252,17 @@ impl Transfer {
         self.pieces.map_or(1, |pieces| pieces.min(self.stored + PIECES_AT_ONCE))
     }
 
-    fn check_progress(&mut self, facts: &Facts, out: &Out) -> CheckResult {
+    /// Whether the source owes pieces, and bytes were in transit within the last `silence` status intervals.
+    fn is_in_transit(&self, facts: &Facts, silence: u64) -> bool {
+        let path = facts.paths.to(self.turn.source);
+        let queued = path.last_queued(Lane::Request(lanes::FETCH_STATE));
+        let active = queued.max(path.last_arriving(Lane::Response(lanes::FETCH_STATE)));
+        let limit = self.turn.began + if self.is_patient { LONGEST_HOLD } else { FIRST_HOLD };
+        self.stored < self.turn.requested
+            && active.is_some_and(|active| facts.now < active.min(limit) + facts.intervals(silence))
+    }
+
+    fn check_progress(&mut self, facts: &Facts, round_trip: Duration, out: &Out) -> CheckResult {
         let at = self.sequence;
         let duty = self.duty.take();
         ensure!(
@@ -279,9 +300,11 @@ impl Transfer {
             self.turn.requested
         );
         probe!("a transfer continues across a membership change", if facts.has_reconfigured());
+        let is_distant = round_trip > facts.intervals(SILENT_INTERVALS) / 2;
+        let silence = if self.is_patient || is_distant { TURN_INTERVALS } else { SILENT_INTERVALS };
         let is_overdue = match self.turn.failed {
             Some(failed) => facts.now.since(failed) >= facts.intervals(1),
-            None => self.is_turn_over(facts, if self.is_patient { TURN_INTERVALS } else { SILENT_INTERVALS }),
+            None => self.is_turn_over(facts, silence) && !self.is_in_transit(facts, silence),
         };
         ensure!(
             facts,
@@ -303,7 +326,30 @@ impl Fetching {
 
     pub(super) fn before(&mut self, facts: &Facts, input: &Input<Message>) {
         if let Input::Install(InstallProgress::Done(_)) = input {
-            *self = Self { rests_until: facts.now + facts.intervals(TURN_INTERVALS), ..Self::default() };
+            *self = Self {
+                rests_until: facts.now + facts.intervals(TURN_INTERVALS),
+                round_trip: self.round_trip,
+                ..Self::default()
+            };
+        }
+        match input {
+            Input::Link { event: LinkEvent::RoundTrip(measured), .. } => {
+                self.round_trip = self.round_trip.max(measured.longest);
+            }
+            Input::Link {
+                event: LinkEvent::Arriving { lane: Lane::Response(lanes::FETCH_BATCH), .. },
+                ..
+            } => {
+                self.stalled = 0;
+            }
+            Input::Message { message, .. } => {
+                if let Message::Batch { sequence, .. } = message.get()
+                    && *sequence > facts.current.executed
+                {
+                    self.stalled = 0;
+                }
+            }
+            _ => {}
         }
         let Some(transfer) = &mut self.transfer else { return };
         match input {
@@ -317,6 +363,10 @@ impl Fetching {
             }
             Input::Install(progress) => transfer.note_progress(facts.now, progress),
             _ => {}
+        }
+        if facts.now.since(transfer.turn.began) >= facts.intervals(TURN_INTERVALS) {
+            // The source may only finish the pieces that it owes.
+            transfer.duty.take_if(|duty| *duty == Duty::RequestMore);
         }
     }
 
@@ -362,7 +412,7 @@ impl Fetching {
             "fetches the state at {fetched}, but announces {status:?}"
         );
         if let Some(transfer) = &mut self.transfer {
-            transfer.check_progress(facts, out)?;
+            transfer.check_progress(facts, self.round_trip, out)?;
         }
         self.check_idle(facts)
     }
@@ -447,9 +497,10 @@ impl Fetching {
             && facts.pressure == Pressure::Ok
             && !facts.is_disk_behind();
         self.stalled = if is_stalled { self.stalled + u64::from(facts.is_tick) } else { 0 };
+        let round_trips = self.round_trip.min(facts.intervals(GAP_INTERVALS)) * STALLED_ROUND_TRIPS;
         ensure!(
             facts,
-            self.stalled <= STALLED_INTERVALS,
+            facts.intervals(self.stalled) <= facts.intervals(STALLED_INTERVALS) + round_trips,
             "transfers-move-on",
             "is stuck at {:?}, but fetches no state",
             facts.current

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::transport::Lane;
 use consensusctl_core::{Input, InstallProgress, NodeId, ReadId, RequestId, Time, VecMap, probe};
 
-use super::facts::Facts;
-use crate::message::{Message, ReadReport, ReadRound, Sequence};
+use super::facts::{Facts, REPEAT_INTERVALS};
+use crate::message::{Message, ReadReport, ReadRound, Sequence, lanes};
 use crate::state::context::Out;
 
 /// How many status intervals reads may wait for one barrier.
@@ -18,8 +19,10 @@ pub(super) struct Reads {
     waiting: BTreeMap<ReadId, WaitingRead>,
     /// The highest round that the replica has ever sent, also before a restart.
     newest: Option<ReadRound>,
-    /// When the replica must ask the voters, if reads still wait.
-    ask_by: Time,
+    /// When the replica must ask all voters, because of a new read or new voters.
+    ask_by: Option<Time>,
+    /// When each voter was last sent a READ.
+    asked: VecMap<NodeId, Time>,
     /// The receiver and the content of the report that the current input demands.
     owed: Option<(NodeId, ReadReport)>,
     /// Whether the replica has asked for a barrier that the engine has not proposed yet.
@@ -78,7 +81,9 @@ impl Reads {
         match input {
             Input::Read(ids) => {
                 if self.waiting.is_empty() {
-                    self.ask_by = facts.now;
+                    self.ask_by = Some(facts.now);
+                } else if facts.is_member() && !ids.is_empty() {
+                    self.ask_by.get_or_insert(facts.now + facts.intervals(1));
                 }
                 let read = || WaitingRead {
                     arrived: facts.now,
@@ -148,7 +153,7 @@ impl Reads {
         if facts.has_reconfigured() {
             probe!("a read waits across a membership change");
             self.waiting.values_mut().for_each(|read| read.reports.clear());
-            self.ask_by = facts.now;
+            self.ask_by = Some(facts.now);
         }
         probe!("a read meets a wrong state", if facts.current.diverged.is_some());
         self.follow_round(facts, out)?;
@@ -201,9 +206,17 @@ impl Reads {
         for voter in facts.other_voters() {
             let is_asked =
                 out.messages.iter().any(|sent| sent.to == voter && matches!(sent.message, Message::Read(_)));
-            ensure!(facts, is_asked, "reads-move-on", "sends no READ to node {voter}");
+            if is_asked {
+                self.asked.insert(voter, facts.now);
+            }
+            ensure!(
+                facts,
+                is_asked || self.ask_by.is_none(),
+                "reads-move-on",
+                "sends no READ to node {voter}"
+            );
         }
-        self.ask_by = facts.now + facts.intervals(1);
+        self.ask_by = None;
         let fresh = round.filter(|_| round > self.newest);
         self.newest = self.newest.max(round);
         probe!(Trigger, "a replica begins a round of reads", if fresh.is_some());
@@ -242,7 +255,19 @@ impl Reads {
             "reads-move-on",
             "holds back a read that a quorum has confirmed: {read:?}"
         );
-        ensure!(facts, facts.now < self.ask_by, "reads-move-on", "does not ask the voters for {read:?}");
+        ensure!(
+            facts,
+            self.ask_by.is_none_or(|due| facts.now < due),
+            "reads-move-on",
+            "does not ask the voters for {read:?}"
+        );
+        for voter in facts.other_voters() {
+            let asked = self.asked.get(&voter).copied().unwrap_or_default();
+            let left = asked.max(facts.queued_until(voter, Lane::Request(lanes::READ)));
+            // The replica looks at its timers once in each interval.
+            let due = left + facts.intervals(REPEAT_INTERVALS + 1);
+            ensure!(facts, facts.now < due, "reads-move-on", "does not ask node {voter} again for {read:?}");
+        }
         let has_barrier = self.wants_barrier || facts.now < self.barrier_until;
         ensure!(
             facts,

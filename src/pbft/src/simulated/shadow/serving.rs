@@ -1,12 +1,15 @@
 //! Checks what a replica sends to peers that lag: its STATUS, proofs, COMMITs, batches, and pieces of states.
 
+use std::collections::BTreeSet;
+
 use consensusctl_core::simulation::CheckResult;
+use consensusctl_core::transport::Lane;
 use consensusctl_core::{Decode as _, Input, Lsn, NodeId, PieceRequest, ReadRecords, Time, VecMap, probe};
 
-use super::facts::{Facts, SLIGHTLY_BEHIND, Standing};
+use super::facts::{Facts, REPEAT_INTERVALS, Standing};
 use super::log::Content;
 use crate::describe;
-use crate::message::{Batch, FetchBatch, FetchState, Message, Sequence, State, Status};
+use crate::message::{Batch, FetchBatch, FetchState, Message, Sequence, State, Status, lanes};
 use crate::state::context::Out;
 use crate::state::record::Record;
 
@@ -18,7 +21,9 @@ const REFUSALS_PER_INTERVAL: usize = 4;
 const READS_AT_ONCE: usize = 128;
 /// How many reads of pieces may be in progress for one peer.
 const PIECES_AT_ONCE: usize = 8;
-/// How many slots a peer is sent when it gets stuck, unless the window is smaller.
+/// For how many status intervals a peer that is stuck may be sent no COMMITs.
+const STUCK_INTERVALS: u64 = 16;
+/// How far beyond its last committed slot a peer is sent slots, unless the window is smaller.
 pub(crate) const SLOTS_AT_ONCE: u64 = 64;
 /// For how many keys of one peer reads may be in progress. A peer that gets a new key starts with fresh limits, while
 /// the reads for its old key continue.
@@ -47,14 +52,32 @@ struct Demand {
     /// The number of reads of pieces that are in progress for the peer.
     pieces: usize,
     last_status: Option<Time>,
-    /// The highest slot at which the peer has been stuck.
-    stuck_at: Sequence,
+    /// The highest slot that the peer has reported as committed.
+    furthest: Sequence,
+    stuck: Option<Stuck>,
+    /// When the peer was last sent a proof on each lane.
+    proofs: VecMap<Lane, Time>,
+    /// The batches and pieces that the peer has requested, by lane, slot and number.
+    requested: BTreeSet<(usize, Sequence, u32)>,
+}
+
+/// A peer keeps reporting the slot `at`, and the replica is able to send the next slot.
+#[derive(Clone, Copy, Debug)]
+struct Stuck {
+    at: Sequence,
+    /// When the peer got stuck, or was last helped.
+    since: Time,
+    /// Whether the replica may have helped before, and so may have backed off.
+    was_helped: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Lookup {
     Batch(FetchBatch),
+    /// The COMMITs that directly follow a slot.
     CommitsAfter(Sequence),
+    /// COMMITs within the window after a slot. The first slots of that window may be under way.
+    CommitsAhead(Sequence),
     Piece,
 }
 
@@ -149,54 +172,97 @@ impl Serving {
         self.debts.push(Debt::Message(Box::new(message)));
     }
 
+    /// Notes a request. Returns whether the answer to an equal request may still be queued.
+    fn may_be_queued(&mut self, facts: &Facts, lane: usize, sequence: Sequence, number: u32) -> bool {
+        let is_new = self.demand().requested.insert((lane, sequence, number));
+        !is_new && facts.now < facts.queued_until(self.peer, Lane::Response(lane))
+    }
+
     fn note_status(&mut self, facts: &Facts, status: &Status) {
-        self.lookup = Some(Lookup::CommitsAfter(status.committed));
-        let executed = facts.current.executed;
-        let previous = facts.reports.get(&self.peer).map(|report| report.status.committed);
-        let is_stuck = previous == Some(status.committed)
-            || status.committed.0 + facts.options.max_in_flight.max(SLIGHTLY_BEHIND) < executed.0;
-        let demand = self.demand();
-        let is_newly_stuck = is_stuck && status.committed > demand.stuck_at;
-        if is_stuck || previous.is_none() {
-            demand.stuck_at = demand.stuck_at.max(status.committed);
+        self.owe_commits(facts, status);
+        let last_status = self.demand().last_status.replace(facts.now);
+        if last_status.is_none_or(|last| facts.now.since(last) >= facts.intervals(1) / 2) {
+            self.owe_proofs(facts, status);
         }
+    }
+
+    fn owe_commits(&mut self, facts: &Facts, status: &Status) {
+        let at = status.committed;
+        let demand = self.peers.entry(self.peer).or_default();
         let may_read = demand.reads < READS_AT_ONCE && status.fetching == Sequence::ZERO;
-        let last_status = demand.last_status.replace(facts.now);
-        let is_too_soon = last_status.is_some_and(|last| facts.now.since(last) < facts.intervals(1) / 2);
-        if is_too_soon {
-            return;
-        }
-        self.owe_proofs(facts, status);
         // With a quorum of one or two, the only COMMITs of a slot may be those that the peer itself has signed.
-        let has_commits =
-            facts.members().thresholds().quorum > 2 && status.committed >= facts.members().index;
-        if is_newly_stuck && may_read && has_commits {
-            let last = executed.0.min(status.committed.0 + SLOTS_AT_ONCE.min(facts.options.window));
-            let missed = (status.committed.0 + 1..=last).map(Sequence);
-            self.debts.extend(missed.take_while(|at| facts.log.can_serve(*at)).map(Debt::Commits));
+        let has_commits = facts.members().thresholds().quorum > 2 && at >= facts.members().index;
+        let can_help =
+            may_read && has_commits && at < facts.current.executed && facts.log.can_serve(at.next());
+        let Some(stuck) = demand.stuck.filter(|stuck| can_help && stuck.at == at) else {
+            demand.stuck =
+                can_help.then_some(Stuck { at, since: facts.now, was_helped: at <= demand.furthest });
+            demand.furthest = demand.furthest.max(at);
+            self.lookup = Some(Lookup::CommitsAhead(at));
+            return;
+        };
+        self.lookup = Some(Lookup::CommitsAfter(at));
+        let longest = facts.intervals(STUCK_INTERVALS);
+        let round_trips = facts.paths.to(self.peer).round_trip().longest.saturating_mul(2);
+        let pause = if stuck.was_helped { longest } else { round_trips.clamp(facts.intervals(1), longest) };
+        let silent_since = stuck.since.max(facts.queued_until(self.peer, Lane::Request(lanes::COMMIT)));
+        if silent_since + pause <= facts.now {
+            self.debts.push(Debt::Commits(at.next()));
+        }
+    }
+
+    /// Demands a proof, unless an earlier proof on its `lane` may still be under way.
+    fn owe_proof(&mut self, facts: &Facts, proof: Debt, lane: Lane) {
+        let queued_until = facts.queued_until(self.peer, lane);
+        let sent = self.demand().proofs.get(&lane);
+        let due =
+            sent.map_or(queued_until, |sent| queued_until.max(*sent) + facts.intervals(REPEAT_INTERVALS));
+        if due <= facts.now {
+            self.debts.push(proof);
+        }
+    }
+
+    /// Notes the proofs and COMMITs in `out`, after which the replica may pause.
+    fn note_help(&mut self, facts: &Facts, out: &Out) {
+        for sent in &out.messages {
+            if matches!(
+                sent.message,
+                Message::Stable(_) | Message::NewView(_) | Message::Successors(_) | Message::Evidence(_)
+            ) {
+                self.peers.entry(sent.to).or_default().proofs.insert(lanes::of(&sent.message), facts.now);
+            }
+        }
+        if let Some(Lookup::CommitsAfter(at)) = self.lookup
+            && Debt::Commits(at.next()).is_paid(facts, self.peer, out)
+        {
+            self.demand().stuck = Some(Stuck { at, since: facts.now, was_helped: true });
+        }
+        if facts.has_reconfigured() {
+            self.peers.values_mut().for_each(|demand| demand.stuck = None);
         }
     }
 
     fn owe_proofs(&mut self, facts: &Facts, status: &Status) {
         let Standing { view, is_changing, stable, .. } = facts.current;
         if status.stable < stable {
-            self.debts.push(Debt::Stable);
+            self.owe_proof(facts, Debt::Stable, Lane::Response(lanes::CHECKPOINT));
         }
         let lacks_view = status.view < view || status.view == view && !status.active;
         if lacks_view && !is_changing && view.number() > 0 && facts.log.is_synced() {
-            self.debts.push(Debt::NewView);
+            self.owe_proof(facts, Debt::NewView, Lane::Request(lanes::NEW_VIEW));
         }
         let primary = facts.members().primary(status.view);
         if status.view.config_index() < facts.members().index {
-            self.debts.push(Debt::Successors);
+            self.owe_proof(facts, Debt::Successors, Lane::Request(lanes::MEMBERS));
         } else if primary != self.peer && facts.rejects(primary) {
-            self.debts.push(Debt::Evidence);
+            self.owe_proof(facts, Debt::Evidence, Lane::Request(lanes::EVIDENCE));
         }
     }
 
     fn note_fetch_batch(&mut self, facts: &Facts, fetch: FetchBatch) {
         self.lookup = Some(Lookup::Batch(fetch));
         let FetchBatch { sequence, digest } = fetch;
+        let may_be_queued = self.may_be_queued(facts, lanes::FETCH_BATCH, sequence, 0);
         let demand = self.demand();
         demand.batches += 1;
         let slot = facts.log.written.slot(sequence);
@@ -205,6 +271,7 @@ impl Serving {
         let is_on_disk =
             slot.decided == Some(digest) && facts.log.can_serve(sequence) && demand.reads < READS_AT_ONCE;
         if demand.batches <= BATCHES_PER_INTERVAL
+            && !may_be_queued
             && (is_in_memory || is_on_disk)
             && digest != Batch::default().digest()
         {
@@ -218,7 +285,9 @@ impl Serving {
         if is_in_memory || sequence == facts.saved {
             probe!("a state is served from the snapshot on disk", if !is_in_memory);
             self.lookup = Some(Lookup::Piece);
-            if self.demand().pieces < PIECES_AT_ONCE {
+            if !self.may_be_queued(facts, lanes::FETCH_STATE, sequence, number)
+                && self.demand().pieces < PIECES_AT_ONCE
+            {
                 let request =
                     PieceRequest { to: self.peer, index: sequence.into(), number, shared: shared.clone() };
                 self.debts.push(Debt::Piece(request));
@@ -266,6 +335,7 @@ impl Serving {
                 debt.describe()
             );
         }
+        self.note_help(facts, out);
         let lookup = self.lookup.take();
         check_records_read(facts, lookup, out)?;
         for request in &out.read_records {
@@ -313,6 +383,7 @@ impl Serving {
 /// Checks that each record that the replica reads back is durable, and holds what the peer lacks.
 fn check_records_read(facts: &Facts, lookup: Option<Lookup>, out: &Out) -> CheckResult {
     for (lsn, count) in records_read(out).zip(1_u64..) {
+        let found = facts.log.content(lsn);
         let wanted = match lookup {
             Some(Lookup::Batch(FetchBatch { sequence, .. })) => {
                 let slot = facts.log.written.slot(sequence);
@@ -321,9 +392,15 @@ fn check_records_read(facts: &Facts, lookup: Option<Lookup>, out: &Out) -> Check
                 slot.decided.map(|digest| Content::Batch(sequence, digest))
             }
             Some(Lookup::CommitsAfter(committed)) => Some(Content::Commits(Sequence(committed.0 + count))),
+            Some(Lookup::CommitsAhead(committed)) => {
+                let window = committed.0 + count..=committed.0 + SLOTS_AT_ONCE.min(facts.options.window);
+                match found {
+                    Some(Content::Commits(at)) if window.contains(&at.0) => Some(Content::Commits(at)),
+                    _ => Some(Content::Commits(Sequence(committed.0 + count))),
+                }
+            }
             Some(Lookup::Piece) | None => None,
         };
-        let found = facts.log.content(lsn);
         let is_wanted = if found.is_some() { found == wanted } else { facts.log.is_copy };
         ensure!(
             facts,
@@ -367,10 +444,11 @@ fn check_messages(facts: &Facts, lookup: Option<Lookup>, out: &Out) -> CheckResu
             _ => {}
         }
     }
+    let is_free = |peer: &NodeId| facts.queued_until(*peer, Lane::Request(lanes::STATUS)) <= facts.now;
     let is_due = facts.is_tick && facts.is_member() && facts.log.is_synced();
     ensure!(
         facts,
-        !is_due || statuses >= facts.peers().count(),
+        !is_due || statuses >= facts.peers().filter(is_free).count(),
         "statuses-are-true",
         "does not send its STATUS to all peers in time"
     );

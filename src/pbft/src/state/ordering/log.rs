@@ -7,7 +7,7 @@ use consensusctl_core::{Digest, Lsn, NodeId, Time};
 use super::fetch::Fetches;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, NewView, Prepared, Sequence, View};
-use crate::state::context::{Out, OwnVote, Position, ReplicaContext};
+use crate::state::context::{OwnVote, Position, ReplicaContext};
 
 /// The state of the three-phase agreement for each sequence number (slot), and the progress of execution.
 #[derive(Debug)]
@@ -163,25 +163,17 @@ impl Ordering {
 
 /// Fetching missing batches from other replicas.
 impl Ordering {
-    /// Requests a batch if its slot needs it and lacks it. The peer `source` is asked first.
+    /// Marks a batch for fetching if its slot needs it and lacks it. The peer `source` probably has the batch.
     pub(super) fn fetch_batch(
         &mut self,
         (sequence, digest): (Sequence, Digest),
         source: NodeId,
         at: &Position,
         ctx: &ReplicaContext,
-        out: &mut Out,
     ) {
         if self.lacks(sequence, &digest, at.view) {
-            self.fetches.request(sequence, digest, source, ctx, out);
+            self.fetches.want(sequence, digest, source, ctx.now);
         }
-    }
-
-    /// Requests overdue batches again, from other replicas.
-    pub(crate) fn fetch_again(&mut self, at: &Position, ctx: &ReplicaContext, out: &mut Out) {
-        let mut fetches = std::mem::take(&mut self.fetches);
-        fetches.repeat(|sequence, digest| self.lacks(sequence, digest, at.view), ctx, out);
-        self.fetches = fetches;
     }
 
     /// Whether slot `sequence` needs the batch with this `digest`, and does not have it yet.

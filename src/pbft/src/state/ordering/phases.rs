@@ -89,6 +89,9 @@ impl Ordering {
         out: &mut Out,
     ) -> Handled<Option<Sequence>> {
         let body = pre_prepare.body;
+        if body.view == at.view && !batch.is_null() {
+            self.fetches.on_proposal(body.view, body.sequence);
+        }
         if body.view < at.view || body.replica == ctx.id {
             return Ok(self.keep_wanted_batch((body.sequence, body.digest), batch, at, ctx, out));
         }
@@ -130,7 +133,7 @@ impl Ordering {
             }
             slot.forget_unnamed();
             if in_view {
-                self.fetch_batch((body.sequence, body.digest), from, at, ctx, out);
+                self.fetch_batch((body.sequence, body.digest), from, at, ctx);
             }
         }
         Ok(None)
@@ -157,7 +160,7 @@ impl Ordering {
         }
         slot.early = Some(pre_prepare);
         let primary = ctx.quorum.primary(at.view);
-        self.fetch_batch((body.sequence, body.digest), primary, at, ctx, out);
+        self.fetch_batch((body.sequence, body.digest), primary, at, ctx);
         None
     }
 
@@ -179,7 +182,7 @@ impl Ordering {
         if slot.batch(&early.body.digest).is_some() {
             return self.accept_known(early, at, ctx, out);
         }
-        self.fetch_batch((sequence, early.body.digest), early.body.replica, at, ctx, out);
+        self.fetch_batch((sequence, early.body.digest), early.body.replica, at, ctx);
         None
     }
 
@@ -187,8 +190,8 @@ impl Ordering {
     /// batch.
     pub(crate) fn on_batch(
         &mut self,
-        sequence: Sequence,
-        batch: Batch,
+        from: NodeId,
+        (sequence, batch): (Sequence, Batch),
         at: &Position,
         ctx: &mut ReplicaContext,
         out: &mut Out,
@@ -197,6 +200,7 @@ impl Ordering {
         if !self.lacks(sequence, &digest, at.view) {
             return Err("it was not requested");
         }
+        self.fetches.on_answer(from, (sequence, batch.size()), self.executed, ctx);
         Ok(self.keep_wanted_batch((sequence, digest), batch, at, ctx, out))
     }
 
@@ -214,7 +218,6 @@ impl Ordering {
         if !self.lacks(sequence, &digest, at.view) || batch.digest() != digest {
             return None;
         }
-        self.fetches.arrived(sequence);
         let slot = self.slots.get_mut(&sequence)?;
         slot.keep_batch(digest, batch);
         let early = slot.early.filter(|early| early.body.digest == digest && early.body.view == at.view)?;
@@ -362,7 +365,7 @@ impl Ordering {
     /// Decides a slot if a quorum has sent matching COMMITs (committed-local, TOCS §4.3).
     ///
     /// Returns `None` unless this call decides the slot. Otherwise returns the replicas whose COMMITs contradict the
-    /// decision. If the batch is missing, it is requested, first from the peer `from`.
+    /// decision. If the batch is missing, it is fetched. The peer `from` has sent the last COMMIT.
     pub(crate) fn try_decide(
         &mut self,
         sequence: Sequence,
@@ -401,7 +404,7 @@ impl Ordering {
             .find(|id| ctx.is_peer(*id))
             .filter(|_| !known);
         if let Some(source) = source {
-            self.fetch_batch((sequence, digest), source, at, ctx, out);
+            self.fetch_batch((sequence, digest), source, at, ctx);
         }
         Some(dissenters)
     }

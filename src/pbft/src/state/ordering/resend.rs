@@ -1,10 +1,11 @@
 //! Votes and batches for replicas that lack them (TOCS §5.2).
 
+use consensusctl_core::transport::Lane;
 use consensusctl_core::{Lsn, NodeId};
 
 use super::log::Ordering;
 use super::slot::Slot;
-use crate::message::{Batch, FetchBatch, Message, Status};
+use crate::message::{Batch, FetchBatch, Message, Status, lanes};
 use crate::state::context::{Handled, Out, Position, ReplicaContext};
 
 /// The maximum size of a batch that is included when its PRE-PREPARE is resent, in bytes.
@@ -84,7 +85,9 @@ fn resend_accepted(
     let is_primary = at.is_primary(ctx);
     let is_included = |batch: &&Batch| is_primary && with_batch && batch.size() <= SMALL_BATCH_BYTES;
     let batch = slot.batch(&pre_prepare.body.digest).filter(is_included).cloned().unwrap_or_default();
-    ctx.send_again(to, Message::PrePrepare { pre_prepare, batch }, accepted.lsn, out);
+    if !ctx.is_queued(to, Lane::Request(lanes::PRE_PREPARE)) {
+        ctx.send_again(to, Message::PrePrepare { pre_prepare, batch }, accepted.lsn, out);
+    }
     if !is_primary && ctx.is_voter() {
         let prepare = ctx.own_prepare(&pre_prepare.body);
         ctx.send_again(to, Message::Prepare(prepare), accepted.lsn, out);

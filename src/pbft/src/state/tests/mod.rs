@@ -3,6 +3,7 @@
 mod observers;
 mod ordering;
 mod peers;
+mod resending;
 mod storage;
 mod transfer;
 mod views;

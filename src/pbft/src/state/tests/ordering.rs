@@ -5,6 +5,7 @@ use consensusctl_core::{Pressure, Shortage};
 use super::*;
 use crate::message::Message;
 use crate::state::ordering::{Accepted, Ordering, Slot};
+use crate::state::peers::Peers;
 
 fn accept(slot: &mut Slot, view: u64) {
     let digest = batch(view).digest();
@@ -63,13 +64,14 @@ fn a_decided_batch_is_requested_from_one_peer_after_another_until_it_arrives() {
         ordering.on_commit(NodeId(id), &commit(id, 0, 1, batch(1).digest()), &window, &ctx).unwrap();
     }
     ordering.try_decide(Sequence(1), NodeId(4), &window, &ctx, &mut out).unwrap();
-    for (now, asked) in [(99, 4), (100, 1), (200, 3)] {
+    for (now, asked) in [(0, 4), (100, 3), (200, 1), (300, 4)] {
         ctx.now = at(now);
-        ordering.fetch_again(&window, &ctx, &mut out);
+        ordering.fetch_missing(Sequence::ZERO, &Peers::new(&ctx), &window, &ctx, &mut out);
         assert_eq!(receivers(&mut out), [asked]);
     }
     for (counter, is_wanted) in [(2, false), (1, true)] {
-        let handled = ordering.on_batch(Sequence(1), batch(counter), &window, &mut ctx, &mut out);
+        let handled =
+            ordering.on_batch(NodeId(4), (Sequence(1), batch(counter)), &window, &mut ctx, &mut out);
         assert_eq!((handled.is_ok(), ordering.can_execute(Sequence(1))), (is_wanted, is_wanted));
     }
 }
@@ -157,7 +159,8 @@ fn the_first_early_proposal_is_kept_unless_its_view_has_ended_or_the_current_vie
             );
             assert_eq!(handled, Ok(None));
         }
-        let accepted = ordering.on_batch(Sequence(1), batch(kept), &in_view(kept), &mut ctx, out);
+        let accepted =
+            ordering.on_batch(NodeId(4), (Sequence(1), batch(kept)), &in_view(kept), &mut ctx, out);
         assert_eq!(accepted, Ok(Some(Sequence(1))), "view {first}, then view {second}");
     }
 }

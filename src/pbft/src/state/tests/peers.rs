@@ -4,13 +4,14 @@ use consensusctl_core::SnapshotSize;
 
 use super::*;
 use crate::state::context::Handled;
-use crate::state::peers::{Help, Peers, SLOTS_AT_ONCE};
+use crate::state::peers::Peers;
+use crate::state::slot_help::{OwnProgress, SLOTS_AT_ONCE};
 use crate::state::transfer::PIECES_AT_ONCE;
 
-/// The stable checkpoint and the last executed slot of this replica.
-const PROGRESS: (Sequence, Sequence) = (Sequence(4), Sequence(100));
+const PROGRESS: OwnProgress =
+    OwnProgress { stable: Sequence(4), executed: Sequence(300), known: Sequence(300) };
 
-fn after_reports(reports: &[Status], ctx: &ReplicaContext) -> Peers {
+pub(super) fn after_reports(reports: &[Status], ctx: &ReplicaContext) -> Peers {
     let mut peers = Peers::new(ctx);
     for report in reports {
         peers.on_status(*report, PROGRESS, ctx);
@@ -50,30 +51,37 @@ fn a_peer_is_heard_for_five_intervals_and_catches_up_after_an_absence_of_three()
 }
 
 #[test]
-fn a_replica_is_behind_what_f_plus_1_report_and_asks_those_that_are_ahead_in_turn() {
+fn a_replica_is_behind_what_f_plus_1_report_and_asks_for_more_once_it_has_used_its_help() {
     let ctx = context();
     let mut peers = after_reports(&[status(1, 900), status(3, 74), status(4, 90)], &ctx);
     assert_eq!([81, 82].map(|executed| peers.is_behind(Sequence(executed), &ctx)), [true, false]);
     peers.report(Sequence(10));
-    let asked = [73, 74, 74, 74, 900].map(|executed| peers.next_to_ask(Sequence(executed), &ctx));
-    assert_eq!(asked, [None, Some(NodeId(4)), Some(NodeId(1)), Some(NodeId(4)), None]);
+    assert_eq!([73, 74].map(|executed| peers.has_used_help(Sequence(executed), &ctx)), [false, true]);
 }
 
 #[test]
 fn only_a_peer_that_is_stuck_or_far_behind_is_sent_slots() {
     let mut ctx = context();
-    let mut peers = after_reports(&[status(1, 2)], &ctx);
-    for (now, committed, help) in [
-        (49, 65, None),
-        (49, 66, Some((64, false))), // The peer has used all slots that it was sent.
-        (99, 91, Some((64, true))),
-        (149, 92, Some((0, true))),
-        (199, 92, Some((64, true))),
-        (199, 156, None), // This replica has not executed that far.
+    let mut peers = after_reports(&[status(3, 300)], &ctx);
+    for (case, now, committed, expected) in [
+        ("this replica is the first helper", 0, 2, Some((2, 64))),
+        ("the window moves", 10, 30, Some((66, 28))),
+        ("replica 3 is the first helper", 20, 94, None),
+        ("the slots are under way", 100, 94, None),
+        ("slow progress", 200, 95, Some((95, 64))),
+        ("each slot is sent once", 300, 96, Some((159, 1))),
+        ("no progress", 400, 96, Some((96, 16))),
+        ("too soon", 499, 96, None),
+        ("going back is no progress", 499, 0, None),
+        ("fewer slots", 500, 96, Some((96, 8))),
+        ("backoff", 699, 96, None),
+        ("the first copies were lost", 700, 104, Some((104, 64))),
+        ("slightly behind", 800, 292, None),
+        ("stuck", 900, 292, Some((292, 64))),
     ] {
         ctx.now = at(now);
-        let help = help.map(|(slots, everything)| Help { slots, everything });
-        assert_eq!(peers.on_status(status(1, committed), PROGRESS, &ctx), help, "{committed} at {now} ms");
+        let slots = peers.on_status(status(4, committed), PROGRESS, &ctx).slots;
+        assert_eq!(slots.map(|slots| (slots.after.0, slots.count)), expected, "{case}");
     }
 }
 

@@ -1,10 +1,11 @@
 //! When a state is fetched, from whom, and which pieces are accepted.
 
 use bytes::Bytes;
+use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{SnapshotSize, StoredAction};
 
 use super::*;
-use crate::message::State;
+use crate::message::{State, lanes};
 use crate::state::transfer::{Next, Refusal, Situation, StateTransfer};
 
 const STABLE: Sequence = Sequence(1000);
@@ -19,7 +20,13 @@ struct Lagging {
 
 impl Lagging {
     fn new(diverged: bool) -> Self {
-        let at = Situation { executed: Sequence::ZERO, stable: STABLE, digest: Some(DIGEST), diverged };
+        let at = Situation {
+            executed: Sequence::ZERO,
+            stable: STABLE,
+            digest: Some(DIGEST),
+            diverged,
+            last_batch: None,
+        };
         let mut replica =
             Self { transfer: StateTransfer::default(), at, ctx: context(), out: Out::default() };
         replica.learn(STABLE.0);
@@ -49,7 +56,8 @@ impl Lagging {
 
     /// Lets the timer expire, and returns how many milliseconds that took.
     fn time_out(&mut self) -> u128 {
-        let before = std::mem::replace(&mut self.ctx.now, self.transfer.deadline().unwrap());
+        let before = self.ctx.now;
+        self.ctx.now = self.transfer.deadline(&self.ctx).unwrap();
         let next = self.transfer.on_timer(&self.at, &self.ctx, &mut self.out);
         self.follow(next);
         self.ctx.now.since(before).as_millis()
@@ -180,4 +188,30 @@ fn a_newer_checkpoint_that_execution_can_reach_ends_only_an_incomplete_transfer(
         assert_eq!(replica.transfer.is_active(), continues, "1 of {pieces} pieces");
         assert_eq!(replica.out.stored.is_none(), continues, "1 of {pieces} pieces");
     }
+}
+
+#[test]
+fn a_source_may_finish_its_pieces_after_its_turn_but_may_not_trickle_forever() {
+    let mut replica = Lagging::with_manifest(9);
+    replica.transfer.on_shared(STABLE, Bytes::new(), &replica.ctx, &mut Out::default());
+    let arriving = LinkEvent::Arriving { lane: Lane::Response(lanes::FETCH_STATE), bytes: 1 };
+    for (now, deadline) in [(1000, 2000), (6000, 7000), (11_000, 11_400)] {
+        replica.ctx.now = at(now);
+        replica.ctx.paths.on_event(at(now), NodeId(4), arriving);
+        assert_eq!(replica.transfer.deadline(&replica.ctx), Some(at(deadline)));
+    }
+    (1..=4).for_each(|number| replica.piece(4, number, 9).unwrap());
+    assert_eq!(replica.transfer.on_timer(&replica.at, &replica.ctx, &mut replica.out), Next::Wait);
+    assert_eq!(receivers(&mut replica.out), [1; 4]);
+}
+
+#[test]
+fn arriving_batches_put_off_a_transfer_for_a_limited_time() {
+    let mut replica = Lagging::new(false);
+    let fetches = |_: &u64| {
+        replica.at.last_batch = replica.transfer.deadline(&replica.ctx);
+        replica.time_out();
+        replica.transfer.fetching() == STABLE
+    };
+    assert_eq!((0..100).find(fetches), Some(32));
 }
