@@ -10,7 +10,7 @@ use super::Replica;
 use crate::message::{Reply, lanes};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
-use crate::state::patience::{Interval, transfer_time};
+use crate::state::patience::{Interval, STALL_TIMEOUTS, transfer_time};
 use crate::state::peers::CATCH_UP_PERIOD;
 
 /// How long a lagging replica may spend catching up before it blames the primary for a delay, in multiples of the
@@ -26,16 +26,24 @@ impl Replica {
             return;
         }
         let lateness = now.since(self.peers.status_due()).min(length);
-        let hears_primary =
-            self.ctx.patience.awaits_transfer() && self.peers.hears(self.primary(), &self.ctx);
+        let may_be_alive = self.ctx.patience.awaits_transfer() && self.may_primary_be_alive();
         self.ctx.now = now;
         let excused =
-            self.ctx.patience.pass(Interval { end: now, length, lateness }, hears_primary, &self.ctx.options);
+            self.ctx.patience.pass(Interval { end: now, length, lateness }, may_be_alive, &self.ctx.options);
         self.views.postpone(excused);
         self.count_room(excused);
         // A primary's own pauses use up its turn, so that its clock is not behind the clocks of the backups.
         let of_turn = if self.is_primary() { length } else { length.saturating_sub(lateness) };
         self.turn.pass(of_turn, self.pool.commands(), &self.ctx);
+    }
+
+    /// Whether the primary is heard, or its silence may be a stall in the transfer of its proposal.
+    fn may_primary_be_alive(&self) -> bool {
+        let arriving = self.ctx.paths.to(self.primary()).last_arriving(Lane::Request(lanes::PRE_PREPARE));
+        let is_undecided = arriving.is_some_and(|at| !self.pace.decided_since(at));
+        let stall = self.request_timeout() * STALL_TIMEOUTS;
+        self.peers.hears(self.primary(), &self.ctx)
+            || is_undecided && self.peers.heard_within(self.primary(), stall, &self.ctx)
     }
 
     pub(super) fn on_link_event(&mut self, peer: NodeId, event: LinkEvent) {

@@ -37,6 +37,9 @@ const TIMER_PRECISION: Duration = Duration::from_millis(10);
 const MIN_UPLINK_RATE: u32 = 125_000;
 /// How much time transfers can excuse between two executed slots, in request timeouts.
 const TRANSFER_TIMEOUTS: u32 = 20;
+/// For how long a transfer may stand still, in request timeouts. When several connections share a narrow uplink, TCP can
+/// starve one of them for seconds.
+pub(crate) const STALL_TIMEOUTS: u32 = 6;
 /// How much time the report of a queued request excuses. The link repeats the report sooner than that.
 const QUEUED_CREDIT: Duration = TRANSFER_REPORT_INTERVAL.saturating_mul(5);
 
@@ -116,15 +119,15 @@ pub(crate) struct Interval {
 
 /// Excused time.
 impl Patience {
-    /// Lets time pass, and returns how much of the `interval` is excused. Transfers excuse nothing while the primary is
-    /// silent, so that they do not delay the replacement of a dead primary.
-    pub(crate) fn pass(&mut self, interval: Interval, hears_primary: bool, options: &Options) -> Duration {
+    /// Lets time pass, and returns how much of the `interval` is excused. Transfers excuse time only while
+    /// the primary `may_be_alive`.
+    pub(crate) fn pass(&mut self, interval: Interval, may_be_alive: bool, options: &Options) -> Duration {
         let Interval { end, length, lateness } = interval;
         self.note_delay(lateness.max(self.round_trip.longest / 2), end, options);
         let paused = if lateness < TIMER_PRECISION { Duration::ZERO } else { lateness };
         let transferring = self.credit.min(length.saturating_sub(paused));
         self.credit = self.credit.saturating_sub(transferring);
-        let excused = if hears_primary { paused + transferring } else { paused };
+        let excused = if may_be_alive { paused + transferring } else { paused };
         if excused.is_zero() {
             return excused;
         }
@@ -134,10 +137,15 @@ impl Patience {
         excused
     }
 
-    /// Excuses the `time` that arriving bytes may need. `timeout` is the current request timeout.
+    /// Excuses the `time` that arriving bytes may need, and a stall of the transfer. `timeout` is the current request timeout.
     ///
     /// The credit outlasts the transfer, because the other backups may get their copies later.
     pub(crate) fn on_arriving(&mut self, time: Duration, timeout: Duration) {
+        let stall = timeout.saturating_mul(STALL_TIMEOUTS).saturating_sub(self.earned);
+        self.grant(time + stall, timeout);
+    }
+
+    fn grant(&mut self, time: Duration, timeout: Duration) {
         let granted = time.min(timeout.saturating_mul(TRANSFER_TIMEOUTS).saturating_sub(self.earned));
         self.earned += granted;
         self.credit += granted;
@@ -145,7 +153,7 @@ impl Patience {
 
     /// Excuses the time until the next report, because a request for the primary has not left this host yet.
     pub(crate) fn on_queued(&mut self, timeout: Duration) {
-        self.on_arriving(QUEUED_CREDIT.saturating_sub(self.credit), timeout);
+        self.grant(QUEUED_CREDIT.saturating_sub(self.credit), timeout);
     }
 
     /// Ends the excuses for the transfers so far, because a slot was executed or the view has changed.

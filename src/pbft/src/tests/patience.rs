@@ -42,7 +42,7 @@ fn set_round_trips(cluster: &mut Cluster, to: &[u64], milliseconds: u64) {
 
 #[test]
 fn arriving_bytes_buy_a_primary_a_bounded_time() {
-    for (bytes, expected_ms) in [(1, 500..=600), (2000, 900..=1100), (1 << 20, 10_400..=10_600)] {
+    for (bytes, expected_ms) in [(1, 3500..=3600), (2000, 6600..=6900), (1 << 20, 10_400..=10_600)] {
         let waited = trickle(&mut with_a_waiting_request(), bytes);
         assert!(expected_ms.contains(&waited), "{bytes} bytes: {waited} ms");
     }
@@ -54,7 +54,7 @@ fn a_primary_that_dies_during_a_transfer_loses_its_credit() {
     let event = LinkEvent::Arriving { lane: Lane::Request(lanes::PRE_PREPARE), bytes: 1 << 20 };
     (2..=4).for_each(|id| cluster.handle(id, Input::Link { peer: NodeId(1), event }));
     cluster.crash(1);
-    cluster.advance(1100);
+    cluster.advance(3600);
     assert_eq!(cluster.view(2), 1);
 }
 

@@ -13,7 +13,7 @@ use consensusctl_core::transport::{Lane, LinkEvent, TRANSFER_REPORT_INTERVAL};
 use futures_util::stream::try_unfold;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
@@ -22,6 +22,11 @@ use tonic::codegen::{Service, http};
 use crate::transport::endpoint::FRAME_BYTES;
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::faults::pacer::Pacer;
+
+/// A chunk above this size is preceded by its [`Head`].
+const ANNOUNCED_BYTES: usize = 4 * FRAME_BYTES;
+/// The size of a [`Head`]: the length of the first message, and a few of its bytes.
+const HEAD_BYTES: usize = 64;
 
 /// The chunks for one peer that are not yet written to a connection.
 #[derive(Default)]
@@ -80,6 +85,22 @@ impl Drop for TrackedChunk {
     }
 }
 
+/// The first bytes of a large chunk, which travel in a TLS record of their own.
+///
+/// On a crowded uplink, TCP can starve a connection for seconds, down to a few packets. A full record would not get through
+/// in that time, so the receiver would not learn that a message has begun.
+struct Head {
+    bytes: Bytes,
+    /// Dropped when the bytes are written to the connection.
+    _unwritten: oneshot::Sender<()>,
+}
+
+impl AsRef<[u8]> for Head {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 /// The last stage of one lane to a peer.
 #[derive(Clone)]
 pub(crate) struct Outlet {
@@ -94,7 +115,13 @@ impl Outlet {
         if self.link.events.is_none() {
             return body;
         }
-        let outflow = Box::new(Outflow { outlet: self, body, pacer: Pacer::new(), throttled: Bytes::new() });
+        let outflow = Box::new(Outflow {
+            outlet: self,
+            body,
+            pacer: Pacer::new(),
+            throttled: Bytes::new(),
+            tail: None,
+        });
         Body::new(StreamBody::new(try_unfold(outflow, |mut outflow| async move {
             let frame = outflow.next_frame().await?;
             Ok::<_, Status>(frame.map(|frame| (frame, outflow)))
@@ -119,16 +146,30 @@ struct Outflow {
     pacer: Pacer,
     /// The part of the current chunk that a throttle still holds.
     throttled: Bytes,
+    /// The rest of a large chunk, and the signal that its [`Head`] is written.
+    tail: Option<(Bytes, oneshot::Receiver<()>)>,
 }
 
 impl Outflow {
+    fn split_head(&mut self, chunk: &Bytes) -> Frame<Bytes> {
+        let (unwritten, written) = oneshot::channel();
+        self.tail = Some((chunk.slice(HEAD_BYTES..), written));
+        Frame::data(Bytes::from_owner(Head { bytes: chunk.slice(..HEAD_BYTES), _unwritten: unwritten }))
+    }
+
     async fn next_frame(&mut self) -> Result<Option<Frame<Bytes>>, Status> {
+        if let Some((tail, head_written)) = self.tail.take() {
+            // The sender is only ever dropped.
+            let _ = head_written.await;
+            return Ok(Some(Frame::data(tail)));
+        }
         if self.throttled.is_empty() {
             let Some(frame) = self.body.frame().await.transpose()? else { return Ok(None) };
             let is_throttled = self.outlet.link.faults.paced_rate(self.outlet.link.peer).is_some();
             let frame = frame.map_data(|chunk| self.outlet.track(chunk, is_throttled));
             match frame.data_ref() {
                 Some(chunk) if is_throttled => self.throttled = chunk.clone(),
+                Some(chunk) if chunk.len() > ANNOUNCED_BYTES => return Ok(Some(self.split_head(chunk))),
                 _ => return Ok(Some(frame)),
             }
         }
