@@ -19,8 +19,10 @@ pub(crate) const EVIDENCE: usize = 11;
 pub(crate) const MEMBERS: usize = 12;
 pub(crate) const READ: usize = 13;
 
-/// A lane that carries nothing, for the timers of messages that have no answer of any length.
-pub(crate) const NO_ANSWER: Lane = Lane::Response(STATUS);
+/// A lane that does not exist, for the timers of messages that have no answer of any length.
+///
+/// An unused lane of a real RPC would not do, because a Byzantine peer could hold the timers by trickling bytes there.
+pub(crate) const NO_ANSWER: Lane = Lane::Response(usize::MAX);
 
 /// The lane that carries `message`.
 pub(crate) fn of(message: &Message) -> Lane {
