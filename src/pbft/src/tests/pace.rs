@@ -83,16 +83,20 @@ fn load_slow_disks(cluster: &mut Cluster, counter: &mut u64, (sync_ms, syncs): (
 
 #[test]
 fn the_request_timer_follows_slow_disks_up_and_down() {
-    for (sync_ms, pause) in [(110, 1), (200, 1), (200, 5), (200, 30), (700, 1), (700, 2)] {
+    for (sync_ms, pause) in [(110, 1), (200, 1), (200, 5), (200, 30), (200, 45), (700, 1), (700, 2)] {
         let mut cluster = Cluster::with_options(4, |all| *all = Options::default());
         let mut counter = 0;
-        load_slow_disks(&mut cluster, &mut counter, (sync_ms, 90), pause);
+        load_slow_disks(&mut cluster, &mut counter, (sync_ms, 90.max(5 * pause)), pause);
         let settled = cluster.view(1);
-        load_slow_disks(&mut cluster, &mut counter, (sync_ms, 120), pause);
+        load_slow_disks(&mut cluster, &mut counter, (sync_ms, 120.max(5 * pause)), pause);
         assert!((1..=4).all(|id| cluster.view(id) == settled), "{sync_ms} ms, {pause}: after view {settled}");
-        let timeout =
-            cluster.replica(1).context().patience.least_timeout().max(cluster.replica(1).request_timeout());
-        assert!(timeout > Options::default().request_timer(), "{sync_ms} ms, {pause}");
+        // Samples expire between rare requests. The timeout matters only while a request waits.
+        load_slow_disks(&mut cluster, &mut counter, (sync_ms, 2), pause);
+        for id in 1..=4 {
+            let replica = cluster.replica(id);
+            let timeout = replica.context().patience.least_timeout().max(replica.request_timeout());
+            assert!(timeout > Options::default().request_timer(), "{sync_ms} ms, {pause}: node {id}");
+        }
         load_slow_disks(&mut cluster, &mut counter, (20, 150), 10);
         assert!(
             (1..=4).all(|id| cluster.replica(id).request_timeout() == Options::default().request_timer())
