@@ -58,6 +58,8 @@ pub(crate) struct Costs {
     slots: VecMap<Index, u64>,
     /// How many commands and listings there were since the last heavy one.
     light: u64,
+    /// The number by which the prices of execution are divided.
+    discount: u64,
 }
 
 impl Costs {
@@ -72,12 +74,24 @@ impl Costs {
     pub(crate) fn new(mut rng: Rng) -> Self {
         let prices = *rng.pick(&PRICES);
         let signature = *rng.pick(&SIGNATURES);
-        Self { rng, prices, signature, slots: VecMap::new(), light: 0 }
+        Self { rng, prices, signature, slots: VecMap::new(), light: 0, discount: 1 }
     }
 
     /// The costs of a fast machine.
     pub(crate) fn lowest(rng: Rng) -> Self {
         Self { prices: PRICES[0], signature: SIGNATURES[0], ..Self::new(rng) }
+    }
+
+    /// Makes execution `factor` times cheaper, because all processors stay slower by that factor.
+    ///
+    /// [`PRICES`] are already inflated to what an apply thread can bear, so a lasting slowdown must not multiply them.
+    pub(crate) const fn discount_execution(&mut self, factor: u64) {
+        self.discount = factor;
+    }
+
+    /// The processor time of execution whose full price is `cost`.
+    pub(crate) const fn discounted(&self, cost: u64) -> u64 {
+        cost.div_ceil(self.discount)
     }
 
     /// How long it takes to send or receive a message of `size` bytes, without signatures.

@@ -16,7 +16,7 @@ use crate::invariants::quorums::max_faulty;
 
 /// The base time limit for serving every client after the faults have ended, in microseconds.
 ///
-/// It allows for several election timeouts, client timeouts and a snapshot transfer. The limit is doubled if disks are
+/// It allows for several election timeouts, client timeouts and a snapshot transfer. The limit is doubled if hosts are
 /// slow, and is extended because several faulty nodes may become leader in turn.
 pub(crate) const SERVED_BOUND: u64 = 15_000_000;
 
@@ -92,7 +92,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The simulated time by which every client must have received an answer after the faults have ended.
     fn served_by(&self) -> u64 {
-        let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
+        let bound = if self.has_slow_hosts() { 2 * SERVED_BOUND } else { SERVED_BOUND };
         let faulty = max_faulty(P::FAULT_MODEL, self.plan.participants.nodes) as u64;
         self.plan.options.calm_at()
             + bound
@@ -116,10 +116,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         u64::from(pieces.max().unwrap_or_default()) * self.plan.piece_delay
     }
 
-    /// Whether any node's disk syncs are slowed down, or the run delays each snapshot piece by at least
+    /// Whether any node's processor or disk syncs are slowed down, or the run delays each snapshot piece by at least
     /// `P::SLOW_PIECE_US`.
-    pub(crate) fn has_slow_disks(&self) -> bool {
-        self.plan.piece_delay >= P::SLOW_PIECE_US || self.nodes.iter().any(|node| node.storage.slow_sync > 0)
+    pub(crate) fn has_slow_hosts(&self) -> bool {
+        self.plan.piece_delay >= P::SLOW_PIECE_US
+            || self.has_limited_processors()
+            || self.nodes.iter().any(|node| node.storage.slow_sync > 0)
     }
 
     fn unserved(&self) -> Vec<usize> {

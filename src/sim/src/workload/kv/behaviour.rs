@@ -10,7 +10,7 @@ const FIRST_ATTEMPT: (u64, u64) = (150_000, 1_500_000);
 /// The minimum and the maximum time that an erratic client waits for a whole call, in microseconds.
 const CALL_TIMEOUT_US: (u64, u64) = (500_000, 4_000_000);
 
-/// The maximum timeout of a client's attempt when disks remain slow after fault injection has ended, in microseconds.
+/// The maximum timeout of a client's attempt when hosts remain slow after fault injection has ended, in microseconds.
 ///
 /// It is longer than usual because such a cluster still answers every request, only slowly.
 const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
@@ -46,10 +46,10 @@ impl Behaviour {
     }
 
     /// The timeouts of a call's first attempt and of the whole call, in microseconds.
-    pub(super) fn timeouts(&self, has_slow_disks: bool, rng: &mut Rng) -> (u64, u64) {
+    pub(super) fn timeouts(&self, has_slow_hosts: bool, rng: &mut Rng) -> (u64, u64) {
         match self {
             Self::Erratic => {
-                let longest = if has_slow_disks { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 };
+                let longest = if has_slow_hosts { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 };
                 let first = rng.between(FIRST_ATTEMPT.0, longest);
                 (first, rng.between(CALL_TIMEOUT_US.0, CALL_TIMEOUT_US.1).max(first))
             }

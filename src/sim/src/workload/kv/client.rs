@@ -185,7 +185,7 @@ impl<P: Simulated> World<P, Kv> {
     }
 
     fn begin_call(&mut self, c: usize) {
-        let is_slow = self.progress.calm.is_some() && self.has_slow_disks();
+        let is_slow = self.progress.calm.is_some() && self.has_slow_hosts();
         let client = &mut self.workload.clients[c];
         let (op, consistency) = client.next_request(&self.workload.sessions);
         let session = client.session.and_then(|session| self.workload.sessions.get_mut(&session));

@@ -9,11 +9,12 @@ mod processor;
 mod sending;
 mod uplink;
 
+use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_scenario::FaultKind;
 use consensusctl_telemetry::FaultFact;
 use pipe::Pipe;
-use processor::Processor;
+use processor::{Processor, SCHEDULER_SLICE_US};
 use uplink::Uplink;
 
 use super::{RngStream, Workload, World};
@@ -47,8 +48,15 @@ const BUSY_PROCESSES: [u64; 4] = [5, 20, 60, 200];
 /// The bandwidth of an uplink that stays narrow until the end of a run, in bytes per second: 20 Mbit/s.
 const LASTING_UPLINK_RATE: u64 = 2_500_000;
 
-/// How many processes compete with a node that stays starved until the end of a run.
+/// How many processes compete at most with a node that stays starved until the end of a run.
 const LASTING_BUSY_PROCESSES: u64 = 20;
+
+/// How often a starved node may wait for a time slice in one step of a protocol: for the message, and after the sync.
+const WAITS_PER_STEP: u64 = 2;
+
+/// How long a node that stays starved may need to verify one certificate from each node, in microseconds. A lagging PBFT
+/// replica can get that many certificates in each status interval, which is twice as long.
+const CERTIFICATES_US: u64 = 50_000;
 
 /// How many faults of resources in a thousand affect all hosts, instead of one.
 const ALL_HOSTS_PER_MILLE: u64 = 300;
@@ -122,21 +130,38 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn leave_some_limits(&mut self, rng: &mut Rng) {
         let faults = &self.plan.options.faults;
         let stays_narrow = faults.has(FaultKind::NarrowUplink) && rng.chance(500);
-        let stays_starved = faults.has(FaultKind::StarvedProcessor) && rng.chance(500);
+        let busy_processes = self.bearable_busy_processes();
+        let stays_starved = faults.has(FaultKind::StarvedProcessor) && rng.chance(500) && busy_processes > 0;
+        if stays_starved {
+            self.costs.discount_execution(busy_processes + 1);
+        }
         for n in 0..self.nodes.len() {
             if stays_narrow {
                 self.nodes[n].host.uplink.interface.narrow(LASTING_UPLINK_RATE, u64::MAX);
                 self.trace_at(n, || lasting(FaultKind::NarrowUplink));
             }
             if stays_starved {
-                self.nodes[n].host.limit_processor(Processor::starved(
-                    LASTING_BUSY_PROCESSES,
-                    rng.any(),
-                    u64::MAX,
-                ));
+                self.nodes[n].host.limit_processor(Processor::starved(busy_processes, rng.any(), u64::MAX));
                 self.trace_at(n, || lasting(FaultKind::StarvedProcessor));
             }
         }
+    }
+
+    /// With how many busy processes on each host the cluster can still keep up with its clients.
+    ///
+    /// A run's windows may be as small as one command, so waits limit the throughput just as slow syncs do.
+    fn bearable_busy_processes(&self) -> u64 {
+        let mut slowdown = P::slowest_sync(&self.plan.settings) / (WAITS_PER_STEP * SCHEDULER_SLICE_US);
+        if P::FAULT_MODEL != FaultModel::Crash {
+            let nodes = self.plan.participants.nodes as u64;
+            slowdown = slowdown.min(CERTIFICATES_US / self.costs.of_signatures(0, nodes * nodes));
+        }
+        slowdown.saturating_sub(1).min(LASTING_BUSY_PROCESSES)
+    }
+
+    /// Whether any node's processor is slow or starved at the moment.
+    pub(super) fn has_limited_processors(&self) -> bool {
+        self.nodes.iter().any(|node| self.now < node.host.processor.until)
     }
 
     /// Ends the limits of a scenario's section `[hosts]`. Returns when the hosts are done with the transfers that began

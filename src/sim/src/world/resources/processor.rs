@@ -1,7 +1,7 @@
 //! [`Processor`]: when a node's threads run, and when their work is done.
 
 /// How long the scheduler lets a process run while other processes wait, in microseconds.
-const SCHEDULER_SLICE_US: u64 = 4000;
+pub(super) const SCHEDULER_SLICE_US: u64 = 4000;
 
 /// The time slice of a slow processor, in microseconds. The slice is so short that work appears to advance evenly.
 const SLOW_SLICE_US: u64 = 10;

@@ -80,7 +80,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 );
                 return Err(Violation::new("reads-delay-no-commands", detail));
             }
-            replica.apply.busy_until = node.host.processor.finish(earliest, cost);
+            replica.apply.busy_until = node.host.processor.finish(earliest, self.costs.discounted(cost));
         }
         if let Some(shadow) = &mut node.shadow {
             shadow.executor.on_work(&work);
@@ -105,7 +105,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if let Some(index) = compared_at {
             self.compare_states(n, index)?;
         }
-        let done_at = self.nodes[n].host.processor.finish(self.now, cost);
+        let done_at = self.nodes[n].host.processor.finish(self.now, self.costs.discounted(cost));
         self.later(n, done_at - self.now, StageStep::Executed);
         Ok(())
     }
@@ -199,7 +199,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn begin_query(&mut self, n: usize, query: &Query<W::Machine>, channel: Ticket) {
         let reply = query.answer();
         let now = self.now;
-        let cost = self.costs.of_read(W::work_of_read(&reply), true);
+        let price = self.costs.of_read(W::work_of_read(&reply), true);
+        let cost = self.costs.discounted(price);
         let processor = self.nodes[n].host.processor;
         let replica = self.replica(n);
         replica.apply.listings.remove(&query.id);
