@@ -340,12 +340,7 @@ fn each_fault_of_a_scenario_has_its_effect_until_it_is_healed() {
 const FIELD_SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/field");
 
 /// Replacements that make the most expensive scenarios of `tests/field` cheap enough for every test run.
-const FIELD_SHORTCUTS: [(&str, &str); 4] = [
-    ("wait 4s", "wait 2s"),
-    ("wait 20s", "wait 6s"),
-    ("wait 60s", "wait 20s"),
-    ("rate = 10000\nwrites = 8", "rate = 200\nwrites = 4"),
-];
+const FIELD_SHORTCUTS: [(&str, &str); 2] = [("wait 20s", "wait 6s"), ("wait 60s", "wait 20s")];
 
 fn run_scenario(simulator: Simulator, text: &str, tracing: Tracing) -> RunReport {
     let scenario = Scenario::parse("test", text).unwrap();

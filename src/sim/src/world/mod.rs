@@ -382,7 +382,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let calm = self.plan.options.calm_at();
         self.queue.at(calm, SimEvent::Phase(Phase::Calm));
         self.queue.at(calm + SERVED_BOUND, SimEvent::Phase(Phase::Served));
-        self.queue.at(self.plan.options.time_us.max(calm), SimEvent::Phase(Phase::Quiet));
+        // Only the scenario's limits hold back the clients of a realistic run. Further load would cost more than the
+        // scenario itself, so these clients stop as soon as each has been served.
+        let quiet = if self.plan.options.is_realistic() { calm } else { self.plan.options.time_us.max(calm) };
+        self.queue.at(quiet, SimEvent::Phase(Phase::Quiet));
     }
 
     /// Reseeds the random delays of the network and the nodes with `number`, so that the run diverges from here on.
