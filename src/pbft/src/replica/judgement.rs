@@ -34,7 +34,9 @@ impl Replica {
         self.count_room(excused);
         // A primary's own pauses use up its turn, so that its clock is not behind the clocks of the backups.
         let of_turn = if self.is_primary() { length } else { length.saturating_sub(lateness) };
-        self.turn.pass(of_turn, self.pool.commands(), &self.ctx);
+        // Clients send to the primary first, so a backup may know a waiting command only from its proposal.
+        let waiting = self.pool.commands().max(usize::from(self.pool.has_open_slot()));
+        self.turn.pass(of_turn, waiting, &self.ctx);
     }
 
     /// Whether the primary is heard, or its silence may be a stall in the transfer of its proposal.

@@ -139,3 +139,18 @@ fn the_backups_end_a_turn_if_they_get_no_resignation() {
     assert_eq!((cluster.view(4), cluster.status(4).planned_epochs), (1, 0));
     assert!((2..=4).any(|id| cluster.node(id).traced("overstayed")));
 }
+
+#[test]
+fn slow_agreements_use_up_a_turn_although_only_the_primary_gets_the_requests() {
+    let mut cluster = Cluster::new(4);
+    cluster.overstay(1);
+    load(&mut cluster, 40, 1);
+    // The turn and its grace take six seconds.
+    for counter in 251..=277 {
+        cluster.hold("Commit");
+        cluster.put(counter, "a");
+        cluster.advance(200);
+        cluster.stop_holding_and_deliver();
+    }
+    assert!((2..=4).any(|id| cluster.node(id).traced("overstayed")));
+}
