@@ -35,7 +35,7 @@ use crate::runtime::quarantine::Quarantine;
 /// How many requests a node may have in progress. Further requests are refused immediately instead of queued.
 pub(crate) const MAX_REQUESTS: usize = 16_384;
 
-/// The extra time that a handle waits for a read, beyond the request timeout.
+/// The extra time that a handle waits for a read, beyond the longest time that the protocol may take.
 ///
 /// This lets the protocol time out first, so that the caller gets the protocol's own error.
 const READ_GRACE: Duration = Duration::from_millis(250);
@@ -136,7 +136,7 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.fault_model
     }
 
-    /// How long a request may take before it is rejected.
+    /// How long a request may take before it is rejected. While links report slow transfers, it may take twice as long.
     pub fn request_timeout(&self) -> Duration {
         self.shared.config.request_timeout
     }
@@ -222,8 +222,8 @@ impl<M: StateMachine> Handle<M> {
             .calls
             .send(ClientCall::Read(self.shared.parts.ids.next_read(), read, reply), self.pending() == 1)?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the executor, which may
-        // take forever if the node was cut off in the meantime.
-        let timeout = self.shared.config.request_timeout + READ_GRACE;
+        // take forever if the node was cut off in the meantime. Slow transfers can double the protocol's timeout.
+        let timeout = self.shared.config.request_timeout * 2 + READ_GRACE;
         match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer.unwrap_or(Err(NodeError::Stopped)),
             Err(_) => Err(rejected(RejectReason::TimedOut)),

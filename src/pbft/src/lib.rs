@@ -185,6 +185,7 @@ mod describe;
 mod evidence;
 mod message;
 mod options;
+mod overtime;
 mod proof;
 mod protocol;
 mod replica;

@@ -49,7 +49,7 @@
 //! | the leader's side of replication, commitment | `server/replication.rs`, `progress.rs` | §5.3, §5.4.2, Diss. §10.2 |
 //! | the follower's side | `server/follower.rs` | §5.3 |
 //! | clients' commands | `server/proposals.rs` | §8, Diss. §6.3 |
-//! | slow links and late timers | `server/silence.rs`, `resend.rs`, `backlog.rs` | |
+//! | slow links and late timers | `server/silence.rs`, `stalls.rs`, `resend.rs`, `backlog.rs` | |
 //! | linearizable reads | `server/reads.rs` | Diss. §6.4 |
 //! | **a snapshot is triggered** | `trigger_snapshot_if_due` in `server/snapshot.rs` | §7 |
 //! | log compaction, sending and installing snapshots | `server/snapshot.rs` | §7, Diss. §5 |

@@ -47,6 +47,7 @@ impl Protocol for Raft {
         self.server.now = self.server.now.max(now);
         self.server.write_pending_records(out);
         let before = Before::new(&self.server, out);
+        self.server.stalls.observe(self.server.now, &input, &self.server.options);
         match input {
             Input::Message { from, message } => self.on_message(from, message.into_inner(), out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
@@ -105,8 +106,8 @@ impl Protocol for Raft {
         let waiting = !server.clients.proposals.is_empty() || !server.clients.reads.is_empty();
         let retry = (waiting && !server.is_leader()).then_some(server.clients.retry_deadline);
         let receiving = server.snapshots.receiving.as_ref().and_then(IncomingSnapshot::deadline);
-        let proposals = server.clients.proposals.deadline();
-        let reads = server.clients.reads.deadline();
+        let proposals = server.clients.proposals.deadline().map(|deadline| server.extended(deadline));
+        let reads = server.clients.reads.deadline().map(|deadline| server.extended(deadline));
         Time::earliest(&[Some(role), retry, receiving, proposals, reads])
     }
 
@@ -143,8 +144,9 @@ impl FailureDetection for Raft {
         3 * options.election_timeout_max()
     }
 
+    /// A tolerated stall counts as time without a leader, so the grace period need not cover a stall.
     fn working_leader(&self) -> Option<NodeId> {
-        self.server.election.leader
+        self.server.election.leader.filter(|_| !self.server.election.is_stalled)
     }
 }
 

@@ -50,6 +50,10 @@ impl Replica {
 
     pub(super) fn on_link_event(&mut self, peer: NodeId, event: LinkEvent) {
         self.ctx.paths.on_event(self.ctx.now, peer, event);
+        if !matches!(event, LinkEvent::RoundTrip(_)) {
+            self.client.overtime.on_transfer(self.ctx.now);
+            self.reads.overtime.on_transfer(self.ctx.now);
+        }
         let timeout = self.request_timeout();
         match event {
             LinkEvent::Arriving { bytes, .. } if self.ctx.is_peer(peer) => {

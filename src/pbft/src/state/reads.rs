@@ -15,6 +15,7 @@ use std::time::Duration;
 use consensusctl_core::{NodeId, ReadId, RequestId, Time};
 
 use crate::message::{ReadRound, Sequence};
+use crate::overtime::Overtime;
 
 /// How many status intervals reads wait for a barrier (an empty command) to be executed before another is proposed. A
 /// barrier can get lost: it may be rejected, or skipped by a state transfer.
@@ -48,6 +49,7 @@ pub(crate) struct Reads {
     /// The time after which an unanswered READ message is resent. Equal to the interval between STATUS messages.
     interval: Duration,
     timeout: Duration,
+    pub(crate) overtime: Overtime,
 }
 
 #[derive(Debug)]
@@ -82,6 +84,7 @@ impl Reads {
             impatient_until: Time::ZERO,
             interval,
             timeout,
+            overtime: Overtime::default(),
         }
     }
 
@@ -190,7 +193,10 @@ impl Reads {
     /// Removes the reads that have waited for too long.
     pub(crate) fn take_expired(&mut self, now: Time) -> Vec<ReadId> {
         let mut expired = Vec::new();
-        while self.oldest().is_some_and(|arrived| arrived + self.timeout <= now) {
+        while self
+            .oldest()
+            .is_some_and(|arrived| self.overtime.extend(arrived + self.timeout, self.timeout) <= now)
+        {
             expired.extend(self.rounds[0].reads.pop_front().map(|(_, id)| id));
             self.rounds.pop_front_if(|round| round.reads.is_empty());
         }

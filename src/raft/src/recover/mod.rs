@@ -30,6 +30,7 @@ use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
 use crate::server::reads::Reads;
 use crate::server::silence::Arrivals;
+use crate::server::stalls::Stalls;
 use crate::server::{ClientRequests, Election, Server, Snapshots};
 use crate::storage::disk::ServerDisk;
 use crate::storage::log::Log;
@@ -68,6 +69,7 @@ pub(crate) fn recover(
         last_heard: setup.now,
         deadline: setup.now,
         is_postponed: false,
+        is_stalled: false,
         removed: None,
         term_pending,
         rng: ChaCha8Rng::seed_from_u64(setup.seed),
@@ -105,6 +107,7 @@ pub(crate) fn recover(
         },
         paths: Paths::default(),
         arrivals: Arrivals::default(),
+        stalls: Stalls::default(),
         backlog: Backlog::new(),
     };
     server.plan_compaction();

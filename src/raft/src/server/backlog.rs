@@ -102,6 +102,13 @@ impl Server {
         self.backlog.observe(self.now, self.backlog_bytes(), self.clients.timeout / TIMEOUT_DIVISOR);
     }
 
+    /// Postpones a call's `deadline` until no link has reported a transfer for half a request timeout, by at most one
+    /// request timeout.
+    pub(crate) fn extended(&self, deadline: Time) -> Time {
+        let timeout = self.clients.timeout;
+        self.backlog.congested.map_or(deadline, |at| (at + timeout / 2).clamp(deadline, deadline + timeout))
+    }
+
     /// Whether `proposal` would wait too long for a narrow link.
     pub(crate) fn would_overload(&self, proposal: &Proposal) -> bool {
         let is_congested = self.backlog.congested.is_some_and(|at| self.now.since(at) < self.clients.timeout);

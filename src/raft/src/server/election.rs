@@ -261,7 +261,9 @@ impl Raft {
         server.excuse_leader();
         if server.now >= server.election.deadline {
             server.reset_election_timer();
-            if !server.may_campaign() {
+            if matches!(self.state, RoleState::Follower) && server.receives_from_leader() {
+                server.election.is_stalled = true;
+            } else if !server.may_campaign() {
                 server.forget_silent_leader();
                 server.ask_whether_removed(out);
                 if !matches!(self.state, RoleState::Follower) {

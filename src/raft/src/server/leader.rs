@@ -109,6 +109,7 @@ impl Raft {
         probe!(Rare, "a leader is elected that does not vote", if !server.is_voter());
         let mut leader = Box::new(Leader::new(server));
         server.election.leader = Some(server.id);
+        server.election.is_stalled = false;
         server.trace_role(Role::Leader, "a quorum voted for it", out);
         Leading { server, leader: &mut leader }.start_term(elected.is_handed_over(), out);
         self.state = RoleState::Leader(leader);
@@ -159,7 +160,10 @@ impl Leading<'_> {
         // Check-quorum (Diss. §6.2): otherwise the servers that still hear from this one would refuse to elect another.
         let reachable = self.leader.reachable(server, server.options.election_timeout_max());
         self.leader.lacks_quorum = !reachable.is_quorum();
-        if self.leader.lacks_quorum && server.now >= self.leader.grace {
+        server.election.is_stalled = self.leader.lacks_quorum && server.now >= self.leader.grace;
+        let patience =
+            server.options.election_timeout_max() + server.stalls.allowance(server.now, &server.options);
+        if server.election.is_stalled && !self.leader.reachable(server, patience).is_quorum() {
             return Err(StepDown("no response from a quorum for an election timeout"));
         }
         // Detect a disk that stalls while there is nothing to write, before the next client does.

@@ -21,6 +21,7 @@ mod replication;
 pub(crate) mod resend;
 pub(crate) mod silence;
 pub(crate) mod snapshot;
+pub(crate) mod stalls;
 mod status;
 pub(crate) mod transfer;
 
@@ -41,6 +42,7 @@ use rand_chacha::rand_core::Rng as _;
 use reads::Reads;
 use silence::Arrivals;
 use snapshot::IncomingSnapshot;
+use stalls::Stalls;
 
 use crate::message::{Body, Message, Rpc};
 use crate::options::Options;
@@ -99,6 +101,7 @@ pub(crate) struct Server {
     /// What the links have reported.
     pub(crate) paths: Paths,
     pub(crate) arrivals: Arrivals,
+    pub(crate) stalls: Stalls,
     pub(crate) backlog: Backlog,
 }
 
@@ -114,6 +117,8 @@ pub(crate) struct Election {
     pub(crate) deadline: Time,
     /// Whether `deadline` was postponed since the leader's last sign of life, because this server was late.
     pub(crate) is_postponed: bool,
+    /// Whether `leader` stays only because a connection may have stalled. Leases do not run meanwhile.
+    pub(crate) is_stalled: bool,
     /// The index at which this server was removed, if another server has said so.
     pub(crate) removed: Option<Index>,
     /// Whether the current term was inferred during recovery and still has to be written to disk.
@@ -292,6 +297,7 @@ impl Server {
     /// if the leader fails. After a split vote, timeouts are drawn from the whole range.
     pub(crate) fn await_leader(&mut self) {
         self.election.is_postponed = false;
+        self.election.is_stalled = false;
         self.draw_election_timeout(3);
     }
 

@@ -311,7 +311,7 @@ impl Server {
     pub(crate) fn reject_overdue(&mut self, out: &mut Out) {
         self.reject_overdue_reads(out);
         while let Some((deadline, id)) = self.clients.proposals.deadlines.front().copied()
-            && deadline <= self.now
+            && self.extended(deadline) <= self.now
         {
             self.clients.proposals.deadlines.pop_front();
             let Some(waiting) = self.clients.proposals.remove(id) else { continue };

@@ -222,14 +222,13 @@ impl Server {
 
     /// Rejects the reads that have timed out.
     pub(crate) fn reject_overdue_reads(&mut self, out: &mut Out) {
-        let now = self.now;
-        if self.clients.reads.deadline().is_none_or(|deadline| deadline > now) {
-            return;
-        }
+        let deadlines = self.clients.reads.groups.iter().map(|group| group.deadline);
+        let overdue = deadlines.take_while(|deadline| self.extended(*deadline) <= self.now);
+        let Some(latest) = overdue.last() else { return };
         let reason =
             if self.election.leader.is_some() { RejectReason::TimedOut } else { RejectReason::NoLeader };
         let rejection = self.read_rejection(reason);
-        let ids = self.clients.reads.take(|group| group.deadline <= now);
+        let ids = self.clients.reads.take(|group| group.deadline <= latest);
         out.reads.extend(ids.into_iter().map(|id| (id, Err(rejection.clone()))));
     }
 

@@ -12,9 +12,9 @@
 use std::time::Duration;
 
 use consensusctl_core::transport::{Lane, LinkEvent, TRANSFER_PATIENCE};
-use consensusctl_core::{Lsn, NodeId, Time, VecMap};
+use consensusctl_core::{Lsn, NodeId, Role, Time, VecMap};
 
-use super::{Out, Raft, RoleState, Server};
+use super::{Out, Raft, Server};
 use crate::message::{AppendEntriesResponse, AppendOutcome, Body, Message};
 use crate::storage::record::Term;
 use crate::wire::{APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT};
@@ -36,6 +36,8 @@ impl Arrivals {
         if matches!(&message.body, Body::RequestVote(request) if request.pre_vote) {
             let term = self.pre_votes.entry(from).or_default();
             *term = message.term.max(*term);
+            // The earlier bytes must not count again in the next term.
+            self.latest.take_if(|(peer, _)| *peer == from);
         }
     }
 }
@@ -50,10 +52,13 @@ impl Raft {
         if server.is_leader() || !matches!(rpc, APPEND_ENTRIES | INSTALL_SNAPSHOT) {
             return;
         }
-        if matches!(self.state, RoleState::Follower) && server.may_be_leader(peer) {
-            server.arrivals.latest = Some((peer, server.now));
-            server.await_leader();
+        if server.may_be_leader(peer) && self.role() != Role::Candidate {
+            // Otherwise, followers whose connections stall at different times would add up to a quorum of pre-votes.
+            self.become_follower(self.server.term, "a leader's message is arriving", out);
+            self.server.arrivals.latest = Some((peer, self.server.now));
+            self.server.await_leader();
         }
+        let server = &mut self.server;
         if rpc == INSTALL_SNAPSHOT {
             server.await_piece(peer);
         }
@@ -76,11 +81,15 @@ impl Server {
         !has_given_up && self.now.since(self.election.last_heard) < patience
     }
 
-    /// Whether a part of a leader's message has arrived within the minimum election timeout.
+    /// Whether a leader has shown a sign of life within the minimum election timeout, plus any tolerated stall.
     pub(crate) fn receives_from_leader(&self) -> bool {
-        self.arrivals.latest.is_some_and(|(peer, at)| {
-            self.now.since(at) < self.options.election_timeout_min() && self.may_be_leader(peer)
-        })
+        let patience = self.options.election_timeout_min() + self.stalls.allowance(self.now, &self.options);
+        let message = self.election.leader.map(|leader| (leader, self.election.last_heard));
+        self.arrivals
+            .latest
+            .into_iter()
+            .chain(message)
+            .any(|(peer, at)| self.now.since(at) < patience && self.may_be_leader(peer))
     }
 
     /// Tells `peer` that its bytes arrive, at most once per heartbeat interval. Round 0 confirms no read.

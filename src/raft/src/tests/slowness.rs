@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use consensusctl_core::transport::{Lane, LinkEvent, Wire as _};
-use consensusctl_core::{Input, Message as _, NodeId, Pressure, Proposal, RejectReason, Role, Shortage};
+use consensusctl_core::{
+    FailureDetection as _, Input, Message as _, NodeId, Pressure, Proposal, RejectReason, Role, Shortage,
+};
 
 use super::cluster::{Cluster, Envelope};
 use crate::wire::{APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT, READ_INDEX, REQUEST_VOTE, TIMEOUT_NOW};
@@ -91,6 +93,49 @@ fn a_large_proposal_crosses_each_narrow_link_once_and_causes_no_election() {
     assert_eq!((cluster.raft(1).term().0, cluster.commit(2)), (1, 2));
     assert!(cluster.node(3).reads[0].1.is_ok());
     assert!(uplinks.sent.values().all(|bytes| *bytes < 2 * MEGABYTE), "{:?}", uplinks.sent);
+}
+
+#[test]
+fn a_stall_is_tolerated_only_after_a_slow_message_and_stops_the_leases() {
+    for (transfer_ms, is_tolerated) in [(200, false), (500, true)] {
+        let mut cluster = Cluster::shadowed(|_| {});
+        propose_megabyte(&mut cluster, 1);
+        Uplinks::default().run(&mut cluster, transfer_ms);
+        cluster.isolate(1);
+        cluster.advance(700);
+        assert!((1..=3).all(|id| cluster.raft(id).working_leader() != Some(NodeId(1))));
+        for (millis, stays) in [(500, is_tolerated), (1_800, is_tolerated), (1_500, false)] {
+            cluster.advance(millis);
+            assert_eq!(cluster.role(1) == Role::Leader, stays);
+            assert_eq!(cluster.raft(2).term().0 == 1, stays);
+        }
+    }
+}
+
+#[test]
+fn a_pre_candidate_gives_up_when_a_stalled_message_continues() {
+    let mut cluster = Cluster::shadowed(|_| {});
+    cluster.isolate(2);
+    cluster.advance(500);
+    assert_eq!(cluster.role(2), Role::PreCandidate);
+    report(&mut cluster, 2, 1, arriving(APPEND_ENTRIES));
+    assert_eq!(cluster.role(2), Role::Follower);
+}
+
+#[test]
+fn transfers_give_calls_at_most_one_more_timeout() {
+    let mut cluster = Cluster::shadowed(|_| {});
+    let timeout = cluster.raft(2).server.clients.timeout;
+    let end = cluster.now + timeout * 2;
+    cluster.isolate(2);
+    cluster.propose(2, "a");
+    cluster.read(2, 1);
+    while cluster.now < end {
+        assert!(cluster.node(2).rejected.is_empty() && cluster.node(2).reads.is_empty());
+        report(&mut cluster, 2, 1, arriving(APPEND_ENTRIES));
+        cluster.advance(100);
+    }
+    assert_eq!((cluster.node(2).rejected.len(), cluster.node(2).reads.len()), (1, 1));
 }
 
 #[test]

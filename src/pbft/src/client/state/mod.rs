@@ -20,6 +20,7 @@ use crate::message::{
     ConfigurationCertificate, FetchMembers, Message, REQUEST_SPAN, Reply, Request, Signed, View,
 };
 use crate::options::Options;
+use crate::overtime::Overtime;
 use crate::proof::{ConfigurationChain, Signer, VerifiedConfiguration, digest_of};
 
 /// How often in each retry interval the client checks whether the transfer that holds a retry has ended.
@@ -49,6 +50,7 @@ pub struct Client {
     checker: Checker,
     congestion: Congestion,
     request_timeout: Duration,
+    pub(crate) overtime: Overtime,
     /// The commands that have not been sent yet.
     queue: Queue,
     /// The commands that have been sent, by counter.
@@ -150,6 +152,7 @@ impl Client {
             checker,
             congestion: Congestion::new(retry),
             request_timeout,
+            overtime: Overtime::default(),
             queue: Queue::default(),
             commands: BTreeMap::new(),
             answered: BTreeMap::new(),
@@ -470,7 +473,7 @@ impl Client {
         is_under_way: impl Fn(&Signed<Request>, Time) -> bool,
         out: &mut ClientOut,
     ) {
-        while let Some((_, counter)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
+        while let Some((_, counter)) = self.first_timeout().filter(|(at, _)| *at <= now) {
             let never_sent = !self.commands.contains_key(&counter);
             self.forget(now, counter, Ending::TimedOut);
             self.reject(counter, RejectReason::TimedOut, never_sent, out);
@@ -594,9 +597,16 @@ impl Client {
         RequestId { origin: self.id, incarnation: self.incarnation, counter }
     }
 
+    /// When the oldest command times out, and the counter of that command.
+    fn first_timeout(&self) -> Option<(Time, u64)> {
+        self.deadlines
+            .first()
+            .map(|(at, counter)| (self.overtime.extend(*at, self.request_timeout), *counter))
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        let first = |times: &BTreeSet<(Time, u64)>| times.first().map(|(at, _)| *at);
-        Time::earliest(&[first(&self.retries), first(&self.deadlines)])
+        let retry = self.retries.first().map(|(at, _)| *at);
+        Time::earliest(&[retry, self.first_timeout().map(|(at, _)| at)])
     }
 }
 

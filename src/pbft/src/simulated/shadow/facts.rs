@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
-use consensusctl_core::transport::{Lane, Paths};
+use consensusctl_core::transport::{Lane, LinkEvent, Paths};
 use consensusctl_core::{
     Digest, Encode as _, Input, InstallProgress, Lsn, NodeId, Pressure, SnapshotMeta, Time, VecMap, probe,
 };
@@ -69,8 +69,10 @@ pub(super) struct PeerReport {
 pub(super) struct Facts {
     pub(super) id: NodeId,
     pub(super) options: Options,
-    /// After how long a read must be rejected.
-    pub(super) read_timeout: Duration,
+    /// After how long a read must be rejected, unless links report transfers.
+    read_timeout: Duration,
+    /// When a link last reported a transfer.
+    last_transfer: Option<Time>,
     /// The time of the current step, by the replica's clock.
     pub(super) now: Time,
     /// The time of the previous step; `None` in the first step.
@@ -120,6 +122,12 @@ impl Facts {
     pub(super) fn new(id: NodeId, bootstrap: &[NodeId]) -> Self {
         let members = Members { index: Sequence::ZERO, voters: bootstrap.to_vec(), all: bootstrap.to_vec() };
         Self { id, log: ShadowLog::new(members), ..Self::default() }
+    }
+
+    /// After how long a read must be rejected in the current step. A recent transfer doubles that time.
+    pub(super) fn read_timeout(&self) -> Duration {
+        let is_transferring = self.last_transfer.is_some_and(|at| self.now < at + self.read_timeout / 2);
+        if is_transferring { self.read_timeout * 2 } else { self.read_timeout }
     }
 
     pub(super) fn members(&self) -> &Members {
@@ -238,7 +246,12 @@ impl Facts {
                     self.note_status(signed.body);
                 }
             }
-            Input::Link { peer, event } => self.paths.on_event(self.now, *peer, *event),
+            Input::Link { peer, event } => {
+                self.paths.on_event(self.now, *peer, *event);
+                if !matches!(event, LinkEvent::RoundTrip(_)) {
+                    self.last_transfer = Some(self.now);
+                }
+            }
             Input::Durable(lsn) => self.log.sync(*lsn),
             Input::Checkpointed { index, digest } if index.0 <= self.current.executed.0 => {
                 self.states.insert((*index).into(), *digest);

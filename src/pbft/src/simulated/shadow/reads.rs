@@ -235,7 +235,7 @@ impl Reads {
             let waited = facts.now.since(read.arrived);
             ensure!(
                 facts,
-                waited >= facts.read_timeout,
+                waited >= facts.read_timeout(),
                 "reads-end-once",
                 "rejects a read after only {waited:?}"
             );
@@ -277,7 +277,7 @@ impl Reads {
         );
         ensure!(
             facts,
-            waited < facts.read_timeout,
+            waited < facts.read_timeout(),
             "reads-end-once",
             "lets a read wait for {waited:?}, which is beyond its timeout"
         );

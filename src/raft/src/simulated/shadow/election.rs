@@ -15,6 +15,7 @@ const FOLLOWER_SPREAD_DIVISOR: u32 = 3;
 
 /// Whom a server follows, and when the server must campaign.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct ShadowElection {
     /// The leader of the current term, until the election timer expires.
     pub(super) leader: Option<NodeId>,
@@ -28,6 +29,8 @@ pub(super) struct ShadowElection {
     bytes: Option<(NodeId, Time)>,
     /// Whether the server has overslept its election timeout since the leader's last sign of life.
     has_overslept: bool,
+    /// Whether the server keeps its leader, or its office, only because it tolerates a stall.
+    pub(super) is_stalled: bool,
     /// Whether a peer has reported the server's removal since the leader's last message.
     is_removed: bool,
     /// When the server must repeat its requests for votes; `None` outside a campaign.
@@ -43,14 +46,16 @@ impl ShadowElection {
 }
 
 impl Shadow {
-    /// Whether the server leads, or has heard from its leader within the shortest election timeout.
+    /// Whether the server leads, or has heard from its leader within the shortest election timeout and any stall.
     fn hears_leader(&self, step: &Step<'_>) -> bool {
         let is_recent = step.now < self.election.heard + step.shortest_timeout();
+        let stall = self.links.stalls.allowance(step.now, step.options);
         let is_arriving = |(peer, at): (NodeId, Time)| {
-            step.now < at + step.shortest_timeout() && self.credits_bytes(step, peer)
+            step.now < at + step.shortest_timeout() + stall && self.credits_bytes(step, peer)
         };
-        self.election.leader.is_some_and(|leader| leader == self.id || is_recent)
-            || self.election.bytes.is_some_and(is_arriving)
+        self.election.leader.is_some_and(|leader| {
+            leader == self.id || is_recent || is_arriving((leader, self.election.heard))
+        }) || self.election.bytes.is_some_and(is_arriving)
     }
 
     /// Whether `configuration` names the server's data directory.
@@ -71,6 +76,9 @@ impl Shadow {
     pub(super) fn check_term(&mut self, step: &Step<'_>) -> CheckResult {
         let Input::Message { from, message } = step.input else { return Ok(()) };
         let Message { term, body } = message.get();
+        if matches!(body, Body::RequestVote(request) if request.pre_vote) {
+            self.election.bytes.take_if(|(peer, _)| peer == from);
+        }
         if *term < self.term {
             let is_request =
                 matches!(body, Body::RequestVote(_) | Body::AppendEntries(_) | Body::InstallSnapshot(_));
@@ -151,8 +159,10 @@ impl Shadow {
         // A server "stands" in the step in which it becomes the candidate of a new term.
         let stands = role == Role::Candidate && self.term > step.earlier.term;
         let campaigns = stands || role == Role::PreCandidate;
-        let has_expired = step.earlier.role != Role::Leader
+        let is_due = step.earlier.role != Role::Leader
             && self.election.deadline.map_or(campaigns, |deadline| step.fires(deadline));
+        let tolerates_stall = is_due && step.earlier.role == Role::Follower && self.hears_leader(step);
+        let has_expired = is_due && !tolerates_stall;
         if has_expired {
             let is_able = self.may_lead() && !self.election.is_removed && !step.has_stalled_disk();
             let awaits_disk = !stands && self.disk.hard_state > self.disk.durable;
@@ -170,6 +180,8 @@ impl Shadow {
         let is_asked = matches!(step.received(), Some((_, Body::TimeoutNow)));
         let follows = self.note_election_message(step, stands)? || self.note_bytes(step);
         self.election.has_overslept &= !follows;
+        self.election.is_stalled |= tolerates_stall;
+        self.election.is_stalled &= !follows && !stands;
         require!(
             role == Role::Follower || !(follows || has_voted),
             "terms-spread",
@@ -180,7 +192,7 @@ impl Shadow {
         } else if has_expired || stands || self.election.leader == Some(self.id) {
             self.election.leader = None;
         }
-        let leader = step.replica.working_leader();
+        let leader = step.replica.server.election.leader;
         require!(
             leader == self.election.leader,
             "state-follows-the-records",
@@ -199,7 +211,19 @@ impl Shadow {
             self.check_vote_requests(step, begins)?;
         }
         let steps_down = role == Role::Follower && step.earlier.role != role;
-        self.check_election_timer(step, follows, has_voted || has_expired || stands || steps_down)
+        self.check_election_timer(step, follows, has_voted || is_due || stands || steps_down)
+    }
+
+    /// Checks that the server counts on its leader exactly if no stall is being tolerated. Leases rest on that claim.
+    pub(super) fn check_working_leader(&self, step: &Step<'_>) -> CheckResult {
+        let expected = self.election.leader.filter(|_| !self.election.is_stalled);
+        let leader = step.replica.working_leader();
+        require!(
+            leader == expected,
+            "state-follows-the-records",
+            "has {leader:?} as its working leader, instead of {expected:?}"
+        );
+        Ok(())
     }
 
     /// Postpones the election timeout of a follower that is late for the first time since it heard its leader.
@@ -217,7 +241,7 @@ impl Shadow {
     /// Notes the bytes of an incomplete message. Returns whether the bytes are a sign of life of the leader.
     fn note_bytes(&mut self, step: &Step<'_>) -> bool {
         let Some((peer, _)) = step.arriving() else { return false };
-        let counts = step.earlier.role == Role::Follower && self.credits_bytes(step, peer);
+        let counts = step.earlier.role != Role::Candidate && self.credits_bytes(step, peer);
         if counts {
             self.election.bytes = Some((peer, step.now));
         }

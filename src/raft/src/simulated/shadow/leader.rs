@@ -1,6 +1,7 @@
 //! A leader's term: heartbeats, resignation, commitment, membership changes and rounds for reads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::transport::Lane;
@@ -159,19 +160,23 @@ impl Shadow {
 
     /// Checks that a leader resigns in exactly two cases: the leader has lost its quorum, or a handover has failed
     /// while the leader has a stalled disk or no vote.
-    fn check_resignation(&self, step: &Step<'_>, tenure: &mut Tenure, occasion: Occasion) -> CheckResult {
+    fn check_resignation(&mut self, step: &Step<'_>, tenure: &mut Tenure, occasion: Occasion) -> CheckResult {
         let configuration = self.log.configuration();
-        let is_heard = |follower: &Follower| {
+        let is_heard = |follower: &Follower, stall: Duration| {
             let forwarded = self.links.paths.to(follower.id).last_arriving(Lane::Request(FORWARD));
             let credited = forwarded.unwrap_or_default().min(follower.heard + step.shortest_timeout());
-            step.now < follower.heard.max(credited) + step.longest_timeout()
+            step.now < follower.heard.max(credited) + step.longest_timeout() + stall
         };
-        if occasion.is_heartbeat {
+        let is_alone = occasion.is_heartbeat && {
             // The leader checks its quorum before it appends a configuration.
             let checked = &self.log.configurations_since(step.earlier.last)[0];
-            tenure.lacks_quorum = !tenure.has_quorum(checked, true, is_heard);
-        }
-        let is_alone = occasion.is_heartbeat && tenure.lacks_quorum && step.now >= tenure.grace;
+            tenure.lacks_quorum =
+                !tenure.has_quorum(checked, true, |follower| is_heard(follower, Duration::ZERO));
+            self.election.is_stalled = tenure.lacks_quorum && step.now >= tenure.grace;
+            let stall = self.links.stalls.allowance(step.now, step.options);
+            self.election.is_stalled
+                && !tenure.has_quorum(checked, true, |follower| is_heard(follower, stall))
+        };
         let must_go = occasion.ends_handover && (step.has_stalled_disk() || !self.votes_in(configuration));
         probe!("a handover fails, and the leader must go", if must_go);
         probe!(

@@ -7,6 +7,7 @@ use consensusctl_core::{Input, NodeId, Time, VecMap};
 use super::{Shadow, Step};
 use crate::message::{AppendEntriesResponse, AppendOutcome, Body, Message};
 use crate::server::resend::Resent;
+use crate::server::stalls::Stalls;
 use crate::storage::record::Term;
 use crate::wire::{APPEND_ENTRIES, FORWARD};
 
@@ -14,6 +15,7 @@ use crate::wire::{APPEND_ENTRIES, FORWARD};
 #[derive(Debug, Default)]
 pub(super) struct ShadowLinks {
     pub(super) paths: Paths,
+    pub(super) stalls: Stalls,
     /// When a link last reported a slow transfer of proposals or entries.
     pub(super) congested: Option<Time>,
     /// When an answer to each peer's bytes was last due.
@@ -42,6 +44,12 @@ impl ShadowLinks {
             }
             _ => {}
         }
+    }
+
+    /// When a call with the usual `deadline` must time out, given the transfers so far.
+    pub(super) fn call_deadline(&self, step: &Step<'_>, deadline: Time) -> Time {
+        let quiet = self.congested.map_or(deadline, |at| at + step.request_timeout / 2);
+        quiet.max(deadline).min(deadline + step.request_timeout)
     }
 
     /// Whether the timer of a request to `peer` fires in this step.

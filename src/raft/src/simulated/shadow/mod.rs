@@ -118,6 +118,7 @@ impl Shadow {
         };
         self.note_report(stimulus);
         self.links.note(stimulus.now, &stimulus.input);
+        self.links.stalls.observe(stimulus.now, &stimulus.input, &stimulus.options);
         let Stimulus { now, request_timeout, options, input } = stimulus;
         let step = Step {
             now: *now,
@@ -147,6 +148,7 @@ impl Shadow {
         self.check_sent_entries(step)?;
         self.check_requests(step)?;
         self.check_leading(step)?;
+        self.check_working_leader(step)?;
         self.check_compaction(step)?;
         self.check_status(step)?;
         self.check_deadline(step)
@@ -194,7 +196,7 @@ impl Shadow {
         let timers = [
             self.tenure.as_ref().map_or_else(|| self.election.due(), |tenure| Some(tenure.due())),
             self.receiving.as_ref().and_then(Receiving::due),
-            self.requests.due(self.tenure.is_some()),
+            self.requests.due(step, &self.links, self.tenure.is_some()),
         ];
         let Some(due) = Time::earliest(&timers) else { return Ok(()) };
         let deadline = step.replica.deadline();

@@ -8,6 +8,7 @@ use consensusctl_core::{
     Input, MembershipChange, Pressure, ReadId, RejectReason, Rejection, RequestId, Role, Time, probe,
 };
 
+use super::links::ShadowLinks;
 use super::{Shadow, Step};
 use crate::message::{Attempt, Body};
 use crate::server::backlog::MIN_LIMIT;
@@ -81,8 +82,9 @@ impl Requests {
         Time::earliest(&[proposal, read])
     }
 
-    pub(super) fn due(&self, leads: bool) -> Option<Time> {
-        self.deadline().map(|deadline| if leads { deadline } else { deadline.min(self.retry) })
+    pub(super) fn due(&self, step: &Step<'_>, links: &ShadowLinks, leads: bool) -> Option<Time> {
+        let deadline = links.call_deadline(step, self.deadline()?);
+        Some(if leads { deadline } else { deadline.min(self.retry) })
     }
 
     fn note_new(&mut self, step: &Step<'_>) {
@@ -136,7 +138,9 @@ impl Shadow {
         self.check_proposals(step, resend)?;
         self.check_reads(step, resend)?;
         require!(
-            self.requests.deadline().is_none_or(|deadline| !step.fires(deadline)),
+            self.requests
+                .deadline()
+                .is_none_or(|deadline| !step.fires(self.links.call_deadline(step, deadline))),
             "timers-are-punctual",
             "keeps a request that has timed out"
         );
@@ -213,7 +217,9 @@ impl Shadow {
             return pending.copies == 1 && refusal.ids.contains(&id) && refusal.reason == rejection.reason;
         }
         let has_reason = match rejection.reason {
-            RejectReason::NoLeader | RejectReason::TimedOut => step.fires(pending.deadline),
+            RejectReason::NoLeader | RejectReason::TimedOut => {
+                step.fires(self.links.call_deadline(step, pending.deadline))
+            }
             RejectReason::TooManyRequests => {
                 self.requests.proposals.len() > step.options.max_pending_requests
                     || self.requests.bytes > step.options.max_pending_bytes
@@ -260,7 +266,8 @@ impl Shadow {
                     "serves read {id} at index {index}, which is not its leader's answer for that read"
                 ),
                 Err(rejection) => require!(
-                    is_crowded || read.is_some_and(|read| step.fires(read.deadline)),
+                    is_crowded
+                        || read.is_some_and(|read| step.fires(self.links.call_deadline(step, read.deadline))),
                     "rejections-are-true",
                     "rejects read {id} with {rejection:?}, although the read has time left and the queue has room"
                 ),

@@ -149,9 +149,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn leads_a_quorum(&mut self, n: usize) -> CheckResult {
         let now = self.nodes[n].clock.at(self.now);
         let id = self.nodes[n].id;
+        let longest_stall = P::grace_period(&self.plan.settings) * STALL_GRACE_PERIODS;
         let replica = self.replica(n);
+        let admits_stall = replica.sequencer.protocol().working_leader().is_none();
+        let window = if admits_stall { REACHABILITY_WINDOW + longest_stall } else { REACHABILITY_WINDOW };
         let heard = &replica.core.contact.heard;
-        let is_heard = |peer| heard.get(&peer).is_some_and(|heard| now <= *heard + REACHABILITY_WINDOW);
+        let is_heard = |peer| heard.get(&peer).is_some_and(|heard| now <= *heard + window);
         let configuration = replica.sequencer.protocol().configuration();
         let recent = configuration.ids().filter(|peer| is_heard(*peer)).count();
         if is_quorum(configuration, P::FAULT_MODEL, |peer| peer == id || is_heard(peer))
@@ -167,7 +170,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let detail = format!(
             "node {} still leads, but has heard only from {recent} others in the last {} s",
             self.nodes[n].id,
-            REACHABILITY_WINDOW.as_secs_f64()
+            window.as_secs_f64()
         );
         Err(Violation::new("leaders-have-a-quorum", detail))
     }
@@ -672,6 +675,9 @@ const REACHABILITY_WINDOW: Duration = Duration::from_millis(1200);
 /// The limit is generous: a new leader may wait a whole election timeout for answers, and the timer does not fire only
 /// for heartbeats.
 const TIMEOUTS_ALONE: u32 = 40;
+
+/// For how many grace periods a leader may wait for stalled connections, if it does not claim to be working meanwhile.
+const STALL_GRACE_PERIODS: u32 = 2;
 
 /// The maximum number of bytes that a record takes in a segment in addition to its own: a batch header and padding.
 pub(crate) const RECORD_OVERHEAD: usize = 64;
