@@ -24,6 +24,9 @@ const TIMEOUT_FACTOR: u64 = 10;
 /// The third leaves room for syncs and queues.
 const ROUND_TRIPS_PER_TIMEOUT: u64 = 3;
 
+/// The entry of [`consensusctl_core::Status::details`] in which a protocol reports a timeout that follows the links.
+const ADAPTED_TIMEOUT_DETAIL: &str = "timeout_ms";
+
 /// A link stands out if its round trips take this many times as long as those of each other link of the node. Smaller
 /// differences are usual between regions.
 const OUTLIER_FACTOR: u64 = 4;
@@ -80,19 +83,6 @@ impl Measurements {
     /// Whether even the fastest sample of `latency` takes a noticeable part of the protocol's timeout.
     pub fn is_noticeable(&self, latency: Latency) -> bool {
         latency.min_us > self.timeout_ms.saturating_mul(1000 / TIMEOUT_FACTOR)
-    }
-
-    /// Why one of the node's links counts as slow, if it does. Distance alone is no fault.
-    pub fn slowness_of(&self, link: &LinkReport) -> Option<Slowness> {
-        let round_trip = link.round_trip.filter(|latency| self.is_noticeable(*latency))?;
-        let needed_ms = round_trip.min_us.saturating_mul(ROUND_TRIPS_PER_TIMEOUT).div_ceil(1000);
-        if needed_ms > self.timeout_ms {
-            return Some(Slowness::EndangersTimers { timeout_ms: self.timeout_ms, needed_ms });
-        }
-        let others = self.links.iter().filter(|other| other.peer != link.peer);
-        let slowest_other_us = others.filter_map(|other| Some(other.round_trip?.min_us)).max()?;
-        let stands_out = slowest_other_us > 0 && round_trip.min_us / OUTLIER_FACTOR > slowest_other_us;
-        stands_out.then_some(Slowness::Outlier)
     }
 
     /// Whether the node has been running for long enough that its peers should hear it.
@@ -187,6 +177,12 @@ impl LinkReport {
         Duration::from_millis(self.queued_ms) > Self::TRANSFER_WINDOW / 2
     }
 
+    /// Whether the link from the peer loses packets while transfers occupy the link most of the time. The likely cause
+    /// is a full queue, not a faulty path.
+    pub fn overflows(&self) -> bool {
+        self.loss_per_mille > 0 && Duration::from_millis(self.arriving_ms) > Self::TRANSFER_WINDOW / 2
+    }
+
     /// Whether heartbeats arrive.
     pub fn is_heard(&self) -> bool {
         Duration::from_millis(self.silent_ms) < SILENCE_TIMEOUT
@@ -277,6 +273,21 @@ pub enum ProblemKind {
 }
 
 impl NodeStatus {
+    /// Why one of the node's links counts as slow, if it does. Distance alone is no fault.
+    pub fn slowness_of(&self, link: &LinkReport) -> Option<Slowness> {
+        let round_trip = link.round_trip.filter(|latency| self.measurements.is_noticeable(*latency))?;
+        let needed_ms = round_trip.min_us.saturating_mul(ROUND_TRIPS_PER_TIMEOUT).div_ceil(1000);
+        let adapted_ms = self.replica.details.get(ADAPTED_TIMEOUT_DETAIL).copied();
+        let timeout_ms = adapted_ms.unwrap_or(self.measurements.timeout_ms);
+        if needed_ms > timeout_ms {
+            return Some(Slowness::EndangersTimers { timeout_ms, needed_ms });
+        }
+        let others = self.measurements.links.iter().filter(|other| other.peer != link.peer);
+        let slowest_other_us = others.filter_map(|other| Some(other.round_trip?.min_us)).max()?;
+        let stands_out = slowest_other_us > 0 && round_trip.min_us / OUTLIER_FACTOR > slowest_other_us;
+        stands_out.then_some(Slowness::Outlier)
+    }
+
     /// Whether the store has more than 80 % of its quota.
     pub fn is_near_quota(&self) -> bool {
         self.store_bytes / 4 > self.quota_bytes / 5
@@ -305,14 +316,15 @@ impl NodeStatus {
             }
             let percent = link.loss_per_mille / 10;
             let seconds = link.clock_offset_ms as f64 / 1e3;
-            let slowness = link.round_trip.zip(self.measurements.slowness_of(link));
+            let slowness = link.round_trip.zip(self.slowness_of(link));
             report(
                 ProblemKind::SlowLink(*peer),
                 slowness.map(|(time, reason)| format!("round trips to node {peer} take {time}, {reason}")),
             );
             report(
                 ProblemKind::LossyLink(*peer),
-                (percent > 0).then(|| format!("the link from node {peer} loses {percent} %")),
+                (percent > 0 && !link.overflows())
+                    .then(|| format!("the link from node {peer} loses {percent} %")),
             );
             report(
                 ProblemKind::ClockSkew(*peer),

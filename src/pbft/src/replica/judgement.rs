@@ -73,7 +73,8 @@ impl Replica {
         }
     }
 
-    /// Whether proposals have recently taken long to leave the primary, which makes the votes of an honest `backup` late.
+    /// Whether proposals have recently taken long to leave the primary, which makes the votes of an honest `backup`
+    /// late.
     pub(super) fn has_slow_proposals(&self, backup: NodeId) -> bool {
         let lane = Lane::Request(lanes::PRE_PREPARE);
         let arriving = self.ctx.paths.to(self.primary()).last_arriving(lane);
@@ -178,8 +179,8 @@ impl Replica {
     }
 
     /// Diagnoses why the primary has not ordered the request that timed out. Returns `None` if no quorum was heard from
-    /// recently, because a network partition is not the primary's fault. Also returns `None` if the primary has proposed
-    /// the request, because any replica may have delayed the agreement.
+    /// recently, because a network partition is not the primary's fault. Also returns `None` if the primary has
+    /// proposed the request, because any replica may have delayed the agreement.
     fn why_not_ordered(&self) -> Option<Symptom> {
         let late = (self.request_timeout() / 2).max(self.ctx.options.status_interval() * 2);
         let is_heard = |id: NodeId| self.peers.heard_within(id, late, &self.ctx);

@@ -121,12 +121,14 @@ impl Replica {
         let before = out.trace.len();
         // A replica with many callers may well be the only one that reads.
         let is_read = matches!(message.get(), Message::Read(_));
+        let is_handed_over =
+            matches!(message.get(), Message::Request(_)) && self.suspicions.expects_relays(self.ctx.now);
         let handled = self.dispatch(from, message, out);
         if let Err(why) = handled {
             // The trace names the reason before its consequences.
             out.trace.insert(before, TraceEvent::Ignored { from, kind, why });
         }
-        if !is_read {
+        if !is_read && !is_handed_over {
             self.suspicions.note_traffic(from, handled.is_err(), &self.ctx);
         }
     }

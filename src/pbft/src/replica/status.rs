@@ -1,5 +1,7 @@
 //! How the replica sees itself and the cluster, in protocol-independent terms.
 
+use std::time::Duration;
+
 use consensusctl_core::{
     Index, InspectedTimer, Inspection, NodeId, PeerStatus, Pressure, Role, Status, Time,
 };
@@ -25,6 +27,8 @@ impl Replica {
                 ("high_water_mark", self.high_water_mark().0),
                 ("stable_checkpoint", low_water_mark),
                 ("waiting_requests", self.pool.len() as u64),
+                // The health checks compare the round trips with this entry.
+                ("timeout_ms", self.usual_timeout().as_millis() as u64),
             ]
             .map(|(name, value)| (name.into(), value))
             .into(),
@@ -40,6 +44,12 @@ impl Replica {
             needs_key: self.ctx.is_recovering(),
             ..Status::default()
         }
+    }
+
+    /// The request timeout on these machines and links, without the backoff of recent view changes.
+    fn usual_timeout(&self) -> Duration {
+        let options = &self.ctx.options;
+        options.request_timer().max(self.ctx.patience.least_timeout()).min(options.max_timer())
     }
 
     /// Whether the replica's view is installed, or is about to be installed as planned.
@@ -141,7 +151,7 @@ impl Replica {
         if self.views.is_active() && !self.pool.is_empty() && full {
             why.push("the window is full: no new checkpoint has become stable".to_owned());
         }
-        let usual = self.ctx.options.request_timer().max(self.ctx.patience.least_timeout());
+        let usual = self.usual_timeout();
         if let Some(since) = self.pool.oldest()
             && self.ctx.now >= since + usual + self.ctx.patience.excused_since(since)
         {

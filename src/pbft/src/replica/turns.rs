@@ -36,8 +36,8 @@ impl Replica {
 
     /// Passes the turn on if its owner is silent or far behind, without waiting for the view change to time out.
     ///
-    /// Each replica decides this for itself. If the resigning primary could name its successor, two faulty replicas could
-    /// pass the role back and forth. A quorum must want the view first, so that no replica runs ahead alone.
+    /// Each replica decides this for itself. If the resigning primary could name its successor, two faulty replicas
+    /// could pass the role back and forth. A quorum must want the view first, so that no replica runs ahead alone.
     pub(super) fn skip_unfit_successor(&mut self, out: &mut Out) {
         let has_quorum = self.views.deadline().is_some();
         if self.turn.handover().is_some() && has_quorum && !self.peers.could_lead(self.primary(), &self.ctx) {

@@ -123,6 +123,9 @@ impl Replica {
         self.ordering.begin_view(plan.last().max(at.low_water_mark));
         self.turn.begin(at.low_water_mark);
         self.pool.restart(self.ctx.now);
+        if self.is_primary() {
+            self.suspicions.on_became_primary(&self.ctx);
+        }
         probe!(Trigger, "a new view takes over slots", if !pre_prepares.is_empty());
         for pre_prepare in pre_prepares {
             let accepted = self.ordering.accept_again(pre_prepare, &at, &mut self.ctx, out);

@@ -1,27 +1,29 @@
 //! [`Patience`]: how long a replica waits for the others, on the machines and links that it has.
 //!
-//! The configured timers fit a healthy local network. Two measurements adapt them, so that slowness does not look like a
-//! faulty primary:
+//! The configured timers fit a healthy local network. Two measurements adapt them, so that slowness does not look like
+//! a faulty primary:
 //!
-//! * **The step** is how long one message, sync or wake-up may take. A request needs several steps in a row, so timeouts
-//!   are a multiple of the step. The step comes from this replica's own machine and from f + 1 links, so a faulty primary
-//!   cannot choose the step.
+//! * **The step** is how long one message, sync or wake-up may take. A request needs several steps in a row, so
+//!   timeouts are a multiple of the step. The step comes from this replica's own machine and from f + 1 links, so a
+//!   faulty primary cannot choose the step.
 //! * **Excused time** does not count against the primary. Time is excused while this replica itself does not run, and
 //!   while a large message is under way.
 //!
-//! A faulty replica can get time excused by trickling bytes. Therefore bytes buy time only at [`MIN_UPLINK_RATE`], at most
-//! [`TRANSFER_TIMEOUTS`] are excused until the next slot is executed, and a turn ends regardless of excuses.
+//! A faulty replica can get time excused by trickling bytes. Therefore bytes buy time only at [`MIN_UPLINK_RATE`], at
+//! most [`TRANSFER_TIMEOUTS`] are excused until the next slot is executed, and a turn ends regardless of excuses.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use consensusctl_core::Time;
 use consensusctl_core::transport::{RoundTrip, TRANSFER_REPORT_INTERVAL};
+use consensusctl_core::{Backoff, Time};
 
 use crate::options::Options;
 
 /// A request takes four messages and three syncs in a row. The timeout has one step to spare.
 const STEPS_PER_TIMEOUT: u32 = 8;
+/// A message must be handled, and the answer must come back, before the sender can tell that the message was lost.
+const STEPS_PER_REPEAT: u32 = 2;
 /// The delays of one such period count as one sample: the longest of them.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 /// How long a sample is remembered.
@@ -32,13 +34,13 @@ const IGNORED_SAMPLES: usize = 2;
 /// A timer that fires less late than this is on time.
 const TIMER_PRECISION: Duration = Duration::from_millis(10);
 
-/// The narrowest uplink that is told apart from a faulty primary, in bytes per second: 1 Mbit/s. On a narrower link, view
-/// changes lengthen the timeouts until slots get through.
+/// The narrowest uplink that is told apart from a faulty primary, in bytes per second: 1 Mbit/s. On a narrower link,
+/// view changes lengthen the timeouts until slots get through.
 const MIN_UPLINK_RATE: u32 = 125_000;
 /// How much time transfers can excuse between two executed slots, in request timeouts.
 const TRANSFER_TIMEOUTS: u32 = 20;
-/// For how long a transfer may stand still, in request timeouts. When several connections share a narrow uplink, TCP can
-/// starve one of them for seconds.
+/// For how long a transfer may stand still, in request timeouts. When several connections share a narrow uplink, TCP
+/// can starve one of them for seconds.
 pub(crate) const STALL_TIMEOUTS: u32 = 6;
 /// How much time the report of a queued request excuses. The link repeats the report sooner than that.
 const QUEUED_CREDIT: Duration = TRANSFER_REPORT_INTERVAL.saturating_mul(5);
@@ -102,6 +104,12 @@ impl Patience {
         self.step
     }
 
+    /// Lengthens the `pauses` between the copies of a message, so that copies do not add to the load of busy machines.
+    pub(crate) fn stretch(&self, pauses: Backoff) -> Backoff {
+        let least = self.step * STEPS_PER_REPEAT;
+        Backoff { first: pauses.first.max(least), limit: pauses.limit.max(least) }
+    }
+
     /// How long an honest primary may need for a request.
     pub(crate) fn least_timeout(&self) -> Duration {
         self.step * STEPS_PER_TIMEOUT
@@ -137,7 +145,8 @@ impl Patience {
         excused
     }
 
-    /// Excuses the `time` that arriving bytes may need, and a stall of the transfer. `timeout` is the current request timeout.
+    /// Excuses the `time` that arriving bytes may need, and a stall of the transfer. `timeout` is the current request
+    /// timeout.
     ///
     /// The credit outlasts the transfer, because the other backups may get their copies later.
     pub(crate) fn on_arriving(&mut self, time: Duration, timeout: Duration) {

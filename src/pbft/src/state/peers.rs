@@ -27,8 +27,8 @@ const READS_PER_REPLICA: usize = 2 * SLOTS_AT_ONCE;
 const REFUSALS_AT_ONCE: usize = PIECES_AT_ONCE as usize;
 /// How many status intervals a peer counts as reachable after its last message.
 const HEARD_INTERVALS: u32 = 5;
-/// The number of slots by which a replica may trail others and still get its turn as primary. The fastest clusters execute
-/// fewer slots between two STATUS messages.
+/// The number of slots by which a replica may trail others and still get its turn as primary. The fastest clusters
+/// execute fewer slots between two STATUS messages.
 const MAX_LEADER_LAG: u64 = 128;
 /// The number of status intervals without a message after which a peer counts as absent.
 const AWAY_INTERVALS: u32 = 3;

@@ -10,7 +10,8 @@ use consensusctl_core::{Backoff, Message as _, NodeId, Time, VecMap};
 use super::context::{Handled, Out, ReplicaContext};
 use crate::message::{Message, Sequence, lanes};
 
-/// The longest pause between two copies, in status intervals. Several copies must fit into one view change.
+/// The longest pause between two copies, in status intervals, unless the machines are slower. Several copies must fit
+/// into one view change.
 const LONGEST_PAUSE: u32 = 4;
 /// How many answers to each peer are remembered. An honest peer has fewer unanswered requests.
 const REMEMBERED_ANSWERS: usize = 128;
@@ -28,12 +29,18 @@ pub(crate) struct Repeats {
 struct LastCopy {
     subject: u64,
     rule: ResendRule,
+    /// Whether the pauses follow the measured step. The pauses of a READ do not, because reads have a fixed timeout.
+    follows_step: bool,
     timer: ResendTimer,
 }
 
 impl LastCopy {
     fn deadline(&self, to: NodeId, ctx: &ReplicaContext) -> Time {
-        self.timer.deadline(&self.rule, ctx.paths.to(to))
+        let mut rule = self.rule;
+        if self.follows_step {
+            rule.timeout = ctx.patience.stretch(rule.timeout);
+        }
+        self.timer.deadline(&rule, ctx.paths.to(to))
     }
 }
 
@@ -88,7 +95,8 @@ impl Repeats {
             // The occasions for a copy are about an interval apart, and jitter must not skip the first occasion.
             timeout: Backoff { first: interval / 2, limit: interval * LONGEST_PAUSE },
         };
-        self.copies.insert(key, LastCopy { subject, rule, timer: ResendTimer::start(ctx.now) });
+        let follows_step = !matches!(message, Message::Read(_));
+        self.copies.insert(key, LastCopy { subject, rule, follows_step, timer: ResendTimer::start(ctx.now) });
         true
     }
 

@@ -23,7 +23,7 @@ const PROBED_SLOTS: u64 = 16;
 /// A lagging peer advances slowly if it gains fewer slots between two periodic STATUS messages. If the link is the
 /// cause, the batches are so large that more votes hardly matter.
 const SLOW_PROGRESS: u64 = 16;
-/// The longest pause in resending slots to a peer, in status intervals.
+/// The longest pause in resending slots to a peer, in status intervals, unless the machines are slower.
 const LONGEST_PAUSE: u32 = 16;
 
 /// The maximum number of slots to send to a peer at once: [`SLOTS_AT_ONCE`], capped by the size of the log window.
@@ -155,6 +155,6 @@ fn rule(is_far_behind: bool, timeouts: u32, ctx: &ReplicaContext) -> ResendRule 
         // The backoff begins one copy later, so that three copies leave before the peer turns to a state transfer.
         (true, _) => interval / 2,
     };
-    let timeout = Backoff { first, limit: interval * LONGEST_PAUSE };
+    let timeout = ctx.patience.stretch(Backoff { first, limit: interval * LONGEST_PAUSE });
     ResendRule { request: Lane::Request(lanes::COMMIT), answer: lanes::NO_ANSWER, timeout }
 }

@@ -425,3 +425,19 @@ fn a_primary_that_ignores_a_request_is_replaced_even_while_stores_are_busy() {
     cluster.resume_stores();
     cluster.wait_executed(&["a", "b", "c"]);
 }
+
+#[test]
+fn bursts_of_relays_are_no_flood_right_after_a_handover() {
+    let mut cluster = Cluster::new(4);
+    cluster.advance(crate::state::peers::CATCH_UP_PERIOD.as_millis() as u64);
+    cluster.handle(1, consensusctl_core::Input::TransferLeadership(None));
+    cluster.settle();
+    let request = cluster.sign(1, "a");
+    for is_flood in [false, true] {
+        for _ in 0..5 {
+            (0..200).for_each(|_| cluster.inject(3, 2, Message::Request(request.clone())));
+            cluster.advance(100);
+        }
+        assert_eq!(suspected(&cluster, 2).contains(&(3, "floods".into())), is_flood);
+    }
+}

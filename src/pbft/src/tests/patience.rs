@@ -77,6 +77,7 @@ fn only_round_trips_of_f_plus_1_peers_lengthen_the_timeout() {
         set_round_trips(&mut cluster, distant, 300);
         cluster.advance(3000);
         assert_eq!(cluster.replica(2).context().patience.least_timeout().as_millis(), timeout_ms);
+        assert_eq!(u128::from(cluster.detail(2, "timeout_ms")), timeout_ms.max(500));
     }
 }
 

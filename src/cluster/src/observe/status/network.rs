@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::NodeId;
-use consensusctl_telemetry::{DialError, LinkReport, Measurements, ProblemKind};
+use consensusctl_telemetry::{DialError, LinkReport, NodeStatus, ProblemKind};
 
 use super::ClusterStatus;
 use super::finding::{FaultyLink, Finding, FindingKind, LinkSymptom};
@@ -15,7 +15,7 @@ pub(super) struct Network<'a> {
     ids: BTreeSet<NodeId>,
     links: BTreeMap<Link, &'a LinkReport>,
     problems: BTreeSet<(NodeId, ProblemKind)>,
-    measurements: BTreeMap<NodeId, &'a Measurements>,
+    reports: BTreeMap<NodeId, &'a NodeStatus>,
 }
 
 impl<'a> Network<'a> {
@@ -31,7 +31,7 @@ impl<'a> Network<'a> {
             links: links.filter(|((from, to), _)| from != to && ids.contains(from)).collect(),
             ids,
             problems,
-            measurements: reports().map(|report| (report.id, &report.measurements)).collect(),
+            reports: reports().map(|report| (report.id, report)).collect(),
         }
     }
 
@@ -40,6 +40,13 @@ impl<'a> Network<'a> {
         let silent = |link| self.links.get(&link).filter(|it| !it.is_heard());
         silent((from, to))
             .is_some_and(|it| !it.packets_arrive || silent((to, from)).is_none_or(|back| back.packets_arrive))
+    }
+
+    /// Whether the cluster's own transfers fill the link in this direction, according to either end.
+    fn is_saturated(&self, (from, to): Link) -> bool {
+        let heard = |link: Link| self.links.get(&link).copied().filter(|report| report.is_heard());
+        heard((to, from)).is_some_and(LinkReport::is_saturated)
+            || heard((from, to)).is_some_and(LinkReport::overflows)
     }
 
     /// Splits the nodes into groups that are completely cut off from each other, sorted from smallest to largest.
@@ -82,15 +89,15 @@ impl<'a> Network<'a> {
         for (&(from, to), link) in &self.links {
             let has = |at, problem| self.problems.contains(&(at, problem));
             let is_within_group = groups.iter().any(|it| it.contains(&from) && it.contains(&to));
-            if link.is_heard() && link.is_saturated() {
-                // The report is by `to`, and describes the queue of `to`.
-                let saturated = FaultyLink { from: to, to: from, symptom: LinkSymptom::Saturated };
+            let is_saturated = self.is_saturated((from, to));
+            if is_saturated {
+                let saturated = FaultyLink { from, to, symptom: LinkSymptom::Saturated };
                 faulty.entry(FindingKind::SaturatedLink).or_default().push(saturated);
             }
             let symptom = match (self.is_cut((from, to)), self.is_cut((to, from))) {
                 (true, true) if from < to && is_within_group => LinkSymptom::Cut,
                 (true, false) => LinkSymptom::OneWayCut,
-                (false, false) if has(to, ProblemKind::LossyLink(from)) => {
+                (false, false) if !is_saturated && has(to, ProblemKind::LossyLink(from)) => {
                     LinkSymptom::Lossy(link.loss_per_mille)
                 }
                 (false, false) if from < to => {
@@ -113,10 +120,10 @@ impl<'a> Network<'a> {
     fn slowness_of(&self, (from, to): Link) -> Option<LinkSymptom> {
         let mut symptom = None;
         for (peer, observer) in [(from, to), (to, from)] {
-            let measurements = self.measurements.get(&observer)?;
+            let report = self.reports.get(&observer)?;
             let link = self.links.get(&(peer, observer))?;
-            let round_trip = link.round_trip.filter(|latency| measurements.is_noticeable(*latency))?;
-            let observed = measurements.slowness_of(link).map(|reason| LinkSymptom::Slow(round_trip, reason));
+            let round_trip = link.round_trip.filter(|latency| report.measurements.is_noticeable(*latency))?;
+            let observed = report.slowness_of(link).map(|reason| LinkSymptom::Slow(round_trip, reason));
             symptom = symptom.or(observed);
         }
         symptom

@@ -459,6 +459,36 @@ fn distance_is_a_fault_only_if_it_stands_out_or_endangers_the_timers() {
 }
 
 #[test]
+fn round_trips_are_compared_with_the_timeout_that_the_replica_applies() {
+    for (timeout_ms, is_healthy) in [(1000, true), (700, false)] {
+        let mut nodes = linked(|_, _| 250);
+        for node in &mut nodes {
+            report(node).replica.details.insert("timeout_ms".into(), timeout_ms);
+        }
+        assert_eq!(status_of(nodes).healthy, is_healthy, "{timeout_ms} ms");
+    }
+}
+
+#[test]
+fn losses_on_a_full_link_are_reported_as_saturation() {
+    for (queued_ms, arriving_ms, kind) in [
+        (0, 0, FindingKind::LossyLink),
+        (9000, 0, FindingKind::SaturatedLink),
+        (0, 9000, FindingKind::SaturatedLink),
+    ] {
+        let mut nodes = linked(|_, _| 1);
+        report(&mut nodes[0]).measurements.links[0].queued_ms = queued_ms;
+        let incoming = &mut report(&mut nodes[1]).measurements.links[0];
+        incoming.arriving_ms = arriving_ms;
+        incoming.loss_per_mille = 890;
+        let findings = status_of(nodes).findings;
+        for candidate in [FindingKind::LossyLink, FindingKind::SaturatedLink] {
+            assert_eq!(findings.iter().any(|it| it.kind() == candidate), candidate == kind);
+        }
+    }
+}
+
+#[test]
 fn a_saturated_link_and_repeated_elections_are_named() {
     let warnings = |nodes: &[SampleNode]| assessed(pbft(), nodes.to_vec(), Partition::default()).warnings;
     let mut nodes = linked(|_, _| 1);

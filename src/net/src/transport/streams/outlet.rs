@@ -87,8 +87,8 @@ impl Drop for TrackedChunk {
 
 /// The first bytes of a large chunk, which travel in a TLS record of their own.
 ///
-/// On a crowded uplink, TCP can starve a connection for seconds, down to a few packets. A full record would not get through
-/// in that time, so the receiver would not learn that a message has begun.
+/// On a crowded uplink, TCP can starve a connection for seconds, down to a few packets. A full record would not get
+/// through in that time, so the receiver would not learn that a message has begun.
 struct Head {
     bytes: Bytes,
     /// Dropped when the bytes are written to the connection.

@@ -29,7 +29,8 @@ pub(super) struct Excuses {
     round_trip: Duration,
     /// Since when the disk has owed an answer.
     syncs_since: Option<Time>,
-    /// How much time transfers have excused since the last executed slot; `None` if no transfer was reported since then.
+    /// How much time transfers have excused since the last executed slot; `None` if no transfer was reported since
+    /// then.
     transferred: Option<Duration>,
     /// The longest request timeout since the last executed slot.
     timeout: Duration,

@@ -1,6 +1,7 @@
 //! Checks what a replica sends to peers that lag: its STATUS, proofs, COMMITs, batches, and pieces of states.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::transport::Lane;
@@ -23,6 +24,8 @@ const READS_AT_ONCE: usize = 128;
 const PIECES_AT_ONCE: usize = 8;
 /// For how many status intervals a peer that is stuck may be sent no COMMITs.
 const STUCK_INTERVALS: u64 = 16;
+/// How many of the shortest pauses between two copies fit into the measured timeout: two steps into eight.
+const REPEATS_PER_TIMEOUT: u32 = 4;
 /// How far beyond its last committed slot a peer is sent slots, unless the window is smaller.
 pub(crate) const SLOTS_AT_ONCE: u64 = 64;
 /// For how many keys of one peer reads may be in progress. A peer that gets a new key starts with fresh limits, while
@@ -92,6 +95,9 @@ enum Debt {
     NewView,
     Successors,
     Evidence,
+    /// A copy that is owed after the given silence, unless the measured step calls for a longer pause. The current
+    /// input may still change the step.
+    Repeat(Box<Self>, Duration),
 }
 
 impl Debt {
@@ -111,6 +117,9 @@ impl Debt {
                         |message| matches!(message, Message::Commit(commit) if commit.body.sequence == *at),
                     )
             }
+            Self::Repeat(debt, silence) => {
+                *silence < facts.least_timeout / REPEATS_PER_TIMEOUT || debt.is_paid(facts, peer, out)
+            }
             Self::Stable => sent.any(|message| matches!(message, Message::Stable(_))),
             Self::NewView => sent.any(|message| matches!(message, Message::NewView(_))),
             Self::Successors => sent.any(|message| matches!(message, Message::Successors(_))),
@@ -124,6 +133,7 @@ impl Debt {
             Self::Piece(request) => {
                 format!("the missing parts of piece {} of the state at {}", request.number, request.index)
             }
+            Self::Repeat(debt, _) => debt.describe(),
             other => format!("{other:?}"),
         }
     }
@@ -207,17 +217,19 @@ impl Serving {
         let pause = if stuck.was_helped { longest } else { round_trips.clamp(facts.intervals(1), longest) };
         let silent_since = stuck.since.max(facts.queued_until(self.peer, Lane::Request(lanes::COMMIT)));
         if silent_since + pause <= facts.now {
-            self.debts.push(Debt::Commits(at.next()));
+            self.debts.push(Debt::Repeat(Box::new(Debt::Commits(at.next())), facts.now.since(silent_since)));
         }
     }
 
     /// Demands a proof, unless an earlier proof on its `lane` may still be under way.
     fn owe_proof(&mut self, facts: &Facts, proof: Debt, lane: Lane) {
         let queued_until = facts.queued_until(self.peer, lane);
-        let sent = self.demand().proofs.get(&lane);
-        let due =
-            sent.map_or(queued_until, |sent| queued_until.max(*sent) + facts.intervals(REPEAT_INTERVALS));
-        if due <= facts.now {
+        if let Some(sent) = self.demand().proofs.get(&lane).copied() {
+            let silence = facts.now.since(queued_until.max(sent));
+            if silence >= facts.intervals(REPEAT_INTERVALS) {
+                self.debts.push(Debt::Repeat(Box::new(proof), silence));
+            }
+        } else if queued_until <= facts.now {
             self.debts.push(proof);
         }
     }

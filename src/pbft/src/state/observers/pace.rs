@@ -19,8 +19,9 @@
 //! - The time of a message and a sync, as this replica has measured them (`patience`).
 //!
 //! Waits above the limit add up to a *debt*, which shorter waits and the passing of time pay off. The backup leaves a
-//! primary whose debt is high. So neither a single long wait nor a few fast slots decide, and a small excess matters only
-//! if it affects many requests. As in every view change, the others join only if f + 1 replicas find the primary slow.
+//! primary whose debt is high. So neither a single long wait nor a few fast slots decide, and a small excess matters
+//! only if it affects many requests. As in every view change, the others join only if f + 1 replicas find the primary
+//! slow.
 //!
 //! # What a backup sees
 //!

@@ -128,6 +128,8 @@ pub(crate) struct Suspicions {
     /// The time until which duplicate messages are not suspicious, because peers are resending what this replica
     /// missed.
     repeats_until: Time,
+    /// Until when this replica, as a new primary, expects the backups to send all of their waiting requests.
+    relays_until: Time,
 }
 
 /// One kind of observation about one peer.
@@ -159,6 +161,16 @@ impl Suspicions {
             // They used the link like all others.
             self.traffic.entry(from).or_default().messages += times;
         }
+    }
+
+    /// Notes that this replica has become the primary.
+    pub(crate) fn on_became_primary(&mut self, ctx: &ReplicaContext) {
+        self.relays_until = ctx.now + ctx.options.request_timer().max(ctx.patience.least_timeout());
+    }
+
+    /// Whether a burst of requests from one peer is normal, because this replica has only just become the primary.
+    pub(crate) fn expects_relays(&self, now: Time) -> bool {
+        now < self.relays_until
     }
 
     /// Notes that a message from a peer was handled.

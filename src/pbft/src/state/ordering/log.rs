@@ -119,6 +119,8 @@ impl Ordering {
     /// Starts a new view, whose NEW-VIEW covers the slots up to `last`. New proposals continue after `last`.
     pub(crate) fn begin_view(&mut self, last: Sequence) {
         self.proposed = last;
+        // The new view asks for votes on slots that were decided long ago. Those votes are not late.
+        self.slots.values_mut().for_each(|slot| slot.decided_at = None);
     }
 
     /// Returns the slot for `sequence`, creating it if necessary; `None` if `sequence` is outside the water marks.

@@ -44,8 +44,8 @@ pub(crate) struct ExecutedSlot {
 }
 
 impl Ordering {
-    /// Whether the primary may propose another batch: the window and the [`Pipeline`] have room, and no membership change
-    /// is pending.
+    /// Whether the primary may propose another batch: the window and the [`Pipeline`] have room, and no membership
+    /// change is pending.
     pub(crate) fn may_propose(&self, at: &Position, ctx: &ReplicaContext) -> bool {
         self.proposed < at.high_water_mark
             && ctx.successor.is_none()

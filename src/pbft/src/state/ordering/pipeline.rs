@@ -1,15 +1,16 @@
 //! [`Pipeline`]: how many slots a primary keeps in flight.
 //!
-//! Each slot costs signatures and syncs. On a local network, one slot at a time is therefore fastest: the next batch fills
-//! while the replicas agree on the current batch. Between distant hosts, the replicas would mostly wait for the network. The
-//! primary then spreads several slots evenly over the time that one slot takes. Without that spacing, a burst of requests
-//! would use up all slots, and later requests would wait for a whole agreement.
+//! Each slot costs signatures and syncs. On a local network, one slot at a time is therefore fastest: the next batch
+//! fills while the replicas agree on the current batch. Between distant hosts, the replicas would mostly wait for the
+//! network. The primary then spreads several slots evenly over the time that one slot takes. Without that spacing, a
+//! burst of requests would use up all slots, and later requests would wait for a whole agreement.
 
 use std::time::Duration;
 
 use crate::state::context::ReplicaContext;
 
-/// The most slots in flight. A request then waits for an eighth of an agreement at most, so more slots would gain little.
+/// The most slots in flight. A request then waits for an eighth of an agreement at most, so more slots would gain
+/// little.
 const MAX_SLOTS: u32 = 8;
 /// The least time between two overlapping slots, which is about the time of a slot's signatures and syncs.
 const MIN_SPACING: Duration = Duration::from_millis(5);
@@ -20,8 +21,8 @@ const ROUND_TRIPS_PER_SLOT: u32 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pipeline {
     pub(super) slots: u64,
-    /// The size of the batches in flight from which on no slot is added. Large batches wait for bandwidth, and would only
-    /// delay each other.
+    /// The size of the batches in flight from which on no slot is added. Large batches wait for bandwidth, and would
+    /// only delay each other.
     pub(super) bytes: usize,
     /// The least time since the previous proposal.
     pub(super) spacing: Duration,

@@ -5,7 +5,7 @@ use consensusctl_core::transport::{Lane, LinkEvent};
 
 use super::peers::after_reports;
 use super::*;
-use crate::message::lanes;
+use crate::message::{Message, lanes};
 use crate::state::ordering::Ordering;
 use crate::state::repeats::{Answer, Repeats};
 
@@ -27,6 +27,40 @@ fn the_copies_of_every_kind_of_message_back_off_and_wait_for_the_queue() {
         };
         let sent: Vec<u64> = (0..2500).step_by(100).filter(is_sent).collect();
         assert_eq!(sent, [0, 100, 200, 400, 800, 2400], "{}", message.kind());
+    }
+}
+
+#[test]
+fn copies_wait_for_two_steps_of_a_slow_machine() {
+    for message in Signers::new(4).one_of_each(1, View(1), Sequence(9)) {
+        let mut ctx = context();
+        for now in [0, 1000, 2000] {
+            ctx.patience.note_delay(std::time::Duration::from_millis(300), at(now), &ctx.options);
+        }
+        let mut repeats = Repeats::default();
+        for (now, is_sent) in [(2000, true), (2450, matches!(message, Message::Read(_))), (2600, true)] {
+            ctx.now = at(now);
+            assert_eq!(repeats.admits(NodeId(1), &message, &ctx), is_sent, "{} at {now}", message.kind());
+        }
+    }
+}
+
+#[test]
+fn a_vote_on_a_slot_that_a_new_view_repeats_is_not_late() {
+    for view in [0, 1] {
+        let mut ctx = context();
+        let window = position(0);
+        let mut ordering = Ordering::recover([].into(), Sequence::ZERO, None, &window, &mut ctx);
+        for id in 1..=3 {
+            ordering.on_commit(NodeId(id), &commit(id, 0, 1, DIGEST), &window, &ctx).unwrap();
+        }
+        ordering.try_decide(Sequence(1), NodeId(3), &window, &ctx, &mut Out::default()).unwrap();
+        ctx.now = at(1000);
+        if view > 0 {
+            ordering.begin_view(Sequence(1));
+        }
+        let faults = ordering.on_commit(NodeId(4), &commit(4, view, 1, DIGEST), &window, &ctx).unwrap();
+        assert_eq!(faults.late, view == 0);
     }
 }
 

@@ -1,10 +1,10 @@
 //! [`Turn`]: under load, the replicas take turns as primary (Aardvark, NSDI'09 §4.3).
 //!
-//! A faulty primary has many ways to be slow that no backup can tell from bad luck. Turns bound the damage of all of them:
-//! each of n replicas is the primary for about one n-th of the time.
+//! A faulty primary has many ways to be slow that no backup can tell from bad luck. Turns bound the damage of all of
+//! them: each of n replicas is the primary for about one n-th of the time.
 //!
-//! A turn is measured by a clock that runs under load, and runs back without load. So a quiet cluster keeps its primary.
-//! Each replica has a clock of its own. The clocks nearly agree, because they follow the executed commands.
+//! A turn is measured by a clock that runs under load, and runs back without load. So a quiet cluster keeps its
+//! primary. Each replica has a clock of its own. The clocks nearly agree, because they follow the executed commands.
 //!
 //! An honest primary resigns before its turn is over. The primary prefers the moment at which a checkpoint has become
 //! stable, because the view change then has almost no slots to carry over. The backups leave a primary that overstays.
@@ -31,12 +31,13 @@ const BACKLOG_COMMANDS: usize = 32;
 /// would not widen.
 const BACKLOG_SLOWDOWN: u32 = 12;
 
-/// The length of a turn for each voter, in percent of `request_timer_ms`: five seconds for four voters, by default. Larger
-/// clusters have longer turns, because their view changes cost more.
+/// The length of a turn for each voter, in percent of `request_timer_ms`: five seconds for four voters, by default.
+/// Larger clusters have longer turns, because their view changes cost more.
 const LENGTH_PERCENT_PER_VOTER: u32 = 250;
 /// The part of its turn after which a primary may resign at a checkpoint, in percent.
 const EARLIEST_END_PERCENT: u32 = 60;
-/// The part of a turn after which a backup expects the resignation, in percent. The margin allows for clocks that differ.
+/// The part of a turn after which a backup expects the resignation, in percent. The margin allows for clocks that
+/// differ.
 const EXPECTED_END_PERCENT: u32 = 40;
 /// How long the backups wait for a resignation after the end of a turn, in request timeouts.
 const GRACE_TIMEOUTS: u32 = 2;
@@ -103,8 +104,8 @@ impl Turn {
 
     /// Whether the primary should resign now. `stable` is its last stable checkpoint.
     ///
-    /// The primary resigns at the last checkpoint that it expects within its turn, or else at the end of the turn. A turn
-    /// always includes a slot, because turns would otherwise prevent all progress on a very slow network.
+    /// The primary resigns at the last checkpoint that it expects within its turn, or else at the end of the turn. A
+    /// turn always includes a slot, because turns would otherwise prevent all progress on a very slow network.
     pub(crate) fn should_resign(&mut self, stable: Sequence, ctx: &ReplicaContext) -> bool {
         let Some(length) = length(ctx).filter(|_| self.has_executed) else { return false };
         let (previous, used_then) = self.checkpoint;
