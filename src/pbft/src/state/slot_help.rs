@@ -4,6 +4,7 @@
 //! * If that peer advances slowly, the first helper may be faulty. So every replica sends each slot once.
 //! * A peer that does not advance gets its next slots from every replica, whenever a [`ResendTimer`] expires. Each
 //!   timeout halves the number of slots, because the peer may be lying, or waiting for its disk or for a large batch.
+//!   A peer that has lost slots in a restart always gets the full number.
 
 use consensusctl_core::transport::{Lane, ResendRule, ResendTimer};
 use consensusctl_core::{Backoff, Time};
@@ -133,7 +134,9 @@ impl SlotHelp {
         // A peer that reports less than before has restarted, and has lost the earlier copies.
         let is_probe = (self.furthest..self.sent).contains(&after);
         let most = if is_probe { PROBED_SLOTS } else { SLOTS_AT_ONCE as u64 };
-        let count = most.checked_shr(self.timer.timeouts()).unwrap_or(0).clamp(1, slots_at_once(ctx));
+        // The progress of a restarted peer ends no backoff, so halving would leave one slot for each longest pause.
+        let halvings = if after < self.furthest { 0 } else { self.timer.timeouts() };
+        let count = most.checked_shr(halvings).unwrap_or(0).clamp(1, slots_at_once(ctx));
         let last = executed.min(Sequence(after.0 + count));
         self.timer.back_off(ctx.now);
         self.probed = is_probe.then_some(last);

@@ -86,6 +86,21 @@ fn only_a_peer_that_is_stuck_or_far_behind_is_sent_slots() {
 }
 
 #[test]
+fn a_peer_that_stalls_and_then_loses_slots_in_a_restart_gets_many_slots_at_once() {
+    let mut ctx = context();
+    let mut peers = Peers::new(&ctx);
+    let mut count_at = |now, committed| {
+        ctx.now = at(now);
+        peers.on_status(status(4, committed), PROGRESS, &ctx).slots.map(|slots| slots.count)
+    };
+    let while_stalled: Vec<_> = (0..10).map(|round| count_at(round * 2000, 200)).collect();
+    assert_eq!(while_stalled[9], Some(1));
+    assert_eq!(count_at(20_000, 100), Some(SLOTS_AT_ONCE));
+    assert_eq!(count_at(20_100, 164), None, "a liar gains nothing by going back and forth");
+    assert_eq!(count_at(22_000, 164), Some(SLOTS_AT_ONCE));
+}
+
+#[test]
 fn more_of_the_log_is_kept_from_the_start_of_a_transfer_until_the_peer_reaches_the_checkpoint() {
     let mut ctx = context();
     (1..=9).for_each(|slot| ctx.disk.note(Lsn(slot), &decided(slot)));
