@@ -2,6 +2,7 @@
 //! clients' requests to the leader.
 
 pub(crate) mod check;
+pub(crate) mod lanes;
 
 use bytes::Bytes;
 use consensusctl_core::{

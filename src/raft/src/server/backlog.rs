@@ -13,8 +13,8 @@ use consensusctl_core::{Proposal, Time};
 
 use super::Server;
 use super::resend::SMALL_BYTES;
+use crate::message::lanes::{APPEND_ENTRIES, FORWARD};
 use crate::storage::record::proposal_size;
-use crate::wire::{APPEND_ENTRIES, FORWARD};
 
 /// The backlog should drain within this fraction of the request timeout. The rest is for a proposal's own transfer.
 const TIMEOUT_DIVISOR: u32 = 4;

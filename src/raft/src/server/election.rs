@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use consensusctl_core::{Lsn, MessagePhase, NodeId, QuorumReached, Role, Time, TraceEvent, probe};
 
 use super::{Out, Raft, RoleState, Server, ignore_kind};
+use crate::message::lanes::REQUEST_VOTE;
 use crate::message::{Body, RequestVote, RequestVoteResponse};
 use crate::storage::record::Term;
-use crate::wire::REQUEST_VOTE;
 
 /// The state that a server has only while it campaigns.
 #[derive(Debug, Default)]

@@ -16,8 +16,8 @@ use consensusctl_core::transport::{Lane, ResendRule, ResendTimer};
 use consensusctl_core::{Backoff, NodeId};
 
 use super::Server;
+use crate::message::lanes::{APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT, READ_INDEX};
 use crate::options::Options;
-use crate::wire::{APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT, READ_INDEX};
 
 /// The size up to which entries fit into one network packet, and so cost little more than a heartbeat.
 pub(crate) const SMALL_BYTES: usize = 1400;

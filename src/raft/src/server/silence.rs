@@ -15,9 +15,9 @@ use consensusctl_core::transport::{Lane, LinkEvent, TRANSFER_PATIENCE};
 use consensusctl_core::{Lsn, NodeId, Role, Time, VecMap};
 
 use super::{Out, Raft, Server};
+use crate::message::lanes::{APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT};
 use crate::message::{AppendEntriesResponse, AppendOutcome, Body, Message};
 use crate::storage::record::Term;
-use crate::wire::{APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT};
 
 /// What a server knows about incomplete messages from leaders.
 #[derive(Debug, Default)]

@@ -9,9 +9,9 @@ use std::time::Duration;
 use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{Input, NodeId, Time, VecMap};
 
+use crate::message::lanes::{APPEND_ENTRIES, INSTALL_SNAPSHOT};
 use crate::message::{AppendOutcome, Body, Message};
 use crate::options::Options;
-use crate::wire::{APPEND_ENTRIES, INSTALL_SNAPSHOT};
 
 /// For how long a connection may stand still, in maximum election timeouts. By default, that covers three
 /// retransmissions by TCP.

@@ -5,7 +5,7 @@ use consensusctl_core::{Lsn, Member, MemberRole, NodeId, Time};
 use super::leader::{Leading, StepDown};
 use super::{Out, Raft, ignore_kind};
 use crate::message::Body;
-use crate::wire::TIMEOUT_NOW;
+use crate::message::lanes::TIMEOUT_NOW;
 
 /// The text in traces for a leadership transfer that the leader's disk has caused.
 pub(crate) const BECAUSE_OF_DISK: &str = "transfers leadership because of its disk";

@@ -9,7 +9,9 @@ use consensusctl_core::{
 };
 
 use super::cluster::{Cluster, Envelope};
-use crate::wire::{APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT, READ_INDEX, REQUEST_VOTE, TIMEOUT_NOW};
+use crate::message::lanes::{
+    APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT, READ_INDEX, REQUEST_VOTE, TIMEOUT_NOW,
+};
 use crate::{Body, Raft};
 
 const MEGABYTE: usize = 1_000_000;

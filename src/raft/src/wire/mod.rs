@@ -16,16 +16,13 @@ use consensusctl_core::transport::{Lane, Malformed, Wire};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
+use crate::message::lanes::{
+    APPEND_ENTRIES, FORWARD, INSTALL_SNAPSHOT, READ_INDEX, REQUEST_VOTE, TIMEOUT_NOW,
+};
 use crate::message::{Body, Message, Rpc};
 use crate::options::MAX_MESSAGE_ITEMS;
 use crate::server::Raft;
 
-pub(crate) const REQUEST_VOTE: usize = 0;
-pub(crate) const APPEND_ENTRIES: usize = 1;
-pub(crate) const INSTALL_SNAPSHOT: usize = 2;
-pub(crate) const TIMEOUT_NOW: usize = 3;
-pub(crate) const FORWARD: usize = 4;
-pub(crate) const READ_INDEX: usize = 5;
 /// The number of an obsolete gRPC stream (lane) that carries no messages. It remains because earlier builds of wire
 /// version 7 drop the connection if they cannot open it.
 const RECOVERY: usize = 6;

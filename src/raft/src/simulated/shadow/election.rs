@@ -7,8 +7,8 @@ use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::{Configuration, FailureDetection as _, Input, NodeId, Role, Time};
 
 use super::{Shadow, Step};
+use crate::message::lanes::REQUEST_VOTE;
 use crate::message::{Body, Message, RequestVoteResponse};
-use crate::wire::REQUEST_VOTE;
 
 /// After a message of its leader, a server draws its election timeout from the lowest third of the configured range.
 const FOLLOWER_SPREAD_DIVISOR: u32 = 3;

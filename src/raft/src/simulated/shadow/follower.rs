@@ -6,9 +6,9 @@ use consensusctl_core::{
 };
 
 use super::{Shadow, Step};
+use crate::message::lanes::INSTALL_SNAPSHOT;
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, InstallSnapshot};
 use crate::storage::record::Entry;
-use crate::wire::INSTALL_SNAPSHOT;
 
 /// How long a follower waits for the next piece of a snapshot, in multiples of [`Step::patience`].
 const PIECE_PATIENCE: u32 = 8;

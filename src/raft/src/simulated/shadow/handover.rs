@@ -7,8 +7,8 @@ use super::leader::{Occasion, Tenure};
 use super::replication::Follower;
 use super::{Shadow, Step};
 use crate::message::Body;
+use crate::message::lanes::TIMEOUT_NOW;
 use crate::server::RoleState;
-use crate::wire::TIMEOUT_NOW;
 
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use consensusctl_core::{Configuration, Index, Input, NodeId, RequestId, Role, Ti
 use super::handover::Handover;
 use super::replication::Follower;
 use super::{Shadow, Step};
+use crate::message::lanes::FORWARD;
 use crate::message::{AppendOutcome, Attempt, Body};
 use crate::simulated::quorums::is_quorum;
 use crate::storage::record::Entry;
-use crate::wire::FORWARD;
 
 /// What a server must know while it leads one term.
 #[derive(Debug, Default)]

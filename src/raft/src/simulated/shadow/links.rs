@@ -5,11 +5,11 @@ use consensusctl_core::transport::{Lane, LinkEvent, Paths, ResendTimer, TRANSFER
 use consensusctl_core::{Input, NodeId, Time, VecMap};
 
 use super::{Shadow, Step};
+use crate::message::lanes::{APPEND_ENTRIES, FORWARD};
 use crate::message::{AppendEntriesResponse, AppendOutcome, Body, Message};
 use crate::server::resend::Resent;
 use crate::server::stalls::Stalls;
 use crate::storage::record::Term;
-use crate::wire::{APPEND_ENTRIES, FORWARD};
 
 /// What a server must know about its links since its start.
 #[derive(Debug, Default)]

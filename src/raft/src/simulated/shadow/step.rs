@@ -5,11 +5,11 @@ use std::time::Duration;
 use consensusctl_core::transport::{Lane, LinkEvent};
 use consensusctl_core::{Index, Input, NodeId, Pressure, Role, Time};
 
+use crate::message::lanes::{APPEND_ENTRIES, INSTALL_SNAPSHOT};
 use crate::message::{Body, Message};
 use crate::options::Options;
 use crate::server::{Out, Raft};
 use crate::storage::record::{Entry, Record, Term};
-use crate::wire::{APPEND_ENTRIES, INSTALL_SNAPSHOT};
 
 /// An input, with the clock and the settings of the server that handles the input.
 #[derive(Debug)]
