@@ -119,6 +119,13 @@ impl Replica {
         Some(since + timeout.min(self.ctx.options.max_timer()))
     }
 
+    /// Whether a request has waited for longer than the request timeout, and a transfer holds its timer.
+    pub(super) fn is_overdue_behind_transfer(&self) -> bool {
+        self.ctx.patience.awaits_transfer()
+            && self.judges_since().is_some()
+            && self.pool.oldest().is_some_and(|since| self.ctx.now.since(since) > self.request_timeout())
+    }
+
     /// The request timeout, lengthened to what the machines and links call for. A silent primary gets no extra time.
     pub(super) fn adapted_timeout(&self) -> Duration {
         let configured = self.request_timeout();

@@ -87,6 +87,10 @@ impl Replica {
     /// The primary is returned even if it is silent, so that this node keeps sending requests, such as votes to expire
     /// a lease. This matters because a primary is replaced only after a request times out.
     pub(crate) fn working_primary(&self) -> Option<NodeId> {
+        // The overdue request may renew a lease, so leases must not run out meanwhile.
+        if self.is_overdue_behind_transfer() {
+            return None;
+        }
         (self.has_primary() && self.peers.hears_a_quorum(&self.ctx)).then(|| self.primary())
     }
 

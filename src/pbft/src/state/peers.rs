@@ -100,8 +100,12 @@ impl PeerState {
 }
 
 /// How long a peer counts as reachable after its last message. On slow machines, honest peers are silent for longer.
+///
+/// The measured part has a limit, because a replica must notice the loss of its quorum well within the shortest lease,
+/// which lasts for four request timers.
 fn longest_silence(ctx: &ReplicaContext) -> Duration {
-    (ctx.options.status_interval() * HEARD_INTERVALS).max(ctx.patience.least_timeout() / 2)
+    let measured = ctx.patience.least_timeout().min(ctx.options.request_timer().saturating_mul(5)) / 2;
+    (ctx.options.status_interval() * HEARD_INTERVALS).max(measured)
 }
 
 impl Peers {

@@ -29,7 +29,7 @@ pub(crate) struct Repeats {
 struct LastCopy {
     subject: u64,
     rule: ResendRule,
-    /// Whether the pauses follow the measured step. The pauses of a READ do not, because reads have a fixed timeout.
+    /// Whether the pauses follow the measured step. The pauses of a READ do not, because its timeout does not.
     follows_step: bool,
     timer: ResendTimer,
 }

@@ -49,6 +49,20 @@ fn arriving_bytes_buy_a_primary_a_bounded_time() {
 }
 
 #[test]
+fn leases_stop_while_a_transfer_holds_an_overdue_request() {
+    let mut cluster = with_a_waiting_request();
+    let event = LinkEvent::Arriving { lane: Lane::Request(lanes::PRE_PREPARE), bytes: 1 << 20 };
+    (2..=4).for_each(|id| cluster.handle(id, Input::Link { peer: NodeId(1), event }));
+    for working_primary in [Some(NodeId(1)), None] {
+        cluster.advance(400);
+        assert_eq!(cluster.replica(2).working_primary(), working_primary);
+    }
+    cluster.stop_holding_and_deliver();
+    cluster.settle();
+    assert_eq!(cluster.replica(2).working_primary(), Some(NodeId(1)));
+}
+
+#[test]
 fn a_primary_that_dies_during_a_transfer_loses_its_credit() {
     let mut cluster = with_a_waiting_request();
     let event = LinkEvent::Arriving { lane: Lane::Request(lanes::PRE_PREPARE), bytes: 1 << 20 };

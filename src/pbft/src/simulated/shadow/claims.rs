@@ -65,7 +65,12 @@ impl Claims {
             }
         }
         self.check_handover(facts, protocol.replica())?;
-        self.check_working_leader(facts, protocol.working_leader())?;
+        let claimed = protocol.working_leader();
+        let is_held_up =
+            protocol.replica().context().patience.awaits_transfer() && !protocol.replica().serves_in_time();
+        if claimed.is_some() || !is_held_up {
+            self.check_working_leader(facts, claimed)?;
+        }
         self.check_status(facts, protocol)?;
         self.check_blame(facts, protocol.replica())?;
         check_exemptions(facts, protocol.replica())?;
@@ -97,7 +102,8 @@ impl Claims {
 
     /// Checks that the replica counts on its primary exactly while the view is installed and a quorum is reachable.
     fn check_working_leader(&self, facts: &Facts, claimed: Option<NodeId>) -> CheckResult {
-        let silence = facts.intervals(HEARD_INTERVALS).max(facts.least_timeout / 2);
+        let measured = facts.least_timeout.min(facts.options.request_timer() * 5) / 2;
+        let silence = facts.intervals(HEARD_INTERVALS).max(measured);
         let counts = |contact: &Contact| {
             facts.now < contact.heard + silence && (contact.has_reported || claimed.is_some())
         };
