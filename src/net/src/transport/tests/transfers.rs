@@ -33,7 +33,7 @@ fn is_transfer(event: LinkEvent) -> bool {
 
 #[tokio::test]
 async fn both_ends_report_a_slow_request_or_response_until_it_has_arrived() {
-    for (message, rate) in [(large(), 1000), (ToyMessage::Answer { number: u64::MAX }, 5)] {
+    for (message, rate) in [(large(), 1000), (ToyMessage::Answer { number: u64::MAX - 1 }, 5)] {
         let (one, mut two, _cluster) = pair().await;
         let lane = Toy::lane(&message);
         one.faults.set_rules(vec![throttle(rate)]);
