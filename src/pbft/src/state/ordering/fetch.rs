@@ -256,8 +256,8 @@ impl Fetches {
         // The earlier copies may share a link with the arriving copy.
         let copies = wanted.asked.len() as u32;
         let intervals = if is_arriving { ARRIVING_INTERVALS * copies * copies } else { SILENT_INTERVALS };
-        let waited = ctx.now.since(asked);
-        if waited < ctx.options.status_interval() * intervals || ctx.now < self.excused_until {
+        let elapsed = ctx.now.since(asked);
+        if elapsed < ctx.options.status_interval() * intervals || ctx.now < self.excused_until {
             return None;
         }
         let faster = self.sources.iter().find(|(id, other)| {
@@ -265,7 +265,7 @@ impl Fetches {
             let is_ready = other.was_idle && other.is_heard && other.has_room();
             let owes_no_copy = wanted.asked.get(id).is_none_or(|asked| *asked < other.answered);
             let is_promising = owes_no_copy && wanted.is_held_by(**id, slot);
-            is_ready && is_promising && waited / SLOW_FACTOR > expected
+            is_ready && is_promising && elapsed / SLOW_FACTOR > expected
         });
         faster.map(|(id, _)| *id)
     }
