@@ -3,6 +3,7 @@
 pub(crate) mod client;
 pub(crate) mod fault_model;
 pub(crate) mod inspection;
+pub(crate) mod link;
 pub(crate) mod log;
 pub(crate) mod message;
 pub(crate) mod optional;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fault_model::FaultModel;
+use link::LinkEvent;
 use log::{ReadRecords, RecordRequest, Recovered, SnapshotSize};
 use message::{Message, Refused};
 use pressure::Pressure;
@@ -27,7 +29,6 @@ use serde::{Deserialize, Serialize};
 use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece, StoredAction};
 use status::{Status, TraceEvent};
 
-use crate::transport::LinkEvent;
 use crate::{
     Configuration, DataId, Decode, Digest, Encode, Epoch, Index, Keys, Lsn, MembershipError, NodeId, ReadId,
     RequestId, Time, WallTime,

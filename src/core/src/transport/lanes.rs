@@ -2,27 +2,8 @@
 
 use bytes::{Buf, BufMut};
 
+use super::Lane;
 use crate::{Decode, DecodeError, Encode, FullProtocol};
-
-/// The stream on which a message is sent. The number is a position in [`Wire::LANES`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Lane {
-    /// The message is a request, sent on a stream that its sender has opened. The number selects the RPC.
-    Request(usize),
-    /// The response direction of the RPC with the given number.
-    ///
-    /// The message travels on a stream that its receiver has opened.
-    Response(usize),
-}
-
-impl Lane {
-    /// The position in [`Wire::LANES`].
-    pub const fn number(self) -> usize {
-        match self {
-            Self::Request(number) | Self::Response(number) => number,
-        }
-    }
-}
 
 /// A protocol whose messages can be sent over gRPC, as one service whose RPCs all stream in both directions.
 ///

@@ -9,10 +9,12 @@ mod resend;
 mod subject;
 
 pub use introduction::{Identity, Introduction};
-pub use lanes::{CanonicalWire, Lane, Malformed, Wire};
-pub use path::{LinkEvent, Path, Paths, RoundTrip, TRANSFER_REPORT_INTERVAL};
+pub use lanes::{CanonicalWire, Malformed, Wire};
+pub use path::{Path, Paths, TRANSFER_REPORT_INTERVAL};
 pub use queues::{
     CHECKS_PER_TURN, MAX_MESSAGE_BYTES, PEER_QUEUE, QueueLimits, fits_peer_budget, throttle_time,
 };
 pub use resend::{ResendRule, ResendTimer, SendWindow, TRANSFER_PATIENCE};
 pub use subject::{SUBJECT_DOMAIN, Subject};
+
+pub use crate::protocol::link::{Lane, LinkEvent, RoundTrip};

@@ -6,39 +6,11 @@
 
 use std::time::Duration;
 
-use super::Lane;
+use super::{Lane, LinkEvent, RoundTrip};
 use crate::{NodeId, Time, VecMap};
 
 /// How long a message is under way before its link reports the message, and the least time between two such reports.
 pub const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_millis(10);
-
-/// An observation of the link to one peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LinkEvent {
-    /// More bytes of an incomplete message have arrived. Nothing about the message is checked yet, except for its sender.
-    Arriving {
-        /// The lane of the message.
-        lane: Lane,
-        /// How many bytes of the message have arrived since the previous report, or since the message began.
-        bytes: usize,
-    },
-    /// A message for the peer still waits on this host, although the peer is connected.
-    Queued {
-        /// The lane of the message.
-        lane: Lane,
-    },
-    /// The link has new measurements, which apply until the next such event.
-    RoundTrip(RoundTrip),
-}
-
-/// The round trips of a link's own heartbeats during the last few seconds. A Byzantine peer can forge both values.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RoundTrip {
-    /// The shortest round trip, which shows the distance to the peer.
-    pub shortest: Duration,
-    /// The longest round trip, which includes the waits in queues and for the processors of both hosts.
-    pub longest: Duration,
-}
 
 /// What the link to one peer has reported.
 #[derive(Clone, Debug, Default)]
