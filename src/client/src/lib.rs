@@ -78,11 +78,11 @@ mod watch_budget;
 pub use control::{ControlClient, ControlFailure, Ping};
 pub use download::{Download, Sources};
 pub use error::Error;
-pub use etcd::maintenance::{Maintenance, MemberRequest};
 pub use etcd::node::{NodeClient, NodeWatch};
 pub use lock::HeldLock;
 pub use login::{hash_password, sign_token, unix_seconds};
 pub use options::{Consistency, Options, User};
+pub use quorum::maintenance::{Maintenance, MemberRequest};
 pub use quorum::{
     CheckpointStore, DEFAULT_RETRY_INTERVAL, EquivocatingClient, QuorumConfig, VARIANT_A, VARIANT_B,
 };

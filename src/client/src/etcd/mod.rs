@@ -6,7 +6,5 @@ pub(crate) mod attempt;
 mod batch;
 pub(crate) mod endpoint;
 mod lease;
-pub(crate) mod maintenance;
 pub(crate) mod node;
 mod session;
-mod users;

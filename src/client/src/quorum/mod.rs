@@ -21,12 +21,14 @@ mod current;
 mod driver;
 mod equivocating;
 mod links;
+pub(crate) mod maintenance;
 mod reading;
 mod response;
 #[cfg(test)]
 mod scripted;
 #[cfg(test)]
 mod tests;
+mod users;
 mod watching;
 
 use std::sync::Arc;

@@ -4,7 +4,7 @@ use consensusctl_coordination::Retry;
 use consensusctl_kv::{AuthOp, KvError, ROOT};
 use tonic::{Response, Status};
 
-use super::endpoint::Connection;
+use crate::etcd::endpoint::Connection;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::auth_client::AuthClient;
 use crate::{Error, Maintenance, User};

@@ -14,17 +14,17 @@ use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use tokio::time::{sleep, sleep_until, timeout};
 use tonic::{Code, Response, Status};
 
-use super::any_node::AnyNode;
-use super::attempt::classify;
-use super::endpoint::{Connection, Endpoint, MAX_BRIEF_ANSWER_BYTES};
+use super::MemberEndpoints;
 use crate::Error;
+use crate::etcd::any_node::AnyNode;
+use crate::etcd::attempt::classify;
+use crate::etcd::endpoint::{Connection, Endpoint, MAX_BRIEF_ANSWER_BYTES};
 use crate::proto::pb::control::GetRevocationsRequest;
 use crate::proto::pb::control::control_service_client::ControlServiceClient;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
 use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::quorum::MemberEndpoints;
 
 /// The pause before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
