@@ -9,7 +9,8 @@
 use consensusctl_core::simulation::Rng;
 use consensusctl_scenario::FaultKind;
 use consensusctl_scenario::FaultKind::{
-    Clog, FullDisk, Isolate, Kill, Members, OneWay, PowerLoss, SlowSync, StallSync, Transfer, WrongState,
+    Clog, FullDisk, Isolate, Kill, Members, OldCopy, OneWay, PowerLoss, SlowSync, StallSync, Transfer,
+    WrongState,
 };
 
 use super::schedule::{Injection, Target, trigger_delay};
@@ -24,6 +25,8 @@ const OPENING_US: u64 = 4_000_000;
 #[derive(Clone, Copy)]
 enum Victim {
     Leader,
+    /// The node that leads after the first leader, if leaders follow the order of their ids.
+    Second,
     /// A random node.
     Any,
     /// As many nodes as leave a majority even after the loss of one more node.
@@ -51,8 +54,12 @@ impl Move {
     const fn trigger(&self) -> Option<&'static str> {
         match self.victim {
             Victim::Reaching(trigger) | Victim::LeaderWhen(trigger) => Some(trigger),
-            Victim::Leader | Victim::Any | Victim::Spares => None,
+            Victim::Leader | Victim::Second | Victim::Any | Victim::Spares => None,
         }
+    }
+
+    fn is_possible(&self, faults: &[(FaultKind, u32)], triggers: &[&'static str]) -> bool {
+        is_enabled(faults, self.fault) && self.trigger().is_none_or(|trigger| triggers.contains(&trigger))
     }
 }
 
@@ -199,6 +206,28 @@ const AMBUSHES: [&[Move]; 12] = [
 /// How many runs in a thousand have a given ambush.
 const AMBUSH_PER_MILLE: u64 = 200;
 
+const TURN_ENDS: &str = "a primary ends its turn";
+
+/// The second primary is away when the first turn ends.
+const SUCCESSOR_IS_AWAY: &[Move] = &[Move::new(3000, Isolate, Victim::Second, 5000)];
+
+/// How many busy runs in a thousand begin with [`SUCCESSOR_IS_AWAY`].
+const AWAY_PER_MILLE: u64 = 500;
+
+/// What may happen at the end of a turn.
+const HANDOVERS: [&[Move]; 8] = [
+    &[],
+    // The resignation is lost, forgotten or late.
+    &[Move::new(0, Isolate, Victim::Reaching(TURN_ENDS), 700)],
+    &[Move::new(0, PowerLoss, Victim::Reaching(TURN_ENDS), 200)],
+    &[Move::new(0, StallSync, Victim::Reaching(TURN_ENDS), 700)],
+    &[Move::new(0, Members, Victim::Reaching(TURN_ENDS), 100)],
+    // The view change is interrupted.
+    &[Move::new(0, Kill, Victim::Reaching("a replica leaves its view"), 100)],
+    &[Move::new(0, Kill, Victim::Reaching("a primary announces its view"), 200)],
+    &[Move::new(0, Isolate, Victim::Reaching("a primary announces its view"), 1300)],
+];
+
 /// Draws the plots of a run whose faults stop at the time `end`. Uses only the given `faults` and `triggers`.
 ///
 /// Returns the faults of the plots, and the time at which the last opening is over. Half of the runs have openings,
@@ -210,9 +239,7 @@ pub(super) fn draw(
     nodes: usize,
     end: u64,
 ) -> (Vec<Injection>, u64) {
-    let is_possible = |step: &Move| {
-        is_enabled(faults, step.fault) && step.trigger().is_none_or(|trigger| triggers.contains(&trigger))
-    };
+    let is_possible = |step: &Move| step.is_possible(faults, triggers);
     let room = (end / 3).saturating_sub(FIRST_OPENING_US) / OPENING_US;
     let openings = if nodes >= 3 && rng.chance(500) { room } else { 0 };
     let mut injections = Vec::new();
@@ -260,6 +287,59 @@ pub(super) fn fall_behind(
     ((0..rounds).map(isolation).collect(), rounds * ROUND_US)
 }
 
+/// Draws the plot of a busy run: about one fault for each handover. Random faults would end most views before their
+/// turns are over.
+///
+/// Returns the plot's faults, and the time at which the plot is over. The plot takes up to two thirds of the time until
+/// `end`, when all faults stop.
+pub(super) fn disturb_turns(
+    rng: &mut Rng,
+    faults: &[(FaultKind, u32)],
+    triggers: &[&'static str],
+    nodes: usize,
+    end: u64,
+) -> (Vec<Injection>, u64) {
+    /// A little more than a turn among four replicas, in microseconds.
+    const ROUND_US: u64 = 6_500_000;
+    let rounds = 2 * end / 3 / ROUND_US;
+    let mut injections = Vec::new();
+    for round in 0..rounds {
+        let plot =
+            if round == 0 && rng.chance(AWAY_PER_MILLE) { SUCCESSOR_IS_AWAY } else { *rng.pick(&HANDOVERS) };
+        if plot.iter().all(|step| step.is_possible(faults, triggers)) {
+            add(rng, plot, round * ROUND_US, nodes, &mut injections);
+        }
+    }
+    (injections, rounds * ROUND_US)
+}
+
+/// Usually appends a fault to `injections` that gives the node at position `node` an older copy of its disk.
+///
+/// The fault comes right after the openings, before random faults use up the cluster's tolerance.
+pub(super) fn roll_back(
+    rng: &mut Rng,
+    faults: &[(FaultKind, u32)],
+    node: usize,
+    openings_end: u64,
+    injections: &mut Vec<Injection>,
+) {
+    /// The other runs keep their tolerance for other faults.
+    const ROLLBACK_PER_MILLE: u64 = 750;
+    /// Short, so that the node's peers are probably still reachable at the restart.
+    const ABSENCE_US: u64 = 100_000;
+    if is_enabled(faults, OldCopy) && rng.chance(ROLLBACK_PER_MILLE) {
+        injections.push(Injection {
+            number: injections.len(),
+            at: openings_end.max(FIRST_OPENING_US),
+            trigger: None,
+            lasts: ABSENCE_US,
+            fault: OldCopy,
+            target: Target::Node(node),
+            seed: rng.any(),
+        });
+    }
+}
+
 fn is_enabled(faults: &[(FaultKind, u32)], kind: FaultKind) -> bool {
     faults.iter().any(|(fault, weight)| *fault == kind && *weight > 0)
 }
@@ -274,7 +354,7 @@ fn add(rng: &mut Rng, plot: &[Move], start: u64, nodes: usize, injections: &mut 
     for step in plot {
         let count = if matches!(step.victim, Victim::Spares) { nodes.saturating_sub(3) / 2 } else { 1 };
         let hits_leader = matches!(step.victim, Victim::Leader | Victim::LeaderWhen(_));
-        let first = rng.below(nodes as u64) as usize;
+        let first = if matches!(step.victim, Victim::Second) { 1 } else { rng.below(nodes as u64) as usize };
         for node in first..first + count {
             injections.push(Injection {
                 number: injections.len(),
@@ -310,8 +390,8 @@ mod tests {
 
     #[test]
     fn each_trigger_of_a_plot_exists() {
-        for name in OPENINGS.iter().map(|(plot, _)| *plot).chain(AMBUSHES).flatten().filter_map(Move::trigger)
-        {
+        let plots = OPENINGS.iter().map(|(plot, _)| *plot).chain(AMBUSHES).chain(HANDOVERS);
+        for name in plots.flatten().filter_map(Move::trigger) {
             assert!(
                 Probe::all().any(|probe| probe.name == name && probe.kind == ProbeKind::Trigger),
                 "{name}"

@@ -81,17 +81,29 @@ pub(super) fn trigger_delay(seed: u64) -> u64 {
     *Rng::new(seed, 3).pick(&[0, 0, 500, 3_000, 20_000])
 }
 
+/// What the [plots] of a run aim at.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Focus {
+    /// The run has random openings and ambushes.
+    General,
+    /// In addition to the general plots, the node at this position may get an older copy of its disk.
+    OldCopy(usize),
+    /// The node at this position falls behind again and again.
+    Laggard(usize),
+    /// The leaders take turns, and faults hit the handovers.
+    Turns,
+}
+
 /// Draws a random schedule of faults for a cluster of `nodes` nodes, up to the time `end` in microseconds.
 ///
 /// Some runs have few faults and others many, because both kinds find bugs. Three runs in four get additional faults,
 /// which start when a node reaches one of the marked code branches in `triggers`. Some runs also have [plots].
-/// If there is a `laggard`, the only plot lets the node at that position fall behind.
 pub(crate) fn draw(
     rng: &mut Rng,
     faults: &[(FaultKind, u32)],
     triggers: &[&'static str],
     nodes: usize,
-    laggard: Option<usize>,
+    focus: Focus,
     end: u64,
 ) -> Vec<Injection> {
     let gap_ms = *rng.pick(&[200, 500, 500, 1000, 1000, 2000]);
@@ -99,10 +111,14 @@ pub(crate) fn draw(
     let sudden = theme(rng, faults.iter().map(|(fault, weight)| u32::from(SUDDEN.contains(fault)) * weight));
     // Plots have their own random numbers, so that a new plot changes only the runs that have plots.
     let mut plot_rng = Rng::new(rng.clone().any(), 4);
-    let (mut injections, openings_end) = match laggard {
-        Some(node) => plots::fall_behind(&mut plot_rng, faults, node, end),
-        None => plots::draw(&mut plot_rng, faults, triggers, nodes, end),
+    let (mut injections, openings_end) = match focus {
+        Focus::Laggard(node) => plots::fall_behind(&mut plot_rng, faults, node, end),
+        Focus::Turns => plots::disturb_turns(&mut plot_rng, faults, triggers, nodes, end),
+        Focus::General | Focus::OldCopy(_) => plots::draw(&mut plot_rng, faults, triggers, nodes, end),
     };
+    if let Focus::OldCopy(node) = focus {
+        plots::roll_back(&mut plot_rng, faults, node, openings_end, &mut injections);
+    }
     let mut triggers = triggers.to_vec();
     rng.shuffle(&mut triggers);
     triggers.truncate(*rng.pick(&[0, 2, 3, 6]));
@@ -181,7 +197,14 @@ mod tests {
     fn a_seed_has_one_schedule_and_only_wanted_faults() {
         let mix = FaultMix::parse("crashes").unwrap();
         let draw = |seed| {
-            draw(&mut Rng::new(seed, 0), &mix.applicable(false, false), &["it rains"], 5, None, 30_000_000)
+            draw(
+                &mut Rng::new(seed, 0),
+                &mix.applicable(false, false),
+                &["it rains"],
+                5,
+                Focus::General,
+                30_000_000,
+            )
         };
         assert_eq!(draw(3), draw(3));
         assert_ne!(draw(3), draw(4));

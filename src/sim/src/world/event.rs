@@ -56,6 +56,8 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     },
     /// A client starts its next call, or the next attempt.
     Client(usize),
+    /// A node of a busy run gets a burst of commands.
+    Burst,
     /// The fault at this position in the schedule is due.
     Due(usize),
     /// The fault at this position in the schedule starts, after having waited for its trigger.

@@ -25,6 +25,15 @@ use crate::invariants::restarts::check_found_records;
 /// The number is normally the time of the node's start, but each further start within one millisecond adds one.
 const MAX_AHEAD_MS: u64 = 100;
 
+/// How many older copies in a thousand include the whole host, so that only a peer can expose them.
+const fn whole_host_per_mille(model: FaultModel) -> u64 {
+    match model {
+        FaultModel::Crash => 500,
+        // Few runs can afford an older copy in addition to their adversaries.
+        FaultModel::Byzantine => 750,
+    }
+}
+
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Opens a node's data directory and starts the node.
     pub(crate) fn start(&mut self, n: usize) -> CheckResult {
@@ -33,7 +42,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         // The whole host may have been rolled back, if a peer can tell.
-        let witness = self.witness_against(n).filter(|_| self.handover.chance(500));
+        let witness =
+            self.witness_against(n).filter(|_| self.handover.chance(whole_host_per_mille(P::FAULT_MODEL)));
         self.nodes[n].storage.marker.take_if(|_| witness.is_some());
         let node = &self.nodes[n];
         let new_id = if node.storage.rolled_back.is_some() { node.storage.data } else { self.new_data_id(n) };

@@ -3,6 +3,7 @@
 //! Most files here extend [`World`] with the methods for one concern, so they import it and it imports their types. For
 //! the cycles with `nemesis` and `operator`, see the crate's documentation.
 
+mod bursts;
 mod costs;
 pub(crate) mod event;
 mod lifecycle;
@@ -46,7 +47,7 @@ pub(crate) use crate::invariants::engine::files::DATA_DIR;
 use crate::invariants::quorums::max_liars;
 use crate::invariants::reference::Reference;
 use crate::nemesis::schedule;
-use crate::nemesis::schedule::Injection;
+use crate::nemesis::schedule::{Focus, Injection};
 use crate::nemesis::script::{self, Injected, Scripted};
 use crate::operator::membership::Members;
 use crate::operator::signed_changes::Operator;
@@ -90,6 +91,7 @@ pub(crate) enum RngStream {
     Restore,
     Frames,
     LinkForgery,
+    Bursts,
     Clients = 1000,
     Watchers = 2000,
     Holders = 3000,
@@ -139,6 +141,8 @@ pub(crate) struct RunPlan<P: Simulated> {
     /// The approximate size of a snapshot's pieces, in bytes.
     pub(crate) piece_bytes: usize,
     link_forgery: LinkForgery,
+    /// Whether the run has [bursts] of commands.
+    is_busy: bool,
 }
 
 /// When the run reached each phase.
@@ -203,19 +207,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let rate =
             if options.is_realistic() { options.rate } else { P::rate(options.rate, participants.nodes) };
         let pause = (1_000_000 * options.clients as u64 / rate.max(1)).max(1);
+        let is_busy = Self::draw_is_busy(&options, &participants);
         let workload = W::new(&WorkloadSetup {
             options: &options,
             protocol: P::NAME,
             participants: &participants,
             endpoints: &endpoints,
-            pause,
+            pause: if is_busy { pause * bursts::BUSY_PAUSE_FACTOR } else { pause },
+            is_busy,
         });
         let protocol = match options.script() {
             _ if W::IS_INTERACTIVE => P::Options::default(),
             Some(scenario) => script::protocol_options::<P>(scenario, &mut settings),
             None => P::small_options(&mut settings),
         };
-        let schedule = Self::schedule(&options, &participants);
+        let schedule = Self::schedule(&options, &participants, is_busy);
         let observed = RunObservations {
             invariants: P::InvariantChecker::new(&members, participants.bootstrap().len(), &adversaries),
             agreement: Agreement::default(),
@@ -234,6 +240,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let plan = RunPlan {
             link_forgery: Self::draw_link_forgery(&options),
             schedule,
+            is_busy,
             settings: protocol,
             piece_delay,
             piece_bytes,
@@ -251,7 +258,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let min_faults = max_liars(P::FAULT_MODEL, plan.participants.bootstrap().len());
         let network = Self::draw_network(&plan.options, nodes.len());
-        let costs = if W::IS_INTERACTIVE || plan.options.is_realistic() { Costs::lowest } else { Costs::new };
+        // The higher prices of execution are too high for the rate of a busy run.
+        let is_fast = W::IS_INTERACTIVE || plan.options.is_realistic() || is_busy;
+        let costs = if is_fast { Costs::lowest } else { Costs::new };
         Self {
             operator: Operator::new(min_faults, varied(RngStream::Commands)),
             clients: VotingClients::new(varied(RngStream::Processes)),
@@ -306,14 +315,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The faults of a run.
-    fn schedule(options: &RunOptions, participants: &Participants) -> Vec<Injection> {
+    fn schedule(options: &RunOptions, participants: &Participants, is_busy: bool) -> Vec<Injection> {
         let mut schedule = options.schedule.clone().unwrap_or_else(|| {
             let faults = options.faults.applicable(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
             let triggers = probes::<P, W>().into_iter().filter(|probe| probe.kind == ProbeKind::Trigger);
             let triggers: Vec<_> = triggers.map(|probe| probe.name).collect();
             let mut rng = Rng::new(options.seed, RngStream::Faults as u64);
-            let laggard = participants.laggard::<P>();
-            schedule::draw(&mut rng, &faults, &triggers, participants.nodes, laggard, options.calm_at())
+            let focus = match participants.laggard::<P>() {
+                Some(node) => Focus::Laggard(node),
+                None if is_busy => Focus::Turns,
+                None => participants.dispensable::<P>().map_or(Focus::General, Focus::OldCopy),
+            };
+            schedule::draw(&mut rng, &faults, &triggers, participants.nodes, focus, options.calm_at())
         });
         if let Some(keep) = &options.keep {
             schedule.retain(|injection| keep.contains(&injection.number));
@@ -351,6 +364,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.queue.at(self.plan.schedule[position].at, SimEvent::Due(position));
         }
         self.queue.at(1, SimEvent::Unauthenticated);
+        if self.plan.is_busy {
+            self.queue.at(1, SimEvent::Burst);
+        }
         if self.scripted.is_some() {
             self.queue.at(1, SimEvent::Script { polls: true });
         } else {
@@ -454,6 +470,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SimEvent::Heal(position) => self.heal(position),
             SimEvent::Recover(node) => self.recover_member(node),
             SimEvent::RecoveryDrill(seed) => drop(self.recover_cluster(&mut Rng::new(seed, 0))?),
+            SimEvent::Burst => self.on_burst(),
             SimEvent::Operator => self.on_operator()?,
             SimEvent::Thief(node, left) => self.on_thief(node, left),
             SimEvent::Process(pid, step) => self.step_process(pid, *step)?,

@@ -150,6 +150,14 @@ impl Participants {
         Some(attacker.position().checked_sub(1).unwrap_or(last_member))
     }
 
+    /// The position of an honest member whose data a BFT cluster can lose from the start, in spite of its adversaries.
+    pub(crate) fn dispensable<P: Simulated>(&self) -> Option<usize> {
+        let members = self.bootstrap();
+        let adversaries = self.adversaries();
+        let has_room = self.is_bft && adversaries.len() < max_faulty(P::FAULT_MODEL, members.len());
+        members.iter().position(|id| !adversaries.contains(id)).filter(|_| has_room)
+    }
+
     /// The ids of the Byzantine nodes.
     pub(crate) fn adversaries(&self) -> Vec<NodeId> {
         self.malicious.iter().map(|(id, _)| *id).collect()

@@ -22,6 +22,8 @@ pub(crate) struct WorkloadSetup<'a> {
     pub(crate) endpoints: &'a [usize],
     /// The mean time between a client's calls, in microseconds.
     pub(crate) pause: u64,
+    /// Whether the run has [bursts](super::bursts) of commands.
+    pub(crate) is_busy: bool,
 }
 
 /// The part of a simulation that depends on the state machine: its clients, background tasks and checks.

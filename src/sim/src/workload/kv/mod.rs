@@ -204,13 +204,15 @@ impl Workload for Kv {
 
     const HAS_VOTING_CLIENTS: bool = true;
 
-    fn new(&WorkloadSetup { options, protocol, participants, endpoints, pause }: &WorkloadSetup<'_>) -> Self {
+    fn new(setup: &WorkloadSetup<'_>) -> Self {
+        let WorkloadSetup { options, protocol, participants, endpoints, pause, is_busy } = *setup;
         let varied =
             |stream: RngStream, number: u64| Rng::new(options.variant_seed(), stream as u64 + number);
         let mut settings = WorkloadSettings::draw(
             &mut Rng::new(options.seed, RngStream::Watchers as u64),
             participants.nodes,
         );
+        settings.has_hot_key = is_busy;
         if let Some(scenario) = options.script() {
             settings.fit(scenario);
         }

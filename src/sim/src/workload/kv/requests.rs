@@ -22,6 +22,9 @@ pub(super) const BULK_KEYS: usize = 50;
 /// How many plain puts in a thousand have a large value, in a run with such values. More would slow the run down.
 const LARGE_VALUE_PER_MILLE: u64 = 100;
 
+/// How often all clients together put a hot key: well above the 64 versions in a chunk of a key's history.
+const HOT_KEY_PUTS: usize = 90;
+
 /// A generator of random requests for one simulated client.
 #[derive(Debug)]
 pub(super) struct Requests {
@@ -74,6 +77,13 @@ impl Requests {
         requests.planned = share.map(|first| requests.bulk_put(first)).collect();
         if settings.has_users && client == 0 {
             requests.planned.splice(..0, enable_auth(rng));
+        }
+        if settings.has_hot_key {
+            for _ in 0..HOT_KEY_PUTS.div_ceil(clients) {
+                let key = settings.keys[0].clone();
+                let value = requests.value(rng);
+                requests.planned.push(Op::Put(PutRequest { key, value, ..PutRequest::default() }));
+            }
         }
         requests
     }

@@ -60,6 +60,8 @@ pub(crate) struct WorkloadSettings {
     pub(super) shares_sessions: bool,
     /// Whether the clients begin their calls at the same moments, so that slots have several commands.
     pub(super) is_bursty: bool,
+    /// Whether all clients begin with puts of the same key, so that the key has a long history before any compaction.
+    pub(super) has_hot_key: bool,
     pub(super) usual: StoreLimits,
     /// The member, if any, that is deliberately misconfigured to keep no history and to allow no data.
     pub(super) misconfigured: Option<NodeId>,
@@ -123,6 +125,7 @@ impl WorkloadSettings {
             has_alarms: rng.chance(150),
             shares_sessions: rng.chance(400),
             is_bursty: rng.chance(400),
+            has_hot_key: false,
             usual: match rng.below(12) {
                 0 => StoreLimits { quota: Some(small_quota), ..unconfigured },
                 1 | 2 => StoreLimits { memory: 8 * small_quota, ..unconfigured },
