@@ -66,9 +66,7 @@ impl Claims {
         }
         self.check_handover(facts, protocol.replica())?;
         let claimed = protocol.working_leader();
-        let is_held_up =
-            protocol.replica().context().patience.awaits_transfer() && !protocol.replica().serves_in_time();
-        if claimed.is_some() || !is_held_up {
+        if claimed.is_some() || !is_held_up(protocol.replica()) {
             self.check_working_leader(facts, claimed)?;
         }
         self.check_status(facts, protocol)?;
@@ -206,4 +204,12 @@ fn check_convictions(facts: &Facts, replica: &Replica) -> CheckResult {
         );
     }
     Ok(())
+}
+
+/// Whether the replica is a backup at which a transfer holds the timer of a late request. Such a backup may stop its
+/// leases.
+fn is_held_up(replica: &Replica) -> bool {
+    replica.context().patience.awaits_transfer()
+        && replica.timed_request().is_some()
+        && !replica.serves_in_time()
 }

@@ -24,6 +24,8 @@ const READS_AT_ONCE: usize = 128;
 const PIECES_AT_ONCE: usize = 8;
 /// For how many status intervals a peer that is stuck may be sent no COMMITs.
 const STUCK_INTERVALS: u64 = 16;
+/// How many slots a peer is sent at least when it gets stuck, unless the window is smaller.
+const FIRST_HELP_SLOTS: u64 = 16;
 /// How many of the shortest pauses between two copies fit into the measured timeout: two steps into eight.
 const REPEATS_PER_TIMEOUT: u32 = 4;
 /// How far beyond its last committed slot a peer is sent slots, unless the window is smaller.
@@ -217,7 +219,11 @@ impl Serving {
         let pause = if stuck.was_helped { longest } else { round_trips.clamp(facts.intervals(1), longest) };
         let silent_since = stuck.since.max(facts.queued_until(self.peer, Lane::Request(lanes::COMMIT)));
         if silent_since + pause <= facts.now {
-            self.debts.push(Debt::Repeat(Box::new(Debt::Commits(at.next())), facts.now.since(silent_since)));
+            let count = if stuck.was_helped { 1 } else { FIRST_HELP_SLOTS.min(facts.options.window) };
+            let missed = (at.0 + 1..=facts.current.executed.0.min(at.0 + count)).map(Sequence);
+            for slot in missed.take_while(|slot| facts.log.can_serve(*slot)) {
+                self.debts.push(Debt::Repeat(Box::new(Debt::Commits(slot)), facts.now.since(silent_since)));
+            }
         }
     }
 
