@@ -185,7 +185,6 @@ mod describe;
 mod evidence;
 mod message;
 mod options;
-mod overtime;
 mod proof;
 mod protocol;
 mod replica;

@@ -3,6 +3,7 @@
 
 mod introduction;
 mod lanes;
+mod overtime;
 mod path;
 mod queues;
 mod resend;
@@ -10,6 +11,7 @@ mod subject;
 
 pub use introduction::{Identity, Introduction};
 pub use lanes::{CanonicalWire, Malformed, Wire};
+pub use overtime::Overtime;
 pub use path::{Path, Paths, TRANSFER_REPORT_INTERVAL};
 pub use queues::{
     CHECKS_PER_TURN, MAX_MESSAGE_BYTES, PEER_QUEUE, QueueLimits, fits_peer_budget, throttle_time,

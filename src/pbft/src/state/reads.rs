@@ -12,10 +12,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use consensusctl_core::transport::Overtime;
 use consensusctl_core::{NodeId, ReadId, RequestId, Time};
 
 use crate::message::{ReadRound, Sequence};
-use crate::overtime::Overtime;
 
 /// How many status intervals reads wait for a barrier (an empty command) to be executed before another is proposed. A
 /// barrier can get lost: it may be rejected, or skipped by a state transfer.

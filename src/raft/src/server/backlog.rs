@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::transport::{Lane, LinkEvent};
+use consensusctl_core::transport::{Lane, LinkEvent, Overtime};
 use consensusctl_core::{Proposal, Time};
 
 use super::Server;
@@ -36,7 +36,7 @@ pub(crate) struct Backlog {
     limit: usize,
     sample: Option<Sample>,
     /// When a link last reported a slow transfer of proposals or entries.
-    congested: Option<Time>,
+    overtime: Overtime,
 }
 
 /// The backlog of one moment, which is timed until it has drained.
@@ -49,14 +49,14 @@ struct Sample {
 
 impl Backlog {
     pub(crate) fn new() -> Self {
-        Self { bytes: 0, limit: FIRST_LIMIT, sample: None, congested: None }
+        Self { bytes: 0, limit: FIRST_LIMIT, sample: None, overtime: Overtime::default() }
     }
 
     pub(crate) fn on_link(&mut self, now: Time, event: LinkEvent) {
         if let LinkEvent::Queued { lane } | LinkEvent::Arriving { lane, .. } = event
             && matches!(lane, Lane::Request(APPEND_ENTRIES | FORWARD))
         {
-            self.congested = Some(now);
+            self.overtime.on_transfer(now);
         }
     }
 
@@ -102,16 +102,14 @@ impl Server {
         self.backlog.observe(self.now, self.backlog_bytes(), self.clients.timeout / TIMEOUT_DIVISOR);
     }
 
-    /// Postpones a call's `deadline` until no link has reported a transfer for half a request timeout, by at most one
-    /// request timeout.
+    /// A call's `deadline`, with the [`Overtime`] for slow transfers.
     pub(crate) fn extended(&self, deadline: Time) -> Time {
-        let timeout = self.clients.timeout;
-        self.backlog.congested.map_or(deadline, |at| (at + timeout / 2).clamp(deadline, deadline + timeout))
+        self.backlog.overtime.extend(deadline, self.clients.timeout)
     }
 
     /// Whether `proposal` would wait too long for a narrow link.
     pub(crate) fn would_overload(&self, proposal: &Proposal) -> bool {
-        let is_congested = self.backlog.congested.is_some_and(|at| self.now.since(at) < self.clients.timeout);
+        let is_congested = self.backlog.overtime.has_transfer_within(self.now, self.clients.timeout);
         is_congested && proposal_size(proposal) > SMALL_BYTES && self.backlog_bytes() >= self.backlog.limit
     }
 }

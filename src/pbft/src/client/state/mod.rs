@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use consensusctl_core::transport::Overtime;
 use consensusctl_core::{
     ClientOutput, ClientSetup, Distrust, NodeId, Outcome, Proposal, RejectReason, Rejection, RequestId, Time,
 };
@@ -20,7 +21,6 @@ use crate::message::{
     ConfigurationCertificate, FetchMembers, Message, REQUEST_SPAN, Reply, Request, Signed, View,
 };
 use crate::options::Options;
-use crate::overtime::Overtime;
 use crate::proof::{ConfigurationChain, Signer, VerifiedConfiguration, digest_of};
 
 /// How often in each retry interval the client checks whether the transfer that holds a retry has ended.

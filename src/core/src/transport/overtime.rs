@@ -2,19 +2,25 @@
 
 use std::time::Duration;
 
-use consensusctl_core::Time;
+use crate::Time;
 
 /// When a link last reported a transfer. A faulty peer can thereby delay only the rejection of a call.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Overtime(Option<Time>);
+pub struct Overtime(Option<Time>);
 
 impl Overtime {
-    pub(crate) fn on_transfer(&mut self, now: Time) {
+    /// Notes that a link has reported a transfer that may hold up calls.
+    pub const fn on_transfer(&mut self, now: Time) {
         self.0 = Some(now);
     }
 
+    /// Whether a link has reported a transfer within the last `period`.
+    pub fn has_transfer_within(self, now: Time, period: Duration) -> bool {
+        self.0.is_some_and(|at| now.since(at) < period)
+    }
+
     /// Postpones a call's `deadline` until the links have been quiet for half a `timeout`, by at most one `timeout`.
-    pub(crate) fn extend(self, deadline: Time, timeout: Duration) -> Time {
+    pub fn extend(self, deadline: Time, timeout: Duration) -> Time {
         self.0.map_or(deadline, |at| (at + timeout / 2).clamp(deadline, deadline + timeout))
     }
 }
