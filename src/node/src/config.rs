@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
-    Attack, Configuration, DataId, FaultModel, InvalidOption, Keys, NodeId, Protocol, RemovedOption, Scheme,
-    SecretKey, StateMachine, TrustedCheckpoint,
+    Attack, Configuration, DataId, FaultModel, Keys, NodeId, Protocol, Scheme, SecretKey, StateMachine,
+    TrustedCheckpoint,
 };
 use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, Credentials};
 use consensusctl_net::transport::Rule;
@@ -156,20 +156,4 @@ pub fn version<M: StateMachine>() -> Version {
 /// The id of a new data directory in a cluster that already exists.
 pub fn new_data_id() -> DataId {
     DataId::new(wall_time().0, rand::random())
-}
-
-/// Deletes obsolete settings, which only earlier versions had, from a protocol's section of the configuration. Fails if
-/// such a setting asks for something that the protocol no longer does.
-pub fn drop_removed_options(
-    section: &mut toml::Table,
-    removed: &[RemovedOption],
-) -> Result<(), InvalidOption> {
-    for option in removed {
-        let Some(value) = section.remove(option.name) else { continue };
-        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        if !option.harmless_values.contains(&text.as_str()) {
-            return Err(option.refusal());
-        }
-    }
-    Ok(())
 }

@@ -79,7 +79,7 @@ const MESSAGES: &str = "consensusctl::messages";
 /// The log target for storage; from level `debug` on it includes each write to the log.
 const STORAGE: &str = "consensusctl::storage";
 
-pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, drop_removed_options, new_data_id, version};
+pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, new_data_id, version};
 pub use failure::NodeFailure;
 pub use handle::Handle;
 pub use reply::{NodeError, NodeReply};

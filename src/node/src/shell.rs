@@ -9,7 +9,7 @@ use consensusctl_coordination::{AssembledNode, HostSetup, Peering, assemble};
 use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{FaultModel, Index, NodeId, StateMachine};
+use consensusctl_core::{FaultModel, Index, NodeId, RemovedOption, StateMachine};
 use consensusctl_engine::{CoreLoop, Effects, EngineConfig, OpenError, Opened};
 use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::config::{NodeConfig, drop_removed_options, new_data_id};
+use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work};
 use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
@@ -343,7 +343,8 @@ impl<M: StateMachine> Drop for Node<M> {
 fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
     let invalid = |why: String| StartError::Options { protocol: P::NAME, why };
     let mut section = config.options.clone();
-    drop_removed_options(&mut section, P::REMOVED_OPTIONS).map_err(|error| invalid(error.to_string()))?;
+    RemovedOption::drop_all(P::REMOVED_OPTIONS, |name| section.remove(name))
+        .map_err(|error| invalid(error.to_string()))?;
     let options = section.try_into::<P::Options>().map_err(|error| invalid(error.message().to_owned()))?;
     P::check_options(&options).map_err(|error| invalid(error.to_string()))?;
     Ok(options)

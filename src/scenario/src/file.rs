@@ -377,16 +377,8 @@ impl Scenario {
     /// something that the protocol no longer does.
     pub fn without_removed_settings(&self, removed: &[RemovedOption]) -> Result<Self, Mistake> {
         let mut current = self.clone();
-        for option in removed {
-            let Some(value) = current.cluster.settings.remove(option.name) else { continue };
-            let is_harmless = |harmless: &&str| match &value {
-                toml::Value::Integer(number) => harmless.parse::<i64>() == Ok(*number),
-                other => other.as_str() == Some(*harmless),
-            };
-            if !option.harmless_values.iter().any(is_harmless) {
-                return Err(self.at(option.name, Invalid::new(option.refusal().to_string())));
-            }
-        }
+        RemovedOption::drop_all(removed, |name| current.cluster.settings.remove(name))
+            .map_err(|refusal| self.at(&refusal.name, Invalid::new(refusal.to_string())))?;
         Ok(current)
     }
 }

@@ -180,3 +180,18 @@ fn a_leader_that_reports_nothing_does_not_make_a_step_wait_for_ever() {
     assert_eq!([0, 1, 2].map(|seconds| script.next(&view(seconds))), [const { Ok(Next::Wait) }; 3]);
     assert_eq!(script.next(&view(3)).unwrap_err().expected, "a node leads, and reports its progress");
 }
+
+#[test]
+fn a_removed_setting_is_dropped_only_if_its_value_is_harmless() {
+    let removed = consensusctl_core::RemovedOption {
+        name: "old",
+        harmless_values: &["250", "on"],
+        remedy: "delete it",
+    };
+    for (value, is_harmless) in [("250", true), ("'on'", true), ("251", false), ("'off'", false)] {
+        let mut outdated = scenario("heal", "").unwrap();
+        outdated.cluster.settings = toml::from_str(&format!("old = {value}\nkept = 1")).unwrap();
+        let remaining = outdated.without_removed_settings(&[removed]).map(|it| it.cluster.settings.len());
+        assert_eq!(remaining.ok(), is_harmless.then_some(1), "{value}");
+    }
+}

@@ -7,10 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use consensusctl_core::text::counted;
-use consensusctl_core::{InvalidOption, NodeId};
+use consensusctl_core::{InvalidOption, NodeId, RemovedOption};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_net::transport::is_wildcard;
-use consensusctl_node::drop_removed_options;
 use consensusctl_server::registry::{self, Entry, protocols};
 use consensusctl_server::{ApiSettings, MIN_CALL_MEMORY};
 use serde::Deserialize;
@@ -338,7 +337,7 @@ fn take_sections(
             message: format!("[{}]: {why}", entry.name),
             hint: None,
         };
-        drop_removed_options(&mut table, entry.removed_options).map_err(invalid)?;
+        RemovedOption::drop_all(entry.removed_options, |name| table.remove(name)).map_err(invalid)?;
         (entry.check_options)(&table).map_err(invalid)?;
         sections.insert(entry.name, table);
     }

@@ -488,6 +488,26 @@ pub struct RemovedOption {
 }
 
 impl RemovedOption {
+    /// Whether the setting may still have `value`, which is written as in TOML or JSON.
+    pub fn is_harmless(&self, value: &str) -> bool {
+        self.harmless_values.contains(&value.trim_matches('"'))
+    }
+
+    /// Deletes the `removed` options from a protocol's settings. `take` deletes one setting, and returns its value.
+    ///
+    /// Fails if such a setting asks for something that the protocol no longer does.
+    pub fn drop_all<V: ToString>(
+        removed: &[Self],
+        mut take: impl FnMut(&str) -> Option<V>,
+    ) -> Result<(), InvalidOption> {
+        for option in removed {
+            if take(option.name).is_some_and(|value| !option.is_harmless(&value.to_string())) {
+                return Err(option.refusal());
+            }
+        }
+        Ok(())
+    }
+
     /// The error that tells an operator what to do about the setting.
     pub fn refusal(&self) -> InvalidOption {
         InvalidOption::new(self.name, format!("was removed: {}", self.remedy))

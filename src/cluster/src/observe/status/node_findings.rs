@@ -194,6 +194,5 @@ fn is_harmless_leftover(setting: &str, status: &ClusterStatus) -> bool {
         .iter()
         .find(|option| setting.split_once('.') == Some((entry.name, option.name)));
     let mut values = status.values_of(setting).into_keys().flatten();
-    removed
-        .is_some_and(|option| values.all(|value| option.harmless_values.contains(&value.trim_matches('"'))))
+    removed.is_some_and(|option| values.all(|value| option.is_harmless(value)))
 }
