@@ -11,7 +11,7 @@ use crate::active::ActiveFaults;
 use crate::faults::list;
 use crate::performance::Meter;
 use crate::random::RandomArgs;
-use crate::step::{Instruction, ScriptStep, StepContext, Unclear, WaitCondition, is_in_name};
+use crate::step::{Instruction, ScriptStep, StepContext, Unclear, WaitCondition, WindowKind, is_in_name};
 use crate::{
     Action, AttackSpec, ClientKind, Failure, Fault, FaultSpan, Invalid, Mistake, Process, Result, Scenario,
     View, WriteEvent, Writer,
@@ -134,7 +134,7 @@ impl Script {
     pub fn new(scenario: &Scenario, engine: Engine, seed: u64) -> Self {
         let mut steps = scenario.steps.clone();
         let targets = scenario.expect.targets();
-        if !targets.is_empty() && !scenario.has_step(&["measure"]) {
+        if !targets.is_empty() && steps.iter().all(|step| step.window().is_none()) {
             steps.insert(0, ScriptStep { line: IMPLIED_LINE, text: "measure".to_owned() });
             steps.push(ScriptStep { line: IMPLIED_LINE, text: "end".to_owned() });
         }
@@ -329,9 +329,9 @@ impl Script {
                 self.blocks.push(Block::Loop(self.begun, name, values.into_iter()));
                 self.repeat();
             }
-            Instruction::Measure | Instruction::MeasureControl => {
+            Instruction::Measure(kind) => {
                 self.blocks.push(Block::Measure);
-                self.meter.open(view.now, matches!(instruction, Instruction::MeasureControl));
+                self.meter.open(view.now, kind == WindowKind::Control);
             }
             Instruction::End => {
                 if let Some(Block::Measure) = self.blocks.pop() {
@@ -390,9 +390,8 @@ impl Scenario {
     /// Refuses an expected ratio, unless the first measuring window is a control and the last window is not.
     fn check_control(&self) -> Result<(), Mistake> {
         let Some(key) = self.expect.targets().key_that_needs_control() else { return Ok(()) };
-        let windows = self.steps.iter().filter(|step| step.text.starts_with("measure"));
-        let are_controls: Vec<bool> = windows.map(|step| step.text.ends_with("control")).collect();
-        if matches!(are_controls[..], [true, .., false]) {
+        let windows: Vec<WindowKind> = self.steps.iter().filter_map(ScriptStep::window).collect();
+        if matches!(windows[..], [WindowKind::Control, .., WindowKind::Judged]) {
             return Ok(());
         }
         Err(self
@@ -505,15 +504,15 @@ impl Scenario {
         let may_change_members =
             |action: &Action| matches!(action, Action::Scale(_) | Action::Replace(_) | Action::Run(_));
         match instruction {
-            Instruction::Measure if targets.is_empty() => {
+            Instruction::Measure(WindowKind::Judged) if targets.is_empty() => {
                 let why = Invalid::new("there is nothing to measure");
                 Err(why.hint("set `min_goodput`, `max_latency` or `max_leader_changes` in [expect]"))
             }
-            Instruction::MeasureControl if targets.key_that_needs_control().is_none() => {
+            Instruction::Measure(WindowKind::Control) if targets.key_that_needs_control().is_none() => {
                 let why = Invalid::new("nothing is compared with this control");
                 Err(why.hint("set `min_goodput_ratio` or `max_median_ratio` in [expect]"))
             }
-            Instruction::Measure | Instruction::MeasureControl if script.is_measuring() => {
+            Instruction::Measure(_) if script.is_measuring() => {
                 Err(Invalid::new("this `measure` is inside another `measure`"))
             }
             // Each configuration numbers its views anew.

@@ -63,6 +63,31 @@ impl ScriptStep {
         }
         blocks.pop().map_or(Ok(steps), |(line, why)| Err(Invalid::new(why).at(line)))
     }
+
+    /// The kind of measuring window that this step opens, if any.
+    pub(crate) fn window(&self) -> Option<WindowKind> {
+        let words: Vec<&str> = self.text.split_whitespace().collect();
+        WindowKind::parse(&words)
+    }
+}
+
+/// The purpose of a measuring window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WindowKind {
+    /// The window must meet the scenario's expectations.
+    Judged,
+    /// Later windows are compared with this window.
+    Control,
+}
+
+impl WindowKind {
+    fn parse(words: &[&str]) -> Option<Self> {
+        match words {
+            ["measure"] => Some(Self::Judged),
+            ["measure", "control"] => Some(Self::Control),
+            _ => None,
+        }
+    }
 }
 
 /// An action that a script asks its caller to perform on the real or simulated cluster.
@@ -98,9 +123,7 @@ pub(crate) enum Instruction {
     /// Runs the steps up to the `end` once for each value of a variable.
     Loop(String, Vec<String>),
     /// Measures the performance during the steps up to the `end`.
-    Measure,
-    /// Measures the steps up to the `end`, as the control for later windows.
-    MeasureControl,
+    Measure(WindowKind),
     End,
     Random(RandomArgs),
 }
@@ -243,9 +266,10 @@ impl StepContext<'_> {
                 Instruction::Loop(variable(name)?, texts(self.nodes(nodes)?))
             }
             ["for", ..] => return usage("for NAME in NODES"),
-            ["measure"] => Instruction::Measure,
-            ["measure", "control"] => Instruction::MeasureControl,
-            ["measure", ..] => return usage("measure"),
+            ["measure", ..] => match WindowKind::parse(&words) {
+                Some(kind) => Instruction::Measure(kind),
+                None => return usage("measure` or `measure control"),
+            },
             ["end"] => Instruction::End,
             ["end", ..] => return usage("end"),
             ["start", "writer", ..] => self.command(StepCommand::of(&words)?)?,

@@ -195,3 +195,15 @@ fn a_removed_setting_is_dropped_only_if_its_value_is_harmless() {
         assert_eq!(remaining.ok(), is_harmless.then_some(1), "{value}");
     }
 }
+
+#[test]
+fn a_ratio_needs_a_control_before_a_judged_window() {
+    for (steps, is_refused) in [
+        ("measure  control\nend\nmeasure\nend", false),
+        ("measure\nend\nmeasure control\nend", true),
+        ("measure control\nend\nmeasurement", true),
+    ] {
+        let checked = scenario(steps, "[expect]\nmin_goodput_ratio = 0.5");
+        assert_eq!(checked.is_err_and(|it| it.to_string().contains("a ratio needs")), is_refused, "{steps}");
+    }
+}
