@@ -67,7 +67,7 @@ impl UnsupervisedCluster {
             listed,
             file,
             options: Vec::default(),
-            collector: StatusCollector::remote(access),
+            collector: StatusCollector::new(access),
             members: ConfigurationReport::default(),
             gone: BTreeSet::default(),
             moved: BTreeSet::new(),

@@ -25,7 +25,7 @@ pub async fn follow_live_members(
 ) -> Result<Vec<String>> {
     // Without usable certificates, no node can be asked, and new ones are needed all the more.
     let access = Access::of(config, file.parent().unwrap_or(Path::new(""))).unwrap_or_default();
-    let answers = StatusCollector::remote(access).ask_all(&(&*config).into(), false).await;
+    let answers = StatusCollector::new(access).ask_all(&(&*config).into(), false).await;
     adopt_revocations(file.parent().unwrap_or(Path::new("")), answers.values().flatten())?;
     let reports: Vec<_> = answers.into_values().flatten().map(|report| report.configuration).collect();
     if is_required && agreed_members(config, &reports).is_none() {

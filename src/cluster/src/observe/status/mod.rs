@@ -63,34 +63,25 @@ const HEALTHY_LAG: Duration = Duration::from_millis(100);
 const HEALTHY_LAG_ROUND_TRIPS: u32 = 2;
 /// How often a lagging node is asked again while it has time to catch up.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a node may take to report its status. This is ample, as a node needs neither its disk nor its peers for
-/// that.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for a status request to a node that may be on another host.
-///
-/// It allows for the four round trips that it takes to connect.
-const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a node may take to report its status. The time allows for a starved host, or for the four round trips that
+/// it takes to connect to a distant host.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a node whose previous request has timed out, so that a frozen node does not hold up every status.
+const SILENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects the status of nodes. Reuses its connections, so that repeated calls are cheap.
 #[derive(Clone, Debug)]
 pub struct StatusCollector {
     access: Access,
     clients: BTreeMap<String, ControlClient>,
-    timeout: Duration,
-    /// The addresses that did not answer last time. They get only [`ANSWER_TIMEOUT`], so that they do not hold up
-    /// every status.
+    /// The addresses that were silent last time, and get only [`SILENT_TIMEOUT`].
     silent: BTreeSet<String>,
 }
 
 impl StatusCollector {
-    /// A collector for nodes on this machine, which connects with `access`.
+    /// A collector that connects to nodes with `access`.
     pub fn new(access: Access) -> Self {
-        Self { access, clients: BTreeMap::new(), timeout: ANSWER_TIMEOUT, silent: BTreeSet::new() }
-    }
-
-    /// A collector for nodes that may be on other hosts, which connects with `access`.
-    pub(crate) fn remote(access: Access) -> Self {
-        Self { timeout: REMOTE_TIMEOUT, ..Self::new(access) }
+        Self { access, clients: BTreeMap::new(), silent: BTreeSet::new() }
     }
 
     /// Returns the settings with which the collector connects to nodes.
@@ -119,7 +110,7 @@ impl StatusCollector {
         with_digest: bool,
     ) -> ClusterStatus {
         let goal = committed(info, &answers);
-        let limit = Instant::now() + REMOTE_TIMEOUT;
+        let limit = Instant::now() + ANSWER_TIMEOUT;
         let mut patience = HEALTHY_LAG + typical_round_trip(&answers) * HEALTHY_LAG_ROUND_TRIPS;
         loop {
             let mut late = awaiting_handover(info, &answers);
@@ -151,10 +142,11 @@ impl StatusCollector {
         let mut answers = StatusReplies::new();
         for (node, answer) in asked {
             let answer = answer.await.unwrap_or_else(|error| Err(NoAnswer::denied(error.to_string())));
-            match answer {
-                Ok(_) => self.silent.remove(&node.address),
-                Err(_) => self.silent.insert(node.address.clone()),
-            };
+            if matches!(answer, Err(NoAnswer { silence: Silence::Frozen | Silence::Unreachable, .. })) {
+                self.silent.insert(node.address.clone());
+            } else {
+                self.silent.remove(&node.address);
+            }
             answers.insert(node.id, answer);
         }
         answers
@@ -168,7 +160,7 @@ impl StatusCollector {
     }
 
     fn timeout_for(&self, address: &str) -> Duration {
-        if self.silent.contains(address) { ANSWER_TIMEOUT } else { self.timeout }
+        if self.silent.contains(address) { SILENT_TIMEOUT } else { ANSWER_TIMEOUT }
     }
 }
 

@@ -514,3 +514,19 @@ fn only_reports_from_before_a_planned_handover_are_collected_again() {
         assert_eq!(awaiting_handover(&roster, &answers), early);
     }
 }
+
+#[tokio::test]
+async fn only_a_node_that_has_used_up_its_time_gets_less_time() {
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let info = NodeInfo { address: frozen.local_addr().unwrap().to_string(), ..NodeInfo::default() };
+    let mut collector = StatusCollector::new(Access::default());
+    let began = Instant::now();
+    collector.ask(std::iter::once(&info), false).await;
+    assert!(began.elapsed() >= ANSWER_TIMEOUT);
+    assert_eq!(collector.timeout_for(&info.address), SILENT_TIMEOUT);
+
+    // A node that is starting has no open port yet.
+    let starting = NodeInfo { address: "127.0.0.1:1".to_owned(), ..NodeInfo::default() };
+    collector.ask(std::iter::once(&starting), false).await;
+    assert_eq!(collector.timeout_for(&starting.address), ANSWER_TIMEOUT);
+}
