@@ -499,12 +499,14 @@ impl Client {
     /// How long a large request may take without any sign of a transfer.
     ///
     /// Only replicas learn of transfers from their links. So any other client assumes narrow links until it has a
-    /// measurement, but leaves half of a call's time for replacing the primary.
+    /// measurement. If the backups lack the request, half of a call's time is left for replacing the primary.
     fn allowance_for_size(&self, sent: &SentRequest) -> Duration {
+        let assumed = sent.request.narrow_transfer_time(self.members.quorum.n());
         match self.congestion.large_timer(sent.bytes) {
             Some(measured) => measured,
             None if self.is_built_in() => Duration::ZERO,
-            None => sent.request.narrow_transfer_time(self.members.quorum.n()).min(self.request_timeout / 2),
+            None if sent.is_private => assumed.min(self.request_timeout / 2),
+            None => assumed,
         }
     }
 

@@ -551,6 +551,18 @@ fn a_large_request_is_no_sample_and_gets_time_for_its_size_until_the_links_prove
 }
 
 #[test]
+fn a_first_large_request_is_repeated_early_only_if_the_backups_lack_it() {
+    for (mut harness, repeated) in [(Harness::without_view(4, &Options::default()), 0), (Harness::new(4), 4)]
+    {
+        harness.propose_bytes([1], 1_000_000);
+        assert!(!harness.sent.is_empty());
+        harness.sent.clear();
+        harness.wait(TIMEOUT * 3 / 4);
+        assert_eq!(harness.sent.len(), repeated);
+    }
+}
+
+#[test]
 fn endless_transfers_do_not_hide_large_requests_from_the_backups_forever() {
     let mut harness = Harness::new(4);
     for (counter, receivers) in [(1, 1), (2, 5), (3, 1)] {
