@@ -3,6 +3,9 @@
 //! When several connections share a narrow uplink, TCP can starve one of them for seconds, in both directions. Such a
 //! stall looks like a crash. So a server tolerates stalls only after it has seen one message make progress for a whole
 //! election timeout. Neither a crash nor a partition produces that evidence.
+//!
+//! The tolerance outlasts the slow message. A follower that has its copy can still be starved by the copies for other
+//! followers, or by the next message. So a leader that crashes just after a slow message is replaced one stall later.
 
 use std::time::Duration;
 
