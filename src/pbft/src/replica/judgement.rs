@@ -34,9 +34,16 @@ impl Replica {
         self.count_room(excused);
         // A primary's own pauses use up its turn, so that its clock is not behind the clocks of the backups.
         let of_turn = if self.is_primary() { length } else { length.saturating_sub(lateness) };
+        self.turn.pass(of_turn, self.commands_awaiting_primary(), &self.ctx);
+    }
+
+    /// How many commands wait for the primary. A backup counts none while the wait may have a local cause.
+    fn commands_awaiting_primary(&self) -> usize {
+        if self.judges_since().is_none() && !self.is_primary() {
+            return 0;
+        }
         // Clients send to the primary first, so a backup may know a waiting command only from its proposal.
-        let waiting = self.pool.commands().max(usize::from(self.pool.has_open_slot()));
-        self.turn.pass(of_turn, waiting, &self.ctx);
+        self.pool.commands().max(usize::from(self.pool.has_open_slot()))
     }
 
     /// Whether the primary is heard, or its silence may be a stall in the transfer of its proposal.
@@ -59,10 +66,10 @@ impl Replica {
             LinkEvent::Arriving { bytes, .. } if self.ctx.is_peer(peer) => {
                 self.peers.note_heard(peer, &self.ctx);
                 let time = transfer_time(bytes, self.ctx.others().count());
-                self.ctx.patience.on_arriving(time, timeout);
+                self.ctx.patience.on_arriving(time, timeout, &self.ctx.options);
             }
             LinkEvent::Queued { lane: Lane::Request(lanes::REQUEST) } if peer == self.primary() => {
-                self.ctx.patience.on_queued(timeout);
+                self.ctx.patience.on_queued(timeout, &self.ctx.options);
             }
             LinkEvent::RoundTrip(_) => {
                 let voters = self.ctx.others().filter(|id| self.ctx.quorum.contains(*id));

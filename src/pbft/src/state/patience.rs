@@ -37,7 +37,8 @@ const TIMER_PRECISION: Duration = Duration::from_millis(10);
 /// The narrowest uplink that is told apart from a faulty primary, in bytes per second: 1 Mbit/s. On a narrower link,
 /// view changes lengthen the timeouts until slots get through.
 const MIN_UPLINK_RATE: u32 = 125_000;
-/// How much time transfers can excuse between two executed slots, in request timeouts.
+/// How much time transfers can excuse between two executed slots, in request timeouts. `max_timer_ms` is a second
+/// limit, because view changes lengthen the request timeout.
 const TRANSFER_TIMEOUTS: u32 = 20;
 /// For how long a transfer may stand still, in request timeouts. When several connections share a narrow uplink, TCP
 /// can starve one of them for seconds.
@@ -149,20 +150,21 @@ impl Patience {
     /// timeout.
     ///
     /// The credit outlasts the transfer, because the other backups may get their copies later.
-    pub(crate) fn on_arriving(&mut self, time: Duration, timeout: Duration) {
+    pub(crate) fn on_arriving(&mut self, time: Duration, timeout: Duration, options: &Options) {
         let stall = timeout.saturating_mul(STALL_TIMEOUTS).saturating_sub(self.earned);
-        self.grant(time + stall, timeout);
+        self.grant(time + stall, timeout, options);
     }
 
-    fn grant(&mut self, time: Duration, timeout: Duration) {
-        let granted = time.min(timeout.saturating_mul(TRANSFER_TIMEOUTS).saturating_sub(self.earned));
+    fn grant(&mut self, time: Duration, timeout: Duration, options: &Options) {
+        let limit = timeout.saturating_mul(TRANSFER_TIMEOUTS).min(options.max_timer());
+        let granted = time.min(limit.saturating_sub(self.earned));
         self.earned += granted;
         self.credit += granted;
     }
 
     /// Excuses the time until the next report, because a request for the primary has not left this host yet.
-    pub(crate) fn on_queued(&mut self, timeout: Duration) {
-        self.grant(QUEUED_CREDIT.saturating_sub(self.credit), timeout);
+    pub(crate) fn on_queued(&mut self, timeout: Duration, options: &Options) {
+        self.grant(QUEUED_CREDIT.saturating_sub(self.credit), timeout, options);
     }
 
     /// Ends the excuses for the transfers so far, because a slot was executed or the view has changed.

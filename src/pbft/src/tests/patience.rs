@@ -169,3 +169,17 @@ fn slow_agreements_use_up_a_turn_although_only_the_primary_gets_the_requests() {
     }
     assert!((2..=4).any(|id| cluster.node(id).traced("overstayed")));
 }
+
+#[test]
+fn a_backup_does_not_charge_its_own_isolation_to_the_turn() {
+    let mut cluster = Cluster::new(4);
+    load(&mut cluster, 40, 1);
+    cluster.isolate(2);
+    cluster.advance(600);
+    cluster.send_to_all(&cluster.sign(251, "a"));
+    cluster.advance(6000);
+    cluster.heal();
+    cluster.advance(1000);
+    assert_eq!(cluster.view(2), 0);
+    assert_eq!(cluster.status(2).suspicions, []);
+}

@@ -82,10 +82,10 @@ impl Excuses {
         self.timeout = self.timeout.max(timeout);
         let for_transfers = facts.excused.saturating_sub(facts.lateness);
         self.transferred = self.transferred.map(|so_far| so_far + for_transfers);
+        let limit = (self.timeout * TRANSFER_TIMEOUTS).min(Duration::from_millis(facts.options.max_timer_ms));
         ensure!(
             facts,
-            self.transferred
-                .map_or(for_transfers.is_zero(), |so_far| so_far <= self.timeout * TRANSFER_TIMEOUTS),
+            self.transferred.map_or(for_transfers.is_zero(), |so_far| so_far <= limit),
             "patience-is-bounded",
             "stops its timers for {for_transfers:?}, and transfers have excused {:?} without progress",
             self.transferred
