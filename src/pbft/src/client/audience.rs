@@ -12,6 +12,9 @@ use consensusctl_core::Time;
 /// is short enough to detect a slow primary within seconds, yet adds little load.
 pub(super) const BROADCAST_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The copies of such requests may occupy a narrow link for one part in this many of the time.
+const BROADCAST_COST_FACTOR: u32 = 16;
+
 /// After this many rounds of retries in a row, the primary seems to ignore the client. Any pause causes one round.
 const IGNORED_ROUNDS: u32 = 2;
 
@@ -19,7 +22,7 @@ const IGNORED_ROUNDS: u32 = 2;
 /// may cost a retry timeout, which is short in comparison.
 pub(super) const IGNORED_PERIOD: Duration = Duration::from_secs(5);
 
-/// For how long large requests may time out before one is sent to all replicas, although a transfer is under way.
+/// For how long heavy requests may time out before one is sent to all replicas, although a transfer is under way.
 ///
 /// A call can end before its retry is due, so a primary that feigns transfers could otherwise hide its censorship
 /// forever. The period is long, because the copies burden a link that is really overloaded.
@@ -34,16 +37,17 @@ pub(super) struct Audience {
     retried_rounds: u32,
     /// When the latest of these rounds needed its first retry.
     last_retried: Time,
-    /// When a large private request first timed out, since a large request last went to all replicas.
+    /// When a heavy private request first timed out, since a heavy request last went to all replicas.
     unseen_since: Option<Time>,
 }
 
 impl Audience {
-    /// Whether a new small request should go to all replicas.
-    pub(super) fn wants_broadcast(&self, now: Time) -> bool {
+    /// Whether a new small request should go to all replicas, whose copies would occupy a narrow link for `cost`.
+    pub(super) fn wants_broadcast(&self, now: Time, cost: Duration) -> bool {
+        let interval = BROADCAST_INTERVAL.max(cost.saturating_mul(BROADCAST_COST_FACTOR));
         let is_ignored =
             self.retried_rounds >= IGNORED_ROUNDS && now.since(self.last_retried) < IGNORED_PERIOD;
-        is_ignored || self.last_broadcast.is_none_or(|last| now.since(last) >= BROADCAST_INTERVAL)
+        is_ignored || self.last_broadcast.is_none_or(|last| now.since(last) >= interval)
     }
 
     pub(super) fn on_broadcast(&mut self, now: Time) {
@@ -63,17 +67,17 @@ impl Audience {
         self.retried_rounds = 0;
     }
 
-    /// Records that a large private request has timed out.
+    /// Records that a heavy private request has timed out.
     pub(super) fn on_unseen_timeout(&mut self, now: Time) {
         self.unseen_since.get_or_insert(now);
     }
 
-    /// Whether the retry of a large request may wait for a transfer.
+    /// Whether the retry of a heavy request may wait for a transfer.
     pub(super) fn may_hold(&self, now: Time) -> bool {
         self.unseen_since.is_none_or(|since| now.since(since) < UNSEEN_PERIOD)
     }
 
-    pub(super) fn on_large_retry(&mut self) {
+    pub(super) fn on_heavy_retry(&mut self) {
         self.unseen_since = None;
     }
 }

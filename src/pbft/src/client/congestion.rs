@@ -23,6 +23,12 @@ const LATENCY_SAMPLES: usize = 5;
 /// The upper limit of the congestion window: the bytes of requests that may be unanswered at once.
 const MAX_WINDOW: usize = 16 * REQUEST_BYTES;
 
+/// The budget for the retries of one interval while the links report slow transfers, in bytes.
+const CONGESTED_RETRY_BYTES: usize = 2048;
+
+/// Bulk commands should be answered within this fraction of a call's timeout, because other calls wait behind them.
+const TARGET_DIVISOR: u32 = 8;
+
 /// A client's congestion control: adapts the retry timeout and the bytes in flight to the measured latency.
 #[derive(Debug)]
 pub(super) struct Congestion {
@@ -98,6 +104,12 @@ impl Congestion {
         Some(expected.saturating_mul(2).min(TRANSFER_PATIENCE.first))
     }
 
+    /// The latency above which bulk commands should wait in the client. Distance alone is no reason to wait.
+    pub(super) fn target_latency(&self, call_timeout: Duration) -> Duration {
+        let distance = self.shortest.unwrap_or_default();
+        distance.saturating_mul(2).clamp(call_timeout / TARGET_DIVISOR, call_timeout / 2)
+    }
+
     /// Halves the window if `latency` indicates a queue, and grows the window otherwise. Distance alone is no queue.
     fn adapt_window(&mut self, latency: Duration) {
         let limit = (self.retry / 2).max(self.shortest.unwrap_or_default().saturating_mul(2));
@@ -114,12 +126,19 @@ impl Congestion {
     }
 
     /// Returns whether the rate limit allows resending `bytes` now, and counts them if so. The limit is about one large
-    /// request per retry interval. The oldest request may always be resent.
-    pub(super) fn admit_retry(&mut self, now: Time, bytes: usize, is_oldest: bool) -> bool {
+    /// request per retry interval, and far less if a link `is_congested`. The oldest request may always be resent.
+    pub(super) fn admit_retry(
+        &mut self,
+        now: Time,
+        bytes: usize,
+        is_oldest: bool,
+        is_congested: bool,
+    ) -> bool {
         if now.since(self.retried.0) >= self.retry {
             self.retried = (now, 0);
         }
-        let is_admitted = is_oldest || self.retried.1 < REQUEST_BYTES;
+        let budget = if is_congested { CONGESTED_RETRY_BYTES } else { REQUEST_BYTES };
+        let is_admitted = is_oldest || self.retried.1 < budget;
         self.retried.1 += if is_admitted { bytes } else { 0 };
         is_admitted
     }
@@ -168,8 +187,10 @@ mod tests {
     #[test]
     fn each_interval_has_a_budget_for_retries_that_only_the_oldest_request_may_exceed() {
         let mut congestion = Congestion::new(RETRY);
-        for now in [Time::ZERO, Time::ZERO + RETRY] {
-            let admit = |is_oldest| congestion.admit_retry(now, REQUEST_BYTES / 2, is_oldest);
+        for (now, is_congested, budget) in
+            [(Time::ZERO, false, REQUEST_BYTES), (Time::ZERO + RETRY, true, CONGESTED_RETRY_BYTES)]
+        {
+            let admit = |is_oldest| congestion.admit_retry(now, budget / 2, is_oldest, is_congested);
             assert_eq!([false, false, false, true].map(admit), [true, true, false, true]);
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Proposal, RejectReason, Time};
 
+use super::backlog::bulk_bytes;
 use crate::message::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
 use crate::options::Options;
 
@@ -50,23 +51,38 @@ impl Queue {
     ///
     /// `oldest` is the lowest counter that was sent and is still unanswered. Commands that are `REQUEST_SPAN` or more
     /// above it stay queued.
-    pub(super) fn take(&mut self, oldest: Option<u64>) -> Vec<(Time, Proposal)> {
-        let first = self.waiting.keys().next().copied();
-        let oldest = oldest.into_iter().chain(first).min().unwrap_or_default();
-        let mut taken = Vec::new();
+    ///
+    /// Bulk commands come last, and only until they fill `bulk_room`. A bulk command whose deadline is before
+    /// `needed_deadline` would probably time out on its way. Such commands get only spare room, the youngest first.
+    pub(super) fn take(
+        &mut self,
+        oldest: Option<u64>,
+        bulk_room: usize,
+        needed_deadline: Time,
+    ) -> Vec<(Time, Proposal)> {
+        let Some(first) = self.waiting.keys().next().copied() else { return Vec::new() };
+        let last = oldest.unwrap_or(first).min(first).saturating_add(REQUEST_SPAN - 1);
+        let in_span = self.waiting.range(..=last).map(|(_, waiting)| waiting);
+        let short = in_span.clone().filter(|(_, proposal)| bulk_bytes(proposal) == 0);
+        let bulk = in_span.filter(|(_, proposal)| bulk_bytes(proposal) > 0);
+        let timely = bulk.clone().filter(|(deadline, _)| *deadline >= needed_deadline);
+        let late = bulk.rev().filter(|(deadline, _)| *deadline < needed_deadline);
+        let mut counters = Vec::new();
         let mut bytes = 0;
-        while let Some(entry) = self.waiting.first_entry() {
-            let counter = *entry.key();
-            let length = entry.get().1.command.len();
-            let full = taken.len() >= MAX_COMMANDS || bytes + length > REQUEST_BYTES;
-            if counter - oldest >= REQUEST_SPAN || full && !taken.is_empty() {
+        let mut room = bulk_room;
+        for (_, proposal) in short.chain(timely).chain(late).take(MAX_COMMANDS) {
+            let length = proposal.command.len();
+            let is_full = bytes + length > REQUEST_BYTES && !counters.is_empty();
+            if is_full || room == 0 && bulk_bytes(proposal) > 0 {
                 break;
             }
             bytes += length;
-            taken.push(entry.remove());
+            room = room.saturating_sub(bulk_bytes(proposal));
+            counters.push(proposal.id.counter);
         }
         self.bytes -= bytes;
-        taken
+        counters.sort_unstable();
+        counters.iter().filter_map(|counter| self.waiting.remove(counter)).collect()
     }
 
     /// The size of the waiting commands, in bytes.

@@ -70,7 +70,7 @@ impl Replica {
         self.peers.reconfigure(&new, &self.ctx);
         self.pace.on_left(&self.ctx);
         self.turn.begin(after);
-        self.ctx.patience.on_progress();
+        self.ctx.patience.on_view_left();
         self.detector.reconfigure(after);
         self.reads.reconfigure(self.ctx.now);
         self.repeats = Repeats::default();

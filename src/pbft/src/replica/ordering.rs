@@ -185,7 +185,7 @@ impl Replica {
                 let commands = execution.batch.0.iter().map(|request| request.body.commands.len()).sum();
                 self.turn.on_executed(commands, self.ctx.now);
             }
-            self.ctx.patience.on_progress();
+            self.ctx.patience.on_executed(&self.ctx.options);
             if let Some(displaced) = &execution.displaced {
                 self.pool.take_back(displaced);
             }

@@ -38,7 +38,7 @@ impl Replica {
     fn note_departure(&mut self, view: View, departure: Departure) {
         self.pace.on_left(&self.ctx);
         self.turn.on_left(self.views.view(), view, departure, self.ctx.now);
-        self.ctx.patience.on_progress();
+        self.ctx.patience.on_view_left();
     }
 
     /// Starts a view change in response to an operator's request to transfer leadership.

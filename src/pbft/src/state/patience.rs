@@ -167,8 +167,17 @@ impl Patience {
         self.grant(QUEUED_CREDIT.saturating_sub(self.credit), timeout, options);
     }
 
-    /// Ends the excuses for the transfers so far, because a slot was executed or the view has changed.
-    pub(crate) fn on_progress(&mut self) {
+    /// Ends most of the excuses for the transfers so far, because a slot was executed.
+    ///
+    /// A link reports the next proposal only after a whole frame. The remaining credit bridges that gap, because the
+    /// gaps would add up for a request that waits for several slots.
+    pub(crate) fn on_executed(&mut self, options: &Options) {
+        self.credit = self.credit.min(options.request_timer());
+        self.earned = self.credit;
+    }
+
+    /// Ends the excuses for the transfers so far, because the view has changed.
+    pub(crate) fn on_view_left(&mut self) {
         self.credit = Duration::ZERO;
         self.earned = Duration::ZERO;
     }

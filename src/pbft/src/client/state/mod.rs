@@ -13,6 +13,7 @@ use consensusctl_core::{
 };
 
 use super::audience::Audience;
+use super::backlog::{Backlog, Share, bulk_bytes};
 use super::congestion::Congestion;
 use super::queue::Queue;
 use super::votes::{ReportedViews, Votes};
@@ -25,6 +26,9 @@ use crate::proof::{ConfigurationChain, Signer, VerifiedConfiguration, digest_of}
 
 /// How often in each retry interval the client checks whether the transfer that holds a retry has ended.
 const HOLD_CHECKS: u32 = 4;
+
+/// The depth in the [`Backlog`] above which a request is heavy, in bytes. Copies of less hardly burden a narrow link.
+const HEAVY_DEPTH: usize = 4096;
 
 /// The minimum time between two reports to the cluster that a given replica has sent a wrong reply.
 const DISPUTE_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,6 +53,7 @@ pub struct Client {
     signer: Signer,
     checker: Checker,
     congestion: Congestion,
+    backlog: Backlog,
     request_timeout: Duration,
     pub(crate) overtime: Overtime,
     /// The commands that have not been sent yet.
@@ -91,6 +96,7 @@ struct SentRequest {
     open: usize,
     /// The size of all commands in the request, in bytes.
     bytes: usize,
+    share: Share,
     sent_at: Time,
     /// When the latest copy of the request was sent.
     last_sent_at: Time,
@@ -103,6 +109,13 @@ struct SentRequest {
     is_private: bool,
     retry_at: Time,
     doublings: u32,
+}
+
+impl SentRequest {
+    /// Whether copies of this request and of the requests before it would congest a narrow link.
+    fn is_heavy(&self) -> bool {
+        self.request.is_large() || self.share.depth > HEAVY_DEPTH
+    }
 }
 
 /// How the wait for a command has ended.
@@ -151,6 +164,7 @@ impl Client {
             signer,
             checker,
             congestion: Congestion::new(retry),
+            backlog: Backlog::new(),
             request_timeout,
             overtime: Overtime::default(),
             queue: Queue::default(),
@@ -311,14 +325,18 @@ impl Client {
     /// Sends the queued commands, packed into as few requests as possible.
     ///
     /// Commands stay queued while the congestion window is full. A command also stays queued if its counter is
-    /// [`REQUEST_SPAN`] or more above that of the oldest unanswered command.
+    /// [`REQUEST_SPAN`] or more above that of the oldest unanswered command. Bulk commands also need room in the
+    /// [`Backlog`].
     fn send_queued(&mut self, now: Time, out: &mut ClientOut) {
         if self.asked_members.is_none() && self.queue.has_any() {
             self.ask_for_members(now, out);
         }
+        let overtime = if self.is_congested(now) { self.request_timeout } else { Duration::ZERO };
+        let needed_deadline =
+            Time::from_origin((now + self.backlog.allowance()).since(Time::ZERO + overtime));
         while self.congestion.has_room() {
             let oldest = self.commands.keys().next().copied();
-            let taken = self.queue.take(oldest);
+            let taken = self.queue.take(oldest, self.backlog.room(), needed_deadline);
             let Some(first) = taken.first() else { return };
             let commands = taken.iter().map(|(_, proposal)| (proposal.id.counter, proposal.command.clone()));
             let body = Request {
@@ -328,17 +346,26 @@ impl Client {
                 commands: commands.collect(),
             };
             let request = self.signer.sign(body);
-            let is_private = self.send(now, &request, out);
+            let has_bulk = taken.iter().any(|(_, proposal)| bulk_bytes(proposal) > 0);
+            let is_private = self.send(now, &request, has_bulk, out);
             self.remember(now, &taken, request, is_private);
         }
+    }
+
+    /// Whether the links of the client's replica have recently reported a slow transfer.
+    fn is_congested(&self, now: Time) -> bool {
+        self.overtime.has_transfer_within(now, self.request_timeout / 2)
     }
 
     /// Sends a request, and returns `true` if it went only to the primary.
     ///
     /// The request goes to all replicas instead if the client does not know the current view, and hence the primary.
     /// Some small requests also go to all replicas: see [`Audience`].
-    fn send(&mut self, now: Time, request: &Signed<Request>, out: &mut ClientOut) -> bool {
-        let is_private = request.is_large() || !self.audience.wants_broadcast(now);
+    fn send(&mut self, now: Time, request: &Signed<Request>, has_bulk: bool, out: &mut ClientOut) -> bool {
+        let is_costly = has_bulk || self.is_congested(now);
+        let cost =
+            if is_costly { request.narrow_transfer_time(self.members.quorum.n()) } else { Duration::ZERO };
+        let is_private = request.is_large() || !self.audience.wants_broadcast(now, cost);
         let Some(view) = self.confirmed_view().filter(|_| is_private) else {
             self.audience.on_broadcast(now);
             self.send_to_all(request, out);
@@ -385,6 +412,7 @@ impl Client {
         }
         let bytes = taken.iter().map(|(_, proposal)| proposal.command.len()).sum();
         self.congestion.on_sent(bytes);
+        let share = self.backlog.on_sent(taken.iter().map(|(_, proposal)| bulk_bytes(proposal)).sum());
         let retry_at = now + self.congestion.timer(0);
         let timed_in = self.confirmed_view().filter(|_| !is_private || request.is_large());
         self.retries.insert((retry_at, number));
@@ -394,6 +422,7 @@ impl Client {
                 request,
                 open: taken.len(),
                 bytes,
+                share,
                 sent_at: now,
                 last_sent_at: now,
                 timed_in,
@@ -466,7 +495,7 @@ impl Client {
 
     /// Rejects the commands that have timed out, and sends the retries that are due.
     ///
-    /// `is_under_way` tells whether a transfer explains the wait for a large request that was sent at the given time.
+    /// `is_under_way` tells whether a transfer explains the wait for a heavy request that was sent at the given time.
     pub(crate) fn run_timers(
         &mut self,
         now: Time,
@@ -481,13 +510,14 @@ impl Client {
         while let Some((_, number)) = self.retries.first().copied().filter(|(at, _)| *at <= now) {
             let is_oldest = self.requests.keys().next() == Some(&number);
             let sent = &self.requests[&number];
-            let is_held = sent.request.is_large()
+            let is_held = sent.is_heavy()
                 && self.audience.may_hold(now)
                 && (now.since(sent.last_sent_at) < self.allowance_for_size(sent)
                     || is_under_way(&sent.request, sent.last_sent_at));
             if is_held {
                 self.set_timer(number, now + self.congestion.retry() / HOLD_CHECKS);
-            } else if self.congestion.admit_retry(now, sent.bytes, is_oldest) {
+            } else if self.congestion.admit_retry(now, sent.request.size(), is_oldest, self.is_congested(now))
+            {
                 self.send_again(now, number, out);
             } else {
                 self.set_timer(number, now + self.congestion.timer(sent.doublings));
@@ -496,11 +526,16 @@ impl Client {
         self.send_queued(now, out);
     }
 
-    /// How long a large request may take without any sign of a transfer.
+    /// How long a heavy request may take without any sign of a transfer.
     ///
     /// Only replicas learn of transfers from their links. So any other client assumes narrow links until it has a
     /// measurement. If the backups lack the request, half of a call's time is left for replacing the primary.
     fn allowance_for_size(&self, sent: &SentRequest) -> Duration {
+        if !sent.request.is_large() {
+            let target = self.congestion.target_latency(self.request_timeout);
+            let longest = target.saturating_mul(2).min(self.request_timeout / 2);
+            return self.backlog.allowance().min(longest);
+        }
         let assumed = sent.request.narrow_transfer_time(self.members.quorum.n());
         match self.congestion.large_timer(sent.bytes) {
             Some(measured) => measured,
@@ -516,9 +551,10 @@ impl Client {
     fn send_again(&mut self, now: Time, number: u64, out: &mut ClientOut) {
         let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
         sent.doublings = sent.doublings.saturating_add(1);
-        if sent.request.is_large() {
-            self.audience.on_large_retry();
-        } else if sent.is_private {
+        if sent.is_heavy() {
+            self.audience.on_heavy_retry();
+        }
+        if sent.is_private && !sent.request.is_large() {
             self.audience.on_private_retry(now, sent.sent_at);
         }
         sent.is_private = false;
@@ -552,9 +588,11 @@ impl Client {
         {
             self.retries.remove(&(sent.retry_at, command.request));
             self.congestion.on_ended(sent.bytes);
+            let target = self.congestion.target_latency(self.request_timeout);
+            self.backlog.on_ended(sent.share, now.since(sent.sent_at), target);
             match ending {
                 Ending::Answered => self.learn_from_answer(now, &sent),
-                Ending::TimedOut if sent.request.is_large() => self.learn_from_large_timeout(now, &sent),
+                Ending::TimedOut if sent.is_heavy() => self.learn_from_heavy_timeout(now, &sent),
                 Ending::TimedOut => {}
             }
         }
@@ -578,10 +616,13 @@ impl Client {
         }
     }
 
-    /// Adapts to a large request that has timed out. Replies to other requests tell a slow cluster from a dead one.
-    fn learn_from_large_timeout(&mut self, now: Time, sent: &SentRequest) {
+    /// Adapts to a heavy request that has timed out. Replies to other requests tell a slow cluster from a dead one.
+    fn learn_from_heavy_timeout(&mut self, now: Time, sent: &SentRequest) {
         if sent.is_private && self.primary() != self.id {
             self.audience.on_unseen_timeout(now);
+        }
+        if !sent.request.is_large() {
+            return;
         }
         if !self.is_built_in() && self.last_reply > Some(sent.sent_at) {
             self.congestion.on_large_latency(sent.bytes, now.since(sent.last_sent_at));

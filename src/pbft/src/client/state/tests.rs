@@ -72,6 +72,14 @@ impl Harness {
         }
     }
 
+    /// A client that has measured fast links, so that only the congestion window holds commands back.
+    fn with_fast_links() -> Self {
+        let mut harness = Self::new(4);
+        let share = harness.client.backlog.on_sent(4 * REQUEST_BYTES);
+        harness.client.backlog.on_ended(share, Duration::ZERO, RETRY);
+        harness
+    }
+
     fn step(&mut self, act: impl FnOnce(&mut Client, Time, &mut ClientOut)) {
         let mut out = ClientOut::default();
         act(&mut self.client, self.now, &mut out);
@@ -267,7 +275,7 @@ fn waiting_commands_are_sent_to_the_primary_in_one_request() {
 
 #[test]
 fn only_a_single_command_may_exceed_the_size_limit_of_a_request() {
-    let mut harness = Harness::new(4);
+    let mut harness = Harness::with_fast_links();
     harness.propose_bytes(1..=4, REQUEST_BYTES / 2);
     assert_eq!(harness.counters(), [[1, 2], [3, 4]]);
     harness.propose_bytes([5, 6], REQUEST_BYTES + 1);
@@ -463,7 +471,7 @@ fn the_retry_timer_follows_the_latency_up_to_a_limit() {
 
 #[test]
 fn large_commands_wait_for_the_window_and_their_retries_for_the_budget() {
-    let mut harness = Harness::new(4);
+    let mut harness = Harness::with_fast_links();
     harness.propose_bytes(1..=6, REQUEST_BYTES);
     assert_eq!(harness.counters(), [[1], [2], [3], [4]]);
     harness.sent.clear();
@@ -472,8 +480,8 @@ fn large_commands_wait_for_the_window_and_their_retries_for_the_budget() {
     harness.sent.clear();
     harness.reply(2, 1, &[(1, Some("a"))]);
     harness.reply(3, 1, &[(1, Some("a"))]);
-    assert_eq!(harness.counters(), [[2], [3], [4], [5]]);
-    assert_eq!(harness.receivers(), [2; 4], "the next primary gets the others at once");
+    assert_eq!(harness.counters(), [[2], [3], [4]], "the slow answer has left no room for more");
+    assert_eq!(harness.receivers(), [2; 3], "the next primary gets the others at once");
 }
 
 /// Otherwise, a faulty primary could make the client more patient by delaying requests.
@@ -572,6 +580,33 @@ fn endless_transfers_do_not_hide_large_requests_from_the_backups_forever() {
             harness.step(|client, now, out| client.run_timers(now, |_, _| true, out));
         }
         assert_eq!(harness.receivers().len(), receivers);
+    }
+}
+
+#[test]
+fn short_commands_and_values_with_enough_time_overtake_the_waiting_values() {
+    let mut harness = Harness::new(4);
+    harness.propose_bytes(1..=3, 200_000);
+    harness.propose([4]);
+    assert_eq!(harness.counters(), [[1], [4]]);
+    harness.now = harness.now + TIMEOUT * 2 / 5;
+    harness.propose_bytes([5, 6], 200_000);
+    harness.replies([1, 2], 1, "slow");
+    assert_eq!(harness.counters()[2..], [[5]]);
+}
+
+#[test]
+fn a_transfer_keeps_the_retries_of_many_commands_rare_at_every_size() {
+    for length in [10, 500, 600, 4000, 30_000, 40_000, 1_000_000] {
+        let mut harness = Harness::with_id(2, 4, &Options::default());
+        (1..=32).for_each(|counter| harness.propose_bytes([counter], length));
+        harness.sent.clear();
+        harness.now = harness.now + RETRY;
+        harness.client.overtime.on_transfer(harness.now);
+        harness.step(|client, now, out| client.run_timers(now, |_, _| true, out));
+        let to_primary = harness.sent.iter().filter(|(to, _)| *to == 1);
+        let repeated: usize = to_primary.map(|(_, request)| request.size()).sum();
+        assert!(repeated < 5000, "{repeated} bytes for commands of {length} bytes");
     }
 }
 

@@ -32,6 +32,8 @@ pub(super) struct Excuses {
     /// How much time transfers have excused since the last executed slot; `None` if no transfer was reported since
     /// then.
     transferred: Option<Duration>,
+    /// How much more time the transfers before the last executed slot may excuse.
+    carried: Duration,
     /// The longest request timeout since the last executed slot.
     timeout: Duration,
 }
@@ -85,11 +87,17 @@ impl Excuses {
         let limit = (self.timeout * TRANSFER_TIMEOUTS).min(Duration::from_millis(facts.options.max_timer_ms));
         ensure!(
             facts,
-            self.transferred.map_or(for_transfers.is_zero(), |so_far| so_far <= limit),
+            self.transferred.map_or(for_transfers <= self.carried, |so_far| so_far <= limit),
             "patience-is-bounded",
             "stops its timers for {for_transfers:?}, and transfers have excused {:?} without progress",
             self.transferred
         );
+        self.carried = self.carried.saturating_sub(for_transfers);
+        if facts.current.view != facts.earlier.view {
+            self.carried = Duration::ZERO;
+        } else if !out.committed.is_empty() && self.transferred.is_some() {
+            self.carried = Duration::from_millis(facts.options.request_timer_ms);
+        }
         if !out.committed.is_empty() || facts.current.view != facts.earlier.view {
             self.transferred = None;
             self.timeout = timeout;

@@ -7,6 +7,9 @@
 
 use std::time::Duration;
 
+use consensusctl_core::transport::Lane;
+
+use crate::message::lanes;
 use crate::state::context::ReplicaContext;
 
 /// The most slots in flight. A request then waits for an eighth of an agreement at most, so more slots would gain
@@ -34,8 +37,12 @@ impl Pipeline {
         if ctx.options.max_in_flight > 0 {
             return Self { slots: ctx.options.max_in_flight, bytes: usize::MAX, spacing: Duration::ZERO };
         }
+        // A queue lengthens the round trip too, but more slots would only lengthen the queue.
+        let voters = ctx.others().filter(|id| ctx.quorum.contains(*id));
+        let congested = voters.filter(|id| ctx.is_queued(*id, Lane::Request(lanes::PRE_PREPARE)));
+        let bytes = if congested.count() > ctx.quorum.f() { 0 } else { ctx.options.max_batch_bytes / 2 };
         let slot_time = ctx.patience.distance().min(ctx.options.request_timer()) * ROUND_TRIPS_PER_SLOT;
         let slots = ((slot_time.as_micros() / MIN_SPACING.as_micros()) as u32).clamp(1, MAX_SLOTS);
-        Self { slots: slots.into(), bytes: ctx.options.max_batch_bytes / 2, spacing: slot_time / slots }
+        Self { slots: slots.into(), bytes, spacing: slot_time / slots }
     }
 }
