@@ -58,7 +58,8 @@ impl Request {
 }
 
 /// Requests that are ordered together under one sequence number. A batch is named by the digest of the signed requests,
-/// in order. An empty batch is the *null request* of a view change (TOCS §4.5).
+/// in order. An empty batch is the *null request* of a view change (TOCS §4.5). A primary also closes its turn with
+/// a null request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Batch(pub Vec<Signed<Request>>);
 

@@ -20,6 +20,12 @@ impl Replica {
             && self.ctx.disk.pressure() == Pressure::Ok
             && self.ordering.may_propose(&at, &self.ctx)
         {
+            if self.should_close_turn() {
+                let accepted = self.ordering.propose(Batch::default(), &at, &mut self.ctx, out);
+                self.note_accepted(accepted);
+                self.turn.on_closing_proposed(self.ordering.proposed());
+                continue;
+            }
             let mut batch = self.pool.next_batch(&self.ctx.options);
             if self.proposes_singly {
                 batch.0.truncate(1);
@@ -97,10 +103,13 @@ impl Replica {
         let unreported = transfer_time(batch.size(), 1).min(2 * TRANSFER_REPORT_INTERVAL);
         let waited = waited.map(|waited| waited.saturating_sub(unreported));
         // Slots that a NEW-VIEW proposes again do not show how fast its primary is.
-        if !self.is_primary()
-            && sequence > self.ordering.proposed()
-            && self.pace.on_accepted(sequence, waited, &self.ctx)
-        {
+        if self.is_primary() || sequence <= self.ordering.proposed() {
+            return;
+        }
+        if batch.is_null() {
+            self.turn.on_closing_proposed(sequence);
+        }
+        if self.pace.on_accepted(sequence, waited, &self.ctx) {
             self.suspicions.suspect(self.primary(), Symptom::SlowPrimary, &self.ctx);
         }
     }
@@ -183,7 +192,10 @@ impl Replica {
             if execution.is_progress {
                 self.views.await_progress(execution.sequence);
                 let commands = execution.batch.0.iter().map(|request| request.body.commands.len()).sum();
-                self.turn.on_executed(commands, self.ctx.now);
+                self.turn.on_executed(commands, self.is_primary(), self.ctx.now);
+            }
+            if execution.closes_turn {
+                self.turn.on_closing_executed();
             }
             self.ctx.patience.on_executed(&self.ctx.options);
             if let Some(displaced) = &execution.displaced {

@@ -44,6 +44,8 @@ fn the_status_shows_the_progress_and_the_timer_of_a_waiting_request() {
     }
     assert_eq!((replica.admitted_requests(), replica.waiting_requests().len()), (2, 2));
     replica.on_applied(Index(1), vec![(id(8), Outcome::Forgotten)], out);
+    // Each null request is followed by a checkpoint, and one output has room for only one.
+    replica.execute_decided(&mut Out::default());
     let shown = replica.status();
     assert_eq!((shown.last, shown.committed, shown.applied, replica.applied().0), (3, 2, 1, 1));
     assert_eq!([shown.leader, replica.working_primary()], [Some(NodeId(1)); 2]);

@@ -13,6 +13,11 @@ impl Replica {
         self.overstays = overstays;
     }
 
+    /// Whether this primary's next slot should be the closing slot of its turn.
+    pub(super) fn should_close_turn(&self) -> bool {
+        !self.overstays && self.turn.should_close(self.adapted_timeout(), &self.ctx)
+    }
+
     /// Resigns at the end of this replica's own turn, or leaves a primary that has not resigned.
     pub(super) fn end_turn(&mut self, out: &mut Out) {
         // A membership change is about to end the view anyway.
@@ -21,7 +26,8 @@ impl Replica {
         }
         let next = self.view().next();
         if self.is_primary() {
-            let is_due = self.turn.should_resign(self.checkpoints.low_water_mark(), &self.ctx);
+            let stable = self.checkpoints.low_water_mark();
+            let is_due = self.turn.should_resign(stable, self.adapted_timeout(), &self.ctx);
             if is_due && !self.overstays && self.peers.hears_a_quorum(&self.ctx) {
                 probe!(Trigger, "a primary ends its turn");
                 self.leave_view(next, Departure::Planned, "its turn as primary is over", out);

@@ -57,6 +57,12 @@ impl Replica {
 
     pub(super) fn on_view_change(&mut self, view_change: Signed<ViewChange>, out: &mut Out) -> Handled {
         if view_change.body.replica != self.ctx.id {
+            // With the checkpoint of a resigning primary, this replica's own VIEW-CHANGE is small.
+            let stable = &view_change.body.stable;
+            let is_resignation = view_change.body.replica == self.primary() && self.views.is_active();
+            if is_resignation && self.ctx.successor.is_none() {
+                self.follow_stable(stable.clone(), out);
+            }
             self.views.on_view_change(view_change)?;
             self.settle_view_change(out);
         }
@@ -121,7 +127,7 @@ impl Replica {
         self.become_stable(plan.stable.clone(), out);
         let at = self.position();
         self.ordering.begin_view(plan.last().max(at.low_water_mark));
-        self.turn.begin(at.low_water_mark);
+        self.turn.begin();
         self.pool.restart(self.ctx.now);
         if self.is_primary() {
             self.suspicions.on_became_primary(&self.ctx);

@@ -73,6 +73,8 @@ struct ObservedReplica {
     delay: Duration,
     /// The number of commands that the replica has accepted in this view.
     commands: usize,
+    /// The number of null requests that the replica has accepted in this view.
+    null_requests: usize,
     /// The last STATUS of each peer, and when it arrived.
     heard: VecMap<NodeId, (Status, Time)>,
     /// When the replica started, and up to which slot the others had executed by then.
@@ -222,6 +224,7 @@ impl Departures {
                             / 2,
                     );
                     state.commands += ids.len();
+                    state.null_requests += usize::from(ids.is_empty());
                 }
                 // When the log drops old records, it repeats the last one about the view.
                 ViewEvent::Left(view) if view == state.view => {}
@@ -276,6 +279,7 @@ impl Departures {
         let has_reason = if state.active {
             state.delay > replica.context().options.request_timer() * SLOW_AFTER
                 || self.may_end_turn(state, replica)
+                || state.null_requests > 1
                 || self.has_primary_resigned(state, replica)
                 || self.is_request_ignored(state, replica)
         } else {
@@ -389,6 +393,7 @@ impl ObservedReplica {
         self.since = now;
         self.delay = Duration::ZERO;
         self.commands = 0;
+        self.null_requests = 0;
     }
 }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use consensusctl_core::transport::{Lane, LinkEvent, RoundTrip};
 use consensusctl_core::{Input, NodeId};
 
-use super::cluster::Cluster;
-use crate::message::lanes;
+use super::cluster::{Cluster, sequence, view};
+use crate::message::{Batch, Message, PrePrepare, lanes};
+use crate::state::record::Record;
 
 /// A cluster whose backups wait for a request, and get no proposal.
 fn with_a_waiting_request() -> Cluster {
@@ -182,4 +183,45 @@ fn a_backup_does_not_charge_its_own_isolation_to_the_turn() {
     cluster.advance(1000);
     assert_eq!(cluster.view(2), 0);
     assert_eq!(cluster.status(2).suspicions, []);
+}
+
+#[test]
+fn a_turn_ends_at_a_checkpoint_so_that_the_view_change_repeats_few_slots() {
+    let mut cluster = Cluster::with_options(4, |options| *options = crate::Options::default());
+    load(&mut cluster, 100, 6);
+    let repeated = cluster.durable_records(4).find_map(|record| match record {
+        Record::NewView(new_view) => Some(new_view.body.pre_prepares.len()),
+        _ => None,
+    });
+    assert_eq!(repeated, Some(1), "only the slot that follows the closing slot");
+}
+
+#[test]
+fn the_backups_leave_a_primary_that_closes_its_turn_twice() {
+    let mut cluster = Cluster::new(4);
+    cluster.advance(200);
+    for (slot, expected_view) in [(1, 0), (2, 1)] {
+        let batch = Batch::default();
+        let body = PrePrepare {
+            view: view(0),
+            sequence: sequence(slot),
+            digest: batch.digest(),
+            replica: NodeId(1),
+        };
+        let proposal =
+            Message::PrePrepare { pre_prepare: cluster.replica(1).context().signer.sign(body), batch };
+        (2..=4).for_each(|id| cluster.inject(1, id, proposal.clone()));
+        cluster.advance(200);
+        assert_eq!(cluster.view(4), expected_view);
+    }
+}
+
+#[test]
+fn a_turn_ends_as_planned_under_a_load_that_hardly_moves_the_clocks_of_the_backups() {
+    let mut cluster = Cluster::new(4);
+    load(&mut cluster, 195, 22);
+    for id in 1..=4 {
+        let status = cluster.status(id);
+        assert_eq!((status.epoch, status.planned_epochs), (1, 1));
+    }
 }

@@ -314,8 +314,9 @@ impl Facts {
                 "former-orders-are-void",
                 "executes {at} before it has the next members"
             );
-            let is_checkpoint =
-                slot.configuration.is_some() || at.0.is_multiple_of(self.options.checkpoint_interval);
+            let is_checkpoint = slot.configuration.is_some()
+                || slot.proposals.is_empty()
+                || at.0.is_multiple_of(self.options.checkpoint_interval);
             let is_due = is_checkpoint && at >= self.current.stable;
             ensure!(
                 self,

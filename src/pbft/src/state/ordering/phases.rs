@@ -39,6 +39,8 @@ pub(crate) struct ExecutedSlot {
     pub(crate) batch: Batch,
     /// Whether the primary of this view proposed the slot, and its batch is not the null request.
     pub(crate) is_progress: bool,
+    /// Whether this backup accepted the slot as the closing slot of the primary's turn.
+    pub(crate) closes_turn: bool,
     /// The batch that this replica had accepted in the slot, if another one was decided.
     pub(crate) displaced: Option<Batch>,
 }
@@ -442,19 +444,24 @@ impl Ordering {
             ctx.write(Record::Committed { sequence, digest, batch }, out);
         }
         self.executed = sequence;
-        let is_progress = at.active && !batch.is_null() && slot.accepted_in(at.view).is_some();
+        let is_of_view = at.active && slot.accepted_in(at.view).is_some();
+        let is_progress = is_of_view && !batch.is_null();
         let displaced = slot.accepted_batch().filter(|other| **other != batch).cloned();
+        // The null requests up to `proposed` only fill the gaps of the NEW-VIEW.
+        let closes_turn = is_of_view && batch.is_null() && displaced.is_none() && sequence > self.proposed;
         let ends = configuration.as_ref().is_some_and(|next| next.index > ctx.configuration.index);
         ctx.successor = configuration.clone().filter(|_| ends);
-        // New members start from this state, even if the slot is only executed again after a restart.
-        let is_checkpoint =
-            configuration.is_some() || sequence.0.is_multiple_of(ctx.options.checkpoint_interval);
+        // New members start from this state, even if the slot is only executed again after a restart. A null request
+        // closes a turn, and the next view starts from its state.
+        let is_checkpoint = configuration.is_some()
+            || batch.is_null()
+            || sequence.0.is_multiple_of(ctx.options.checkpoint_interval);
         out.committed.push(Committed { configuration, ..committed(sequence, &batch) });
         if is_checkpoint && sequence >= at.low_water_mark {
             out.checkpoint = Some(Index(sequence.0));
             self.more = true;
         }
-        Some(ExecutedSlot { sequence, batch, is_progress, displaced })
+        Some(ExecutedSlot { sequence, batch, is_progress, closes_turn, displaced })
     }
 
     /// Clears the [`has_more`](Self::has_more) flag, before the next decided slots are executed.

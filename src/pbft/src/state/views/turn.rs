@@ -6,8 +6,9 @@
 //! A turn is measured by a clock that runs under load, and runs back without load. So a quiet cluster keeps its
 //! primary. Each replica has a clock of its own. The clocks nearly agree, because they follow the executed commands.
 //!
-//! An honest primary resigns before its turn is over. The primary prefers the moment at which a checkpoint has become
-//! stable, because the view change then has almost no slots to carry over. The backups leave a primary that overstays.
+//! A view change repeats every slot since the last stable checkpoint, which takes seconds on a narrow link. So an
+//! honest primary first proposes a *closing slot*: a null request, after which every replica takes a checkpoint. The
+//! primary resigns when that checkpoint is stable. The backups leave a primary that overstays.
 
 use std::time::Duration;
 
@@ -19,6 +20,9 @@ use crate::state::context::ReplicaContext;
 /// For how long each executed command lets the clock run. The clock runs all the time at 100 commands per second. Below
 /// half of that rate, the clock runs back more than it advances.
 const LOAD_PER_COMMAND: Duration = Duration::from_millis(10);
+/// The same time on the primary's own clock. Near the load at which a clock stands still, small differences add up. The
+/// margin keeps the primary's clock ahead, so that an honest primary never overstays.
+const PRIMARY_LOAD_PER_COMMAND: Duration = Duration::from_millis(12);
 /// For how long after a burst of commands the clock runs at most.
 const MAX_LOAD_AHEAD: Duration = Duration::from_secs(1);
 /// For how many turns after a heavy load any waiting request lets the clock run. Otherwise, a primary could stop its
@@ -34,10 +38,10 @@ const BACKLOG_SLOWDOWN: u32 = 12;
 /// The length of a turn for each voter, in percent of `request_timer_ms`: five seconds for four voters, by default.
 /// Larger clusters have longer turns, because their view changes cost more.
 const LENGTH_PERCENT_PER_VOTER: u32 = 250;
-/// The part of its turn after which a primary may resign at a checkpoint, in percent.
+/// The part of its turn before which a primary proposes no closing slot, in percent.
 const EARLIEST_END_PERCENT: u32 = 60;
-/// The part of a turn after which a backup expects the resignation, in percent. The margin allows for clocks that
-/// differ.
+/// The part of a turn after which a backup expects the resignation even without a closing slot, in percent. The margin
+/// allows for clocks that differ.
 const EXPECTED_END_PERCENT: u32 = 40;
 /// How long the backups wait for a resignation after the end of a turn, in request timeouts.
 const GRACE_TIMEOUTS: u32 = 2;
@@ -52,8 +56,10 @@ pub(crate) struct Turn {
     heavy_load: Option<Time>,
     /// Whether a slot of this turn has been executed.
     has_executed: bool,
-    /// The last stable checkpoint, and how much of the turn was used when the checkpoint became stable.
-    checkpoint: (Sequence, Duration),
+    /// The closing slot that the primary has proposed.
+    closing_slot: Option<Sequence>,
+    /// How many closing slots of this turn have been executed.
+    closings: u32,
     /// When the planned view change began that is under way.
     handover: Option<Time>,
     /// The number of views that planned view changes have ended.
@@ -68,18 +74,20 @@ fn length(ctx: &ReplicaContext) -> Option<Duration> {
 
 /// The clock.
 impl Turn {
-    /// Starts the turn of a new primary, whose view begins at the checkpoint `stable`.
-    pub(crate) fn begin(&mut self, stable: Sequence) {
+    /// Starts the turn of a new primary.
+    pub(crate) fn begin(&mut self) {
         self.used = Duration::ZERO;
         self.has_executed = false;
-        self.checkpoint = (stable, Duration::ZERO);
+        self.closing_slot = None;
+        self.closings = 0;
         self.handover = None;
     }
 
     /// Counts the commands of a slot that the current primary has ordered.
-    pub(crate) fn on_executed(&mut self, commands: usize, now: Time) {
+    pub(crate) fn on_executed(&mut self, commands: usize, is_primary: bool, now: Time) {
         self.has_executed = true;
-        self.load_ahead += LOAD_PER_COMMAND * commands as u32;
+        let per_command = if is_primary { PRIMARY_LOAD_PER_COMMAND } else { LOAD_PER_COMMAND };
+        self.load_ahead += per_command * commands as u32;
         if self.load_ahead > MAX_LOAD_AHEAD {
             self.load_ahead = MAX_LOAD_AHEAD;
             self.heavy_load = Some(now);
@@ -101,34 +109,49 @@ impl Turn {
             self.used = self.used.saturating_sub(rest);
         }
     }
+}
 
-    /// Whether the primary should resign now. `stable` is its last stable checkpoint.
+/// The end of a turn. Each `timeout` is the current request timeout.
+impl Turn {
+    /// Whether the primary should propose its closing slot now.
     ///
-    /// The primary resigns at the last checkpoint that it expects within its turn, or else at the end of the turn. A
-    /// turn always includes a slot, because turns would otherwise prevent all progress on a very slow network.
-    pub(crate) fn should_resign(&mut self, stable: Sequence, ctx: &ReplicaContext) -> bool {
+    /// A turn always includes a slot with commands, because turns would otherwise prevent all progress on a very slow
+    /// network.
+    pub(crate) fn should_close(&self, timeout: Duration, ctx: &ReplicaContext) -> bool {
         let Some(length) = length(ctx).filter(|_| self.has_executed) else { return false };
-        let (previous, used_then) = self.checkpoint;
-        if stable == previous {
-            return self.used >= length;
-        }
-        self.checkpoint = (stable, self.used);
-        let period = self.used.saturating_sub(used_then);
-        let next_checkpoint = self.used + period + period / 2;
-        next_checkpoint >= length && self.used >= length / 100 * EARLIEST_END_PERCENT
+        let earliest = length / 100 * EARLIEST_END_PERCENT;
+        self.closing_slot.is_none() && self.used >= length.saturating_sub(timeout).max(earliest)
     }
 
-    /// Whether an honest primary may resign about now. `timeout` is the current request timeout.
+    pub(crate) fn on_closing_proposed(&mut self, sequence: Sequence) {
+        self.closing_slot = Some(sequence);
+    }
+
+    pub(crate) fn on_closing_executed(&mut self) {
+        self.closings = self.closings.saturating_add(1);
+    }
+
+    /// Whether the primary should resign now: its `stable` checkpoint covers the closing slot, or the backups will not
+    /// wait for much longer.
+    pub(crate) fn should_resign(&self, stable: Sequence, timeout: Duration, ctx: &ReplicaContext) -> bool {
+        let Some(length) = length(ctx).filter(|_| self.has_executed) else { return false };
+        self.closing_slot.is_some_and(|closing| closing <= stable) || self.used >= length + timeout / 2
+    }
+
+    /// Whether an honest primary may resign about now.
     pub(crate) fn is_ending(&self, timeout: Duration, ctx: &ReplicaContext) -> bool {
-        length(ctx).is_some_and(|length| {
-            (length / 100 * EXPECTED_END_PERCENT..length + timeout).contains(&self.used)
-        })
+        self.closing_slot.is_some()
+            || length(ctx).is_some_and(|length| {
+                (length / 100 * EXPECTED_END_PERCENT..length + timeout).contains(&self.used)
+            })
     }
 
-    /// Whether an honest primary would have resigned by now. `timeout` is the current request timeout.
+    /// Whether an honest primary would have resigned by now.
+    ///
+    /// A second closing slot counts too. With a checkpoint after each slot, no state would last long enough for a
+    /// lagging replica to ask for it.
     pub(crate) fn is_overstayed(&self, timeout: Duration, ctx: &ReplicaContext) -> bool {
-        self.used > timeout
-            && length(ctx).is_some_and(|length| self.used >= length + timeout * GRACE_TIMEOUTS)
+        self.closings > 1 || length(ctx).is_some_and(|length| self.used >= length + timeout * GRACE_TIMEOUTS)
     }
 }
 
