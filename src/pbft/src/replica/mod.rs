@@ -36,7 +36,7 @@ use crate::state::reads::Reads;
 use crate::state::repeats::Repeats;
 use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
-use crate::state::views::{Turn, Views};
+use crate::state::views::{Passes, Turn, Views};
 
 /// An honest PBFT replica.
 #[derive(Debug)]
@@ -55,6 +55,7 @@ pub(crate) struct Replica {
     peers: Peers,
     pace: Pace,
     turn: Turn,
+    passes: Passes,
     /// Whether this replica runs an attack, and so does not resign at the end of its turn.
     overstays: bool,
     suspicions: Suspicions,

@@ -28,7 +28,7 @@ use crate::state::record::Record;
 use crate::state::repeats::Repeats;
 use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
-use crate::state::views::{Turn, Views};
+use crate::state::views::{Passes, Turn, Views};
 
 /// The replica's state as rebuilt from the log records read so far.
 #[derive(Default)]
@@ -263,6 +263,7 @@ impl Replica {
             pool,
             pace: Pace::default(),
             turn: Turn::default(),
+            passes: Passes::default(),
             overstays: false,
             suspicions: Suspicions::default(),
             disputes: Disputes::default(),

@@ -40,13 +40,32 @@ impl Replica {
         }
     }
 
-    /// Passes the turn on if its owner is silent or far behind, without waiting for the view change to time out.
+    /// Asks for the next view at once if this replica's turn is due, but its last turn has failed.
+    pub(super) fn pass_own_turn(&mut self, out: &mut Out) {
+        let is_due = self.turn.handover().is_some() && self.primary() == self.ctx.id;
+        if is_due && !self.overstays && self.passes.try_pass(&self.ctx) {
+            probe!(Rare, "a replica passes its turn");
+            self.leave_view(
+                self.view().next(),
+                Departure::Planned,
+                "its last turn as primary has failed",
+                out,
+            );
+        }
+    }
+
+    /// Skips a successor that has passed, or is silent or far behind, without waiting for the view change to time out.
     ///
     /// Each replica decides this for itself. If the resigning primary could name its successor, two faulty replicas
     /// could pass the role back and forth. A quorum must want the view first, so that no replica runs ahead alone.
     pub(super) fn skip_unfit_successor(&mut self, out: &mut Out) {
         let has_quorum = self.views.deadline().is_some();
-        if self.turn.handover().is_some() && has_quorum && !self.peers.could_lead(self.primary(), &self.ctx) {
+        if self.turn.handover().is_none() || !has_quorum {
+            return;
+        }
+        if self.views.has_successor_passed(&self.ctx) {
+            self.leave_view(self.view().next(), Departure::Planned, "the next primary passes its turn", out);
+        } else if !self.peers.could_lead(self.primary(), &self.ctx) {
             probe!(Rare, "a replica misses its turn");
             self.leave_view(
                 self.view().next(),

@@ -31,11 +31,15 @@ impl Replica {
         };
         probe!(Trigger, "a replica leaves its view");
         self.views.leave(body, why, &mut self.ctx, out);
+        self.pass_own_turn(out);
         self.settle_view_change(out);
     }
 
     /// Ends the measurements of the current view, before the replica moves on to `view`.
     fn note_departure(&mut self, view: View, departure: Departure) {
+        if self.is_primary() {
+            self.passes.on_own_turn_ended(self.turn.is_closed(self.checkpoints.low_water_mark()));
+        }
         self.pace.on_left(&self.ctx);
         self.turn.on_left(self.views.view(), view, departure, self.ctx.now);
         self.ctx.patience.on_view_left();
@@ -131,6 +135,8 @@ impl Replica {
         self.pool.restart(self.ctx.now);
         if self.is_primary() {
             self.suspicions.on_became_primary(&self.ctx);
+        } else {
+            self.passes.on_view_of_another();
         }
         probe!(Trigger, "a new view takes over slots", if !pre_prepares.is_empty());
         for pre_prepare in pre_prepares {

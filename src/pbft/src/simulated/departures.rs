@@ -283,7 +283,7 @@ impl Departures {
                 || self.has_primary_resigned(state, replica)
                 || self.is_request_ignored(state, replica)
         } else {
-            self.is_new_view_late(state, replica)
+            self.is_new_view_late(state, replica) || self.may_pass_turn(state, replica)
         };
         view == state.view.next() && has_reason
             || self.may_join(state, view)
@@ -332,6 +332,12 @@ impl Departures {
         context.now.since(state.since) >= shortest
             && state.commands + state.known.len() >= LOAD_COMMANDS
             && self.voter_sets.thresholds(state.view).f > 0
+    }
+
+    /// Whether the replica is in a planned view change, and the next primary is this replica or wants a later view.
+    fn may_pass_turn(&self, state: &ObservedReplica, replica: &Replica) -> bool {
+        let passes = |id| id == replica.context().id || state.wanted.get(&id) > Some(&state.view);
+        replica.has_left_as_planned() && self.voter_sets.primary(state.view).is_some_and(passes)
     }
 
     /// Whether the replica is in a planned view change, and the next primary has not shown that it is ready.

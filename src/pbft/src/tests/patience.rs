@@ -225,3 +225,20 @@ fn a_turn_ends_as_planned_under_a_load_that_hardly_moves_the_clocks_of_the_backu
         assert_eq!((status.epoch, status.planned_epochs), (1, 1));
     }
 }
+
+#[test]
+fn at_most_f_replicas_pass_their_turns_after_a_failure() {
+    for (failed, expected) in [(&[1][..], &[1, 2, 3, 5, 6][..]), (&[1, 2], &[1, 2, 3, 5, 6, 7])] {
+        let mut cluster = Cluster::with_options(4, |options| *options = crate::Options::default());
+        for id in failed {
+            cluster.handle(*id, Input::TransferLeadership(None));
+            cluster.advance(200);
+        }
+        load(&mut cluster, 100, 20);
+        let views = cluster.durable_records(4).filter_map(|record| match record {
+            Record::NewView(new_view) => Some(new_view.body.view.0),
+            _ => None,
+        });
+        assert_eq!(views.collect::<Vec<_>>(), expected);
+    }
+}

@@ -286,6 +286,11 @@ impl Views {
         self.active && self.changes.wanted().any(|wanted| wanted == resignation)
     }
 
+    /// Whether the primary of the pending view has asked for a later view, and so will not lead.
+    pub(crate) fn has_successor_passed(&self, ctx: &ReplicaContext) -> bool {
+        self.changes.wanted().any(|(id, view)| id == ctx.quorum.primary(self.view) && view > self.view)
+    }
+
     /// Creates, logs and broadcasts the NEW-VIEW for the pending view. Returns it with the number of its log record.
     ///
     /// Returns `None` unless this replica is the primary of that view, has VIEW-CHANGEs from a quorum, and its disk is

@@ -10,9 +10,11 @@
 mod current;
 mod lone_view_changes;
 mod new_view;
+mod passes;
 mod turn;
 mod view_changes;
 
 pub(crate) use current::Views;
 pub(crate) use new_view::Plan;
+pub(crate) use passes::Passes;
 pub(crate) use turn::{Departure, Turn};

@@ -52,7 +52,7 @@ pub(crate) struct Turn {
     used: Duration,
     /// For how much longer the executed commands let the clock run.
     load_ahead: Duration,
-    /// When the load last exceeded the rate at which the clock runs all the time.
+    /// When the load last exceeded the rate at which the clock runs all the time, or last ended a turn.
     heavy_load: Option<Time>,
     /// Whether a slot of this turn has been executed.
     has_executed: bool,
@@ -80,7 +80,8 @@ impl Turn {
         self.has_executed = false;
         self.closing_slot = None;
         self.closings = 0;
-        self.handover = None;
+        // The load has ended the last turn. So a slow successor must not keep its role by lowering the load.
+        self.heavy_load = self.heavy_load.max(self.handover.take());
     }
 
     /// Counts the commands of a slot that the current primary has ordered.
@@ -131,11 +132,15 @@ impl Turn {
         self.closings = self.closings.saturating_add(1);
     }
 
-    /// Whether the primary should resign now: its `stable` checkpoint covers the closing slot, or the backups will not
-    /// wait for much longer.
+    /// Whether the `stable` checkpoint covers the closing slot.
+    pub(crate) fn is_closed(&self, stable: Sequence) -> bool {
+        self.closing_slot.is_some_and(|closing| closing <= stable)
+    }
+
+    /// Whether the primary should resign now: its turn is closed, or the backups will not wait for much longer.
     pub(crate) fn should_resign(&self, stable: Sequence, timeout: Duration, ctx: &ReplicaContext) -> bool {
         let Some(length) = length(ctx).filter(|_| self.has_executed) else { return false };
-        self.closing_slot.is_some_and(|closing| closing <= stable) || self.used >= length + timeout / 2
+        self.is_closed(stable) || self.used >= length + timeout / 2
     }
 
     /// Whether an honest primary may resign about now.
