@@ -65,6 +65,15 @@ impl Backlog {
         Share { own, depth: if own == 0 { 0 } else { self.bytes } }
     }
 
+    /// Removes a request that has timed out after it had `waited`. A short wait does not show that the links are fast.
+    pub(super) fn on_timed_out(&mut self, share: Share, waited: Duration, target: Duration) {
+        if waited > target.max(self.latency) {
+            self.on_ended(share, waited, target);
+        } else {
+            self.bytes -= share.own;
+        }
+    }
+
     /// Removes a request that has ended after `latency`. Moves the limit towards the bytes that drain within `target`.
     pub(super) fn on_ended(&mut self, share: Share, latency: Duration, target: Duration) {
         if share.own == 0 {
@@ -85,6 +94,14 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_early_timeout_does_not_raise_the_limit() {
+        let mut backlog = Backlog::new();
+        let share = backlog.on_sent(FIRST_LIMIT);
+        backlog.on_timed_out(share, Duration::from_millis(1), Duration::from_secs(1));
+        assert_eq!(backlog.room(), FIRST_LIMIT);
+    }
 
     #[test]
     fn the_limit_follows_the_bytes_that_drain_in_time() {

@@ -54,8 +54,10 @@ impl Queue {
     ///
     /// Bulk commands come last, and only until they fill `bulk_room`. A bulk command whose deadline is before
     /// `needed_deadline` would probably time out on its way. Such commands get only spare room, the youngest first.
+    /// If such a command is in overtime and exceeds [`REQUEST_BYTES`], it stays, because it would block fresh commands.
     pub(super) fn take(
         &mut self,
+        now: Time,
         oldest: Option<u64>,
         bulk_room: usize,
         needed_deadline: Time,
@@ -67,6 +69,8 @@ impl Queue {
         let bulk = in_span.filter(|(_, proposal)| bulk_bytes(proposal) > 0);
         let timely = bulk.clone().filter(|(deadline, _)| *deadline >= needed_deadline);
         let late = bulk.rev().filter(|(deadline, _)| *deadline < needed_deadline);
+        let late =
+            late.filter(|(deadline, proposal)| *deadline > now || proposal.command.len() <= REQUEST_BYTES);
         let mut counters = Vec::new();
         let mut bytes = 0;
         let mut room = bulk_room;

@@ -268,3 +268,20 @@ fn an_arriving_proposal_holds_the_relay_of_a_large_request() {
     assert_eq!(count_requests(&mut cluster, 3, 1, ARRIVING, 200), 0);
     assert!(count_requests(&mut cluster, 3, 1, UNRELATED, 280) > 0);
 }
+
+#[test]
+fn a_new_primary_does_not_send_the_batches_of_decided_slots_again() {
+    let mut cluster = Cluster::new(4);
+    cluster.put(1, "a");
+    cluster.handle(1, Input::TransferLeadership(None));
+    cluster.deliver_kinds(&["ViewChange", "ViewChange", "NewView"]);
+    let proposals = std::cell::Cell::new(0);
+    cluster.lose(|envelope| {
+        if let Message::PrePrepare { batch, .. } = &envelope.message {
+            assert!(batch.is_null());
+            proposals.set(proposals.get() + 1);
+        }
+        false
+    });
+    assert_eq!(proposals.get(), 3);
+}

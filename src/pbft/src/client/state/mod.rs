@@ -336,7 +336,7 @@ impl Client {
             Time::from_origin((now + self.backlog.allowance()).since(Time::ZERO + overtime));
         while self.congestion.has_room() {
             let oldest = self.commands.keys().next().copied();
-            let taken = self.queue.take(oldest, self.backlog.room(), needed_deadline);
+            let taken = self.queue.take(now, oldest, self.backlog.room(), needed_deadline);
             let Some(first) = taken.first() else { return };
             let commands = taken.iter().map(|(_, proposal)| (proposal.id.counter, proposal.command.clone()));
             let body = Request {
@@ -589,7 +589,11 @@ impl Client {
             self.retries.remove(&(sent.retry_at, command.request));
             self.congestion.on_ended(sent.bytes);
             let target = self.congestion.target_latency(self.request_timeout);
-            self.backlog.on_ended(sent.share, now.since(sent.sent_at), target);
+            let waited = now.since(sent.sent_at);
+            match ending {
+                Ending::Answered => self.backlog.on_ended(sent.share, waited, target),
+                Ending::TimedOut => self.backlog.on_timed_out(sent.share, waited, target),
+            }
             match ending {
                 Ending::Answered => self.learn_from_answer(now, &sent),
                 Ending::TimedOut if sent.is_heavy() => self.learn_from_heavy_timeout(now, &sent),

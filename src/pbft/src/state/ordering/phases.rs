@@ -266,6 +266,8 @@ impl Ordering {
         slot.accept(Accepted { pre_prepare, lsn });
         if body.replica == ctx.id {
             ctx.count_once_durable(lsn, OwnVote::PrePrepare(body.sequence));
+            // A new view repeats all slots since the checkpoint. A quorum has the batches of the decided slots already.
+            let batch = if slot.decided.is_some() { Batch::default() } else { batch };
             ctx.broadcast(&Message::PrePrepare { pre_prepare, batch }, lsn, out);
         } else if ctx.is_voter() {
             let prepare = ctx.own_prepare(&body);
