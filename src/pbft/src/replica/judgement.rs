@@ -194,7 +194,8 @@ impl Replica {
 
     /// Diagnoses why the primary has not ordered the request that timed out. Returns `None` if no quorum was heard from
     /// recently, because a network partition is not the primary's fault. Also returns `None` if the primary has
-    /// proposed the request, because any replica may have delayed the agreement.
+    /// proposed the request, because any replica may have delayed the agreement. The same holds while proposals arrive
+    /// slowly, because the next one may have the request.
     fn why_not_ordered(&self) -> Option<Symptom> {
         let late = (self.request_timeout() / 2).max(self.ctx.options.status_interval() * 2);
         let is_heard = |id: NodeId| self.peers.heard_within(id, late, &self.ctx);
@@ -202,7 +203,7 @@ impl Replica {
             None
         } else if !is_heard(self.primary()) {
             Some(Symptom::Stalls)
-        } else if self.pool.oldest_has_slot() {
+        } else if self.pool.oldest_has_slot() || self.has_slow_proposals(self.ctx.id) {
             None
         } else if self.pool.oldest().is_some_and(|since| self.pace.decided_since(since)) {
             Some(Symptom::Censors)

@@ -38,7 +38,7 @@ impl Replica {
     /// Ends the measurements of the current view, before the replica moves on to `view`.
     fn note_departure(&mut self, view: View, departure: Departure) {
         if self.is_primary() {
-            self.passes.on_own_turn_ended(self.turn.is_closed(self.checkpoints.low_water_mark()));
+            self.passes.on_own_turn_ended(self.turn.has_failed(self.checkpoints.low_water_mark()));
         }
         self.pace.on_left(&self.ctx);
         self.turn.on_left(self.views.view(), view, departure, self.ctx.now);

@@ -20,9 +20,9 @@ pub(crate) struct Passes {
 }
 
 impl Passes {
-    /// Records that this replica stops being the primary. Its turn `is_closed` if the closing slot has become stable.
-    pub(crate) fn on_own_turn_ended(&mut self, is_closed: bool) {
-        self.remaining = if is_closed { 0 } else { PASSES_AFTER_FAILURE };
+    /// Records that this replica stops being the primary.
+    pub(crate) fn on_own_turn_ended(&mut self, has_failed: bool) {
+        self.remaining = if has_failed { PASSES_AFTER_FAILURE } else { 0 };
         self.views_of_others = 0;
     }
 

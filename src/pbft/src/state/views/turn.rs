@@ -45,6 +45,8 @@ const EARLIEST_END_PERCENT: u32 = 60;
 const EXPECTED_END_PERCENT: u32 = 40;
 /// How long the backups wait for a resignation after the end of a turn, in request timeouts.
 const GRACE_TIMEOUTS: u32 = 2;
+/// A turn has failed if the turn before executed this many times as many commands. Equal hosts differ by less.
+const MAX_SHORTFALL: usize = 3;
 
 /// How much of its turn the current primary has used.
 #[derive(Debug, Default)]
@@ -54,8 +56,10 @@ pub(crate) struct Turn {
     load_ahead: Duration,
     /// When the load last exceeded the rate at which the clock runs all the time, or last ended a turn.
     heavy_load: Option<Time>,
-    /// Whether a slot of this turn has been executed.
-    has_executed: bool,
+    /// How many commands have been executed in this turn.
+    commands: usize,
+    /// How many commands were executed in the turn before.
+    previous_commands: usize,
     /// The closing slot that the primary has proposed.
     closing_slot: Option<Sequence>,
     /// How many closing slots of this turn have been executed.
@@ -77,7 +81,7 @@ impl Turn {
     /// Starts the turn of a new primary.
     pub(crate) fn begin(&mut self) {
         self.used = Duration::ZERO;
-        self.has_executed = false;
+        self.previous_commands = std::mem::take(&mut self.commands);
         self.closing_slot = None;
         self.closings = 0;
         // The load has ended the last turn. So a slow successor must not keep its role by lowering the load.
@@ -86,7 +90,7 @@ impl Turn {
 
     /// Counts the commands of a slot that the current primary has ordered.
     pub(crate) fn on_executed(&mut self, commands: usize, is_primary: bool, now: Time) {
-        self.has_executed = true;
+        self.commands = self.commands.saturating_add(commands);
         let per_command = if is_primary { PRIMARY_LOAD_PER_COMMAND } else { LOAD_PER_COMMAND };
         self.load_ahead += per_command * commands as u32;
         if self.load_ahead > MAX_LOAD_AHEAD {
@@ -119,7 +123,7 @@ impl Turn {
     /// A turn always includes a slot with commands, because turns would otherwise prevent all progress on a very slow
     /// network.
     pub(crate) fn should_close(&self, timeout: Duration, ctx: &ReplicaContext) -> bool {
-        let Some(length) = length(ctx).filter(|_| self.has_executed) else { return false };
+        let Some(length) = length(ctx).filter(|_| self.commands > 0) else { return false };
         let earliest = length / 100 * EARLIEST_END_PERCENT;
         self.closing_slot.is_none() && self.used >= length.saturating_sub(timeout).max(earliest)
     }
@@ -133,13 +137,18 @@ impl Turn {
     }
 
     /// Whether the `stable` checkpoint covers the closing slot.
-    pub(crate) fn is_closed(&self, stable: Sequence) -> bool {
+    fn is_closed(&self, stable: Sequence) -> bool {
         self.closing_slot.is_some_and(|closing| closing <= stable)
+    }
+
+    /// Whether a turn that ends now has failed: it is not closed, or has achieved far less than the turn before.
+    pub(crate) fn has_failed(&self, stable: Sequence) -> bool {
+        !self.is_closed(stable) || self.commands < self.previous_commands / MAX_SHORTFALL
     }
 
     /// Whether the primary should resign now: its turn is closed, or the backups will not wait for much longer.
     pub(crate) fn should_resign(&self, stable: Sequence, timeout: Duration, ctx: &ReplicaContext) -> bool {
-        let Some(length) = length(ctx).filter(|_| self.has_executed) else { return false };
+        let Some(length) = length(ctx).filter(|_| self.commands > 0) else { return false };
         self.is_closed(stable) || self.used >= length + timeout / 2
     }
 
