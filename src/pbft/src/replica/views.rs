@@ -37,7 +37,7 @@ impl Replica {
 
     /// Ends the measurements of the current view, before the replica moves on to `view`.
     fn note_departure(&mut self, view: View, departure: Departure) {
-        if self.is_primary() {
+        if self.is_primary() && self.turn.has_had_load(&self.ctx) {
             self.passes.on_own_turn_ended(self.turn.has_failed(self.checkpoints.low_water_mark()));
         }
         self.pace.on_left(&self.ctx);
@@ -131,7 +131,7 @@ impl Replica {
         self.become_stable(plan.stable.clone(), out);
         let at = self.position();
         self.ordering.begin_view(plan.last().max(at.low_water_mark));
-        self.turn.begin();
+        self.turn.begin(&self.ctx);
         self.pool.restart(self.ctx.now);
         if self.is_primary() {
             self.suspicions.on_became_primary(&self.ctx);

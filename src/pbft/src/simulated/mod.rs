@@ -149,9 +149,9 @@ impl Simulated for Pbft {
     ///
     /// The bound allows for the checkpoints within the window, the last two stable checkpoints, and one state for each
     /// peer that fetches a snapshot. It also allows for the checkpoints within the `SLOTS_AT_ONCE` slots that a lagging
-    /// replica executes at once.
+    /// replica executes at once. Each slot of the window may be a null request, and so have a checkpoint.
     fn most_states(options: &Options, nodes: usize) -> Option<usize> {
-        Some(nodes + 2 + (options.window + SLOTS_AT_ONCE).div_ceil(options.checkpoint_interval) as usize)
+        Some(nodes + 2 + (options.window + SLOTS_AT_ONCE.div_ceil(options.checkpoint_interval)) as usize)
     }
 
     /// Returns an upper bound on the size of a replica's log, in bytes.

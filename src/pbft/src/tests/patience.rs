@@ -115,7 +115,8 @@ fn the_slots_in_flight_follow_the_round_trip_and_are_evenly_spaced() {
 
 /// Sends ten commands to all replicas after each `pause_ms`, for `seconds`. All commands must be executed at once.
 fn load(cluster: &mut Cluster, pause_ms: u64, seconds: u64) {
-    for round in 0..seconds * 1000 / pause_ms {
+    let first = cluster.executed(4).len() as u64 / 10;
+    for round in first..first + seconds * 1000 / pause_ms {
         let applied = cluster.applied(4);
         let request = cluster.signers.request(round * 10 + 1..=round * 10 + 10);
         cluster.send_to_all(&request);
@@ -231,6 +232,7 @@ fn at_most_f_replicas_pass_their_turns_after_a_failure() {
     for (failed, expected) in [(&[1][..], &[1, 2, 3, 5, 6][..]), (&[1, 2], &[1, 2, 3, 5, 6, 7])] {
         let mut cluster = Cluster::with_options(4, |options| *options = crate::Options::default());
         for id in failed {
+            load(&mut cluster, 100, 1);
             cluster.handle(*id, Input::TransferLeadership(None));
             cluster.advance(200);
         }

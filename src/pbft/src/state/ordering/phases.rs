@@ -413,8 +413,7 @@ impl Ordering {
         Some(dissenters)
     }
 
-    /// Hands the next slot to the store, if it is decided. After the last slot of a checkpoint interval, requests a
-    /// digest of the state.
+    /// Hands the next slot to the store, if it is decided. Requests a digest of the state if a checkpoint is due.
     pub(crate) fn execute_next(
         &mut self,
         at: &Position,

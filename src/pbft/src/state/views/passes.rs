@@ -8,12 +8,16 @@
 
 use crate::state::context::ReplicaContext;
 
-/// How many turns a replica passes after a failed turn. That is about a quarter of an hour of load for four voters.
-const PASSES_AFTER_FAILURE: u32 = 64;
+/// By which factor each failed turn in a row multiplies the number of passes. A single failure may be bad luck.
+const BACKOFF_FACTOR: u32 = 4;
+/// The most passes after one failure. That is about an hour of load for four voters.
+const MAX_PASSES: u32 = 256;
 
 /// Whether this replica takes its next turn.
 #[derive(Debug, Default)]
 pub(crate) struct Passes {
+    /// How many passes the last turn has earned.
+    earned: u32,
     remaining: u32,
     /// How many views of other primaries this replica has entered since its last turn was due.
     views_of_others: usize,
@@ -22,7 +26,8 @@ pub(crate) struct Passes {
 impl Passes {
     /// Records that this replica stops being the primary.
     pub(crate) fn on_own_turn_ended(&mut self, has_failed: bool) {
-        self.remaining = if has_failed { PASSES_AFTER_FAILURE } else { 0 };
+        self.earned = if has_failed { (self.earned.max(1) * BACKOFF_FACTOR).min(MAX_PASSES) } else { 0 };
+        self.remaining = self.earned;
         self.views_of_others = 0;
     }
 

@@ -46,7 +46,7 @@ const EXPECTED_END_PERCENT: u32 = 40;
 /// How long the backups wait for a resignation after the end of a turn, in request timeouts.
 const GRACE_TIMEOUTS: u32 = 2;
 /// A turn has failed if the turn before executed this many times as many commands. Equal hosts differ by less.
-const MAX_SHORTFALL: usize = 3;
+const MAX_SHORTFALL: u32 = 3;
 
 /// How much of its turn the current primary has used.
 #[derive(Debug, Default)]
@@ -56,10 +56,10 @@ pub(crate) struct Turn {
     load_ahead: Duration,
     /// When the load last exceeded the rate at which the clock runs all the time, or last ended a turn.
     heavy_load: Option<Time>,
-    /// How many commands have been executed in this turn.
-    commands: usize,
+    /// How many commands have been executed in this turn, since the clock last stood at zero.
+    commands: u32,
     /// How many commands were executed in the turn before.
-    previous_commands: usize,
+    previous_commands: u32,
     /// The closing slot that the primary has proposed.
     closing_slot: Option<Sequence>,
     /// How many closing slots of this turn have been executed.
@@ -79,18 +79,22 @@ fn length(ctx: &ReplicaContext) -> Option<Duration> {
 /// The clock.
 impl Turn {
     /// Starts the turn of a new primary.
-    pub(crate) fn begin(&mut self) {
+    pub(crate) fn begin(&mut self, ctx: &ReplicaContext) {
+        // A slow successor of a busy primary must not keep its role by lowering the load.
+        let load = PRIMARY_LOAD_PER_COMMAND * self.commands;
+        if length(ctx).is_some_and(|length| load >= length / 2) {
+            self.heavy_load = Some(ctx.now);
+        }
         self.used = Duration::ZERO;
         self.previous_commands = std::mem::take(&mut self.commands);
         self.closing_slot = None;
         self.closings = 0;
-        // The load has ended the last turn. So a slow successor must not keep its role by lowering the load.
-        self.heavy_load = self.heavy_load.max(self.handover.take());
+        self.handover = None;
     }
 
     /// Counts the commands of a slot that the current primary has ordered.
     pub(crate) fn on_executed(&mut self, commands: usize, is_primary: bool, now: Time) {
-        self.commands = self.commands.saturating_add(commands);
+        self.commands = self.commands.saturating_add(commands as u32);
         let per_command = if is_primary { PRIMARY_LOAD_PER_COMMAND } else { LOAD_PER_COMMAND };
         self.load_ahead += per_command * commands as u32;
         if self.load_ahead > MAX_LOAD_AHEAD {
@@ -112,6 +116,9 @@ impl Turn {
             self.used += rest / BACKLOG_SLOWDOWN;
         } else {
             self.used = self.used.saturating_sub(rest);
+            if self.used.is_zero() && self.load_ahead.is_zero() {
+                self.commands = 0;
+            }
         }
     }
 }
@@ -141,6 +148,11 @@ impl Turn {
         self.closing_slot.is_some_and(|closing| closing <= stable)
     }
 
+    /// Whether the cluster has been under load in this turn, so that the turn shows what its primary can do.
+    pub(crate) fn has_had_load(&self, ctx: &ReplicaContext) -> bool {
+        self.used >= ctx.options.request_timer() / 2
+    }
+
     /// Whether a turn that ends now has failed: it is not closed, or has achieved far less than the turn before.
     pub(crate) fn has_failed(&self, stable: Sequence) -> bool {
         !self.is_closed(stable) || self.commands < self.previous_commands / MAX_SHORTFALL
@@ -148,16 +160,15 @@ impl Turn {
 
     /// Whether the primary should resign now: its turn is closed, or the backups will not wait for much longer.
     pub(crate) fn should_resign(&self, stable: Sequence, timeout: Duration, ctx: &ReplicaContext) -> bool {
-        let Some(length) = length(ctx).filter(|_| self.commands > 0) else { return false };
-        self.is_closed(stable) || self.used >= length + timeout / 2
+        let is_late = length(ctx).is_some_and(|length| self.used >= length + timeout / 2);
+        self.is_closed(stable) || is_late && self.commands > 0
     }
 
     /// Whether an honest primary may resign about now.
     pub(crate) fn is_ending(&self, timeout: Duration, ctx: &ReplicaContext) -> bool {
-        self.closing_slot.is_some()
-            || length(ctx).is_some_and(|length| {
-                (length / 100 * EXPECTED_END_PERCENT..length + timeout).contains(&self.used)
-            })
+        let Some(length) = length(ctx) else { return false };
+        let is_expected = self.closing_slot.is_some() || self.used >= length / 100 * EXPECTED_END_PERCENT;
+        is_expected && self.used < length + timeout && self.closings <= 1
     }
 
     /// Whether an honest primary would have resigned by now.
