@@ -357,6 +357,11 @@ impl Client {
         self.overtime.has_transfer_within(now, self.request_timeout / 2)
     }
 
+    /// Whether bandwidth may be the cause of a long latency. Only a built-in client can rule this out.
+    fn may_be_congested(&self, now: Time) -> bool {
+        !self.is_built_in() || self.is_congested(now)
+    }
+
     /// Sends a request, and returns `true` if it went only to the primary.
     ///
     /// The request goes to all replicas instead if the client does not know the current view, and hence the primary.
@@ -511,6 +516,7 @@ impl Client {
             let is_oldest = self.requests.keys().next() == Some(&number);
             let sent = &self.requests[&number];
             let is_held = sent.is_heavy()
+                && (sent.request.is_large() || self.may_be_congested(now))
                 && self.audience.may_hold(now)
                 && (now.since(sent.last_sent_at) < self.allowance_for_size(sent)
                     || is_under_way(&sent.request, sent.last_sent_at));
@@ -588,7 +594,12 @@ impl Client {
         {
             self.retries.remove(&(sent.retry_at, command.request));
             self.congestion.on_ended(sent.bytes);
-            let target = self.congestion.target_latency(self.request_timeout);
+            // Smaller batches would not help against slow disks or processors.
+            let target = if self.may_be_congested(now) {
+                self.congestion.target_latency(self.request_timeout)
+            } else {
+                self.request_timeout
+            };
             let waited = now.since(sent.sent_at);
             match ending {
                 Ending::Answered => self.backlog.on_ended(sent.share, waited, target),
