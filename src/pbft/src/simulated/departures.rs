@@ -75,6 +75,8 @@ struct ObservedReplica {
     commands: usize,
     /// The number of null requests that the replica has accepted in this view.
     null_requests: usize,
+    /// Whether the replica was in a planned view change before the current step.
+    was_handing_over: bool,
     /// The last STATUS of each peer, and when it arrived.
     heard: VecMap<NodeId, (Status, Time)>,
     /// When the replica started, and up to which slot the others had executed by then.
@@ -240,6 +242,7 @@ impl Departures {
         }
         state.executed = replica.executed();
         state.is_dismissed = false;
+        state.was_handing_over = replica.has_left_as_planned();
         if replica.context().is_recovering() {
             // It does not listen.
             state.wanted.clear();
@@ -337,7 +340,7 @@ impl Departures {
     /// Whether the replica is in a planned view change, and the next primary is this replica or wants a later view.
     fn may_pass_turn(&self, state: &ObservedReplica, replica: &Replica) -> bool {
         let passes = |id| id == replica.context().id || state.wanted.get(&id) > Some(&state.view);
-        replica.has_left_as_planned() && self.voter_sets.primary(state.view).is_some_and(passes)
+        state.may_hand_over(replica) && self.voter_sets.primary(state.view).is_some_and(passes)
     }
 
     /// Whether the replica is in a planned view change, and the next primary has not shown that it is ready.
@@ -350,7 +353,7 @@ impl Departures {
                 && furthest - status.committed.0 <= FAR_BEHIND
         };
         let successor = self.voter_sets.primary(state.view).and_then(|id| state.heard.get(&id));
-        replica.has_left_as_planned() && !successor.is_some_and(is_ready)
+        state.may_hand_over(replica) && !successor.is_some_and(is_ready)
     }
 
     /// Whether the replica may request `view` under the rule for joining other replicas' view change.
@@ -393,6 +396,11 @@ impl Departures {
 }
 
 impl ObservedReplica {
+    /// Whether a view change of the current step may be planned. One step can leave several views.
+    fn may_hand_over(&self, replica: &Replica) -> bool {
+        self.was_handing_over || replica.has_left_as_planned()
+    }
+
     fn enter(&mut self, view: View, active: bool, now: Time) {
         self.view = view;
         self.active = active;

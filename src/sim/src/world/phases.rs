@@ -235,12 +235,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("records-are-released", detail))
     }
 
-    /// Whether the log of the honest node `n` is too long, while the report of a new snapshot may be on its way.
+    /// Whether the log of the honest node `n` is too long for a passing reason: the report of a new snapshot may be on
+    /// its way, or a liar may still be catching up from the log. Convergence waits only for honest nodes.
     fn may_release_soon(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         let Some(replica) = &node.replica else { return false };
         let has_reports = replica.core.delayed_reports > 0 || replica.core.waking;
-        has_reports && !node.byzantine && self.records_are_released(n).is_err()
+        let has_liars = self.nodes.iter().any(|node| node.byzantine);
+        (has_reports || has_liars) && !node.byzantine && self.records_are_released(n).is_err()
     }
 
     /// Checks that honest nodes delete the log records, segments and snapshots that they no longer need.
