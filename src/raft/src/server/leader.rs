@@ -136,6 +136,11 @@ impl Leading<'_> {
             self.append_entry(Payload::Noop, out);
         }
         self.broadcast_append_entries(out);
+        for to in self.followers() {
+            if self.withholds_entries(to) {
+                self.send_empty(to, true, out);
+            }
+        }
         self.append_all(out);
         // Not after a transfer to this server: if all disks are full, the servers would pass leadership around forever.
         if self.server.disk.pressure.is_full() && !handed_over {

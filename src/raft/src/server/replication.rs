@@ -43,8 +43,21 @@ impl Leading<'_> {
         }
     }
 
-    /// Sends `to` one message with the next entries. Returns `false` if they have to be read from disk first.
+    /// Whether `to` is a learner that gets no entries yet, because no entry of this term is committed.
+    ///
+    /// Otherwise, a learner could end up with a later term in its log than all running voters. The learner cannot
+    /// campaign. It would also refuse its vote to a candidate that needs the vote because of an uncommitted promotion.
+    pub(crate) fn withholds_entries(&self, to: NodeId) -> bool {
+        self.server.commit_index < self.leader.term_start
+            && self.server.configuration().get(to).is_some_and(|member| !member.votes())
+    }
+
+    /// Sends `to` one message with the next entries. Returns `false` if the entries are withheld, or have to be read
+    /// from disk first.
     pub(crate) fn send_entries(&mut self, to: NodeId, out: &mut Out) -> bool {
+        if self.withholds_entries(to) {
+            return false;
+        }
         let Server { log, options, .. } = &*self.server;
         let Some(peer) = self.leader.peers.get_mut(&to) else { return false };
         if let Some(records) = log.records_around(peer.next_index) {
@@ -62,6 +75,7 @@ impl Leading<'_> {
     ///
     /// If the read returned no usable entry, it is retried when the follower next responds.
     pub(crate) fn on_records(&mut self, ReadRecords { peer: to, records }: ReadRecords, out: &mut Out) {
+        let is_withheld = self.withholds_entries(to);
         let Server { log, options, .. } = &*self.server;
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
         peer.is_reading = false;
@@ -71,7 +85,7 @@ impl Leading<'_> {
         });
         let entries: Vec<_> = log.pick(peer.next_index, read).take(peer.most_entries(options)).collect();
         let may_send = peer.has_room(options) || matches!(peer.mode, Mode::Probe { waiting: false });
-        if may_send && !entries.is_empty() {
+        if may_send && !is_withheld && !entries.is_empty() {
             probe!("a leader sends entries from its disk");
             self.send_next(to, entries, out);
             self.send_append_entries(to, out);

@@ -1,7 +1,8 @@
 //! Membership changes: §6, Diss. §4.
 
 use consensusctl_core::{
-    Configuration, Index, MembershipError, NodeId, Protocol as _, Reconfiguration as _, RejectReason, Role,
+    Configuration, Index, Input, MembershipError, NodeId, Protocol as _, Reconfiguration as _, RejectReason,
+    Role,
 };
 
 use super::cluster::Cluster;
@@ -94,4 +95,24 @@ fn the_configurations_follow_the_log() {
         edit(&mut configurations);
         assert_eq!([1, 4, 7].map(|index| configurations.at(Index(index)).index.0), expected);
     }
+}
+
+#[test]
+fn a_learner_gets_no_entry_of_a_term_before_a_quorum_has_one() {
+    let mut cluster = Cluster::led(3);
+    cluster.join(4);
+    cluster.change_voters(1, &[1, 2, 3, 4]);
+    cluster.advance(50);
+    let before = cluster.terms(4);
+    cluster.handle(1, Input::TransferLeadership(Some(NodeId(2))));
+    while cluster.role(2) != Role::Leader {
+        assert!(cluster.deliver_if(|_| true));
+    }
+    cluster.block(1, 2);
+    cluster.block(3, 2);
+    cluster.advance(100);
+    assert_eq!((cluster.terms(4), cluster.node(4).status().leader), (before, Some(NodeId(2))));
+    cluster.heal();
+    cluster.advance(100);
+    assert_eq!(cluster.terms(4).last(), Some(&2));
 }

@@ -192,7 +192,7 @@ impl Follower {
             let large = self.unanswered.back().filter(|(_, bytes)| *bytes > SMALL_BYTES);
             let sent = self.position.max(self.matched).max(large.map_or(Index::ZERO, |(end, _)| *end));
             require!(
-                sent >= last || self.is_reading || !self.has_room(step),
+                sent >= last || self.is_reading || self.must_wait(leader) || !self.has_room(step),
                 "entries-move-on",
                 "has room for the entries after {sent}, but does not send them to node {id}"
             );
@@ -239,6 +239,12 @@ impl Follower {
         self.told = self.told.max(append.commit);
         if !append.entries.is_empty() {
             require!(
+                !self.must_wait(leader),
+                "entries-move-on",
+                "sends entries to the learner {} before it has committed an entry of its term",
+                self.id
+            );
+            require!(
                 prev >= self.matched,
                 "matched-is-not-sent-again",
                 "sends node {} the entries after {prev}, although {} is confirmed",
@@ -255,6 +261,12 @@ impl Follower {
             self.unanswered.push_back((self.position, leader.log.bytes(prev, self.position)));
         }
         Ok(())
+    }
+
+    /// Whether the follower is a learner, and the leader has not committed an entry of its own term yet.
+    fn must_wait(&self, leader: &Shadow) -> bool {
+        let is_learner = leader.log.configuration().get(self.id).is_some_and(|member| !member.votes());
+        is_learner && leader.log.term_at(leader.commit) != Some(leader.term)
     }
 
     /// Whether the leader's window certainly has room for another message.
@@ -303,7 +315,7 @@ impl Follower {
             let is_replaced = leader.log.term_at(entry.index) != Some(entry.term);
             probe!("a replaced entry is read back from disk", if is_replaced);
             require!(
-                !is_idle || is_replaced || entry.index != next,
+                !is_idle || self.must_wait(leader) || is_replaced || entry.index != next,
                 "log-reads-serve-the-follower",
                 "has read entry {next} for node {id}, but does not send the entry"
             );
