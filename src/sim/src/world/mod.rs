@@ -154,6 +154,8 @@ pub(crate) struct RunProgress {
     pub(crate) overhead_until_calm: Option<Overhead>,
     /// When the clients stopped.
     pub(crate) quiet: Option<u64>,
+    /// The most slots by which a replica has been behind another since the clients stopped.
+    pub(crate) missed_slots: u64,
     pub(crate) done: bool,
 }
 

@@ -23,6 +23,10 @@ pub(crate) const SERVED_BOUND: u64 = 15_000_000;
 /// How long it may take, in microseconds, until all connected replicas have the same state once the clients stop.
 const CONVERGED_BOUND: u64 = 30_000_000;
 
+/// How long a replica may need for each missed slot if hosts are starved, in microseconds. A run may allow only one
+/// slot in each message, and a starved sender reads one message from its disk each time that it is scheduled.
+const STARVED_SLOT_TIME: u64 = 100_000;
+
 /// How often convergence is checked, in microseconds.
 const CONVERGE_EVERY: u64 = 50_000;
 
@@ -101,6 +105,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
             + self.trickle_time()
     }
 
+    /// How long the replicas may take to reach the same state after the clients have stopped, in microseconds.
+    fn time_to_converge(&self) -> u64 {
+        // One node may have to read two snapshots for all others: the one that is under way, and its last one.
+        let snapshots = 2 * self.nodes.len() as u64 * self.snapshot_time();
+        let slot_time = if self.has_limited_processors() { STARVED_SLOT_TIME } else { 0 };
+        CONVERGED_BOUND + self.trickle_time() + snapshots + self.progress.missed_slots * slot_time
+    }
+
     /// For how long the run's liars can hold timers by trickling bytes, one liar after another, in microseconds.
     fn trickle_time(&self) -> u64 {
         if self.plan.link_forgery.trickle.is_empty() {
@@ -153,9 +165,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         let left_behind = self.left_behind(&able);
         let since = self.now - self.progress.quiet.unwrap_or(self.now);
-        // One node may have to read two snapshots for all others: the one that is under way, and its last one.
-        let is_overdue = since
-            > CONVERGED_BOUND + self.trickle_time() + 2 * self.nodes.len() as u64 * self.snapshot_time();
+        let applied = || states.iter().map(|(_, applied, _)| applied.0);
+        let missed = applied().max().unwrap_or(0) - applied().min().unwrap_or(0);
+        self.progress.missed_slots = self.progress.missed_slots.max(missed);
+        let is_overdue = since > self.time_to_converge();
         if let (Some((_, applied, digest)), None) = (states.first(), &unfinished)
             && are_equal
             && left_behind.is_none()
