@@ -232,7 +232,7 @@ impl Replica {
         let next = snapshot.as_ref().map(|meta| &meta.configuration);
         let next = next.filter(|next| next.index > ctx.configuration.index);
         ctx.successor = next.cloned().map(Arc::new);
-        let checkpoints = Checkpoints::recover(replay.stable, snapshot, replay.checkpoints);
+        let checkpoints = Checkpoints::recover(replay.stable, snapshot, replay.checkpoints, &ctx);
         let first = (View::first_after(ctx.configuration.index.into()), began);
         let views = Views::recover(first, replay.view, replay.view_change, replay.new_view);
         let low_water_mark = checkpoints.low_water_mark();

@@ -62,13 +62,14 @@ impl Checkpoints {
         stable: Stable,
         saved: Option<SnapshotMeta>,
         signed: impl IntoIterator<Item = (Signed<Checkpoint>, Lsn)>,
+        ctx: &ReplicaContext,
     ) -> Self {
         let low_water_mark = stable.sequence();
         let mut checkpoints = Self { stable, saved, ..Self::default() };
         for (checkpoint, lsn) in signed {
             if checkpoint.body.sequence > low_water_mark {
                 checkpoints.signed.insert(checkpoint.body.sequence, (checkpoint, lsn));
-                checkpoints.keep(checkpoint, usize::MAX);
+                checkpoints.keep(checkpoint, ctx);
             }
         }
         checkpoints
@@ -104,10 +105,11 @@ impl Checkpoints {
         self.own.contains_key(&sequence) || self.saved.as_ref().is_some_and(|meta| meta.index.0 == sequence.0)
     }
 
-    fn keep(&mut self, checkpoint: Signed<Checkpoint>, count: usize) {
+    fn keep(&mut self, checkpoint: Signed<Checkpoint>, ctx: &ReplicaContext) {
+        let in_window = ctx.options.window.div_ceil(ctx.options.checkpoint_interval) as usize;
         let of = self.votes.entry(checkpoint.body.replica).or_default();
         of.entry(checkpoint.body.sequence).or_insert(checkpoint);
-        while of.len() > count {
+        while of.len() > in_window + KEPT_PER_REPLICA {
             of.pop_first();
         }
     }
@@ -324,12 +326,10 @@ impl Checkpoints {
         ctx: &ReplicaContext,
     ) -> Option<Stable> {
         let body = checkpoint.body;
-        let interval = ctx.options.checkpoint_interval;
         if body.sequence <= self.low_water_mark() {
             return None;
         }
-        let in_window = ctx.options.window.div_ceil(interval) as usize;
-        self.keep(checkpoint, in_window + KEPT_PER_REPLICA);
+        self.keep(checkpoint, ctx);
         // If it names members that this replica does not know, it first has to learn about them.
         let is_known = body.configuration == ctx.configuration_digest(body.sequence);
         if is_known { Stable::of(&ctx.quorum, self.matching(body)) } else { None }

@@ -59,7 +59,8 @@ fn checkpoints_are_kept_for_a_window_and_resent_only_to_peers_that_lack_them() {
     let mut ctx = context();
     let mut out = Out::default();
     let own = [4, 8].map(|slot| (signers.checkpoint(2, Sequence(slot), DIGEST), Lsn::ZERO));
-    let mut checkpoints = Checkpoints::recover(signers.stable(Sequence(4), DIGEST), Some(snapshot(4)), own);
+    let mut checkpoints =
+        Checkpoints::recover(signers.stable(Sequence(4), DIGEST), Some(snapshot(4)), own, &ctx);
     assert_eq!([4, 8].map(|slot| checkpoints.holds(Sequence(slot))), [true, false]);
     for (stable, messages) in [(0, 2), (4, 1), (8, 0)] {
         checkpoints.help(&Status { stable: Sequence(stable), ..status(1, 8) }, &ctx, &mut out);
@@ -95,7 +96,7 @@ fn one_state_is_saved_at_a_time_and_is_saved_again_after_a_shortage_of_space() {
     let mut out = Out::default();
     ctx.options.snapshot_bytes = 0;
     let mut checkpoints =
-        Checkpoints::recover(Signers::new(4).stable(Sequence(8), DIGEST), Some(snapshot(4)), []);
+        Checkpoints::recover(Signers::new(4).stable(Sequence(8), DIGEST), Some(snapshot(4)), [], &ctx);
     checkpoints.on_computed(Sequence(8), DIGEST, &mut ctx, &mut out);
     for (size, saved, saves) in [(0, 4, true), (0, 4, false), (1, 4, true), (1, 4, false), (1, 8, false)] {
         checkpoints.on_snapshot_size(SnapshotSize(size), Sequence(8), &mut ctx);
