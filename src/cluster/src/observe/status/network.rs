@@ -89,18 +89,17 @@ impl<'a> Network<'a> {
         for (&(from, to), link) in &self.links {
             let has = |at, problem| self.problems.contains(&(at, problem));
             let is_within_group = groups.iter().any(|it| it.contains(&from) && it.contains(&to));
-            let is_saturated = self.is_saturated((from, to));
-            if is_saturated {
+            if self.is_saturated((from, to)) {
                 let saturated = FaultyLink { from, to, symptom: LinkSymptom::Saturated };
                 faulty.entry(FindingKind::SaturatedLink).or_default().push(saturated);
             }
             let symptom = match (self.is_cut((from, to)), self.is_cut((to, from))) {
                 (true, true) if from < to && is_within_group => LinkSymptom::Cut,
                 (true, false) => LinkSymptom::OneWayCut,
-                (false, false) if !is_saturated && has(to, ProblemKind::LossyLink(from)) => {
+                (false, false) if !self.has_full_uplink(from) && has(to, ProblemKind::LossyLink(from)) => {
                     LinkSymptom::Lossy(link.loss_per_mille)
                 }
-                (false, false) if from < to => {
+                (false, false) if from < to && !self.has_full_uplink(from) && !self.has_full_uplink(to) => {
                     let Some(symptom) = self.slowness_of((from, to)) else { continue };
                     symptom
                 }
@@ -114,6 +113,11 @@ impl<'a> Network<'a> {
         }
         findings.extend(self.ids.iter().filter_map(|id| self.clock_of(*id)));
         findings
+    }
+
+    /// Whether a link from `node` is saturated. That explains losses and delays on all links that share its uplink.
+    fn has_full_uplink(&self, node: NodeId) -> bool {
+        self.links.keys().any(|link| link.0 == node && self.is_saturated(*link))
     }
 
     /// The symptom of a link whose delay both ends measure, and which at least one end finds slow.

@@ -481,6 +481,8 @@ fn losses_on_a_full_link_are_reported_as_saturation() {
         let incoming = &mut report(&mut nodes[1]).measurements.links[0];
         incoming.arriving_ms = arriving_ms;
         incoming.loss_per_mille = 890;
+        // The link to node 3 shares the uplink of node 1.
+        report(&mut nodes[2]).measurements.links[0].loss_per_mille = 890;
         let findings = status_of(nodes).findings;
         for candidate in [FindingKind::LossyLink, FindingKind::SaturatedLink] {
             assert_eq!(findings.iter().any(|it| it.kind() == candidate), candidate == kind);
