@@ -110,7 +110,9 @@ impl Congestion {
         distance.saturating_mul(2).clamp(call_timeout / TARGET_DIVISOR, call_timeout / 2)
     }
 
-    /// Halves the window if `latency` indicates a queue, and grows the window otherwise. Distance alone is no queue.
+    /// Halves the window if `latency` indicates a queue, and grows the window otherwise.
+    ///
+    /// A long but steady round trip does not indicate a queue.
     fn adapt_window(&mut self, latency: Duration) {
         let limit = (self.retry / 2).max(self.shortest.unwrap_or_default().saturating_mul(2));
         let window = if latency > limit { self.window / 2 } else { self.window + REQUEST_BYTES / 2 };

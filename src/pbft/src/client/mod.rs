@@ -22,7 +22,8 @@
 //!   waiting. Replies are compared command by command, because replicas may group the results differently.
 //! - The client sends a request to all replicas if it does not know the view yet, and once in a while, so that the
 //!   backups can judge the primary. So does a client that the primary ignores (see `audience`).
-//! - A large request goes only to the primary (unlike TOCS §5.1.5). Its retry waits while a transfer is under way.
+//! - A large request goes only to the primary (unlike TOCS §5.1.5).
+//! - Retries that would congest a narrow link wait while a transfer is under way.
 //! - The client's timer follows the latency, and the bytes that it sends and repeats are limited (see `congestion`).
 //! - Values that the links cannot carry in time wait in the client, and short commands overtake them (see `backlog`).
 //! - If f + 1 replicas contradict an answer, the client sends it to the replicas, which would not learn of it otherwise

@@ -3,8 +3,9 @@
 //! A faulty primary has many ways to be slow that no backup can tell from bad luck. Turns bound the damage of all of
 //! them: each of n replicas is the primary for about one n-th of the time.
 //!
-//! A turn is measured by a clock that runs under load, and runs back without load. So a quiet cluster keeps its
-//! primary. Each replica has a clock of its own. The clocks nearly agree, because they follow the executed commands.
+//! A turn is a budget of time. Load uses the budget up, and idle time refills it, so a quiet cluster keeps its primary.
+//! Each replica counts the used time on a *clock* of its own. The clocks nearly agree, because they follow the executed
+//! commands.
 //!
 //! A view change repeats every slot since the last stable checkpoint, which takes seconds on a narrow link. So an
 //! honest primary first proposes a *closing slot*: a null request, after which every replica takes a checkpoint. The
@@ -20,8 +21,7 @@ use crate::state::context::ReplicaContext;
 /// For how long each executed command lets the clock run. The clock runs all the time at 100 commands per second. Below
 /// half of that rate, the clock runs back more than it advances.
 const LOAD_PER_COMMAND: Duration = Duration::from_millis(10);
-/// The same time on the primary's own clock. Near the load at which a clock stands still, small differences add up. The
-/// margin keeps the primary's clock ahead, so that an honest primary never overstays.
+/// [`LOAD_PER_COMMAND`] for the primary. It is higher, so that an honest primary sees its turn end before others do.
 const PRIMARY_LOAD_PER_COMMAND: Duration = Duration::from_millis(12);
 /// For how long after a burst of commands the clock runs at most.
 const MAX_LOAD_AHEAD: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ const EARLIEST_END_PERCENT: u32 = 60;
 const EXPECTED_END_PERCENT: u32 = 40;
 /// How long the backups wait for a resignation after the end of a turn, in request timeouts.
 const GRACE_TIMEOUTS: u32 = 2;
-/// A turn has failed if the turn before executed this many times as many commands. Equal hosts differ by less.
+/// A turn has failed if it executes fewer commands than the previous turn divided by this number.
 const MAX_SHORTFALL: u32 = 3;
 
 /// How much of its turn the current primary has used.
@@ -54,7 +54,7 @@ pub(crate) struct Turn {
     used: Duration,
     /// For how much longer the executed commands let the clock run.
     load_ahead: Duration,
-    /// When the load last exceeded the rate at which the clock runs all the time, or last ended a turn.
+    /// When the load was last heavy: above 100 commands per second, or enough to fill half a turn.
     heavy_load: Option<Time>,
     /// How many commands have been executed in this turn, since the clock last stood at zero.
     commands: u32,
@@ -64,7 +64,7 @@ pub(crate) struct Turn {
     closing_slot: Option<Sequence>,
     /// How many closing slots of this turn have been executed.
     closings: u32,
-    /// When the planned view change began that is under way.
+    /// When the current planned view change began.
     handover: Option<Time>,
     /// The number of views that planned view changes have ended.
     planned_views: u64,
@@ -173,8 +173,8 @@ impl Turn {
 
     /// Whether an honest primary would have resigned by now.
     ///
-    /// A second closing slot counts too. With a checkpoint after each slot, no state would last long enough for a
-    /// lagging replica to ask for it.
+    /// A second closing slot is also overstaying. Otherwise, a primary could force checkpoints faster than a lagging
+    /// replica can ask for them.
     pub(crate) fn is_overstayed(&self, timeout: Duration, ctx: &ReplicaContext) -> bool {
         self.closings > 1 || length(ctx).is_some_and(|length| self.used >= length + timeout * GRACE_TIMEOUTS)
     }
@@ -201,7 +201,7 @@ impl Turn {
         }
     }
 
-    /// When the planned view change began that is under way.
+    /// When the current planned view change began.
     pub(crate) fn handover(&self) -> Option<Time> {
         self.handover
     }
