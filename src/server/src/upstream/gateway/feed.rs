@@ -30,6 +30,9 @@ const MAX_UNCONFIRMED: usize = 256;
 /// How long to wait before the cluster is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// How often a refused read of past changes is repeated. A login hashes a password, which is slow on a busy machine.
+const LOGIN_RETRIES: u32 = 50;
+
 /// The cluster's changes, as a gateway receives them. Clones share the feed.
 #[derive(Clone, Debug)]
 pub(crate) struct Feed {
@@ -152,6 +155,7 @@ async fn read_past(client: &Client, keys: &KeyRange, from: i64, until: i64) -> R
     let mut watch = client.watch(keys, from);
     let mut past = Changes { through: from - 1, changes: Vec::new() };
     let mut bytes = 0;
+    let mut retries = 0;
     while past.through < until && bytes < WATCH_RESPONSE_BYTES {
         match watch.next().await {
             Ok(Changes { through, changes }) => {
@@ -161,6 +165,13 @@ async fn read_past(client: &Client, keys: &KeyRange, from: i64, until: i64) -> R
             }
             // The next read ends for the same reason.
             Err(_) if past.through >= from => break,
+            // The gateway's own login may be outdated, for example because auth has just been enabled.
+            Err(WatchEnd::Refused(_)) if retries < LOGIN_RETRIES => {
+                retries += 1;
+                client.check_login();
+                sleep(RETRY_PAUSE).await;
+                watch = client.watch(keys, from);
+            }
             Err(end) => return Err(end),
         }
     }
