@@ -1,10 +1,9 @@
 //! [`Congestion`]: keeps a client from adding to an overload.
 //!
 //! A retry goes to all replicas, which relay it to the primary. If requests are late because the cluster is busy,
-//! retries make the cluster busier. So the retry timer follows the latency, retries have a budget, and commands wait in
-//! the client instead of at the primary, where backups would take their delay for a fault. None of this lets a faulty
-//! primary stay much longer: the timer of small requests follows only requests that the backups have timed, and the
-//! oldest request is exempt from the budget.
+//! retries make the cluster busier. So the retry timer follows the latency, and retries have a budget. Neither rule lets
+//! a faulty primary stay much longer: the timer of small requests follows only requests that the backups have timed, and
+//! the oldest request is exempt from the budget.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,6 +11,7 @@ use std::time::Duration;
 use consensusctl_core::transport::TRANSFER_PATIENCE;
 use consensusctl_core::{Backoff, Time};
 
+use super::window::Targets;
 use crate::message::REQUEST_BYTES;
 
 /// The longest retry interval of a request, as a multiple of the shortest.
@@ -20,16 +20,13 @@ const MAX_RETRY_FACTOR: u32 = 8;
 /// The number of recent request latencies that are kept. The retry timeout is derived from their median.
 const LATENCY_SAMPLES: usize = 5;
 
-/// The upper limit of the congestion window: the bytes of requests that may be unanswered at once.
-const MAX_WINDOW: usize = 16 * REQUEST_BYTES;
-
 /// The budget for the retries of one interval while the links report slow transfers, in bytes.
 const CONGESTED_RETRY_BYTES: usize = 2048;
 
 /// Bulk commands should be answered within this fraction of a call's timeout, because other calls wait behind them.
 const TARGET_DIVISOR: u32 = 8;
 
-/// A client's congestion control: adapts the retry timeout and the bytes in flight to the measured latency.
+/// A client's congestion control: adapts the retries and the targets of its window to the measured latency.
 #[derive(Debug)]
 pub(super) struct Congestion {
     /// The minimum time before the client resends a request.
@@ -38,11 +35,10 @@ pub(super) struct Congestion {
     latencies: VecDeque<Duration>,
     /// The shortest latency of a small request, which shows the distance between the hosts.
     shortest: Option<Duration>,
+    /// The shortest latency of a large request, which also includes the time for the transfer.
+    shortest_large: Option<Duration>,
     /// The latency of recent large requests, for each KiB. The value rises at once, and falls in steps.
     time_per_kib: Option<Duration>,
-    /// The limit for the outstanding requests, in bytes. While the limit is reached, no other request is sent.
-    window: usize,
-    outstanding: usize,
     /// The state of the rate limit for retries: when its current interval began, and how many bytes were resent since.
     retried: (Time, usize),
 }
@@ -54,9 +50,8 @@ impl Congestion {
             retry,
             latencies,
             shortest: None,
+            shortest_large: None,
             time_per_kib: None,
-            window: 4 * REQUEST_BYTES,
-            outstanding: 0,
             retried: (Time::ZERO, 0),
         }
     }
@@ -65,24 +60,10 @@ impl Congestion {
         self.retry
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.outstanding < self.window
-    }
-
-    pub(super) fn on_sent(&mut self, bytes: usize) {
-        self.outstanding += bytes;
-    }
-
-    /// Records that a request of size `bytes` has ended.
-    pub(super) fn on_ended(&mut self, bytes: usize) {
-        self.outstanding -= bytes;
-    }
-
     /// Records the latency of a small request that was first sent to all replicas, and was answered in the same view.
     pub(super) fn on_small_latency(&mut self, latency: Duration) {
         self.latencies.pop_front();
         self.latencies.push_back(latency);
-        self.adapt_window(latency);
         self.shortest = Some(self.shortest.map_or(latency, |shortest| shortest.min(latency)));
     }
 
@@ -90,7 +71,7 @@ impl Congestion {
     pub(super) fn on_large_latency(&mut self, bytes: usize, latency: Duration) {
         let earlier = self.time_per_kib.unwrap_or_default();
         self.time_per_kib = Some((latency / kibibytes(bytes)).max(earlier / 2));
-        self.adapt_window(latency);
+        self.shortest_large = Some(self.shortest_large.map_or(latency, |shortest| shortest.min(latency)));
     }
 
     /// Discards the latency of large requests, because the cluster has fallen silent.
@@ -104,19 +85,19 @@ impl Congestion {
         Some(expected.saturating_mul(2).min(TRANSFER_PATIENCE.first))
     }
 
-    /// The latency above which bulk commands should wait in the client. Distance alone is no reason to wait.
-    pub(super) fn target_latency(&self, call_timeout: Duration) -> Duration {
-        let distance = self.shortest.unwrap_or_default();
-        distance.saturating_mul(2).clamp(call_timeout / TARGET_DIVISOR, call_timeout / 2)
-    }
-
-    /// Halves the window if `latency` indicates a queue, and grows the window otherwise.
+    /// The latencies above which bulk commands should wait in the client. Distance alone is no reason to wait.
     ///
-    /// A long but steady round trip does not indicate a queue.
-    fn adapt_window(&mut self, latency: Duration) {
-        let limit = (self.retry / 2).max(self.shortest.unwrap_or_default().saturating_mul(2));
-        let window = if latency > limit { self.window / 2 } else { self.window + REQUEST_BYTES / 2 };
-        self.window = window.clamp(REQUEST_BYTES, MAX_WINDOW);
+    /// Requests get smaller only if the links `may_be_congested`. That would not help against slow disks or processors.
+    pub(super) fn targets(&self, call_timeout: Duration, may_be_congested: bool) -> Targets {
+        let distance = self.shortest.unwrap_or_default().saturating_mul(2);
+        let overload = if may_be_congested {
+            distance.clamp(call_timeout / TARGET_DIVISOR, call_timeout / 2)
+        } else {
+            call_timeout
+        };
+        let without_queue = self.shortest.or(self.shortest_large).unwrap_or_default();
+        let queueing = without_queue.saturating_mul(2).max(self.retry / 2);
+        Targets { queueing: queueing.min(overload), overload }
     }
 
     /// How long to wait for a request that was already sent again `retries` times.
@@ -158,23 +139,28 @@ mod tests {
     const RETRY: Duration = Duration::from_millis(100);
 
     #[test]
-    fn the_window_halves_after_a_slow_answer_and_grows_after_a_fast_one_within_limits() {
-        let mut congestion = Congestion::new(RETRY);
-        for (latency, answers, requests) in
-            [(RETRY, 1, 2), (RETRY, 5, 1), (RETRY / 2, 4, 3), (RETRY / 4, 40, 16)]
-        {
-            (0..answers).for_each(|_| congestion.on_large_latency(REQUEST_BYTES, latency));
-            assert_eq!(congestion.window, requests * REQUEST_BYTES, "{answers} answers after {latency:?}");
+    fn the_targets_allow_for_distance_but_leave_half_of_a_calls_time() {
+        for (shortest_ms, may_be_congested, targets_ms) in [
+            (1, true, [50, 1000]),
+            (1, false, [50, 8000]),
+            (200, true, [400, 1000]),
+            (700, true, [1400, 1400]),
+            (3000, true, [4000, 4000]),
+        ] {
+            let mut congestion = Congestion::new(RETRY);
+            congestion.on_small_latency(Duration::from_millis(shortest_ms));
+            congestion.on_small_latency(Duration::from_secs(5));
+            let targets = congestion.targets(Duration::from_secs(8), may_be_congested);
+            assert_eq!([targets.queueing, targets.overload], targets_ms.map(Duration::from_millis));
         }
     }
 
     #[test]
-    fn distance_alone_does_not_shrink_the_window() {
+    fn a_client_that_sends_only_large_requests_does_not_take_distance_for_a_queue() {
         let mut congestion = Congestion::new(RETRY);
-        (0..40).for_each(|_| congestion.on_small_latency(2 * RETRY));
-        assert_eq!(congestion.window, MAX_WINDOW);
-        congestion.on_small_latency(5 * RETRY);
-        assert_eq!(congestion.window, MAX_WINDOW / 2);
+        congestion.on_large_latency(REQUEST_BYTES, 2 * RETRY);
+        congestion.on_large_latency(REQUEST_BYTES, 9 * RETRY);
+        assert_eq!(congestion.targets(Duration::from_secs(8), true).queueing, 4 * RETRY);
     }
 
     #[test]

@@ -24,19 +24,19 @@
 //!   backups can judge the primary. So does a client that the primary ignores (see `audience`).
 //! - A large request goes only to the primary (unlike TOCS §5.1.5).
 //! - Retries that would congest a narrow link wait while a transfer is under way.
-//! - The client's timer follows the latency, and the bytes that it sends and repeats are limited (see `congestion`).
-//! - Values that the links cannot carry in time wait in the client, and short commands overtake them (see `backlog`).
+//! - The client's timer follows the latency, and the bytes that it repeats are limited (see `congestion`).
+//! - Values that the cluster cannot order in time wait in the client, and short commands overtake them (see `window`).
 //! - If f + 1 replicas contradict an answer, the client sends it to the replicas, which would not learn of it otherwise
 //!   (see `observers::dispute`).
 //! - The client orders reads like writes (unlike §5.1.3). Optimised reads need a larger quorum, which a Byzantine
 //!   primary could block forever. A replica's own callers do not need the client for their reads (see `state::reads`).
 
 mod audience;
-mod backlog;
 mod congestion;
 mod queue;
 mod state;
 mod votes;
+mod window;
 
 pub use state::Client;
 

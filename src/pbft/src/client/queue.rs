@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Proposal, RejectReason, Time};
 
-use super::backlog::bulk_bytes;
+use super::window::bulk_bytes;
 use crate::message::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
 use crate::options::Options;
 

@@ -13,10 +13,10 @@ use consensusctl_core::{
 };
 
 use super::audience::Audience;
-use super::backlog::{Backlog, Share, bulk_bytes};
 use super::congestion::Congestion;
 use super::queue::Queue;
 use super::votes::{ReportedViews, Votes};
+use super::window::{Share, Window, bulk_bytes};
 use crate::check::Checker;
 use crate::message::{
     ConfigurationCertificate, FetchMembers, Message, REQUEST_SPAN, Reply, Request, Signed, View,
@@ -27,7 +27,7 @@ use crate::proof::{ConfigurationChain, Signer, VerifiedConfiguration, digest_of}
 /// How often in each retry interval the client checks whether the transfer that holds a retry has ended.
 const HOLD_CHECKS: u32 = 4;
 
-/// The depth in the [`Backlog`] above which a request is heavy, in bytes. Copies of less hardly burden a narrow link.
+/// The depth in the [`Window`] above which a request is heavy, in bytes. Copies of less hardly burden a narrow link.
 const HEAVY_DEPTH: usize = 4096;
 
 /// The minimum time between two reports to the cluster that a given replica has sent a wrong reply.
@@ -53,7 +53,7 @@ pub struct Client {
     signer: Signer,
     checker: Checker,
     congestion: Congestion,
-    backlog: Backlog,
+    window: Window,
     request_timeout: Duration,
     pub(crate) overtime: Overtime,
     /// The commands that have not been sent yet.
@@ -164,7 +164,7 @@ impl Client {
             signer,
             checker,
             congestion: Congestion::new(retry),
-            backlog: Backlog::new(),
+            window: Window::new(),
             request_timeout,
             overtime: Overtime::default(),
             queue: Queue::default(),
@@ -324,19 +324,17 @@ impl Client {
 
     /// Sends the queued commands, packed into as few requests as possible.
     ///
-    /// Commands stay queued while the congestion window is full. A command also stays queued if its counter is
-    /// [`REQUEST_SPAN`] or more above that of the oldest unanswered command. Bulk commands also need room in the
-    /// [`Backlog`].
+    /// A command stays queued if its counter is [`REQUEST_SPAN`] or more above that of the oldest unanswered command.
+    /// Bulk commands also need room in the [`Window`].
     fn send_queued(&mut self, now: Time, out: &mut ClientOut) {
         if self.asked_members.is_none() && self.queue.has_any() {
             self.ask_for_members(now, out);
         }
         let overtime = if self.is_congested(now) { self.request_timeout } else { Duration::ZERO };
-        let needed_deadline =
-            Time::from_origin((now + self.backlog.allowance()).since(Time::ZERO + overtime));
-        while self.congestion.has_room() {
+        let needed_deadline = Time::from_origin((now + self.window.allowance()).since(Time::ZERO + overtime));
+        loop {
             let oldest = self.commands.keys().next().copied();
-            let taken = self.queue.take(now, oldest, self.backlog.room(), needed_deadline);
+            let taken = self.queue.take(now, oldest, self.window.room(), needed_deadline);
             let Some(first) = taken.first() else { return };
             let commands = taken.iter().map(|(_, proposal)| (proposal.id.counter, proposal.command.clone()));
             let body = Request {
@@ -416,8 +414,7 @@ impl Client {
             self.commands.insert(counter, command);
         }
         let bytes = taken.iter().map(|(_, proposal)| proposal.command.len()).sum();
-        self.congestion.on_sent(bytes);
-        let share = self.backlog.on_sent(taken.iter().map(|(_, proposal)| bulk_bytes(proposal)).sum());
+        let share = self.window.on_sent(taken.iter().map(|(_, proposal)| bulk_bytes(proposal)).sum());
         let retry_at = now + self.congestion.timer(0);
         let timed_in = self.confirmed_view().filter(|_| !is_private || request.is_large());
         self.retries.insert((retry_at, number));
@@ -538,9 +535,9 @@ impl Client {
     /// measurement. If the backups lack the request, half of a call's time is left for replacing the primary.
     fn allowance_for_size(&self, sent: &SentRequest) -> Duration {
         if !sent.request.is_large() {
-            let target = self.congestion.target_latency(self.request_timeout);
+            let target = self.congestion.targets(self.request_timeout, true).overload;
             let longest = target.saturating_mul(2).min(self.request_timeout / 2);
-            return self.backlog.allowance().min(longest);
+            return self.window.allowance().min(longest);
         }
         let assumed = sent.request.narrow_transfer_time(self.members.quorum.n());
         match self.congestion.large_timer(sent.bytes) {
@@ -593,22 +590,19 @@ impl Client {
             && let Some(sent) = self.requests.remove(&command.request)
         {
             self.retries.remove(&(sent.retry_at, command.request));
-            self.congestion.on_ended(sent.bytes);
-            // Smaller batches would not help against slow disks or processors.
-            let target = if self.may_be_congested(now) {
-                self.congestion.target_latency(self.request_timeout)
-            } else {
-                self.request_timeout
-            };
+            let targets = self.congestion.targets(self.request_timeout, self.may_be_congested(now));
             let waited = now.since(sent.sent_at);
             match ending {
-                Ending::Answered => self.backlog.on_ended(sent.share, waited, target),
-                Ending::TimedOut => self.backlog.on_timed_out(sent.share, waited, target),
-            }
-            match ending {
-                Ending::Answered => self.learn_from_answer(now, &sent),
-                Ending::TimedOut if sent.is_heavy() => self.learn_from_heavy_timeout(now, &sent),
-                Ending::TimedOut => {}
+                Ending::Answered => {
+                    self.window.on_answered(sent.share, waited, targets);
+                    self.learn_from_answer(now, &sent);
+                }
+                Ending::TimedOut => {
+                    self.window.on_timed_out(sent.share, waited, targets);
+                    if sent.is_heavy() {
+                        self.learn_from_heavy_timeout(now, &sent);
+                    }
+                }
             }
         }
         Some(command)

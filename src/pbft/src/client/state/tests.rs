@@ -72,11 +72,12 @@ impl Harness {
         }
     }
 
-    /// A client that has measured fast links, so that only the congestion window holds commands back.
+    /// A client that has measured fast links, so that its window has room for four full requests.
     fn with_fast_links() -> Self {
         let mut harness = Self::new(4);
-        let share = harness.client.backlog.on_sent(4 * REQUEST_BYTES);
-        harness.client.backlog.on_ended(share, Duration::ZERO, RETRY);
+        let share = harness.client.window.on_sent(REQUEST_BYTES);
+        let targets = harness.client.congestion.targets(TIMEOUT, true);
+        harness.client.window.on_answered(share, Duration::ZERO, targets);
         harness
     }
 
