@@ -34,7 +34,7 @@ impl Replica {
         self.count_room(excused);
         // A primary's own pauses use up its turn, so that its clock is not behind the clocks of the backups.
         let of_turn = if self.is_primary() { length } else { length.saturating_sub(lateness) };
-        self.turn.pass(of_turn, self.commands_awaiting_primary(), &self.ctx);
+        self.turn.pass(of_turn, self.commands_awaiting_primary(), self.is_primary(), &self.ctx);
     }
 
     /// How many commands wait for the primary. A backup counts none while the wait may have a local cause.

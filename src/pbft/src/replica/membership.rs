@@ -69,7 +69,7 @@ impl Replica {
         let new: Vec<NodeId> = self.ctx.others().filter(is_new).collect();
         self.peers.reconfigure(&new, &self.ctx);
         self.pace.on_left(&self.ctx);
-        self.turn.begin(&self.ctx);
+        self.turn.begin();
         self.ctx.patience.on_view_left();
         self.detector.reconfigure(after);
         self.reads.reconfigure(self.ctx.now);

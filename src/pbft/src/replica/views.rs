@@ -131,7 +131,7 @@ impl Replica {
         self.become_stable(plan.stable.clone(), out);
         let at = self.position();
         self.ordering.begin_view(plan.last().max(at.low_water_mark));
-        self.turn.begin(&self.ctx);
+        self.turn.begin();
         self.pool.restart(self.ctx.now);
         if self.is_primary() {
             self.suspicions.on_became_primary(&self.ctx);

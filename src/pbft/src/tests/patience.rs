@@ -227,6 +227,54 @@ fn a_turn_ends_as_planned_under_a_load_that_hardly_moves_the_clocks_of_the_backu
     }
 }
 
+/// Sends `commands` commands to all replicas every `pause_ms`, for `seconds`. Each slot stays open until the next one.
+fn load_with_open_slots(cluster: &mut Cluster, commands: u64, pause_ms: u64, seconds: u64) {
+    for _ in 0..seconds * 1000 / pause_ms {
+        let first = cluster.executed(4).len() as u64 + 1;
+        cluster.hold("Commit");
+        cluster.send_to_all(&cluster.signers.request(first..=first + commands - 1));
+        cluster.advance(pause_ms);
+        cluster.stop_holding_and_deliver();
+        cluster.settle();
+    }
+}
+
+/// Primaries count more load than backups, so the replicas disagree about loads near the thresholds.
+#[test]
+fn no_honest_primary_is_accused_after_a_load_that_only_primaries_find_heavy() {
+    for (burst, pause_ms, seconds) in [(1, 215, 25), (90, 400, 8)] {
+        let mut cluster = Cluster::with_options(4, |options| *options = crate::Options::default());
+        cluster.send_to_all(&cluster.signers.request(1..=burst));
+        cluster.advance(200);
+        cluster.handle(1, Input::TransferLeadership(None));
+        cluster.advance(200);
+        load_with_open_slots(&mut cluster, 10, pause_ms, seconds);
+        assert!(cluster.view(4) > 1, "a turn has ended");
+        assert!((1..=4).all(|id| !cluster.node(id).traced("overstayed")), "a burst of {burst}");
+    }
+}
+
+#[test]
+fn turns_end_when_the_load_becomes_light_although_requests_always_wait() {
+    let mut cluster = Cluster::with_options(4, |options| *options = crate::Options::default());
+    load(&mut cluster, 40, 1);
+    load_with_open_slots(&mut cluster, 8, 200, 18);
+    let view = cluster.view(4);
+    load_with_open_slots(&mut cluster, 8, 200, 12);
+    assert_eq!(cluster.view(4), view);
+}
+
+#[test]
+fn a_slow_primary_cannot_keep_its_role_by_following_a_weak_one() {
+    let mut cluster = Cluster::new(4);
+    cluster.overstay(3);
+    load(&mut cluster, 100, 5);
+    assert_eq!(cluster.view(4), 1);
+    load_with_open_slots(&mut cluster, 1, 200, 13);
+    assert!(cluster.node(4).traced("overstayed"));
+    assert_eq!(cluster.view(4), 3);
+}
+
 #[test]
 fn at_most_f_replicas_pass_their_turns_after_a_failure() {
     for (failed, expected) in [(&[1][..], &[1, 2, 3, 5, 6][..]), (&[1, 2], &[1, 2, 3, 5, 6, 7])] {

@@ -1,11 +1,12 @@
 //! [`Turn`]: under load, the replicas take turns as primary (Aardvark, NSDI'09 §4.3).
 //!
 //! A faulty primary has many ways to be slow that no backup can tell from bad luck. Turns bound the damage of all of
-//! them: each of n replicas is the primary for about one n-th of the time.
+//! them: each of n replicas is the primary for about one n-th of the time. If weak hosts [pass](super::Passes) their
+//! turns, a replica's share can grow to one (n − f)-th.
 //!
 //! A turn is a budget of time. Load uses the budget up, and idle time refills it, so a quiet cluster keeps its primary.
 //! Each replica counts the used time on a *clock* of its own. The clocks nearly agree, because they follow the executed
-//! commands.
+//! commands. A primary counts each command as more load than a backup does, so an honest primary's clock is ahead.
 //!
 //! A view change repeats every slot since the last stable checkpoint, which takes seconds on a narrow link. So an
 //! honest primary first proposes a *closing slot*: a null request, after which every replica takes a checkpoint. The
@@ -25,9 +26,9 @@ const LOAD_PER_COMMAND: Duration = Duration::from_millis(10);
 const PRIMARY_LOAD_PER_COMMAND: Duration = Duration::from_millis(12);
 /// For how long after a burst of commands the clock runs at most.
 const MAX_LOAD_AHEAD: Duration = Duration::from_secs(1);
-/// For how many turns after a heavy load any waiting request lets the clock run. Otherwise, a primary could stop its
-/// clock by being very slow.
-const HEAVY_LOAD_TURNS: u32 = 2;
+/// A cluster counts as busy for f + `BUSY_EXTRA_TURNS` turns after a heavy load. That is enough for the turn of a weak
+/// host, and for f faulty primaries that overstay after that host.
+const BUSY_EXTRA_TURNS: u32 = 2;
 
 /// The number of waiting commands that counts as load in a cluster that has not been fast recently.
 const BACKLOG_COMMANDS: usize = 32;
@@ -48,14 +49,46 @@ const GRACE_TIMEOUTS: u32 = 2;
 /// A turn has failed if it executes fewer commands than the previous turn divided by this number.
 const MAX_SHORTFALL: u32 = 3;
 
+/// Detects heavy load: a leaky bucket, which overflows if the load is enough for turns. Views do not affect the bucket.
+#[derive(Debug, Default)]
+struct LoadMeter {
+    level: Duration,
+    last_overflow: Option<Time>,
+}
+
+impl LoadMeter {
+    fn fill(&mut self, load: Duration, now: Time) {
+        self.level += load;
+        if self.level > MAX_LOAD_AHEAD {
+            self.level = MAX_LOAD_AHEAD;
+            self.last_overflow = Some(now);
+        }
+    }
+
+    /// Lets `time` pass. A turn's clock advances on balance if load fills more than half of the time.
+    fn drain(&mut self, time: Duration) {
+        self.level = self.level.saturating_sub(time / 2);
+    }
+
+    /// Whether the load has been heavy recently.
+    fn is_busy(&self, ctx: &ReplicaContext) -> bool {
+        let turns = ctx.quorum.f() as u32 + BUSY_EXTRA_TURNS;
+        let is_recent = |at| length(ctx).is_some_and(|length| ctx.now.since(at) / turns < length);
+        self.last_overflow.is_some_and(is_recent)
+    }
+}
+
 /// How much of its turn the current primary has used.
 #[derive(Debug, Default)]
 pub(crate) struct Turn {
     used: Duration,
     /// For how much longer the executed commands let the clock run.
     load_ahead: Duration,
-    /// When the load was last heavy: above 100 commands per second, or enough to fill half a turn.
-    heavy_load: Option<Time>,
+    /// The load as a backup counts it.
+    backup_meter: LoadMeter,
+    /// The load as a primary counts it. Both meters run in both roles, so that a new primary finds the cluster busy
+    /// whenever its backups do.
+    primary_meter: LoadMeter,
     /// How many commands have been executed in this turn, since the clock last stood at zero.
     commands: u32,
     /// How many commands were executed in the turn before.
@@ -79,12 +112,7 @@ fn length(ctx: &ReplicaContext) -> Option<Duration> {
 /// The clock.
 impl Turn {
     /// Starts the turn of a new primary.
-    pub(crate) fn begin(&mut self, ctx: &ReplicaContext) {
-        // A slow successor of a busy primary must not keep its role by lowering the load.
-        let load = PRIMARY_LOAD_PER_COMMAND * self.commands;
-        if length(ctx).is_some_and(|length| load >= length / 2) {
-            self.heavy_load = Some(ctx.now);
-        }
+    pub(crate) fn begin(&mut self) {
         self.used = Duration::ZERO;
         self.previous_commands = std::mem::take(&mut self.commands);
         self.closing_slot = None;
@@ -96,21 +124,24 @@ impl Turn {
     pub(crate) fn on_executed(&mut self, commands: usize, is_primary: bool, now: Time) {
         self.commands = self.commands.saturating_add(commands as u32);
         let per_command = if is_primary { PRIMARY_LOAD_PER_COMMAND } else { LOAD_PER_COMMAND };
-        self.load_ahead += per_command * commands as u32;
-        if self.load_ahead > MAX_LOAD_AHEAD {
-            self.load_ahead = MAX_LOAD_AHEAD;
-            self.heavy_load = Some(now);
-        }
+        self.load_ahead = (self.load_ahead + per_command * commands as u32).min(MAX_LOAD_AHEAD);
+        self.backup_meter.fill(LOAD_PER_COMMAND * commands as u32, now);
+        self.primary_meter.fill(PRIMARY_LOAD_PER_COMMAND * commands as u32, now);
     }
 
     /// Lets `time` pass, during which `waiting` commands have waited at this replica.
-    pub(crate) fn pass(&mut self, time: Duration, waiting: usize, ctx: &ReplicaContext) {
+    ///
+    /// In a busy cluster, any waiting command lets the clock run. Otherwise, a primary could stop its clock by being
+    /// very slow.
+    pub(crate) fn pass(&mut self, time: Duration, waiting: usize, is_primary: bool, ctx: &ReplicaContext) {
+        self.backup_meter.drain(time);
+        self.primary_meter.drain(time);
         let loaded = time.min(self.load_ahead);
         let rest = time.saturating_sub(loaded);
         self.load_ahead = self.load_ahead.saturating_sub(loaded);
         self.used += loaded;
-        let is_recent = |at| length(ctx).is_some_and(|length| ctx.now.since(at) / HEAVY_LOAD_TURNS < length);
-        if waiting > 0 && self.heavy_load.is_some_and(is_recent) {
+        let meter = if is_primary { &self.primary_meter } else { &self.backup_meter };
+        if waiting > 0 && meter.is_busy(ctx) {
             self.used += rest;
         } else if waiting >= BACKLOG_COMMANDS {
             self.used += rest / BACKLOG_SLOWDOWN;
