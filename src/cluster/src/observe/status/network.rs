@@ -96,10 +96,14 @@ impl<'a> Network<'a> {
             let symptom = match (self.is_cut((from, to)), self.is_cut((to, from))) {
                 (true, true) if from < to && is_within_group => LinkSymptom::Cut,
                 (true, false) => LinkSymptom::OneWayCut,
-                (false, false) if !self.has_full_uplink(from) && has(to, ProblemKind::LossyLink(from)) => {
+                (false, false)
+                    if !self.is_overloaded((from, to)) && has(to, ProblemKind::LossyLink(from)) =>
+                {
                     LinkSymptom::Lossy(link.loss_per_mille)
                 }
-                (false, false) if from < to && !self.has_full_uplink(from) && !self.has_full_uplink(to) => {
+                (false, false)
+                    if from < to && !self.is_overloaded((from, to)) && !self.is_overloaded((to, from)) =>
+                {
                     let Some(symptom) = self.slowness_of((from, to)) else { continue };
                     symptom
                 }
@@ -115,9 +119,19 @@ impl<'a> Network<'a> {
         findings
     }
 
-    /// Whether a link from `node` is saturated. That explains losses and delays on all links that share its uplink.
+    /// Whether load explains the losses and delays on a link: the link is saturated, or so is its sender's uplink.
+    fn is_overloaded(&self, (from, to): Link) -> bool {
+        self.is_saturated((from, to)) || self.has_full_uplink(from)
+    }
+
+    /// Whether `node` reports a saturated link, or most of its receivers report an overflow.
+    ///
+    /// Fewer receivers are not enough, because liars could then hide the faults of all links between the other nodes.
     fn has_full_uplink(&self, node: NodeId) -> bool {
-        self.links.keys().any(|link| link.0 == node && self.is_saturated(*link))
+        let heard = self.links.iter().filter(|(_, report)| report.is_heard());
+        let mut own_reports = heard.clone().filter(|((_, observer), _)| *observer == node);
+        let overflows = heard.filter(|((sender, _), report)| *sender == node && report.overflows());
+        own_reports.any(|(_, report)| report.is_saturated()) || 2 * overflows.count() >= self.ids.len()
     }
 
     /// The symptom of a link whose delay both ends measure, and which at least one end finds slow.

@@ -481,13 +481,27 @@ fn losses_on_a_full_link_are_reported_as_saturation() {
         let incoming = &mut report(&mut nodes[1]).measurements.links[0];
         incoming.arriving_ms = arriving_ms;
         incoming.loss_per_mille = 890;
-        // The link to node 3 shares the uplink of node 1.
-        report(&mut nodes[2]).measurements.links[0].loss_per_mille = 890;
+        // The links to nodes 3 and 4 share the uplink of node 1.
+        let sharing = &mut report(&mut nodes[2]).measurements.links[0];
+        sharing.arriving_ms = arriving_ms;
+        sharing.loss_per_mille = 890;
+        report(&mut nodes[3]).measurements.links[0].loss_per_mille = 890;
         let findings = status_of(nodes).findings;
         for candidate in [FindingKind::LossyLink, FindingKind::SaturatedLink] {
             assert_eq!(findings.iter().any(|it| it.kind() == candidate), candidate == kind);
         }
     }
+}
+
+#[test]
+fn one_receiver_cannot_hide_the_losses_between_other_nodes() {
+    let mut nodes = linked(|_, _| 1);
+    for claimed in &mut report(&mut nodes[1]).measurements.links {
+        claimed.arriving_ms = 9000;
+        claimed.loss_per_mille = 890;
+    }
+    report(&mut nodes[2]).measurements.links[0].loss_per_mille = 890;
+    assert!(status_of(nodes).findings.iter().any(|it| it.kind() == FindingKind::LossyLink));
 }
 
 #[test]
