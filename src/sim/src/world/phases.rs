@@ -167,7 +167,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let since = self.now - self.progress.quiet.unwrap_or(self.now);
         let applied = || states.iter().map(|(_, applied, _)| applied.0);
         let missed = applied().max().unwrap_or(0) - applied().min().unwrap_or(0);
-        self.progress.missed_slots = self.progress.missed_slots.max(missed);
+        // If the others moved on for ever, a stuck replica would otherwise never be overdue.
+        if since <= CONVERGED_BOUND {
+            self.progress.missed_slots = self.progress.missed_slots.max(missed);
+        }
         let is_overdue = since > self.time_to_converge();
         if let (Some((_, applied, digest)), None) = (states.first(), &unfinished)
             && are_equal
