@@ -154,7 +154,7 @@ pub(crate) struct RunProgress {
     pub(crate) overhead_until_calm: Option<Overhead>,
     /// When the clients stopped.
     pub(crate) quiet: Option<u64>,
-    /// The most slots by which a replica has been behind another since the clients stopped.
+    /// The most slots by which a replica has been behind another in the first 30 s after the clients stopped.
     pub(crate) missed_slots: u64,
     pub(crate) done: bool,
 }
