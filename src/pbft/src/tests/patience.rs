@@ -232,7 +232,7 @@ fn load_with_open_slots(cluster: &mut Cluster, commands: u64, pause_ms: u64, sec
     for _ in 0..seconds * 1000 / pause_ms {
         let first = cluster.executed(4).len() as u64 + 1;
         cluster.hold("Commit");
-        cluster.send_to_all(&cluster.signers.request(first..=first + commands - 1));
+        cluster.send_to_all(&cluster.signers.request(first..first + commands));
         cluster.advance(pause_ms);
         cluster.stop_holding_and_deliver();
         cluster.settle();
