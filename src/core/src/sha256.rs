@@ -1,11 +1,13 @@
 //! [`Sha256`]: the hash function of states and messages.
 //!
+//! The function comes from AWS-LC, whose assembly is also fast on processors without SHA extensions.
+//!
 //! The nodes of a simulation run on one thread, and all of them hash the same states and messages. So the simulator
 //! [memoizes](Sha256::memoized) the function. Real nodes never do.
 
 use std::cell::RefCell;
+use std::fmt;
 
-use sha2::Digest as _;
 use twox_hash::XxHash64;
 
 use crate::Digest;
@@ -19,8 +21,9 @@ const LONG_MEMO_ENTRIES: usize = 1024;
 /// The size from which an input counts as long, in bytes.
 const LONG_INPUT_BYTES: usize = 16 * 1024;
 
-/// The initial capacity for a memoized input, in bytes. Most inputs are shorter.
-const INPUT_CAPACITY: usize = 256;
+/// The size in bytes up to which an input is collected and hashed in one call. Most inputs are this short, and setting
+/// up the library's incremental hasher takes longer than copying them.
+const SHORT_INPUT_BYTES: usize = 512;
 
 thread_local! {
     /// A direct-mapped cache of digests, keyed by a fast hash of their inputs. Empty outside a simulation.
@@ -28,34 +31,35 @@ thread_local! {
 }
 
 /// An incremental SHA-256 hasher (FIPS 180-4).
-#[derive(Debug)]
 pub struct Sha256(Input);
 
 /// The bytes that a hasher has been given so far.
-#[derive(Debug)]
 enum Input {
-    Hashed(sha2::Sha256),
-    /// The bytes are only collected, because their digest may be remembered.
+    /// The bytes are only collected, because they are few, or because their digest may be remembered.
     Collected(Vec<u8>),
+    Hashed(library::Incremental),
 }
 
 impl Sha256 {
     /// Begins a hash.
     #[inline]
     pub fn new() -> Self {
-        if MEMO.with_borrow(Vec::is_empty) {
-            Self(Input::Hashed(sha2::Sha256::new()))
-        } else {
-            Self(Input::Collected(Vec::with_capacity(INPUT_CAPACITY)))
-        }
+        Self(Input::Collected(Vec::with_capacity(SHORT_INPUT_BYTES)))
     }
 
     /// Adds bytes to the input.
-    #[inline]
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.0 {
+            Input::Collected(input) if input.len() + bytes.len() <= SHORT_INPUT_BYTES || is_memoized() => {
+                input.extend_from_slice(bytes);
+            }
+            Input::Collected(input) => {
+                let mut hasher = library::Incremental::new();
+                hasher.update(input);
+                hasher.update(bytes);
+                self.0 = Input::Hashed(hasher);
+            }
             Input::Hashed(hasher) => hasher.update(bytes),
-            Input::Collected(input) => input.extend_from_slice(bytes),
         }
     }
 
@@ -70,14 +74,14 @@ impl Sha256 {
     /// The digest of all bytes that were added.
     pub fn finalize(self) -> Digest {
         match self.0 {
-            Input::Hashed(hasher) => Digest(hasher.finalize().into()),
+            Input::Hashed(hasher) => hasher.finish(),
             Input::Collected(input) => Self::digest(&input),
         }
     }
 
     /// The digest of `input`.
     pub fn digest(input: &[u8]) -> Digest {
-        let compute = || Digest(sha2::Sha256::digest(input).into());
+        let compute = || library::digest(input);
         MEMO.with_borrow_mut(|memo| {
             if memo.is_empty() {
                 return compute();
@@ -115,15 +119,99 @@ impl Sha256 {
     }
 }
 
+impl fmt::Debug for Sha256 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sha256").finish_non_exhaustive()
+    }
+}
+
 impl Default for Sha256 {
     fn default() -> Self {
         Self::new()
     }
 }
 
+fn is_memoized() -> bool {
+    !MEMO.with_borrow(Vec::is_empty)
+}
+
+#[cfg(not(target_family = "wasm"))]
+mod library {
+    use aws_lc_rs::digest::{self, Context, SHA256};
+
+    use crate::Digest;
+
+    pub(super) struct Incremental(Context);
+
+    impl Incremental {
+        pub(super) fn new() -> Self {
+            Self(Context::new(&SHA256))
+        }
+
+        pub(super) fn update(&mut self, bytes: &[u8]) {
+            self.0.update(bytes);
+        }
+
+        pub(super) fn finish(self) -> Digest {
+            convert(&self.0.finish())
+        }
+    }
+
+    pub(super) fn digest(input: &[u8]) -> Digest {
+        convert(&digest::digest(&SHA256, input))
+    }
+
+    fn convert(digest: &digest::Digest) -> Digest {
+        Digest(digest.as_ref().try_into().expect("a SHA-256 digest has 32 bytes"))
+    }
+}
+
+/// Hashing on WebAssembly, for which AWS-LC does not build.
+#[cfg(target_family = "wasm")]
+mod library {
+    use sha2::Digest as _;
+
+    use crate::Digest;
+
+    pub(super) struct Incremental(sha2::Sha256);
+
+    impl Incremental {
+        pub(super) fn new() -> Self {
+            Self(sha2::Sha256::new())
+        }
+
+        pub(super) fn update(&mut self, bytes: &[u8]) {
+            self.0.update(bytes);
+        }
+
+        pub(super) fn finish(self) -> Digest {
+            Digest(self.0.finalize().into())
+        }
+    }
+
+    pub(super) fn digest(input: &[u8]) -> Digest {
+        Digest(sha2::Sha256::digest(input).into())
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use sha2::Digest as _;
+
     use super::*;
+
+    #[test]
+    fn an_input_has_the_same_digest_however_it_is_divided() {
+        let bytes: Vec<u8> = (0..=u8::MAX).cycle().take(3 * SHORT_INPUT_BYTES).collect();
+        for length in 0..=bytes.len() {
+            let input = &bytes[..length];
+            let expected = Digest(sha2::Sha256::digest(input).into());
+            for part_bytes in [1, 100, SHORT_INPUT_BYTES, bytes.len()] {
+                let hasher = input.chunks(part_bytes).fold(Sha256::new(), Sha256::chain_update);
+                assert_eq!(hasher.finalize(), expected, "{length} bytes in parts of {part_bytes}");
+            }
+        }
+    }
 
     #[test]
     fn memoization_changes_no_digest() {
@@ -149,6 +237,6 @@ mod tests {
     fn memoization_ends_with_a_simulation_that_panics() {
         let ended = std::panic::catch_unwind(|| Sha256::memoized(|| panic!("a failed assertion")));
         assert!(ended.is_err());
-        assert!(matches!(Sha256::new().0, Input::Hashed(_)));
+        assert!(!is_memoized());
     }
 }
