@@ -101,6 +101,9 @@ fn missing_convergence(status: &ClusterStatus) -> Option<String> {
         let index = status.entry().vocabulary.index;
         return Some(format!("not converged: {whose} last {index} is {last}, {}", all.join(", ")));
     }
+    if let Some(busy) = counted.iter().find(|node| node.digest().is_none()) {
+        return Some(format!("not converged: node {} has not computed its digest yet", busy.id));
+    }
     let differs = counted.iter().find(|node| node.digest() != reference.digest());
     differs.map(|node| format!("digests differ: node {}'s from {whose}", node.id))
 }

@@ -143,6 +143,14 @@ fn a_missing_quorum_is_reported_with_numbers() {
 }
 
 #[test]
+fn nodes_that_are_still_hashing_have_not_converged() {
+    let status =
+        with_adversaries(1, &[], |nodes| nodes.iter_mut().for_each(|node| report(node).digest = None));
+    let missing = Condition::Converged.missing(&status).unwrap();
+    assert_eq!(missing, "not converged: node 1 has not computed its digest yet");
+}
+
+#[test]
 fn equal_indices_with_different_digests_are_not_convergence() {
     let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
     report(&mut nodes[2]).digest = Some("cd".to_owned());
