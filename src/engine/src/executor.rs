@@ -224,11 +224,10 @@ impl<M: StateMachine> Executor<M> {
     }
 
     /// Executes the next slot from the log of a stopped node. Nobody waits for the slot's results.
+    ///
+    /// Background work is left for later, because the node should serve first.
     pub(crate) fn replay(&mut self, slot: &Committed) {
         self.apply(slot, &mut ());
-        while self.state.has_background_work() {
-            self.state.do_background_work();
-        }
     }
 
     /// Looks up the stored outcome of a proposal that is not executed because an installed snapshot already covers its

@@ -170,8 +170,13 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     // bootstrap members.
     let bootstrap = data_dir.data_id() == DataId::BOOTSTRAP || P::FAULT_MODEL == FaultModel::Byzantine;
     let configuration = if bootstrap { config.configuration } else { Configuration::default() };
-    let (snapshot, state) =
-        load_state(snapshots.reader()?, empty.clone(), (&configuration, P::FAULT_MODEL), &path)?;
+    let (snapshot, state) = load_state(
+        snapshots.reader()?,
+        M::Restore::decode_trusted,
+        empty.clone(),
+        (&configuration, P::FAULT_MODEL),
+        &path,
+    )?;
 
     let setup = Setup {
         id: config.id,
@@ -233,10 +238,14 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     })
 }
 
-/// Loads the newest snapshot, checking every piece against its digest. Without a snapshot, returns the empty state of
-/// the bootstrap members.
+/// [`Restore::decode`] or [`Restore::decode_trusted`].
+type PieceDecoder<M> =
+    fn(&State<M>, u32, bytes::Bytes) -> <<M as StateMachine>::Restore as Restore<M>>::Piece;
+
+/// Loads the newest snapshot. Without a snapshot, returns the empty state of the bootstrap members.
 pub(crate) fn load_state<M: StateMachine>(
     reader: Option<SnapshotReader>,
+    decode: PieceDecoder<M>,
     empty: M,
     (bootstrap, fault_model): (&Configuration, FaultModel),
     path: &Path,
@@ -246,7 +255,7 @@ pub(crate) fn load_state<M: StateMachine>(
     let damaged = |source| OpenError::Snapshot { index: meta.index, path: path.to_owned(), source };
     let empty = State::new(empty, &meta.configuration, fault_model);
     let mut restore = M::restore(empty.clone(), meta.index, meta.digest);
-    let decode = |number, piece| M::Restore::decode(&empty, number, piece);
+    let decode = |number, piece| decode(&empty, number, piece);
     reader.read_all(decode, |piece| restore.add_decoded(piece).map_err(damaged))?;
     let state = restore.finish().map_err(damaged)?;
     Ok((Some(meta), state))

@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use consensusctl_core::machine::Restore as _;
 use consensusctl_core::{
     Configuration, Digest, DisasterRecovery, Epoch, FaultModel, Incomplete, Index, NodeId, Protocol,
     PublicKey, Remains, Salvaged, State, StateMachine, TrustedCluster,
@@ -150,7 +151,9 @@ fn execute<P: Protocol, M: StateMachine>(
     empty: M,
 ) -> Result<Salvage<M>, OpenError> {
     let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
-    let (meta, state) = load_state(base.snapshot, empty, (&bootstrap, P::FAULT_MODEL), &base.node.dir)?;
+    // The directory may be that of a Byzantine replica, so every piece is checked.
+    let (meta, state) =
+        load_state(base.snapshot, M::Restore::decode, empty, (&bootstrap, P::FAULT_MODEL), &base.node.dir)?;
     let (epoch, configuration) =
         meta.map_or((Epoch::ZERO, bootstrap), |meta| (meta.epoch, meta.configuration));
     let last_epoch = slots.last().map_or(epoch, |slot| slot.epoch);

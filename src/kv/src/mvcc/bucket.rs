@@ -18,6 +18,9 @@ pub(crate) const HISTORIES_PER_BLOCK: usize = 64;
 /// select the bucket.
 const PLACE_BITS: u32 = 52;
 
+/// How many bytes can be hashed in about the time that deleting one key takes.
+const HASHED_BYTES_PER_DELETION: usize = 128;
+
 /// The first bytes of a key's hash, also called the key's *name*. The prefix determines the key's place in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HashPrefix(u64);
@@ -62,34 +65,81 @@ pub(crate) struct Reclaimed {
     pub(crate) freed: Size,
 }
 
+/// When the versions of a key are hashed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hashing {
+    Now,
+    /// In the background, or when a digest needs the hash.
+    Later,
+}
+
 /// A bucket's entry for one key: the key's history, its hash prefix (`name`), and the hash of its versions (`chain`).
 ///
 /// The hashes are cached here to avoid following pointers to the key and the history.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub(crate) struct BucketSlot {
     name: HashPrefix,
-    /// The hash of all the key's versions: see [`History::chain`].
-    pub(crate) chain: Digest,
+    /// The hash of all the key's versions: see [`History::chain`]. Once this hash is known, each change updates it.
+    chain: OnceLock<Digest>,
+    /// Whether the key's last version is a tombstone.
+    is_deleted: bool,
     pub(crate) history: History,
 }
 
 impl BucketSlot {
-    /// Creates the entry for a history that was read from a snapshot, and computes its hashes.
-    pub(crate) fn new(history: History) -> Self {
-        let hash = HashPrefix::hash(history.key());
-        let name = HashPrefix::from_hash(&hash);
-        let chain = history.chain(&hash);
-        Self { name, chain, history }
+    /// Creates the entry for a history. `key_hash` is the [hash](HashPrefix::hash) of the history's key.
+    pub(crate) fn new(key_hash: &Digest, history: History, hashing: Hashing) -> Self {
+        let chain = match hashing {
+            Hashing::Now => history.chain(key_hash).into(),
+            Hashing::Later => OnceLock::new(),
+        };
+        let is_deleted = history.last().value().is_none();
+        Self { name: HashPrefix::from_hash(key_hash), chain, is_deleted, history }
     }
 
     /// Creates the entry for a history whose hash, `chain`, is already known.
     pub(crate) fn with_chain(history: History, chain: Digest) -> Self {
-        Self { name: HashPrefix::of(history.key()), chain, history }
+        let key_hash = HashPrefix::hash(history.key());
+        Self { chain: chain.into(), ..Self::new(&key_hash, history, Hashing::Later) }
+    }
+
+    /// The hash of all the key's versions, which is computed now if hashing was deferred.
+    pub(crate) fn chain(&self) -> &Digest {
+        self.chain.get_or_init(|| self.history.chain(&HashPrefix::hash(self.history.key())))
     }
 
     fn push(&mut self, content: &Content<&[u8]>) {
-        self.chain = content.link(&self.chain);
+        if let Some(chain) = self.chain.get_mut() {
+            *chain = content.link(chain);
+        }
+        self.is_deleted = content.value.is_none();
         self.history.push(Version::new(self.history.key().clone(), content));
+    }
+
+    /// Which versions a compaction at `revision` would remove.
+    fn compaction(&self, revision: i64) -> Compaction {
+        // This is true of most keys, and reading their versions would miss the processor's cache.
+        if self.history.len() == 1 && !self.is_deleted {
+            return Compaction::Nothing;
+        }
+        self.history.compaction(revision)
+    }
+
+    /// Drops the oldest `count` versions, but never all of them.
+    fn drop_oldest(&mut self, count: usize) {
+        self.history.drop_oldest(count);
+        if self.chain.take().is_some() {
+            self.chain();
+        }
+    }
+}
+
+/// Ignores whether hashing was deferred.
+impl PartialEq for BucketSlot {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { name, chain: _, is_deleted, history } = self;
+        (name, is_deleted, history) == (&other.name, &other.is_deleted, &other.history)
+            && self.chain() == other.chain()
     }
 }
 
@@ -172,9 +222,19 @@ impl Bucket {
         self.digest.get().is_some()
     }
 
+    /// Hashes the keys whose hashing was deferred. Returns the cost, in units of the time that deleting one key takes.
+    pub(crate) fn hash_deferred(&self) -> usize {
+        let mut cost = 0;
+        for slot in self.slots.iter().filter(|slot| slot.chain.get().is_none()) {
+            slot.chain();
+            cost += 1 + slot.history.weight() / HASHED_BYTES_PER_DELETION;
+        }
+        cost
+    }
+
     /// Prepends `slots`, which were read from a snapshot, to this bucket.
     ///
-    /// Their order is not checked here, because a wrong order is detected when the digest is verified.
+    /// Their order is not checked here, because a wrong order gives a wrong digest.
     pub(crate) fn restore(&mut self, slots: Vec<BucketSlot>) {
         self.digest.take();
         self.make_room(slots.len());
@@ -191,12 +251,14 @@ impl Bucket {
 
     /// Appends a version to the history of `key`, creating the history if necessary.
     ///
-    /// `hash` is the hash of `key`. `version` builds the new version from the previous one, if any. Returns a `Key`
-    /// that shares its allocation with the stored key, and the size by which the bucket grew.
+    /// `hash` is the hash of `key`. `hashing` applies to a new history. `version` builds the new version from the
+    /// previous one, if any. Returns a `Key` that shares its allocation with the stored key, and the size by which the
+    /// bucket grew.
     pub(crate) fn push<'a>(
         &mut self,
         hash: &Digest,
         key: &[u8],
+        hashing: Hashing,
         version: impl FnOnce(Option<&Version>) -> Content<&'a [u8]>,
     ) -> (Key, Size) {
         self.digest.take();
@@ -209,12 +271,10 @@ impl Bucket {
             }
             Err(at) => {
                 let key = Key::from(key);
-                let version = version(None);
-                let chain = version.link(hash);
-                let history = History::new(Version::new(key.clone(), &version));
+                let history = History::new(Version::new(key.clone(), &version(None)));
                 let added = history.size();
                 self.make_room(1);
-                self.slots.insert(at, BucketSlot { name, chain, history });
+                self.slots.insert(at, BucketSlot::new(hash, history, hashing));
                 (key, added)
             }
         }
@@ -229,7 +289,7 @@ impl Bucket {
 
     /// Whether a compaction at `revision` would drop any version from this bucket.
     pub(crate) fn can_compact(&self, revision: i64) -> bool {
-        self.slots.iter().any(|slot| slot.history.compaction(revision) != Compaction::Nothing)
+        self.slots.iter().any(|slot| slot.compaction(revision) != Compaction::Nothing)
     }
 
     /// Discards the key versions in this bucket that are not needed for reads at `revision` or later.
@@ -238,7 +298,7 @@ impl Bucket {
         let mut compacted =
             Reclaimed { work: 1 + self.slots.len(), removed: Vec::new(), freed: Size::default() };
         self.slots.retain_mut(|slot| {
-            let compaction = slot.history.compaction(revision);
+            let compaction = slot.compaction(revision);
             if compaction == Compaction::Nothing {
                 return true;
             }
@@ -246,8 +306,7 @@ impl Bucket {
             compacted.work += slot.history.len();
             compacted.freed += slot.history.size();
             if let Compaction::Oldest(count) = compaction {
-                slot.history.drop_oldest(count);
-                slot.chain = slot.history.chain(&HashPrefix::hash(slot.history.key()));
+                slot.drop_oldest(count);
                 compacted.freed -= slot.history.size();
                 return true;
             }
@@ -270,7 +329,7 @@ fn digest_of(slots: &[BucketSlot]) -> Digest {
 }
 
 fn chains(slots: &[BucketSlot]) -> impl Iterator<Item = &Digest> {
-    slots.iter().map(|slot| &slot.chain)
+    slots.iter().map(BucketSlot::chain)
 }
 
 /// Extends a bucket's digest by one block of keys.
@@ -314,7 +373,8 @@ mod tests {
                 let mut hash = Digest::default();
                 hash.0[..8].copy_from_slice(&name.0.to_be_bytes());
                 let first = Moment { revision: 1, sub: 0 };
-                bucket.push(&hash, &key, |_| Content { at: first, create: 1, count: 1, value: Some(&[]), lease: 0 });
+                let content = Content { at: first, create: 1, count: 1, value: Some(&[][..]), lease: 0 };
+                bucket.push(&hash, &key, Hashing::Now, |_| content);
                 expected.insert(at, (name, key));
             }
             for (at, (name, key)) in expected.iter().enumerate() {
@@ -332,7 +392,7 @@ mod tests {
             let mut hash = HashPrefix::hash(&key);
             hash.0[0] = 7;
             hash.0[1] &= 0x0f;
-            bucket.push(&hash, &key, |_| content);
+            bucket.push(&hash, &key, Hashing::Now, |_| content);
             assert!(bucket.slots.capacity() <= bucket.slots.len() * 17 / 16, "the bucket wastes memory");
         }
         let searched: usize = bucket.slots.iter().map(|slot| bucket.around(slot.name).len()).sum();

@@ -282,7 +282,7 @@ impl PieceNode {
             }
             Self::Outline(place, before) => {
                 place.encode_head(kind::OUTLINE, before, buf);
-                place.slots(store).iter().for_each(|slot| slot.chain.encode(buf));
+                place.slots(store).iter().for_each(|slot| slot.chain().encode(buf));
             }
             Self::Run { place, versions, before } => {
                 let history = &place.slots(store)[0].history;

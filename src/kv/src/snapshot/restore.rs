@@ -8,7 +8,7 @@ use super::layout::kind;
 use super::{FORMAT, Manifest, READABLE_FORMATS};
 use crate::codec::invalid;
 use crate::hash::EMPTY;
-use crate::mvcc::bucket::{BucketSlot, HashPrefix, block_digest};
+use crate::mvcc::bucket::{BucketSlot, HashPrefix, Hashing, block_digest};
 use crate::mvcc::history::History;
 use crate::mvcc::lease::{self, Leases};
 use crate::mvcc::version::{Content, Version};
@@ -28,6 +28,8 @@ pub struct Restore {
     /// The groups of versions received so far for a key whose history is split across several parts, the newest group
     /// first.
     runs: Vec<Vec<Content<Bytes>>>,
+    /// Whether all keys so far were hashed and checked. The keys of a trusted piece are not.
+    is_checked: bool,
 }
 
 /// A part of the snapshot that has yet to arrive, and whose expected digest is already known.
@@ -53,7 +55,19 @@ pub struct DecodedPiece(Decoded);
 #[derive(Debug)]
 enum Decoded {
     Manifest(Bytes),
-    Parts(u32, Result<Vec<(Part, Digest)>, DecodeError>),
+    Parts(u32, Result<Vec<HashedPart>, DecodeError>),
+}
+
+/// A part with its digest. Keys from a trusted piece have no digest.
+type HashedPart = (Part, Option<Digest>);
+
+impl DecodedPiece {
+    fn new(empty: &State<Store>, number: u32, piece: Bytes, hashing: Hashing) -> Self {
+        Self(match number {
+            0 => Decoded::Manifest(piece),
+            _ => Decoded::Parts(number, decode_piece(&empty.clients, piece, hashing)),
+        })
+    }
 }
 
 /// A decoded part of a store snapshot, such as a section of the lease table or a block of keys.
@@ -71,10 +85,11 @@ impl machine::Restore<Store> for Restore {
     type Piece = DecodedPiece;
 
     fn decode(empty: &State<Store>, number: u32, piece: Bytes) -> DecodedPiece {
-        DecodedPiece(match number {
-            0 => Decoded::Manifest(piece),
-            _ => Decoded::Parts(number, decode_piece(&empty.clients, piece)),
-        })
+        DecodedPiece::new(empty, number, piece, Hashing::Now)
+    }
+
+    fn decode_trusted(empty: &State<Store>, number: u32, piece: Bytes) -> DecodedPiece {
+        DecodedPiece::new(empty, number, piece, Hashing::Later)
     }
 
     fn add_decoded(&mut self, piece: DecodedPiece) -> Result<(), RestoreError> {
@@ -89,14 +104,17 @@ impl machine::Restore<Store> for Restore {
         let parts = parts.map_err(|error| RestoreError::Malformed { piece: number, error })?;
         let mut missing = missing.clone();
         let mut found = Vec::with_capacity(parts.len());
+        let is_checked = parts.iter().all(|(_, digest)| digest.is_some());
         for (part, digest) in parts {
-            let expected = missing.pop().filter(|(_, expected)| *expected == digest);
+            let expected =
+                missing.pop().filter(|(_, expected)| digest.is_none_or(|digest| digest == *expected));
             let fits = expected.filter(|(missing, _)| part.is(*missing));
             let Some((place, _)) = fits else { return Err(RestoreError::WrongPiece { piece: number }) };
             part.add_missing(place, &mut missing);
             found.push((place, part));
         }
         self.missing = Some(missing);
+        self.is_checked &= is_checked;
         for (place, part) in found {
             self.install(place, part);
         }
@@ -109,6 +127,10 @@ impl machine::Restore<Store> for Restore {
             return Err(RestoreError::Incomplete { parts: missing.len() });
         }
         self.state.mvcc.index_restored_tree();
+        if !self.is_checked {
+            self.state.mvcc.tree.defer_hashing();
+            return Ok(self.state);
+        }
         let found = self.state.digest();
         let expected = self.digest;
         if found == expected { Ok(self.state) } else { Err(RestoreError::Inconsistent { found, expected }) }
@@ -125,7 +147,7 @@ impl machine::Restore<Store> for Restore {
 
 impl Restore {
     pub(crate) fn new(empty: State<Store>, index: Index, digest: Digest) -> Self {
-        Self { index, digest, state: empty, missing: None, runs: Vec::new() }
+        Self { index, digest, state: empty, missing: None, runs: Vec::new(), is_checked: true }
     }
 
     fn add_manifest(&mut self, piece: Bytes) -> Result<(), RestoreError> {
@@ -175,7 +197,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Adds a part whose digest was verified.
+    /// Adds a part that was verified, or is trusted.
     fn install(&mut self, place: MissingPart, part: Part) {
         let Store { mvcc, sessions, .. } = &mut self.state.machine;
         match (part, place) {
@@ -191,7 +213,13 @@ impl Restore {
                 let versions = self.runs.drain(..).rev().flatten();
                 let versions = versions.map(|content| Version::new(key.clone(), &content));
                 let history = History::of(versions).expect("runs are not empty");
-                mvcc.tree.restore(bucket as usize, vec![BucketSlot::with_chain(history, chain)]);
+                // An unchecked `chain` could hide wrong content from all later digests.
+                let slot = if self.is_checked {
+                    BucketSlot::with_chain(history, chain)
+                } else {
+                    BucketSlot::new(&HashPrefix::hash(&key), history, Hashing::Later)
+                };
+                mvcc.tree.restore(bucket as usize, vec![slot]);
             }
             _ => {} // An outline contains only digests.
         }
@@ -241,11 +269,16 @@ impl Part {
     }
 }
 
-/// Decodes a piece and computes the digest of each of its parts.
-fn decode_piece(clients: &ClientTable, piece: Bytes) -> Result<Vec<(Part, Digest)>, DecodeError> {
+/// Decodes a piece and computes the digest of each of its parts. `hashing` applies to the parts that contain keys.
+fn decode_piece(
+    clients: &ClientTable,
+    piece: Bytes,
+    hashing: Hashing,
+) -> Result<Vec<HashedPart>, DecodeError> {
     let mut reader = Reader::new(piece);
     let count = reader.u32()?;
-    let parts = (0..count).map(|_| decode_part(clients, &mut reader)).collect::<Result<Vec<_>, _>>()?;
+    let parts =
+        (0..count).map(|_| decode_part(clients, &mut reader, hashing)).collect::<Result<Vec<_>, _>>()?;
     if parts.is_empty() {
         return Err(invalid("the number of parts in a piece", 0_u32));
     }
@@ -253,47 +286,59 @@ fn decode_piece(clients: &ClientTable, piece: Bytes) -> Result<Vec<(Part, Digest
     Ok(parts)
 }
 
-fn decode_part(clients: &ClientTable, reader: &mut Reader) -> Result<(Part, Digest), DecodeError> {
+fn decode_part(
+    clients: &ClientTable,
+    reader: &mut Reader,
+    hashing: Hashing,
+) -> Result<HashedPart, DecodeError> {
     match reader.u8()? {
         kind @ (kind::SESSIONS | kind::SESSIONS_WITHOUT_OWNERS) => {
             let (section, digest) = Sessions::decode_section(reader, kind == kind::SESSIONS)?;
-            Ok((Part::Sessions(section), digest))
+            Ok((Part::Sessions(section), Some(digest)))
         }
         kind @ (kind::LEASES | kind::LEASES_WITHOUT_OWNERS) => {
             let (section, digest) = Leases::decode_section(reader, kind == kind::LEASES)?;
-            Ok((Part::Leases(section), digest))
+            Ok((Part::Leases(section), Some(digest)))
         }
         kind::BLOCK => {
             let before = Digest::decode(reader)?;
             let histories = reader.list::<History>()?;
-            let slots: Vec<_> = histories.into_iter().map(BucketSlot::new).collect();
-            let digest = block_digest(&before, slots.iter().map(|slot| &slot.chain));
+            let slot = |history: History| BucketSlot::new(&HashPrefix::hash(history.key()), history, hashing);
+            let slots: Vec<_> = histories.into_iter().map(slot).collect();
+            let digest =
+                (hashing == Hashing::Now).then(|| block_digest(&before, slots.iter().map(BucketSlot::chain)));
             Ok((Part::Block { before, slots }, digest))
         }
         kind::OUTLINE => {
             let before = Digest::decode(reader)?;
             let chains = reader.list::<Digest>()?;
             let digest = block_digest(&before, chains.iter());
-            Ok((Part::Outline { before, chains }, digest))
+            Ok((Part::Outline { before, chains }, Some(digest)))
         }
         kind::FIRST_RUN => {
             let key = Key::from(&reader.bytes()?[..]);
             let start = HashPrefix::hash(&key);
-            decode_run(Some(key), start, reader)
+            decode_run(Some(key), start, reader, hashing)
         }
         kind::RUN => {
             let before = Digest::decode(reader)?;
-            decode_run(None, before, reader)
+            decode_run(None, before, reader, hashing)
         }
-        other => clients.decode_part(other, reader).map(|(part, digest)| (Part::Clients(part), digest)),
+        other => clients.decode_part(other, reader).map(|(part, digest)| (Part::Clients(part), Some(digest))),
     }
 }
 
-fn decode_run(key: Option<Key>, before: Digest, reader: &mut Reader) -> Result<(Part, Digest), DecodeError> {
+fn decode_run(
+    key: Option<Key>,
+    before: Digest,
+    reader: &mut Reader,
+    hashing: Hashing,
+) -> Result<HashedPart, DecodeError> {
     let versions = reader.list::<Content<Bytes>>()?;
     if versions.is_empty() {
         return Err(invalid("the number of versions in a part", 0_u32));
     }
-    let chain = versions.iter().fold(before, |chain, version| version.link(&chain));
+    let hash = || versions.iter().fold(before, |chain, version| version.link(&chain));
+    let chain = (hashing == Hashing::Now).then(hash);
     Ok((Part::Run { key, before, versions }, chain))
 }

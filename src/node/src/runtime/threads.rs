@@ -229,7 +229,9 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
 ) -> Result<(), UndecodableSlot> {
     let mut apply_loop = ApplyLoop::<P, Responder<M::Reply>>::default();
     let mut done = Executed::default();
-    while let Ok(item) = work.recv() {
+    // Recovery may have left background work.
+    let resume = ToApply::Work { work: ExecutorWork::Continue, replies: Vec::new() };
+    for item in std::iter::once(resume).chain(work) {
         if !context.may_continue() {
             return Ok(());
         }

@@ -120,11 +120,18 @@ pub trait DiskLock: Debug + Send + Sync {}
 
 /// Reads a whole file.
 pub(crate) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, WalError> {
-    let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
-    let mut buf = vec![0; file.len().map_err(cannot("read", path))? as usize];
-    let read = file.read_at(0, &mut buf).map_err(cannot("read", path))?;
-    buf.truncate(read);
+    let mut buf = Vec::new();
+    read_file_into(disk, path, &mut buf)?;
     Ok(buf)
+}
+
+/// Replaces the content of `buf` with a whole file. For many large files, this is faster than a new buffer for each.
+pub(crate) fn read_file_into(disk: &dyn Disk, path: &Path, buf: &mut Vec<u8>) -> Result<(), WalError> {
+    let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
+    buf.resize(file.len().map_err(cannot("read", path))? as usize, 0);
+    let read = file.read_at(0, buf).map_err(cannot("read", path))?;
+    buf.truncate(read);
+    Ok(())
 }
 
 /// Creates or truncates a file, and makes `content` durable in it. The file's name is not durable yet.

@@ -13,7 +13,7 @@ use super::reader::LogReader;
 use super::scan::{LogEnd, SegmentScan, find_end, segment_ids};
 use super::segment::{Salt, UNFINISHED, segment_path};
 use super::{FullSegment, LogCounters, Wal};
-use crate::disk::{Disk, read_file};
+use crate::disk::{Disk, read_file, read_file_into};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
 use crate::options::WalOptions;
@@ -144,9 +144,10 @@ impl LogContents {
     /// Reads every segment, one at a time.
     fn read(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<Self, WalError> {
         let mut found = Self { scans: Vec::new(), last_batch: Vec::new() };
+        let mut buf = Vec::new();
         for id in segment_ids(disk, dir)? {
             let path = segment_path(dir, id);
-            let buf = read_file(disk, &path)?;
+            read_file_into(disk, &path, &mut buf)?;
             let scan = SegmentScan::of(&path, &buf)?;
             identity.check(&path, &scan.header.identity)?;
             if let Some(last) = scan.batches.last() {
