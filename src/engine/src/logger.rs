@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use consensusctl_core::{Lsn, Pressure, ReadRecords, RecordRequest, SnapshotSize, probe};
-use consensusctl_wal::{LogCounters, LogReader, Preparation, Prepared, Wal, WalError};
+use consensusctl_wal::{LogCounters, LogReader, Preparation, Prepared, Probe, Wal, WalError};
 
 /// Work for the log.
 #[derive(Debug, Default)]
@@ -43,6 +43,8 @@ pub struct Logger {
     waiting: Vec<(Lsn, Bytes)>,
     retain_from: Option<Lsn>,
     probe: bool,
+    /// How the disk is tested.
+    probe_kind: Probe,
     /// Whether creating the next log segment failed for lack of resources such as disk space. Cleared by
     /// [`retry`](Self::retry).
     out_of_room: bool,
@@ -51,7 +53,14 @@ pub struct Logger {
 impl Logger {
     pub(crate) fn new(mut wal: Wal, snapshot_size: SnapshotSize) -> Self {
         wal.recycle_up_to(snapshot_size.0 as u64);
-        Self { wal, waiting: Vec::new(), retain_from: None, probe: false, out_of_room: false }
+        Self {
+            wal,
+            waiting: Vec::new(),
+            retain_from: None,
+            probe: false,
+            probe_kind: Probe::Sync,
+            out_of_room: false,
+        }
     }
 
     /// Queues work for the next batch.
@@ -63,6 +72,11 @@ impl Logger {
         if let Some(size) = work.snapshot_size {
             self.wal.recycle_up_to(size.0 as u64);
         }
+    }
+
+    /// Sets how the disk is tested from now on.
+    pub(crate) fn set_probe_kind(&mut self, kind: Probe) {
+        self.probe_kind = kind;
     }
 
     /// Whether [`write`](Self::write) has nothing to do.
@@ -87,7 +101,7 @@ impl Logger {
         let mut wrote = self.wal.next_lsn() > before;
         // Writing a batch tests the disk just as well.
         if std::mem::take(&mut self.probe) && !wrote {
-            self.wal.probe()?;
+            self.wal.probe(self.probe_kind)?;
             wrote = true;
         }
         Ok(wrote)

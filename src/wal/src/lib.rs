@@ -91,7 +91,7 @@ pub use log::prepare::{Preparation, Prepared};
 pub use log::reader::LogReader;
 pub use log::recovery::{Opened, TornTail};
 pub use log::segment::FORMAT;
-pub use log::{LogCounters, Wal};
+pub use log::{LogCounters, Probe, Wal};
 pub use options::WalOptions;
 pub use snapshot::{SnapshotReader, SnapshotWriter, Snapshots};
 pub use tools::clean::{DataDirContents, DataDirFile, clean, in_use, list_data_dir};

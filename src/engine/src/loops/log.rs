@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use consensusctl_core::{Input, Pressure, RecordRequest, Time};
-use consensusctl_wal::{Preparation, Prepared, WalError};
+use consensusctl_wal::{Preparation, Prepared, Probe, WalError};
 
 use super::FULL_DISK_RETRY_INTERVAL;
 use crate::logger::{LogWork, Logged, Logger};
@@ -38,6 +38,8 @@ pub struct LogLoop {
     pressure: Pressure,
     /// When the disk is tested, unless something is written before.
     probe_at: Time,
+    /// Whether the last sync was slow. Only then is the disk tested by writing, so that an idle node causes no wear.
+    is_slow: bool,
     /// When the current round began to write.
     began: Time,
     /// Whether the current round has work from the protocol, as opposed to only testing the disk.
@@ -51,6 +53,7 @@ impl LogLoop {
             leader_timeout,
             pressure: Pressure::Ok,
             probe_at: Time::ZERO,
+            is_slow: false,
             began: Time::ZERO,
             is_requested: false,
         }
@@ -76,6 +79,7 @@ impl LogLoop {
     pub fn write(&mut self, now: Time, logger: &mut Logger) -> Result<bool, WalError> {
         self.began = now;
         self.is_requested = !logger.is_idle();
+        logger.set_probe_kind(if self.is_slow { Probe::Write } else { Probe::Sync });
         logger.push(LogWork { probe: self.probe_at <= now, ..LogWork::default() });
         logger.write()
     }
@@ -86,8 +90,8 @@ impl LogLoop {
         logged: Logged,
         took: Duration,
     ) -> impl Iterator<Item = Input<T>> + use<T> {
-        let is_slow = took * 10 > self.leader_timeout;
-        self.probe_at = self.began + if is_slow { took + SLOW_PROBE_PAUSE } else { PROBE_INTERVAL };
+        self.is_slow = took * 10 > self.leader_timeout;
+        self.probe_at = self.began + if self.is_slow { took + SLOW_PROBE_PAUSE } else { PROBE_INTERVAL };
         // The protocol does not learn of a test that the protocol has not asked for.
         let durable = self.is_requested.then_some(Input::Durable(logged.durable));
         durable.into_iter().chain(self.note_pressure(logged.pressure))

@@ -75,6 +75,20 @@ fn an_idle_log_tests_its_disk_and_reports_only_changes() {
 }
 
 #[test]
+fn an_idle_log_writes_only_while_its_disk_is_slow() {
+    let disk = FaultyDisk::new();
+    let mut logger = Replica::open(&disk).unwrap().stages.logger;
+    let mut log = LogLoop::new(Duration::from_secs(1));
+    for (writes, took_ms) in [(0, 1), (0, 101), (1, 101), (1, 1), (0, 1)] {
+        let before = disk.counters();
+        assert!(log.write(log.deadline(), &mut logger).unwrap());
+        log.on_synced::<()>(logger.sync().unwrap(), Duration::from_millis(took_ms)).for_each(drop);
+        let after = disk.counters();
+        assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (writes, 1));
+    }
+}
+
+#[test]
 fn the_work_of_the_log_overtakes_reads_for_peers() {
     let mut segments = SegmentLoop::default();
     segments.push(SegmentJob::Read(RecordRequest { peer: NodeId(2), ranges: Vec::new() }));

@@ -31,8 +31,17 @@ pub(crate) struct FullSegment {
     pub(crate) last: Lsn,
 }
 
-/// How many zero bytes [`Wal::probe`] writes to test the disk.
+/// How many zero bytes a [`Probe::Write`] writes.
 const PROBE_BYTES: u64 = 8;
+
+/// How an idle log tests its disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// Only a sync, which causes no wear. The system may answer this sync without asking the device.
+    Sync,
+    /// A few zeros where the next batch will begin, and a sync. The log's content does not change.
+    Write,
+}
 
 /// The size of a page, in bytes.
 ///
@@ -95,7 +104,7 @@ pub struct Wal {
     durable_segment: u64,
     /// Bytes of the batch that is written but not synced; zero if there is none.
     unsynced: u64,
-    /// Whether a test write by [`probe`](Self::probe) is waiting to be synced.
+    /// Whether a [`probe`](Self::probe) is waiting for its sync.
     probing: bool,
     buffer: Vec<u8>,
     failed: Option<WalError>,
@@ -133,15 +142,15 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes a test write, so that the next [`sync`](Self::sync) exercises the disk even if the log is idle.
-    ///
-    /// The write puts a few zeros where the next batch will begin, and so does not change the log's content.
-    pub fn probe(&mut self) -> Result<(), WalError> {
+    /// Makes the next [`sync`](Self::sync) sync the file even if the log is idle.
+    pub fn probe(&mut self, probe: Probe) -> Result<(), WalError> {
         self.check()?;
         assert_eq!(self.unsynced, 0, "invariant 1: a probe is made only after everything written is durable");
-        let room = self.active.room().min(PROBE_BYTES) as usize;
-        let written = self.active.file.write_at(self.active.end, &[0; PROBE_BYTES as usize][..room]);
-        self.or_fail(written.map_err(cannot("write", &self.active.path)))?;
+        if probe == Probe::Write {
+            let room = self.active.room().min(PROBE_BYTES) as usize;
+            let written = self.active.file.write_at(self.active.end, &[0; PROBE_BYTES as usize][..room]);
+            self.or_fail(written.map_err(cannot("write", &self.active.path)))?;
+        }
         self.probing = true;
         Ok(())
     }

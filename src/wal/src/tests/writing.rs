@@ -3,6 +3,7 @@
 use consensusctl_core::{Pressure, Shortage};
 
 use super::*;
+use crate::Probe;
 
 #[test]
 fn records_are_read_back_in_order_across_segments() {
@@ -48,11 +49,14 @@ fn a_probe_waits_for_the_disk_and_changes_nothing() {
     let mut model = Model::new();
     model.batch(&[10; 3]).unwrap();
     let counters = model.wal.counters();
-    let before = model.disk.counters();
-    model.wal.probe().unwrap();
-    assert_eq!(model.wal.sync().unwrap(), Lsn(3));
+    for (probe, writes) in [(Probe::Sync, 0), (Probe::Write, 1)] {
+        let before = model.disk.counters();
+        model.wal.probe(probe).unwrap();
+        assert_eq!(model.wal.sync().unwrap(), Lsn(3));
+        let after = model.disk.counters();
+        assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (writes, 1));
+    }
     let after = model.disk.counters();
-    assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (1, 1));
     assert_eq!(model.wal.counters(), counters, "a probe is not a batch");
     model.wal.sync().unwrap();
     assert_eq!(model.disk.counters(), after);
@@ -60,7 +64,7 @@ fn a_probe_waits_for_the_disk_and_changes_nothing() {
     let (_, opened) = open(&model.disk).unwrap();
     assert_eq!((opened.records.len(), opened.torn), (4, None));
     model.disk.fail_next_sync();
-    model.wal.probe().unwrap();
+    model.wal.probe(Probe::Sync).unwrap();
     assert!(model.wal.sync().is_err(), "a failed probe is permanent, like any failed sync");
     assert!(model.wal.failure().is_some());
 }
