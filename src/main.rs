@@ -43,7 +43,34 @@ fn return_free_memory() {
     }
 }
 
+/// Asks the system not to use huge pages for the start of the heap.
+///
+/// The allocator asks for huge pages of 2 MiB, which make a large store faster. But a small process touches only parts
+/// of its pages, so huge pages would nearly double the size of its heap.
+#[cfg(target_os = "linux")]
+fn keep_small_heap_in_small_pages() {
+    /// The size of the part of the heap that gets no huge pages. An idle node fits into it.
+    const SMALL_HEAP_BYTES: usize = 32 << 20;
+    const HUGE_PAGE_BYTES: usize = 2 << 20;
+    const MADV_NOHUGEPAGE: c_int = 15;
+
+    #[expect(unsafe_code, reason = "the standard library does not wrap this function")]
+    unsafe extern "C" {
+        fn madvise(address: usize, bytes: usize, advice: c_int) -> c_int;
+    }
+
+    let early_allocation = Box::new(0_u8);
+    let start = std::ptr::from_ref(&*early_allocation).addr() / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
+    #[expect(unsafe_code, reason = "other kinds of advice can discard memory")]
+    // SAFETY: this advice changes no content, whatever the range. If the call fails, the process only takes more memory.
+    unsafe {
+        madvise(start, SMALL_HEAP_BYTES, MADV_NOHUGEPAGE);
+    }
+}
+
 fn main() -> ExitCode {
+    #[cfg(target_os = "linux")]
+    keep_small_heap_in_small_pages();
     mi_option_set_default(RECLAIM_ON_FREE, -1);
     // Without this thread, the program only takes more memory.
     let _ = thread::Builder::new().name("allocator".to_owned()).spawn(return_free_memory);

@@ -11,7 +11,7 @@ use std::{env, io};
 use consensusctl_cluster::config::{LogConfig, LogFormat};
 use consensusctl_cluster::open_log;
 use consensusctl_net::spans::SpanExport;
-use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
+use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, fmt, registry, reload};
@@ -83,13 +83,13 @@ impl Log {
 pub(crate) fn start(flag: Option<&str>, config: &LogConfig) -> CliResult<Log> {
     let (layer, filter) = reload::Layer::new(filter(flag, &config.filter)?);
     let (writer, guard) = match config.file.clone() {
-        Some(path) => NonBlocking::new(RotatingFile {
+        Some(path) => non_blocking(RotatingFile {
             file: open_log(&path)?,
             path,
             max_bytes: config.max_bytes,
             is_postponed: false,
         }),
-        None => NonBlocking::new(io::stderr()),
+        None => non_blocking(io::stderr()),
     };
     let lines = fmt::layer().with_ansi(false).with_writer(writer);
     let lines = match config.format {
@@ -130,10 +130,17 @@ impl io::Write for RotatingFile {
     }
 }
 
+/// Writes lines on a separate thread. Lines are dropped while too many are waiting.
+fn non_blocking(output: impl io::Write + Send + 'static) -> (NonBlocking, WorkerGuard) {
+    /// Enough for a burst at the most detailed level. The queue's memory is taken in advance: 32 bytes for each line.
+    const MAX_WAITING_LINES: usize = 16_384;
+    NonBlockingBuilder::default().buffered_lines_limit(MAX_WAITING_LINES).finish(output)
+}
+
 /// Starts logging for a user who is watching: to standard error, without timestamps and targets.
 pub(crate) fn start_plain(flag: Option<&str>, default: &str) -> CliResult<WorkerGuard> {
     let filter = filter(flag, default)?;
-    let (writer, guard) = NonBlocking::new(io::stderr());
+    let (writer, guard) = non_blocking(io::stderr());
     let lines = fmt::layer().compact().with_ansi(false).with_writer(writer);
     registry().with(lines.without_time().with_target(false)).with(filter).try_init().map_err(cannot_start)?;
     Ok(guard)

@@ -14,7 +14,7 @@ use consensusctl_telemetry::{Advertised, DialError, Histogram, LinkReport};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Status, Streaming};
 
 use super::pb;
@@ -110,8 +110,9 @@ impl Heartbeats {
             let socket = socket.clone();
             async move {
                 if number > 0 {
-                    sleep((INTERVAL_PER_MEMBER * sender.members).clamp(HEARTBEAT_INTERVAL, MAX_INTERVAL))
-                        .await;
+                    let interval =
+                        (INTERVAL_PER_MEMBER * sender.members).clamp(HEARTBEAT_INTERVAL, MAX_INTERVAL);
+                    sleep_until(this.next_beat(interval)).await;
                 }
                 run_state
                     .wait_until_running()
@@ -124,6 +125,14 @@ impl Heartbeats {
             async move { apply_faults(&link, Direction::Out).await.ok().map(|()| heartbeat) }
         };
         heartbeats.map(deliver).buffered(MAX_DELAYED).filter_map(std::future::ready)
+    }
+
+    /// The next multiple of `interval` since the link was created.
+    ///
+    /// Links that were created together thus beat together, which wakes an idle node once instead of once for each peer.
+    fn next_beat(&self, interval: Duration) -> Instant {
+        let beats = self.origin.elapsed().as_millis() / interval.as_millis();
+        self.origin + Duration::from_millis(((beats + 1) * interval.as_millis()) as u64)
     }
 
     fn next(&self, number: u64, sender: Sender, socket: &SocketStatistics) -> pb::Heartbeat {
