@@ -310,7 +310,8 @@ fn check_status(from: NodeId, status: &Signed<Status>, members: &VerifiedConfigu
     require(replica == from, "a STATUS is not from its sender")?;
     let in_range = [stable, committed, fetching].iter().all(|sequence| sequence.0 < NUMBERS_END);
     require(in_range, "its sequence number is too high")?;
-    check_signature(status, members)
+    // An idle replica repeats the same STATUS.
+    check_signature_once(status, members)
 }
 
 fn check_state(state: &State) -> Validated {

@@ -58,6 +58,10 @@ impl Votes {
         self.0.values().filter(|other| other.result == result).count()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn has_voted(&self, replica: NodeId) -> bool {
         self.0.contains_key(&replica)
     }

@@ -24,7 +24,7 @@ pub use content::*;
 pub(crate) use evidence::SlotVote;
 pub use evidence::{Evidence, SignedStatement};
 pub(crate) use kinds::Message;
-pub(crate) use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
+pub(crate) use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN, is_spot_checked};
 pub(crate) use numbers::NUMBERS_END;
 pub(crate) use sizes::{
     config_certificate_size, largest_record, new_view_size, reply_size, statement_size, view_change_size,

@@ -26,7 +26,7 @@ pub(crate) use salvage::salvage;
 
 use crate::client::Client;
 use crate::evidence::{Detector, Retained};
-use crate::message::{Evidence, Message, Request, Sequence, Signed, View};
+use crate::message::{Evidence, Message, Request, Sequence, Signed, Status, View};
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Handled, Out, OwnVote, Position, ReplicaContext};
 use crate::state::observers::{Disputes, Pace, Suspicions, Symptom};
@@ -53,6 +53,8 @@ pub(crate) struct Replica {
     client: Client,
     reads: Reads,
     peers: Peers,
+    /// The last STATUS that this replica has signed.
+    last_status: Option<Signed<Status>>,
     pace: Pace,
     turn: Turn,
     passes: Passes,

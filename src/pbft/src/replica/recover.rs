@@ -251,6 +251,7 @@ impl Replica {
         let evidence = EvidencePool::new(ctx.configurations.clone());
         Ok(Self {
             peers: Peers::new(&ctx),
+            last_status: None,
             client: client(setup, &ctx),
             reads: Reads::new(setup.incarnation, setup.options.status_interval(), setup.request_timeout),
             repeats: Repeats::default(),

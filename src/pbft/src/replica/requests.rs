@@ -18,13 +18,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consensusctl_core::machine::INCARNATION_REPLY_BYTES;
 use consensusctl_core::{
     ClientOutput, Index, Lsn, NodeId, Outcome, Pressure, Proposal, RejectReason, Rejection, RequestId,
     RequestStatus, Signature, TraceEvent, probe,
 };
 
 use super::Replica;
-use crate::message::{Message, Reply, Request, Signed, View};
+use crate::message::{Message, REQUEST_SPAN, Reply, Request, Sequence, Signed, View, is_spot_checked};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
 use crate::state::requests::{Admission, Results, Route, Settled};
@@ -262,9 +263,21 @@ impl Replica {
         }
         self.pool.on_applied(applied);
         self.views.on_applied(applied, self.pool.oldest().is_none(), &self.ctx);
-        for ((client, incarnation), results) in of {
+        for ((client, incarnation), mut results) in of {
+            if self.executes_itself(client, applied) {
+                results.retain(|counter, result| is_spot_checked(*counter) || !fits_into_cache(result));
+            }
             self.reply(client, incarnation, results, out);
         }
+    }
+
+    /// Whether `client` is a peer that is about to execute slot `sequence`, and so needs no REPLYs to answer its callers.
+    ///
+    /// If this guess is wrong, the peer repeats its request, and then gets the REPLYs.
+    fn executes_itself(&self, client: NodeId, sequence: Sequence) -> bool {
+        self.ctx.is_peer(client)
+            && self.slots().get(&sequence).is_some_and(|slot| slot.has_support_of(client))
+            && self.peers.could_lead(client, &self.ctx)
     }
 
     /// Sends a client the outcomes of its commands, split into REPLYs of bounded size. This node's own client gets the
@@ -290,6 +303,13 @@ impl Replica {
             self.ctx.send(client, Message::Reply(reply), Lsn::ZERO, out);
         }
     }
+}
+
+/// Whether the store's cache has room for a result of this size for every command that a client can have outstanding.
+///
+/// A larger result may be gone when the client repeats its request.
+fn fits_into_cache(result: &Outcome) -> bool {
+    result.answer().map_or(0, Bytes::len) <= INCARNATION_REPLY_BYTES / REQUEST_SPAN as usize
 }
 
 /// Splits `results` into chunks, one per REPLY, limited by `REPLY_BYTES` and `REPLY_RESULTS`.

@@ -104,7 +104,9 @@ impl Replica {
         let is_durable = self.ctx.disk.is_durable(self.views.lsn());
         (is_durable && self.ctx.is_member()).then(|| {
             self.peers.report(status.committed);
-            Message::Status(self.ctx.signer.sign(status))
+            // An idle replica repeats the same STATUS.
+            self.last_status.take_if(|last| last.body != status);
+            Message::Status(*self.last_status.get_or_insert_with(|| self.ctx.signer.sign(status)))
         })
     }
 

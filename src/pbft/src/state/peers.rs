@@ -150,7 +150,7 @@ impl Peers {
         id == ctx.id || self.others.get(&id).is_some_and(|peer| peer.heard_within(recent, ctx.now))
     }
 
-    /// Whether a replica could order requests at once if it became the primary: it is heard, and not far behind.
+    /// Whether a replica is heard, and not far behind. Such a replica could order requests at once as the primary.
     pub(crate) fn could_lead(&self, id: NodeId, ctx: &ReplicaContext) -> bool {
         let status = self.others.get(&id).and_then(|peer| peer.status);
         let lags = |status: Status| {

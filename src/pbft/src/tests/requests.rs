@@ -201,6 +201,46 @@ fn a_replica_answers_its_callers_from_its_own_execution_or_from_replies() {
     }
 }
 
+/// A cluster whose replicas have heard each other's STATUS, and in which replica 3 has had its spot-checked command.
+fn cluster_in_step() -> Cluster {
+    let mut cluster = Cluster::new(4);
+    cluster.propose(3, "spot-checked");
+    cluster.advance(200);
+    assert_eq!(cluster.node(3).answers.len(), 1);
+    cluster
+}
+
+#[test]
+fn a_replica_that_was_left_out_gets_replies_at_once() {
+    let mut cluster = cluster_in_step();
+    for kind in ["PrePrepare", "Batch"] {
+        cluster.block_kind(kind, 3);
+    }
+    cluster.propose(3, "a");
+    cluster.settle();
+    assert_eq!((cluster.applied(3), cluster.node(3).answers.len()), (1, 2));
+}
+
+#[test]
+fn a_replica_that_has_voted_gets_replies_only_by_repeating_its_request() {
+    let mut cluster = cluster_in_step();
+    cluster.block_kind("Commit", 3);
+    cluster.propose(3, "a");
+    cluster.settle();
+    assert_eq!((cluster.applied(1), cluster.node(3).answers.len()), (2, 1));
+    cluster.wait_until("an answer", |cluster| cluster.node(3).answers.len() == 2);
+    assert_eq!(cluster.applied(3), 1);
+}
+
+#[test]
+fn a_result_that_the_cache_may_drop_is_sent_at_once() {
+    let mut cluster = cluster_in_step();
+    cluster.block_kind("Commit", 3);
+    cluster.propose(3, &"x".repeat(2000));
+    cluster.settle();
+    assert_eq!((cluster.applied(3), cluster.node(3).answers.len()), (1, 2));
+}
+
 /// No time passes in this test, so no retry can help.
 #[test]
 fn a_handover_loses_no_request_wherever_and_whenever_it_arrives() {

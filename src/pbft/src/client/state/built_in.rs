@@ -6,7 +6,7 @@ use consensusctl_core::{NodeId, Outcome, Time};
 
 use super::{Client, ClientOut};
 use crate::client::votes::Votes;
-use crate::message::{REQUEST_SPAN, Reply, Request, Signed, View};
+use crate::message::{REQUEST_SPAN, Reply, Request, Signed, View, is_spot_checked};
 
 /// The maximum number of answered commands whose replies are still compared: as many as can be outstanding.
 pub(super) const MAX_ANSWERED: usize = REQUEST_SPAN as usize;
@@ -54,9 +54,12 @@ impl Client {
     }
 
     /// Keeps the votes on an answered command until all peers have replied, or newer commands need the room.
+    ///
+    /// No reply is expected for a command that has none so far, unless the command is spot-checked.
     pub(super) fn await_late_replies(&mut self, counter: u64, votes: Votes) {
         let mut peers = self.members.quorum.members().iter().filter(|id| **id != self.id);
-        if self.is_built_in() && !peers.all(|peer| votes.has_voted(*peer)) {
+        let expects_replies = self.is_built_in() && (is_spot_checked(counter) || !votes.is_empty());
+        if expects_replies && !peers.all(|peer| votes.has_voted(*peer)) {
             self.answered.insert(counter, votes);
         }
         if self.answered.len() > MAX_ANSWERED {

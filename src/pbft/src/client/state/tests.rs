@@ -539,8 +539,19 @@ fn only_the_liar_is_reported_whenever_and_whatever_the_own_replica_executes() {
 fn a_limited_number_of_commands_waits_for_late_replies() {
     let mut harness = Harness::with_id(1, 4, &Options::default());
     harness.propose(1..=REQUEST_SPAN + 2);
-    (1..=REQUEST_SPAN + 2).for_each(|counter| execute(&mut harness, counter, "yes"));
+    for counter in 1..=REQUEST_SPAN + 2 {
+        harness.replies([2], counter, "yes");
+        execute(&mut harness, counter, "yes");
+    }
     assert_eq!(harness.client.answered.len(), built_in::MAX_ANSWERED);
+}
+
+#[test]
+fn of_the_commands_without_any_reply_only_the_spot_checked_ones_wait() {
+    let mut harness = Harness::with_id(1, 4, &Options::default());
+    harness.propose(1..=300);
+    (1..=300).for_each(|counter| execute(&mut harness, counter, "yes"));
+    assert!(harness.client.answered.keys().eq(&[1, 257]));
 }
 
 #[test]

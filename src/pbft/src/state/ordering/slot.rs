@@ -64,6 +64,15 @@ impl Slot {
         !voted && self.decided_at.is_some_and(|decided| now.since(decided) > patience)
     }
 
+    /// Whether `replica` has proposed the decided batch or voted for it, and so has that batch.
+    pub(crate) fn has_support_of(&self, replica: NodeId) -> bool {
+        let proposal = self.accepted.map(|accepted| accepted.pre_prepare.body);
+        let proposed = proposal.filter(|body| body.replica == replica).map(|body| body.digest);
+        let prepared = self.prepares.get(&replica).map(|prepare| prepare.body.digest);
+        let committed = self.commits.get(&replica).map(|commit| commit.body.digest);
+        self.decided.is_some() && [proposed, prepared, committed].contains(&self.decided)
+    }
+
     /// Whether `commit` contradicts the batch that was decided for this slot.
     ///
     /// It does if it names a different digest, but the same view as this replica's prepared certificate for that batch.
