@@ -1,7 +1,7 @@
 //! Measures what a large store costs: memory, the time for a restart, and how long work on all keys holds up a writer.
 //!
 //! ```text
-//! cargo bench --profile dist --bench many_keys [-- KEYS [NODES]]
+//! cargo bench --bench many_keys [-- KEYS [NODES]]
 //! ```
 //!
 //! The defaults are a million keys and three nodes. Values have 256 bytes. The command fails if an answer is wrong, or if

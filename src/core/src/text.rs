@@ -48,7 +48,6 @@ pub fn is_hidden(c: char) -> bool {
 }
 
 /// Replaces each [hidden](is_hidden) character with the result of `escape`, unless `keep` returns `true` for it.
-// Not generic: it would be compiled with the command line, which is not optimised.
 pub fn escape_hidden(text: &str, keep: fn(char) -> bool, escape: fn(char) -> String) -> Cow<'_, str> {
     let must_escape = |c| is_hidden(c) && !keep(c);
     if !text.chars().any(must_escape) {

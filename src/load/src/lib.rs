@@ -1,4 +1,4 @@
-//! The load generator of the benchmarks. It is a crate of its own so that it is optimised in every release build.
+//! The load generator of the benchmarks. It is a crate of its own so that it is optimised for speed.
 //!
 //! ```
 //! use consensusctl_load::{Api, Echo, Load, Operation, measure};

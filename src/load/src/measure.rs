@@ -216,7 +216,7 @@ fn run<'a>(
     recording: Option<Arc<Recording>>,
     mut interrupted: watch::Receiver<bool>,
 ) -> BoxFuture<'a, Result<Figures, Error>> {
-    // An `async fn` would be compiled with the CLI, which is not optimised.
+    // An `async fn` would be compiled with the CLI, which is optimised for size.
     Box::pin(async move {
         let callers = target.connect(load).await?;
         let meter = Meter::new(&target.endpoints, target.connector.access())?;

@@ -69,7 +69,6 @@ impl Store {
     /// # Errors
     ///
     /// If a lease is invalid, or if a key is attached to a lease that is not in `leases`.
-    // Not generic: it would be compiled with the command line, which is not optimised.
     pub fn with_keys(
         revision: i64,
         keys: &mut dyn Iterator<Item = KeyValue>,

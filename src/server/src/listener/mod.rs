@@ -111,7 +111,7 @@ pub(crate) struct ServerParts {
 
 /// Serves the ports until `shutdown`. Calls in progress then have `grace` to finish.
 ///
-/// Neither generic nor `async`, so that the HTTP/2 server is compiled once, and with this crate's optimisation level.
+/// Neither generic nor `async`, so that the HTTP/2 server is compiled only once.
 pub(crate) fn serve_ports(
     shared: ServerParts,
     ports: Vec<Port>,
