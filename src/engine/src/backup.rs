@@ -11,10 +11,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, DisasterRecovery, Encode,
-    FaultModel, Index, Lsn, Reader, SnapshotMeta, State, StateMachine, WallTime,
+    FaultModel, Index, Lsn, Reader, Sha256, SnapshotMeta, State, StateMachine, WallTime,
 };
 use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
-use sha2::{Digest as _, Sha256};
 
 use crate::{Attestation, KeptState};
 
@@ -143,14 +142,14 @@ pub fn write_backup(
         checksum.update(&part);
         output.write_all(&part)?;
     }
-    output.write_all(&checksum.finalize())
+    output.write_all(&checksum.finalize().0)
 }
 
 /// Appends an attestation to a complete backup.
 pub fn write_attestation(attestation: &Attestation, output: &mut dyn Write) -> io::Result<()> {
     let bytes = attestation.to_bytes();
     output.write_all(&bytes)?;
-    output.write_all(&Sha256::digest(&bytes))
+    output.write_all(&Sha256::digest(&bytes).0)
 }
 
 /// The number of zeros that pad `bytes` bytes to a whole sector.
@@ -272,7 +271,7 @@ impl<R: Read> BackupReader<R> {
     /// Checks the end of the backup, and returns the attestation that follows it.
     fn finish(mut self) -> Result<Option<Attestation>, BackupError> {
         self.take(padding(self.bytes) as u64)?;
-        let expected = self.checksum.clone().finalize();
+        let expected = std::mem::take(&mut self.checksum).finalize().0;
         let found = self.take(expected.len() as u64)?;
         if found[..] != expected[..] {
             return Err(BackupError::Damaged("it does not match its checksum".to_owned()));
@@ -282,7 +281,7 @@ impl<R: Read> BackupReader<R> {
             return Ok(None);
         }
         let checksum = rest.split_off(rest.len().saturating_sub(expected.len()));
-        let intact = Some(rest).filter(|attestation| Sha256::digest(attestation)[..] == checksum[..]);
+        let intact = Some(rest).filter(|attestation| Sha256::digest(attestation).0[..] == checksum[..]);
         let attestation = intact.and_then(|attestation| Attestation::from_bytes(attestation.into()).ok());
         attestation
             .map(Some)

@@ -7,10 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::SnapshotResponse;
 use consensusctl_client::{Client, Download};
-use consensusctl_core::{Digest, FaultModel};
+use consensusctl_core::{Digest, FaultModel, Sha256};
 use consensusctl_engine::{Backup, BackupOrigin, backup_parts};
 use consensusctl_kv::Store;
-use sha2::{Digest as _, Sha256};
 use tokio::runtime;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -62,13 +61,13 @@ pub(super) async fn send(
         let frozen = frozen.unwrap_or_else(|| store.snapshot());
         // The responses say how much will follow, so all pieces are made twice: together, they may not fit in memory.
         let bytes: usize = backup_parts(&origin, &*frozen).map(|part| part.len()).sum();
-        sink.remaining = (bytes + <Sha256 as sha2::Digest>::output_size()) as u64;
+        sink.remaining = (bytes + size_of::<Digest>()) as u64;
         let mut checksum = Sha256::new();
         for part in backup_parts(&origin, &*frozen) {
             checksum.update(&part);
             sink.send(part)?;
         }
-        sink.send(Bytes::copy_from_slice(&checksum.finalize()))
+        sink.send(Bytes::copy_from_slice(&checksum.finalize().0))
     }))
 }
 
