@@ -52,7 +52,7 @@ pub(crate) fn message(message: &Message) -> String {
             format!("Forward of term {term}: {}", ids.join(" "))
         }
         Body::ForwardRejected(rejected) => format!("ForwardRejected of term {term}: {}", rejected.reason),
-        Body::ReadIndex(attempt) => format!("ReadIndex of term {term}: {}", named(*attempt)),
+        Body::ReadIndex(request) => format!("ReadIndex of term {term}: {}", named(request.attempt)),
         Body::ReadIndexResponse(response) => {
             format!("ReadIndexResponse of term {term}: {} at {}", named(response.attempt), response.index)
         }

@@ -246,7 +246,7 @@ impl Raft {
                 leading.on_install_snapshot_response(from, &response, out);
             }
             (Body::Forward(forward), Some(mut leading)) => leading.on_forward(from, forward, out),
-            (Body::ReadIndex(attempt), Some(mut leading)) => leading.on_read_index(from, attempt, out),
+            (Body::ReadIndex(request), Some(mut leading)) => leading.on_read_index(from, request, out),
             (Body::AppendEntriesResponse(_) | Body::Forward(_) | Body::ReadIndex(_), None) => {
                 ignore_kind(out, from, kind, "not a leader");
             }

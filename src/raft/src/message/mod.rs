@@ -44,7 +44,7 @@ pub(crate) enum Body {
     /// The leader refused some of the forwarded proposals.
     ForwardRejected(ForwardRejected),
     /// A follower asks the leader for the index that it must apply before serving linearizable reads (Diss. §6.4).
-    ReadIndex(Attempt),
+    ReadIndex(ReadIndex),
     ReadIndexResponse(ReadIndexResponse),
     /// Rejects a request from an earlier term (§5.1). The enclosing message carries the responder's current term.
     ///
@@ -191,7 +191,16 @@ pub(crate) struct Attempt {
     pub(crate) counter: u64,
 }
 
-/// The response to [`Body::ReadIndex`].
+/// A follower's request for a read point. The request also shows that the follower was still in the message's term
+/// after the reads had arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReadIndex {
+    pub(crate) attempt: Attempt,
+    /// The id of the sender's data directory, which holds the term; `None` from earlier versions.
+    pub(crate) data: Option<DataId>,
+}
+
+/// The response to a [`ReadIndex`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadIndexResponse {
     /// The attempt that this response answers.

@@ -5,14 +5,18 @@
 //! round, and the response repeats it. The read point is confirmed when a quorum has responded, in the same term, to a
 //! round that started after the read arrived. One round serves all waiting reads. Reads that arrive during a round wait
 //! for the next one, which starts as soon as the current one ends.
+//!
+//! A follower's request shows as much as that follower's response to a round would: the follower was still in the
+//! leader's term after the reads had arrived. So no round is needed if the follower and the leader together are a quorum,
+//! as in a cluster of three.
 
 use consensusctl_core::transport::ResendTimer;
-use consensusctl_core::{Lsn, NodeId, ReadId, RejectReason, Rejection, Time, probe};
+use consensusctl_core::{DataId, Lsn, NodeId, ReadId, RejectReason, Rejection, Time, probe};
 
 use super::leader::Leading;
 use super::resend::Resent;
 use super::{Out, Raft, Server, ignore_kind};
-use crate::message::{Attempt, Body, ReadIndexResponse};
+use crate::message::{Attempt, Body, ReadIndex, ReadIndexResponse};
 
 /// The linearizable reads of this server's clients that wait for a read point: the index that must be applied before
 /// they are served.
@@ -119,11 +123,25 @@ impl Raft {
 /// The heartbeat rounds with which the leader confirms its leadership for linearizable reads.
 impl Leading<'_> {
     /// Handles a follower's request for the index at which it may serve linearizable reads (Diss. §6.4).
-    pub(crate) fn on_read_index(&mut self, from: NodeId, attempt: Attempt, out: &mut Out) {
+    pub(crate) fn on_read_index(&mut self, from: NodeId, request: ReadIndex, out: &mut Out) {
+        let attempt = request.attempt;
+        let is_confirmed = request.data.is_some_and(|data| self.is_quorum_with(from, data));
+        if is_confirmed && self.server.commit_index >= self.leader.term_start {
+            probe!("a follower's request confirms its own read");
+            let response = ReadIndexResponse { attempt, index: self.server.commit_index };
+            return self.server.send(from, Body::ReadIndexResponse(response), Lsn::ZERO, out);
+        }
         if self.leader.reads.len() >= self.server.options.max_pending_requests {
             return ignore_kind(out, from, "ReadIndex", "too many reads are waiting");
         }
         self.join_round(ReadRequest { node: from, attempt }, out);
+    }
+
+    /// Whether the leader and `follower`, which runs on the data directory `data`, are a quorum.
+    fn is_quorum_with(&self, follower: NodeId, data: DataId) -> bool {
+        let configuration = self.server.configuration();
+        configuration.trusts(follower, data)
+            && configuration.has_quorum(|id| id == follower || id == self.server.id)
     }
 
     /// Queues the reads of the leader's own clients for the next heartbeat round, which confirms that it is still the
@@ -190,7 +208,7 @@ impl Server {
         if let Some(leader) = self.election.leader
             && let Some(attempt) = self.new_read_attempt()
         {
-            self.send(leader, Body::ReadIndex(attempt), Lsn::ZERO, out);
+            self.send(leader, Body::ReadIndex(ReadIndex { attempt, data: Some(self.data) }), Lsn::ZERO, out);
         }
     }
 

@@ -61,8 +61,8 @@ struct ObservedServer {
     pre_votes: BTreeSet<(Term, NodeId)>,
     /// When each read of the server's clients arrived.
     reads: VecMap<ReadId, Moment>,
-    /// The arrival time of each `ReadIndex` request at this server, keyed by sender and attempt.
-    requests: BTreeMap<(NodeId, Attempt), Moment>,
+    /// The arrival time and the data directory of each `ReadIndex` request, keyed by term, sender and attempt.
+    requests: BTreeMap<(Term, NodeId, Attempt), (Moment, Option<DataId>)>,
     /// When the server first sent each of its `ReadIndex` requests.
     attempts: VecMap<Attempt, Moment>,
     /// The send time of the server's newest read index request that has been answered.
@@ -75,13 +75,14 @@ struct ObservedServer {
 
 impl ObservedServer {
     /// Whether a quorum has confirmed the leadership of server `id` in a heartbeat round that began after `moment`
-    /// (Diss. §6.4).
-    fn has_led_since(&self, id: NodeId, moment: Moment) -> bool {
+    /// (Diss. §6.4). For a follower's reads, the follower's request counts as a confirmation by `asker`.
+    fn has_led_since(&self, id: NodeId, moment: Moment, asker: Option<(NodeId, DataId)>) -> bool {
         self.used.iter().rev().take_while(|(_, until)| *until >= moment).any(|(configuration, _)| {
-            let confirmed = |peer| self.confirmed.get(&(peer, configuration.get(peer)?.data?));
-            is_quorum(configuration, |peer| {
-                peer == id || confirmed(peer).is_some_and(|round| *round > moment)
-            })
+            let voter = |peer| Some((peer, configuration.get(peer)?.data?));
+            let has_confirmed = |voter| {
+                asker == Some(voter) || self.confirmed.get(&voter).is_some_and(|round| *round > moment)
+            };
+            is_quorum(configuration, |peer| peer == id || voter(peer).is_some_and(has_confirmed))
         })
     }
 }
@@ -115,7 +116,9 @@ impl Quorums {
                 let confirmed = server.confirmed.entry((from, response.data)).or_default();
                 *confirmed = sent.max(*confirmed);
             }
-            Body::ReadIndex(attempt) => _ = server.requests.entry((from, *attempt)).or_insert(now),
+            Body::ReadIndex(request) => {
+                server.requests.entry((message.term, from, request.attempt)).or_insert((now, request.data));
+            }
             Body::ReadIndexResponse(response) => {
                 let sent = server.attempts.get(&response.attempt).copied().unwrap_or_default();
                 server.answered = sent.max(server.answered);
@@ -125,8 +128,8 @@ impl Quorums {
     }
 
     pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
-        if let Body::ReadIndex(attempt) = message.body
-            && self.earlier_attempts.contains(&(node, attempt))
+        if let Body::ReadIndex(request) = message.body
+            && self.earlier_attempts.contains(&(node, request.attempt))
         {
             let detail =
                 format!("node {node} numbers a request for a read point like one from before its restart");
@@ -137,10 +140,12 @@ impl Quorums {
             Body::AppendEntries(append) => {
                 _ = server.rounds.entry((message.term, append.round)).or_insert(now);
             }
-            Body::ReadIndex(attempt) => _ = server.attempts.entry(*attempt).or_insert(now),
+            Body::ReadIndex(request) => _ = server.attempts.entry(request.attempt).or_insert(now),
             Body::ReadIndexResponse(response) => {
-                let asked = server.requests.get(&(to, response.attempt));
-                if asked.is_none_or(|asked| !server.has_led_since(node, *asked)) {
+                let asked = server.requests.get(&(message.term, to, response.attempt));
+                if asked
+                    .is_none_or(|(at, data)| !server.has_led_since(node, *at, data.map(|data| (to, data))))
+                {
                     let detail = format!(
                         "node {node} gives node {to} a read point, but no quorum has confirmed a round since the request"
                     );
@@ -162,7 +167,7 @@ impl Quorums {
     pub(super) fn read_granted(&mut self, node: NodeId, read: ReadId) -> CheckResult {
         let (_, server) = self.tick(node);
         let asked = server.reads.remove(&read);
-        if asked.is_some_and(|asked| server.answered > asked || server.has_led_since(node, asked)) {
+        if asked.is_some_and(|asked| server.answered > asked || server.has_led_since(node, asked, None)) {
             return Ok(());
         }
         let detail = format!(

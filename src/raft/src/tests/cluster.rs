@@ -663,7 +663,7 @@ pub(super) fn describe(message: &Message) -> String {
         Body::ForwardRejected(rejected) => {
             format!(" {}: {}", counted(rejected.ids.len() as u64, "proposal", "proposals"), rejected.reason)
         }
-        Body::ReadIndex(attempt) => format!(" attempt {}", attempt.counter),
+        Body::ReadIndex(request) => format!(" attempt {}", request.attempt.counter),
         Body::ReadIndexResponse(response) => {
             format!(" attempt {} at {}", response.attempt.counter, response.index)
         }

@@ -3,7 +3,7 @@
 use consensusctl_core::{DataId, Epoch, Index, ReadId, RejectReason, Role};
 
 use super::cluster::Cluster;
-use crate::{AppendEntriesResponse, AppendOutcome, Attempt, Body, ReadIndexResponse, Rpc};
+use crate::{AppendEntriesResponse, AppendOutcome, Attempt, Body, ReadIndex, ReadIndexResponse, Rpc};
 
 fn points(cluster: &Cluster, id: u64) -> Vec<(u64, u64)> {
     let point = |(read, result): &(ReadId, Result<Index, _>)| (read.0, result.as_ref().expect("a point").0);
@@ -21,6 +21,48 @@ fn any_server_gets_a_read_point_without_waiting_for_a_timer() {
     cluster.settle();
     assert_eq!((points(&cluster, 1), points(&cluster, 2)), (vec![(1, 2)], vec![(2, 2)]));
     assert_eq!(cluster.now, before);
+}
+
+#[test]
+fn a_followers_request_needs_no_round_if_the_follower_and_the_leader_are_a_quorum() {
+    for (size, needs_round) in [(2, false), (3, false), (4, true), (5, true)] {
+        let mut cluster = Cluster::led(size);
+        cluster.journal.clear();
+        cluster.read(2, 1);
+        cluster.settle();
+        assert_eq!(points(&cluster, 2), [(1, 1)]);
+        assert_eq!(cluster.journal.contains("AppendEntries"), needs_round, "{size} servers");
+    }
+}
+
+#[test]
+fn a_request_from_another_data_directory_confirms_nothing() {
+    // The follower may have forgotten a vote in a later term.
+    for (data, is_answered) in [(Some(DataId::BOOTSTRAP), true), (Some(DataId(7)), false), (None, false)] {
+        let mut cluster = Cluster::led(3);
+        cluster.inject(2, 1, 1, Body::ReadIndex(ReadIndex { attempt: Attempt::default(), data }));
+        let is_response = matches!(cluster.take(1, 2).message.body, Body::ReadIndexResponse(_));
+        assert_eq!(is_response, is_answered, "{data:?}");
+    }
+}
+
+#[test]
+fn a_follower_gets_no_read_point_before_the_terms_noop_is_committed() {
+    let mut cluster = Cluster::led(3);
+    cluster.crash(1);
+    cluster.campaign(2);
+    while cluster.role(2) != Role::Leader {
+        cluster.deliver_if(|_| true);
+    }
+    cluster.journal.clear();
+    cluster.inject(
+        3,
+        2,
+        2,
+        Body::ReadIndex(ReadIndex { attempt: Attempt::default(), data: Some(DataId::BOOTSTRAP) }),
+    );
+    cluster.settle();
+    assert!(cluster.journal.contains("ReadIndexResponse attempt 0 at 2"), "{}", cluster.journal);
 }
 
 #[test]

@@ -87,13 +87,13 @@ fn a_large_proposal_crosses_each_narrow_link_once_and_causes_no_election() {
     let mut uplinks = Uplinks::default();
     propose_megabyte(&mut cluster, 2);
     uplinks.run(&mut cluster, 2_000);
-    cluster.read(3, 1);
+    cluster.read(1, 1);
     uplinks.run(&mut cluster, 2_000);
     assert!(cluster.node(1).status().peers.iter().all(|peer| peer.active));
-    assert!(cluster.node(3).reads.is_empty(), "signs of life confirm no read");
+    assert!(cluster.node(1).reads.is_empty(), "signs of life confirm no read");
     uplinks.run(&mut cluster, 2_000);
     assert_eq!((cluster.raft(1).term().0, cluster.commit(2)), (1, 2));
-    assert!(cluster.node(3).reads[0].1.is_ok());
+    assert!(cluster.node(1).reads[0].1.is_ok());
     assert!(uplinks.sent.values().all(|bytes| *bytes < 2 * MEGABYTE), "{:?}", uplinks.sent);
 }
 

@@ -94,7 +94,7 @@ impl Wire for Raft {
             Body::TimeoutNow => pb::TimeoutNowRequest { term }.encode(buf),
             Body::Forward(body) => pack::forward(term, body).encode(buf),
             Body::ForwardRejected(body) => pack::forward_rejected(term, &body).encode(buf),
-            Body::ReadIndex(attempt) => pack::read_index(term, attempt).encode(buf),
+            Body::ReadIndex(body) => pack::read_index(term, body).encode(buf),
             Body::ReadIndexResponse(body) => pack::read_index_response(term, body).encode(buf),
             Body::TermOver(Rpc::RequestVote) => {
                 pb::RequestVoteResponse { term, term_over: true, ..Default::default() }.encode(buf)

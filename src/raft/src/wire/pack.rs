@@ -8,7 +8,7 @@ use super::pb::append_entries_response::{Conflict, Outcome as PbAppendOutcome, R
 use super::pb::install_snapshot_response::{End, Outcome as PbInstallOutcome};
 use crate::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Forward, ForwardRejected, InstallOutcome,
-    InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RequestVote, RequestVoteResponse,
+    InstallSnapshot, InstallSnapshotResponse, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse,
 };
 use crate::storage::record::Entry;
 
@@ -146,8 +146,8 @@ pub(super) fn reason(reason: RejectReason) -> pb::RejectReason {
     }
 }
 
-pub(super) fn read_index(term: u64, body: Attempt) -> pb::ReadIndexRequest {
-    pb::ReadIndexRequest { term, attempt: Some(attempt(body)) }
+pub(super) fn read_index(term: u64, body: ReadIndex) -> pb::ReadIndexRequest {
+    pb::ReadIndexRequest { term, attempt: Some(attempt(body.attempt)), data_id: body.data.map(|data| data.0) }
 }
 
 pub(super) fn read_index_response(term: u64, body: ReadIndexResponse) -> pb::ReadIndexResponse {

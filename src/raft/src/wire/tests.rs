@@ -11,7 +11,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Forward, ForwardRejected, InstallOutcome,
-    InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RequestVote, RequestVoteResponse, Rpc,
+    InstallSnapshot, InstallSnapshotResponse, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse,
+    Rpc,
 };
 use crate::{Entry, Payload};
 
@@ -148,7 +149,8 @@ fn body() -> impl Strategy<Value = Body> {
             .prop_map(|(attempt, proposals)| Body::Forward(Forward { attempt, proposals })),
         (vec(request_id(), 0..5), proptest::sample::select(&REASONS[..]))
             .prop_map(|(ids, reason)| Body::ForwardRejected(ForwardRejected { ids, reason })),
-        attempt().prop_map(Body::ReadIndex),
+        (attempt(), any::<Option<u64>>())
+            .prop_map(|(attempt, data)| Body::ReadIndex(ReadIndex { attempt, data: data.map(DataId) })),
         (attempt(), index())
             .prop_map(|(attempt, index)| Body::ReadIndexResponse(ReadIndexResponse { attempt, index })),
     ]
@@ -207,7 +209,7 @@ fn refused(lane: Lane, message: &impl prost::Message) -> String {
 fn errors_name_the_missing_or_invalid_field() {
     let no_outcome = pb::AppendEntriesResponse { term: 1, round: 1, ..Default::default() };
     assert_eq!(refused(Lane::Response(APPEND_ENTRIES), &no_outcome), "field outcome is missing");
-    let no_attempt = pb::ReadIndexRequest { term: 1, attempt: None };
+    let no_attempt = pb::ReadIndexRequest { term: 1, attempt: None, data_id: None };
     assert_eq!(refused(Lane::Request(READ_INDEX), &no_attempt), "field attempt is missing");
     let no_reason = pb::ForwardResponse { term: 1, rejected: Vec::new(), reason: 99 };
     assert_eq!(refused(Lane::Response(FORWARD), &no_reason), "field reason has an unknown value");

@@ -12,8 +12,8 @@ use super::pb::install_snapshot_response::{End, Outcome as PbInstallOutcome};
 use super::{pack, pb};
 use crate::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Body, Forward, ForwardRejected,
-    InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message, ReadIndexResponse, RequestVote,
-    RequestVoteResponse, Rpc,
+    InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message, ReadIndex, ReadIndexResponse,
+    RequestVote, RequestVoteResponse, Rpc,
 };
 
 const MISSING: &str = "is missing";
@@ -153,7 +153,8 @@ pub(super) fn forward_rejected(response: &pb::ForwardResponse) -> Result<Message
 }
 
 pub(super) fn read_index(request: &pb::ReadIndexRequest) -> Result<Message, Malformed> {
-    Ok(message(request.term, Body::ReadIndex(attempt(request.attempt.as_ref())?)))
+    let body = ReadIndex { attempt: attempt(request.attempt.as_ref())?, data: request.data_id.map(DataId) };
+    Ok(message(request.term, Body::ReadIndex(body)))
 }
 
 pub(super) fn read_index_response(response: &pb::ReadIndexResponse) -> Result<Message, Malformed> {

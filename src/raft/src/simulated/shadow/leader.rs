@@ -330,10 +330,10 @@ impl Shadow {
             tenure.reads.clear();
         }
         let mut asks = occasion.resumes() || matches!(step.input, Input::Read(_));
-        if let Some((from, Body::ReadIndex(attempt))) = step.received() {
+        if let Some((from, Body::ReadIndex(request))) = step.received() {
             asks = true;
             if tenure.queued_reads < step.options.max_pending_requests && !tenure.had_slow_disk {
-                tenure.reads.push((from, *attempt));
+                tenure.reads.push((from, request.attempt));
             }
         }
         asks |= occasion.is_heartbeat && tenure.had_slow_disk;

@@ -289,7 +289,7 @@ impl Shadow {
             return Ok(());
         }
         let request = step.sent().find_map(|(to, body)| match body {
-            Body::ReadIndex(attempt) if self.election.leader == Some(to) => Some(*attempt),
+            Body::ReadIndex(request) if self.election.leader == Some(to) => Some(request.attempt),
             _ => None,
         });
         let leader = self.election.leader;
