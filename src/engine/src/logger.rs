@@ -9,6 +9,8 @@ use consensusctl_wal::{LogCounters, LogReader, Preparation, Prepared, Probe, Wal
 pub struct LogWork {
     /// Records to append, in order.
     pub records: Vec<(Lsn, Bytes)>,
+    /// How many of the `records` are not [awaited](consensusctl_core::Protocol::is_awaited).
+    pub unawaited: usize,
     /// Records below this number are no longer needed once `records` are durable.
     pub retain_from: Option<Lsn>,
     /// Check whether the disk still responds.
@@ -22,6 +24,11 @@ impl LogWork {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty() && self.retain_from.is_none() && !self.probe && self.snapshot_size.is_none()
+    }
+
+    /// Whether the protocol waits for any of this work.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.unawaited < self.records.len() || self.retain_from.is_some() || self.probe
     }
 }
 

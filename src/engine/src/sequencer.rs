@@ -301,6 +301,7 @@ impl<P: FullProtocol, M: StateMachine> Sequencer<P, M> {
             let bytes = record.to_bytes();
             self.undurable.add(lsn, bytes.len());
             effects.log.records.push((lsn, bytes));
+            effects.log.unawaited += usize::from(!P::is_awaited(&record));
         }
         if let Some(retain_from) = self.out.retain_from.take() {
             effects.log.retain_from = Some(retain_from);

@@ -96,6 +96,10 @@ impl Protocol for Pbft {
         out.messages.append(&mut extra);
     }
 
+    fn is_awaited(record: &Record) -> bool {
+        record.is_awaited()
+    }
+
     fn deadline(&self) -> Option<Time> {
         let adversary = self.adversary.as_ref().and_then(Adversary::deadline);
         self.replica.deadline().into_iter().chain(adversary).min()

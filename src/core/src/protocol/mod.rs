@@ -69,7 +69,7 @@ pub trait Protocol: Sized + Send + 'static {
 
     /// Validates a message from `from`, and returns the message to pass to [`handle`](Self::handle).
     ///
-    /// This is a pure function that may be called from any thread. The default accepts everything, so `handle` must
+    /// This function may be called from any thread. The default accepts everything, so `handle` must
     /// then cope with any message that can be decoded.
     fn check(
         _checker: &Self::Checker,
@@ -86,6 +86,13 @@ pub trait Protocol: Sized + Send + 'static {
         input: Input<Self::Message>,
         out: &mut Output<Self::Message, Self::Record>,
     );
+
+    /// Whether the replica may be waiting for `record` to become durable.
+    ///
+    /// If not, the log delays the record for a few milliseconds, in the hope of sharing a sync with later records.
+    fn is_awaited(_record: &Self::Record) -> bool {
+        true
+    }
 
     /// When [`Input::Timeout`] is due. An early timeout does nothing.
     fn deadline(&self) -> Option<Time>;
@@ -196,7 +203,7 @@ pub struct Proposal {
     pub command: Bytes,
 }
 
-/// A decoded message whose limits, sender and signatures have been checked. The only constructor calls
+/// A decoded message that has passed the protocol's checks of limits, sender and signatures. The only constructor calls
 /// [`Protocol::check`], so unchecked messages cannot reach [`Protocol::handle`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checked<M>(M);

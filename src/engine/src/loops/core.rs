@@ -236,9 +236,10 @@ impl<P: FullProtocol, M: StateMachine, C: ReplyChannel, T> CoreLoop<P, M, C, T> 
         if trace.iter().any(|event| matches!(event, TraceEvent::Follows { .. } | TraceEvent::Became { .. })) {
             self.planned_turns.reported = None;
         }
-        let LogWork { records, retain_from, probe, snapshot_size } = log;
+        let LogWork { records, unawaited, retain_from, probe, snapshot_size } = log;
         let batch = &mut self.effects;
         append(&mut batch.log.records, records);
+        batch.log.unawaited += std::mem::take(unawaited);
         batch.log.retain_from = retain_from.take().or(batch.log.retain_from);
         batch.log.probe |= std::mem::take(probe);
         batch.log.snapshot_size = snapshot_size.take().or(batch.log.snapshot_size);

@@ -15,6 +15,10 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause between two tests of a disk that seems slow.
 const SLOW_PROBE_PAUSE: Duration = Duration::from_millis(500);
 
+/// How long records that are not [awaited](consensusctl_core::Protocol::is_awaited) wait for other records to share a
+/// sync with. This is long enough for a caller's next command to arrive.
+const UNAWAITED_DELAY: Duration = Duration::from_millis(10);
+
 /// An item in the queue of a [`LogLoop`].
 #[derive(Debug)]
 pub enum LogJob {
@@ -44,6 +48,10 @@ pub struct LogLoop {
     began: Time,
     /// Whether the current round has work from the protocol, as opposed to only testing the disk.
     is_requested: bool,
+    /// Whether a job of the current round must not be delayed.
+    is_urgent: bool,
+    /// When the delayed records are written, unless an urgent job arrives before.
+    write_at: Option<Time>,
 }
 
 impl LogLoop {
@@ -56,17 +64,28 @@ impl LogLoop {
             is_slow: false,
             began: Time::ZERO,
             is_requested: false,
+            is_urgent: false,
+            write_at: None,
         }
     }
 
     /// The latest time at which the next round begins. The first round is due at once, because a segment must be prepared
     /// before the first write.
     pub fn deadline(&self) -> Time {
-        self.probe_at
+        self.write_at.map_or(self.probe_at, |at| at.min(self.probe_at))
+    }
+
+    /// Makes the current round write everything without a delay, for example because the node stops.
+    pub fn hurry(&mut self) {
+        self.is_urgent = true;
     }
 
     /// Takes a job, and returns a report for the core loop if the state of the disk has changed. An error is final.
     pub fn accept<T>(&mut self, job: LogJob, logger: &mut Logger) -> Result<Option<Input<T>>, WalError> {
+        self.is_urgent |= match &job {
+            LogJob::Work(work) => work.is_urgent(),
+            LogJob::Prepared(_) | LogJob::Retry => true,
+        };
         match job {
             LogJob::Work(work) => logger.push(work),
             LogJob::Prepared(prepared) => return Ok(self.note_pressure(logger.prepared(prepared)?)),
@@ -77,6 +96,11 @@ impl LogLoop {
 
     /// Writes the accepted records, or tests the disk if a test is due. Returns whether a sync is due. An error is final.
     pub fn write(&mut self, now: Time, logger: &mut Logger) -> Result<bool, WalError> {
+        let may_delay = !std::mem::take(&mut self.is_urgent) && !logger.is_idle() && now < self.probe_at;
+        if may_delay && now < *self.write_at.get_or_insert(now + UNAWAITED_DELAY) {
+            return Ok(false);
+        }
+        self.write_at = None;
         self.began = now;
         self.is_requested = !logger.is_idle();
         logger.set_probe_kind(if self.is_slow { Probe::Write } else { Probe::Sync });

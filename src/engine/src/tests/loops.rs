@@ -89,6 +89,36 @@ fn an_idle_log_writes_only_while_its_disk_is_slow() {
 }
 
 #[test]
+fn records_that_are_not_awaited_share_the_next_sync_or_wait_for_ten_milliseconds() {
+    let Opened { mut logger, recovery, .. } = Replica::open(&FaultyDisk::new()).unwrap().stages;
+    let prepared = logger.preparation().map(|preparation| logger.prepared(preparation.run()));
+    prepared.transpose().unwrap();
+    let mut log = LogLoop::new(Duration::from_secs(1));
+    let mut last = recovery.last_lsn;
+    for (case, now_ms, is_awaited, is_written, deadline_ms) in [
+        ("the disk is due for a test anyway", 0, Some(false), true, 2000),
+        ("a record is delayed", 100, Some(false), false, 110),
+        ("another record does not prolong the delay", 109, Some(false), false, 110),
+        ("the delay ends", 110, None, true, 2110),
+        ("the next record has its own delay", 200, Some(false), false, 210),
+        ("an awaited record ends the delay", 201, Some(true), true, 2201),
+    ] {
+        if let Some(is_awaited) = is_awaited {
+            last = last.next();
+            let records = vec![(last, Bytes::from_static(b"record"))];
+            let work = LogWork { records, unawaited: usize::from(!is_awaited), ..LogWork::default() };
+            log.accept::<()>(LogJob::Work(work), &mut logger).unwrap();
+        }
+        assert_eq!(log.write(at_ms(now_ms), &mut logger).unwrap(), is_written, "{case}");
+        if is_written {
+            let reports: Vec<_> = log.on_synced::<()>(logger.sync().unwrap(), Duration::ZERO).collect();
+            assert!(matches!(reports[..], [Input::Durable(lsn)] if lsn == last), "{case}");
+        }
+        assert_eq!(log.deadline(), at_ms(deadline_ms), "{case}");
+    }
+}
+
+#[test]
 fn the_work_of_the_log_overtakes_reads_for_peers() {
     let mut segments = SegmentLoop::default();
     segments.push(SegmentJob::Read(RecordRequest { peer: NodeId(2), ranges: Vec::new() }));

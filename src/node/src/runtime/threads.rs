@@ -100,7 +100,10 @@ pub(crate) fn run_log<P: Protocol>(
                         report_from_log(context, report);
                     }
                 }
-                ToLog::Stop => last = true,
+                ToLog::Stop => {
+                    last = true;
+                    log_loop.hurry();
+                }
             }
         }
         if !context.may_use_disk() {

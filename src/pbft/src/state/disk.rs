@@ -35,6 +35,8 @@ pub(crate) struct ReplicaDisk {
     /// Since when a write or health check has been waiting without any response from the disk; `None` if nothing is
     /// pending.
     waits_since: Option<Time>,
+    /// The newest [awaited](Record::is_awaited) record. The log delays other records on purpose, which is not lag.
+    last_awaited: Lsn,
     /// When the disk last responded.
     answered: Time,
     undurable_bytes: usize,
@@ -63,8 +65,11 @@ impl ReplicaDisk {
     /// The copy does not count towards the next snapshot, because large records would otherwise trigger snapshots
     /// endlessly.
     pub(crate) fn write_again(&mut self, now: Time, record: Record, records: &mut Vec<(Lsn, Record)>) -> Lsn {
-        self.waits_since.get_or_insert(now);
         let lsn = self.next;
+        if record.is_awaited() {
+            self.waits_since.get_or_insert(now);
+            self.last_awaited = lsn;
+        }
         self.next = lsn.next();
         self.undurable.push_back((lsn, record.size()));
         self.undurable_bytes += record.size();
@@ -90,7 +95,7 @@ impl ReplicaDisk {
             self.undurable_bytes -= bytes;
         }
         self.answered = now;
-        self.waits_since = (!self.undurable.is_empty()).then_some(now);
+        self.waits_since = (!self.is_durable(self.last_awaited)).then_some(now);
     }
 
     /// How long the disk has not responded while something is waiting for it.

@@ -72,6 +72,14 @@ impl Record {
         }
     }
 
+    /// Whether a message, a vote or a limit on memory may wait for the record to become durable.
+    ///
+    /// None of these waits for the note that a slot is decided. A quorum has the certificate by then, so a replica that
+    /// loses the note learns the decision again.
+    pub(crate) fn is_awaited(&self) -> bool {
+        !matches!(self, Self::Decision { .. } | Self::Committed { batch: None, .. })
+    }
+
     /// The approximate size on disk, in bytes.
     pub(crate) fn size(&self) -> usize {
         const FIXED_BYTES: usize = 192;

@@ -119,6 +119,8 @@ pub(crate) enum StageStep<P: Simulated, W: Workload> {
     Wake,
     /// The log thread writes everything that is waiting.
     LogWrite,
+    /// The log thread's delayed records may be due.
+    LogTimer,
     /// The log thread's sync returns.
     LogSynced,
     /// The segment thread does its next job, such as creating a segment or reading records.

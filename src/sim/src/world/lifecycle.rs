@@ -7,7 +7,7 @@ use std::sync::Arc;
 use consensusctl_coordination::{AssembledNode, HostSetup, assemble};
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{Configuration, FaultModel, NodeId};
-use consensusctl_engine::{EngineConfig, OpenError};
+use consensusctl_engine::{EngineConfig, ExecutorWork, OpenError};
 use consensusctl_telemetry::{FoundOnDisk, LifecycleFact};
 use consensusctl_wal::{Crash, Disk as _, RollbackMarker, WalError, WalOptions};
 
@@ -186,6 +186,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         // First, the log thread prepares the next segment.
         self.queue.immediately(SimEvent::Node { node: n, incarnation, step: StageStep::LogWrite });
         self.queue.immediately(SimEvent::Node { node: n, incarnation, step: StageStep::Links });
+        // Recovery may have left background work.
+        self.give_executor(n, ExecutorWork::Continue);
         self.set_timer(n);
         W::on_start(self, n);
         self.open_links(n)

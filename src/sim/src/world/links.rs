@@ -217,15 +217,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         // The tasks of a real node wake the core regularly, by asking for its status.
         self.run_batch(n)?;
         let id = self.nodes[n].id;
-        let now = self.nodes[n].clock.at(self.now);
         let Some(replica) = self.nodes[n].replica.as_mut() else { return Ok(()) };
         replica.links.ticks += 1;
         let ticks = replica.links.ticks;
         replica.links.check_addresses(id, replica.sequencer.protocol().configuration())?;
         let floor = Markers::superseded(&replica.executor.state().clients, (id, replica.core.incarnation));
-        if replica.loops.log.deadline() <= now {
-            self.wake_log(n);
-        }
+        self.on_log_timer(n);
         if self.nodes[n].byzantine {
             return Ok(());
         } else if floor.is_some() {

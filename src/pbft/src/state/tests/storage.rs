@@ -38,6 +38,9 @@ fn the_archive_measures_the_log_across_gaps_repeated_slots_and_truncation() {
 
 #[test]
 fn the_disk_is_behind_above_its_limit_and_is_probed_only_while_it_is_idle() {
+    // With its batch, the record is awaited.
+    let decided =
+        |slot| Record::Committed { sequence: Sequence(slot), digest: DIGEST, batch: Some(Batch::default()) };
     let mut disk = ReplicaDisk::new(Lsn(5), decided(1).size(), at(50));
     let probes = [149, 150, 300].map(|now| disk.probe(at(now), Duration::from_millis(100)));
     assert_eq!(probes, [false, true, false]);
@@ -51,6 +54,17 @@ fn the_disk_is_behind_above_its_limit_and_is_probed_only_while_it_is_idle() {
     }
     disk.count_since(Sequence(2));
     assert_eq!(disk.bytes(), decided(3).size());
+}
+
+#[test]
+fn the_delay_of_a_record_that_is_not_awaited_does_not_count_as_lag() {
+    let mut disk = ReplicaDisk::new(Lsn(5), usize::MAX, at(0));
+    disk.write(at(0), Record::Stable(Signers::new(4).stable(Sequence(4), DIGEST)), &mut Vec::new());
+    disk.write(at(1), decided(5), &mut Vec::new());
+    assert_eq!(disk.lag(at(2)).as_millis(), 2);
+    disk.on_durable(at(2), Lsn(5));
+    disk.write(at(3), decided(6), &mut Vec::new());
+    assert_eq!(disk.lag(at(9)), Duration::ZERO);
 }
 
 #[test]

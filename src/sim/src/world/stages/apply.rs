@@ -26,7 +26,7 @@ const MAX_DELAY: u64 = 100_000;
 const STEP_US: u64 = 500;
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    pub(super) fn give_executor(&mut self, n: usize, work: ExecutorWork<W::Machine>) {
+    pub(crate) fn give_executor(&mut self, n: usize, work: ExecutorWork<W::Machine>) {
         let ready_at = self.now + self.wait_for_core(n);
         let replica = self.replica(n);
         if let ExecutorWork::Read { id, read, .. } = &work

@@ -67,10 +67,31 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(())
             }
             Ok(false) => {
+                self.set_log_timer(n);
                 self.end_of_round(n);
                 Ok(())
             }
             Err(error) => self.disk_failed(n, &error),
+        }
+    }
+
+    /// Wakes the log thread of node `n` when its delayed records are due. Tests of an idle disk need no timer of their
+    /// own, because the ticks of the links are frequent enough.
+    fn set_log_timer(&mut self, n: usize) {
+        let clock = self.nodes[n].clock;
+        let now = self.now;
+        let replica = self.replica(n);
+        if !replica.logger.is_idle() {
+            let due = clock.when(now, replica.loops.log.deadline());
+            self.later(n, due - now, StageStep::LogTimer);
+        }
+    }
+
+    /// Begins a round of the log thread of node `n`, if the thread's deadline has passed.
+    pub(crate) fn on_log_timer(&mut self, n: usize) {
+        let now = self.nodes[n].clock.at(self.now);
+        if self.replica(n).loops.log.deadline() <= now {
+            self.wake_log(n);
         }
     }
 

@@ -33,6 +33,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             StageStep::Timer(at) => self.on_timer(n, at)?,
             StageStep::Wake => self.wake(n)?,
             StageStep::LogWrite => self.log_write(n)?,
+            StageStep::LogTimer => self.on_log_timer(n),
             StageStep::LogSynced => self.log_synced(n)?,
             StageStep::Segments => self.segment_job(n)?,
             StageStep::SnapshotTimer => self.on_snapshot_timer(n),
