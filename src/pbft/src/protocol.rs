@@ -67,8 +67,8 @@ impl Protocol for Pbft {
     }
 
     fn checker(&self) -> Checker {
-        let ReplicaContext { configurations, options, .. } = self.replica.context();
-        Checker::new(configurations.clone(), options)
+        let ReplicaContext { configurations, options, reached_quorums, .. } = self.replica.context();
+        Checker::new(configurations.clone(), options).of_replica(reached_quorums.clone())
     }
 
     fn check(checker: &Checker, from: NodeId, message: Message) -> Result<Message, Refused> {

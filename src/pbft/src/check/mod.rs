@@ -5,6 +5,9 @@
 //! change. So the code that handles a message can rely on all of it. Cheap checks come before signatures. The result
 //! depends only on the message and on the configurations that are known.
 //! [`Verifier`](crate::proof::Verifier) remembers earlier signatures only to save work.
+//!
+//! There is one exception: the signature of a [surplus](ReachedQuorums) PREPARE or COMMIT is not checked. A vote can
+//! stop being surplus before the replica handles it, so the replica asks the verifier again before it counts a vote.
 
 use std::sync::Arc;
 
@@ -18,7 +21,8 @@ use crate::message::{
 };
 use crate::options::Options;
 use crate::proof::{
-    ConfigurationChain, Validated, VerifiedConfiguration, check_pre_prepare, check_slot, require,
+    ConfigurationChain, ReachedQuorums, Validated, VerifiedConfiguration, check_pre_prepare, check_slot,
+    require,
 };
 
 /// Checks messages, for replicas and clients. Can be used from any thread. All clones know the same configurations.
@@ -26,6 +30,8 @@ use crate::proof::{
 pub struct Checker {
     configurations: ConfigurationChain,
     options: Options,
+    /// Empty in a client, which gets no votes.
+    reached_quorums: ReachedQuorums,
 }
 
 /// The maximum number of results in one REPLY. It allows for a slot that executes several times as many commands as a
@@ -51,7 +57,17 @@ impl From<&'static str> for Unaccepted {
 impl Checker {
     /// A checker for a member or client of the cluster.
     pub(crate) fn new(configurations: ConfigurationChain, options: &Options) -> Self {
-        Self { configurations, options: options.clone() }
+        Self { configurations, options: options.clone(), reached_quorums: ReachedQuorums::default() }
+    }
+
+    /// Makes this the checker of the replica that has `reached_quorums`.
+    pub(crate) fn of_replica(self, reached_quorums: ReachedQuorums) -> Self {
+        Self { reached_quorums, ..self }
+    }
+
+    /// Whether `message` is a [surplus](ReachedQuorums) vote, if it arrives from `from`.
+    pub(crate) fn is_surplus(&self, from: NodeId, message: &Message) -> bool {
+        self.reached_quorums.is_surplus(from, message)
     }
 
     /// Returns the chain of membership configurations that this checker knows.
@@ -129,8 +145,20 @@ impl Checker {
                 let members = self.of_view(pre_prepare.body.view)?;
                 self.check_proposal(pre_prepare, batch, &members)?;
             }
-            Message::Prepare(prepare) => check_prepare(prepare, &*self.of_view(prepare.body.view)?)?,
-            Message::Commit(commit) => check_commit(commit, &*self.of_view(commit.body.view)?)?,
+            Message::Prepare(prepare) => {
+                let members = self.of_view(prepare.body.view)?;
+                check_prepare(prepare.body, &members)?;
+                if !self.is_surplus(from, message) {
+                    check_signature_once(prepare, &members)?;
+                }
+            }
+            Message::Commit(commit) => {
+                let members = self.of_view(commit.body.view)?;
+                check_commit(commit.body, &members)?;
+                if !self.is_surplus(from, message) {
+                    check_signature_once(commit, &members)?;
+                }
+            }
             Message::Reply(reply) => check_reply(reply, &*self.of_view(reply.body.view)?)?,
             Message::Disputed(reply) => {
                 require(reply.body.client == from, "a client may dispute only replies to itself")?;
@@ -267,18 +295,16 @@ fn check_member(replica: NodeId, members: &VerifiedConfiguration) -> Validated {
     require(members.quorum.contains(replica), "its signer is not a member")
 }
 
-fn check_prepare(prepare: &Signed<Prepare>, members: &VerifiedConfiguration) -> Validated {
-    let Prepare { view, sequence, replica, .. } = prepare.body;
+fn check_prepare(prepare: Prepare, members: &VerifiedConfiguration) -> Validated {
+    let Prepare { view, sequence, replica, .. } = prepare;
     check_member(replica, members)?;
     check_slot(sequence)?;
-    require(replica != members.quorum.primary(view), "a primary must not send PREPAREs")?;
-    check_signature_once(prepare, members)
+    require(replica != members.quorum.primary(view), "a primary must not send PREPAREs")
 }
 
-fn check_commit(commit: &Signed<Commit>, members: &VerifiedConfiguration) -> Validated {
-    check_member(commit.body.replica, members)?;
-    check_slot(commit.body.sequence)?;
-    check_signature(commit, members)
+fn check_commit(commit: Commit, members: &VerifiedConfiguration) -> Validated {
+    check_member(commit.replica, members)?;
+    check_slot(commit.sequence)
 }
 
 fn check_checkpoint(checkpoint: &Signed<Checkpoint>, members: &VerifiedConfiguration) -> Validated {

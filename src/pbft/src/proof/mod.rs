@@ -4,6 +4,7 @@ mod certificate;
 mod configuration;
 mod quorum;
 mod signing;
+mod surplus;
 mod verified;
 
 pub(crate) use certificate::{Validated, are_distinct_members, check_pre_prepare, check_slot, require};
@@ -13,3 +14,4 @@ pub(crate) use configuration::{
 pub(crate) use quorum::Quorum;
 pub use signing::Signer;
 pub(crate) use signing::Verifier;
+pub(crate) use surplus::{Ballot, Phase, ReachedQuorums, VoteUse};

@@ -27,6 +27,7 @@ pub(crate) use salvage::salvage;
 use crate::client::Client;
 use crate::evidence::{Detector, Retained};
 use crate::message::{Evidence, Message, Request, Sequence, Signed, Status, View};
+use crate::proof::VoteUse;
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Handled, Out, OwnVote, Position, ReplicaContext};
 use crate::state::observers::{Disputes, Pace, Suspicions, Symptom};
@@ -118,15 +119,18 @@ impl Replica {
             return;
         }
         self.peers.note_heard(from, &self.ctx);
-        let retained = Retained { views: &self.views, remembered: self.remembered() };
-        self.detector.observe(message.get(), &retained, &mut self.ctx, out);
+        let vote_use = self.ctx.vote_use(from, message.get());
+        if vote_use == Ok(VoteUse::Counts) {
+            let retained = Retained { views: &self.views, remembered: self.remembered() };
+            self.detector.observe(message.get(), &retained, &mut self.ctx, out);
+        }
         let kind = message.get().kind();
         let before = out.trace.len();
         // A replica with many callers may well be the only one that reads.
         let is_read = matches!(message.get(), Message::Read(_));
         let is_handed_over =
             matches!(message.get(), Message::Request(_)) && self.suspicions.expects_relays(self.ctx.now);
-        let handled = self.dispatch(from, message, out);
+        let handled = vote_use.and_then(|vote_use| self.dispatch(from, message, vote_use, out));
         if let Err(why) = handled {
             // The trace names the reason before its consequences.
             out.trace.insert(before, TraceEvent::Ignored { from, kind, why });
@@ -136,14 +140,20 @@ impl Replica {
         }
     }
 
-    fn dispatch(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) -> Handled {
+    fn dispatch(
+        &mut self,
+        from: NodeId,
+        message: Checked<Message>,
+        vote_use: VoteUse,
+        out: &mut Out,
+    ) -> Handled {
         match message.into_inner() {
             Message::Request(request) => self.on_request(from, request, out)?,
             Message::PrePrepare { pre_prepare, batch } => {
                 self.on_pre_prepare(from, pre_prepare, batch, out)?;
             }
-            Message::Prepare(prepare) => self.on_prepare(&prepare, out)?,
-            Message::Commit(commit) => self.on_commit(from, &commit, out)?,
+            Message::Prepare(prepare) => self.on_prepare(&prepare, vote_use, out)?,
+            Message::Commit(commit) => self.on_commit(from, &commit, vote_use, out)?,
             Message::Checkpoint(checkpoint) => self.on_checkpoint(checkpoint, out),
             Message::Stable(stable) => self.follow_stable(stable, out),
             Message::ViewChange(view_change) => self.on_view_change(view_change, out)?,

@@ -6,6 +6,7 @@ use consensusctl_core::{NodeId, Pressure, Time, probe};
 use super::Replica;
 use crate::evidence::Retained;
 use crate::message::{Batch, Commit, FetchBatch, PrePrepare, Prepare, Sequence, Signed};
+use crate::proof::VoteUse;
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
 use crate::state::patience::transfer_time;
@@ -131,10 +132,15 @@ impl Replica {
         }
     }
 
-    pub(super) fn on_prepare(&mut self, prepare: &Signed<Prepare>, out: &mut Out) -> Handled {
+    pub(super) fn on_prepare(
+        &mut self,
+        prepare: &Signed<Prepare>,
+        vote_use: VoteUse,
+        out: &mut Out,
+    ) -> Handled {
         let Prepare { view, sequence, replica, .. } = prepare.body;
         if view >= self.views.view() && replica != self.ctx.id {
-            self.ordering.on_prepare(prepare, &self.position())?;
+            self.ordering.on_prepare(prepare, vote_use, &self.position())?;
             self.try_prepare(sequence, out);
         }
         Ok(())
@@ -149,14 +155,20 @@ impl Replica {
         self.ordering.commit(prepared, &mut self.ctx, out);
     }
 
-    pub(super) fn on_commit(&mut self, from: NodeId, commit: &Signed<Commit>, out: &mut Out) -> Handled {
+    pub(super) fn on_commit(
+        &mut self,
+        from: NodeId,
+        commit: &Signed<Commit>,
+        vote_use: VoteUse,
+        out: &mut Out,
+    ) -> Handled {
         let Commit { sequence, replica, .. } = commit.body;
         // Below the window, it may have dropped its own COMMIT, without which another replica's are no quorum.
         let is_own = replica == self.ctx.id;
         if is_own && sequence > self.checkpoints.low_water_mark() {
             return Ok(());
         }
-        let faults = self.ordering.on_commit(from, commit, &self.position(), &self.ctx)?;
+        let faults = self.ordering.on_commit(from, commit, vote_use, &self.position(), &self.ctx)?;
         if faults.contradicts && !is_own {
             self.suspicions.suspect(replica, Symptom::WrongVote, &self.ctx);
         }
@@ -210,5 +222,6 @@ impl Replica {
     pub(super) fn forget_slots(&mut self) {
         self.ordering.forget(self.floor(), &self.position());
         self.detector.forget(self.horizon());
+        self.ctx.reached_quorums.forget(self.horizon());
     }
 }

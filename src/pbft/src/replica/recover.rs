@@ -94,6 +94,7 @@ impl LogReplay {
                 for commit in &commits {
                     slot.keep_commit(commit);
                 }
+                slot.deciding = commits;
                 self.decisions.insert(sequence, configuration);
             }
             Record::Checkpoint(checkpoint) => self.checkpoints.push((checkpoint, lsn)),

@@ -7,6 +7,7 @@ use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Digest, Lsn, NodeId, VecMap};
 
 use crate::message::{Message, Sequence, Signed, View};
+use crate::proof::ReachedQuorums;
 use crate::replica::Replica;
 use crate::state::record::Record;
 
@@ -45,6 +46,7 @@ struct ReplicaKnowledge {
     /// numbers.
     high_water_mark: Sequence,
     view: View,
+    reached_quorums: ReachedQuorums,
     /// Whether the replica wrote evidence of misbehaviour to its log during the current simulation step.
     accuses: bool,
     /// The evidence records that are written but not yet durable, as pairs of record number and accused replica.
@@ -78,7 +80,7 @@ impl Accusations {
         state.durable.extend(done.map(|(_, accused)| accused));
     }
 
-    pub(super) fn arrived(&mut self, node: NodeId, message: &Message) {
+    pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
         let (sequence, view, signer, digest) = match message {
             Message::PrePrepare { pre_prepare: Signed { body, .. }, .. } => {
                 (body.sequence, body.view, body.replica, body.digest)
@@ -87,8 +89,10 @@ impl Accusations {
             Message::Commit(Signed { body, .. }) => (body.sequence, body.view, body.replica, body.digest),
             _ => return,
         };
-        if signer != node {
-            self.nodes.entry(node).or_default().arriving = Some(SeenVote { sequence, view, signer, digest });
+        let state = self.nodes.entry(node).or_default();
+        // A surplus vote may be forged, so it proves nothing.
+        if signer != node && !state.reached_quorums.is_surplus(from, message) {
+            state.arriving = Some(SeenVote { sequence, view, signer, digest });
         }
     }
 
@@ -121,6 +125,7 @@ impl Accusations {
             .and_then(|vote| state.add(vote, floor));
         state.high_water_mark = replica.high_water_mark();
         state.view = replica.view();
+        state.reached_quorums = replica.context().reached_quorums.clone();
         let Some(vote) = contradicted.filter(|vote| replica.accused().all(|id| id != vote.signer)) else {
             return Ok(());
         };

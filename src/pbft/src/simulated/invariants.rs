@@ -212,7 +212,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 
     fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
-        self.accusations.arrived(node, message);
+        self.accusations.arrived(node, from, message);
         self.departures.arrived(node, from, message);
         self.resends.arrived(node, from, message);
     }

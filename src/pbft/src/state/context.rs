@@ -13,10 +13,12 @@ use super::disk::ReplicaDisk;
 use super::patience::Patience;
 use super::record::Record;
 use crate::message::{
-    Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, View,
+    Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, Statement, View,
 };
 use crate::options::Options;
-use crate::proof::{ConfigurationChain, Quorum, Signer, VerifiedConfiguration, digest_of};
+use crate::proof::{
+    ConfigurationChain, Quorum, ReachedQuorums, Signer, VerifiedConfiguration, VoteUse, digest_of,
+};
 
 /// For how long a link's report of a queued message applies. A link repeats the report twice within this time.
 const QUEUE_REPORT_LIFETIME: Duration = Duration::from_millis(50);
@@ -57,6 +59,7 @@ pub(crate) struct ReplicaContext {
     /// What the links to the other replicas have reported.
     pub(crate) paths: Paths,
     pub(crate) patience: Patience,
+    pub(crate) reached_quorums: ReachedQuorums,
     /// This replica's own votes that count once their records are durable.
     votes: VecDeque<(Lsn, OwnVote)>,
 }
@@ -137,6 +140,7 @@ impl ReplicaContext {
             disk,
             paths: Paths::default(),
             patience: Patience::default(),
+            reached_quorums: ReachedQuorums::default(),
             votes: VecDeque::new(),
         }
     }
@@ -214,6 +218,27 @@ impl ReplicaContext {
     /// Whether the configuration that `view` belongs to lists this replica with its current signing key.
     pub(crate) fn has_key_of(&self, view: View) -> bool {
         self.configurations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
+    }
+
+    /// Decides how a vote from the peer `from` may be used, and fails if the vote is forged. Returns
+    /// [`VoteUse::Counts`] for a message that is no vote.
+    ///
+    /// The checker may have skipped the signature of a vote that is no longer surplus. So the verifier is asked again,
+    /// which costs only a hash if the checker has verified the signature.
+    pub(crate) fn vote_use(&self, from: NodeId, message: &Message) -> Handled<VoteUse> {
+        if self.reached_quorums.is_surplus(from, message) {
+            return Ok(VoteUse::Surplus);
+        }
+        let is_genuine = match message {
+            Message::Prepare(prepare) => self.is_genuine(prepare.body.view, prepare),
+            Message::Commit(commit) => self.is_genuine(commit.body.view, commit),
+            _ => true,
+        };
+        if is_genuine { Ok(VoteUse::Counts) } else { Err("its signature is invalid") }
+    }
+
+    fn is_genuine<T: Statement>(&self, view: View, vote: &Signed<T>) -> bool {
+        self.configurations.of_view(view).is_some_and(|members| members.verifier.verify_once(vote))
     }
 
     /// The PREPARE that follows from an accepted PRE-PREPARE. It has the same bytes each time.

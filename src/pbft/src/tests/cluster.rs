@@ -8,8 +8,9 @@ use bytes::Bytes;
 use consensusctl_core::{
     Attack, ByzantineFaults as _, Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index,
     Input, Install, InstallFailure, InstallProgress, Lsn, Message as _, NodeId, Outgoing, Output,
-    PieceRequest, Pressure, Proposal, Protocol, ReadId, ReadRecords, RecordRequest, Recovered, Rejection,
-    RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, SnapshotSize, Status, Time, TraceEvent, WallTime,
+    PieceRequest, Pressure, Proposal, Protocol, ReadId, ReadRecords, RecordRequest, Recovered, Refused,
+    Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, SnapshotSize, Status, Time, TraceEvent,
+    WallTime,
 };
 
 use super::promises::Promises;
@@ -743,8 +744,13 @@ impl Cluster {
 
     /// Why the checker of replica `to` refuses a message, if it does.
     pub(super) fn refusal(&self, to: u64, from: u64, message: Message) -> Option<&'static str> {
+        self.check(to, from, message).err().map(|refused| refused.why)
+    }
+
+    /// Passes a message through the checker of replica `to`, without delivering the message.
+    pub(super) fn check(&self, to: u64, from: u64, message: Message) -> Result<Checked<Message>, Refused> {
         let checker = self.node(to).pbft.as_ref().expect("the node runs").checker();
-        Pbft::check(&checker, NodeId(from), message).err().map(|refused| refused.why)
+        Checked::new::<Pbft>(&checker, NodeId(from), message)
     }
 
     /// The records in the log of a replica.

@@ -16,5 +16,6 @@ mod reads;
 mod requests;
 mod salvage;
 mod store;
+mod surplus;
 mod transfer;
 mod view_change;

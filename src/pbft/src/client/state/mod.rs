@@ -343,7 +343,11 @@ impl Client {
                 time: first.1.time,
                 commands: commands.collect(),
             };
-            let request = self.signer.sign(body);
+            let request = if self.is_built_in() {
+                self.members.verifier.sign_known(&self.signer, body)
+            } else {
+                self.signer.sign(body)
+            };
             let has_bulk = taken.iter().any(|(_, proposal)| bulk_bytes(proposal) > 0);
             let is_private = self.send(now, &request, has_bulk, out);
             self.remember(now, &taken, request, is_private);

@@ -5,7 +5,7 @@
 //! statement that differs in a single bit.
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey, Sha256};
+use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey, SecretKey, Sha256};
 
 use super::verified::Verified;
 use crate::message::{
@@ -73,6 +73,12 @@ fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
     bytes
 }
 
+/// Identifies a signature in the cache. `bytes` are the statement's [`signed_bytes`].
+fn cache_name<T: Statement>(signed: &Signed<T>, bytes: &[u8]) -> [u8; 32] {
+    let signer = signed.body.signer().0.to_le_bytes();
+    Sha256::new().chain_update(signer).chain_update(signed.signature.0).chain_update(bytes).finalize().0
+}
+
 /// Signs the statements of one replica or client. Equal statements get equal signatures, so repeating a statement does
 /// not make a new one.
 #[derive(Clone, Debug)]
@@ -96,8 +102,14 @@ impl Signer {
 
     /// Signs a statement, which must name this signer.
     pub fn sign<T: Statement>(&self, body: T) -> Signed<T> {
+        let bytes = signed_bytes(self.cluster_id, &body);
+        self.sign_bytes(body, &bytes)
+    }
+
+    /// Signs a statement whose [`signed_bytes`] are `bytes`.
+    fn sign_bytes<T: Statement>(&self, body: T, bytes: &[u8]) -> Signed<T> {
         assert_eq!(body.signer(), self.id, "a statement is signed by the signer that it names");
-        let signature = self.keys.sign(&signed_bytes(self.cluster_id, &body));
+        let signature = self.keys.sign(bytes);
         let signature = signature.expect("`new` checked that there is a secret key");
         Signed { body, signature }
     }
@@ -139,14 +151,22 @@ impl Verifier {
     pub(crate) fn verify_once<T: Statement>(&self, signed: &Signed<T>) -> bool {
         let id = signed.body.signer();
         let bytes = signed_bytes(self.cluster_id, &signed.body);
-        let name = Sha256::new()
-            .chain_update(id.0.to_le_bytes())
-            .chain_update(signed.signature.0)
-            .chain_update(&bytes)
-            .finalize()
-            .0;
+        let name = cache_name(signed, &bytes);
         self.verified.contains(&name)
             || self.keys.verify(id, &bytes, &signed.signature) && self.verified.insert(name)
+    }
+
+    /// Signs a statement that will come back as a part of another message, so that
+    /// [`verify_once`](Self::verify_once) need not verify the statement then.
+    pub(crate) fn sign_known<T: Statement>(&self, signer: &Signer, body: T) -> Signed<T> {
+        let bytes = signed_bytes(signer.cluster_id, &body);
+        let signed = signer.sign_bytes(body, &bytes);
+        // These members may know the signer by another key.
+        let public = signer.keys.secret().map(SecretKey::public);
+        if self.key(signer.id) == public.as_ref() {
+            self.verified.insert(cache_name(&signed, &bytes));
+        }
+        signed
     }
 
     /// The number of signatures that were actually checked.

@@ -137,3 +137,15 @@ fn only_statements_above_the_limit_are_signed_by_their_hash() {
     let hashed = [&[Request::KIND + HASHED_FLAG][..], &Sha256::digest(&content(longest + 1)).0].concat();
     assert!(signed_bytes(CLUSTER, &request(longest + 1)).ends_with(&hashed));
 }
+
+#[test]
+fn an_own_statement_needs_no_verification_unless_the_members_know_another_key() {
+    let (signer, verifier) = pair(Scheme::Ed25519);
+    let body = Commit { view: View(0), sequence: Sequence(1), digest: Digest([1; 32]), replica: NodeId(1) };
+    assert!(verifier.verify_once(&verifier.sign_known(&signer, body)));
+    assert_eq!(verifier.checks(), 0);
+
+    let other_key = SecretKey::from_seed(Scheme::Ed25519, [9; 32]).public();
+    let stranger = Verifier::new(CLUSTER, Keys::public_only([(NodeId(1), other_key)].into()));
+    assert!(!stranger.verify_once(&stranger.sign_known(&signer, body)));
+}

@@ -65,6 +65,8 @@ pub(super) fn lies_about(setup: &LieSetup<'_, Pbft>, from: NodeId, message: &Mes
         }
         _ => {}
     }
+    // The signature of a surplus vote is not checked, because the vote is never counted.
+    lies.retain(|lie| !setup.checker.is_surplus(lie.from, &lie.message));
     lies
 }
 

@@ -78,9 +78,7 @@ impl WantedBatch {
 
     /// Whether `peer` has shown that it has the batch.
     fn is_held_by(&self, peer: NodeId, slot: &Slot) -> bool {
-        peer == self.referrer
-            || slot.commits.get(&peer).is_some_and(|commit| commit.body.digest == self.digest)
-            || slot.prepares.get(&peer).is_some_and(|prepare| prepare.body.digest == self.digest)
+        peer == self.referrer || slot.has_vote_of(peer, self.digest)
     }
 }
 

@@ -17,6 +17,7 @@ use super::log::Ordering;
 use super::pipeline::Pipeline;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, Commit, Message, PrePrepare, Prepare, Prepared, Sequence, Signed};
+use crate::proof::{Ballot, Phase, VoteUse};
 use crate::state::context::{Handled, Out, OwnVote, Position, ReplicaContext};
 use crate::state::record::Record;
 
@@ -286,8 +287,19 @@ impl Ordering {
         slot.map(|slot| slot.keep_prepare(prepare)).is_some()
     }
 
-    pub(crate) fn on_prepare(&mut self, prepare: &Signed<Prepare>, at: &Position) -> Handled {
-        self.slot_mut(prepare.body.sequence, at).ok_or(OUTSIDE)?.keep_prepare(prepare);
+    /// Records a PREPARE from another replica.
+    pub(crate) fn on_prepare(
+        &mut self,
+        prepare: &Signed<Prepare>,
+        vote_use: VoteUse,
+        at: &Position,
+    ) -> Handled {
+        let body = prepare.body;
+        let slot = self.slot_mut(body.sequence, at).ok_or(OUTSIDE)?;
+        match vote_use {
+            VoteUse::Counts => slot.keep_prepare(prepare),
+            VoteUse::Surplus => slot.note_surplus(body.replica, body.into()),
+        }
         Ok(())
     }
 
@@ -329,6 +341,7 @@ impl Ordering {
         let slot = self.slots.entry(sequence).or_default();
         slot.prepared = Some(prepared);
         slot.prepared_lsn = lsn;
+        ctx.reached_quorums.insert(Ballot { phase: Phase::Prepare, view, sequence, digest });
         let commit = ctx.own_commit(view, sequence, digest);
         ctx.broadcast(&Message::Commit(commit), lsn, out);
         ctx.count_once_durable(lsn, OwnVote::Commit(commit));
@@ -351,6 +364,7 @@ impl Ordering {
         &mut self,
         from: NodeId,
         commit: &Signed<Commit>,
+        vote_use: VoteUse,
         at: &Position,
         ctx: &ReplicaContext,
     ) -> Handled<CommitFaults> {
@@ -362,7 +376,10 @@ impl Ordering {
         let slot = self.slot_to_decide(body.sequence, at).ok_or(OUTSIDE)?;
         let contradicts = slot.is_contradicted_by(&body);
         let late = from == body.replica && slot.is_late(from, ctx.now, patience);
-        slot.keep_commit(commit);
+        match vote_use {
+            VoteUse::Counts => slot.keep_commit(commit),
+            VoteUse::Surplus => slot.note_surplus(body.replica, body.into()),
+        }
         Ok(CommitFaults { late, contradicts })
     }
 
@@ -381,10 +398,11 @@ impl Ordering {
         let slot = self.slots.get_mut(&sequence).filter(|slot| slot.decided.is_none())?;
         let quorum = &ctx.configurations.of_slot(sequence).quorum;
         let (view, digest) = slot.decision(quorum)?;
+        slot.deciding = slot.commits_for(view, digest);
         out.trace.push(TraceEvent::Quorum(QuorumReached {
             phase: MessagePhase::Commit,
             votes: "COMMITs",
-            voters: slot.committers((view, digest)),
+            voters: slot.deciding.iter().map(|commit| commit.body.replica).collect(),
             of: quorum.n(),
             effect: "commits",
             elects: false,
@@ -396,6 +414,7 @@ impl Ordering {
         }
         slot.decided = Some(digest);
         slot.decided_at = Some(ctx.now);
+        ctx.reached_quorums.insert(Ballot { phase: Phase::Commit, view, sequence, digest });
         let known = slot.batch(&digest).is_some();
         if known {
             slot.forget_unnamed();
@@ -435,8 +454,7 @@ impl Ordering {
         }
         let configuration = ctx.configurations.configuration_after(sequence, &batch);
         if !std::mem::replace(&mut slot.decision_logged, true) {
-            let commits =
-                slot.commits.values().filter(|commit| commit.body.digest == digest).copied().collect();
+            let commits = slot.deciding.clone();
             ctx.write(
                 Record::Decision { sequence, commits, configuration: configuration.as_deref().cloned() },
                 out,

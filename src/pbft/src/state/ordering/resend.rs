@@ -66,8 +66,7 @@ impl Ordering {
 /// The receiver might not get a quorum of COMMITs directly. A Byzantine replica may withhold its COMMIT, and a replica
 /// that decided without preparing has none to send.
 fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &ReplicaContext, out: &mut Out) {
-    let of_others = slot.commits.values().filter(|commit| ![to, ctx.id].contains(&commit.body.replica));
-    for commit in of_others.filter(|commit| slot.decided == Some(commit.body.digest)) {
+    for commit in slot.commits_for_decided().filter(|commit| ![to, ctx.id].contains(&commit.body.replica)) {
         ctx.send(to, Message::Commit(*commit), Lsn::ZERO, out);
     }
 }

@@ -1,11 +1,12 @@
 //! What a replica knows about one sequence number.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consensusctl_core::{Digest, Index, InspectedSlot, Lsn, NodeId, Time, VecMap};
 
 use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Sequence, Signed, View};
-use crate::proof::Quorum;
+use crate::proof::{Ballot, Phase, Quorum};
 
 /// The maximum number of batches from earlier views that a slot keeps, besides the batch that this replica has
 /// prepared.
@@ -25,12 +26,16 @@ pub(crate) struct Slot {
     pub(super) early: Option<Signed<PrePrepare>>,
     pub(super) prepares: VecMap<NodeId, Signed<Prepare>>,
     pub(super) commits: VecMap<NodeId, Signed<Commit>>,
+    /// What each replica has voted for after the quorum was complete. These votes are not verified, and never count.
+    surplus: VecMap<(NodeId, Phase), Ballot>,
     /// P: the certificate from the latest view in which the slot prepared here (TOCS §4.5).
     pub(crate) prepared: Option<Prepared>,
     /// The log record that makes `prepared` durable.
     pub(crate) prepared_lsn: Lsn,
     /// The digest of the decided batch.
     pub(crate) decided: Option<Digest>,
+    /// The COMMITs that have decided the slot. Unlike in `commits`, no signer can replace its COMMIT here.
+    pub(crate) deciding: Vec<Signed<Commit>>,
     /// When this replica learned of the decision, if it has done so since it started.
     pub(super) decided_at: Option<Time>,
     /// Whether a record saying that this slot is decided has been written to the log.
@@ -60,17 +65,33 @@ struct Stored {
 impl Slot {
     /// Whether `replica` has still not voted on this slot, although the slot was decided more than `patience` ago.
     pub(crate) fn is_late(&self, replica: NodeId, now: Time, patience: Duration) -> bool {
-        let voted = self.prepares.contains_key(&replica) || self.commits.contains_key(&replica);
-        !voted && self.decided_at.is_some_and(|decided| now.since(decided) > patience)
+        self.ballots().all(|(voter, _)| voter != replica)
+            && self.decided_at.is_some_and(|decided| now.since(decided) > patience)
     }
 
     /// Whether `replica` has proposed the decided batch or voted for it, and so has that batch.
     pub(crate) fn has_support_of(&self, replica: NodeId) -> bool {
         let proposal = self.accepted.map(|accepted| accepted.pre_prepare.body);
         let proposed = proposal.filter(|body| body.replica == replica).map(|body| body.digest);
-        let prepared = self.prepares.get(&replica).map(|prepare| prepare.body.digest);
-        let committed = self.commits.get(&replica).map(|commit| commit.body.digest);
-        self.decided.is_some() && [proposed, prepared, committed].contains(&self.decided)
+        self.decided.is_some_and(|decided| proposed == Some(decided) || self.has_vote_of(replica, decided))
+    }
+
+    /// Whether `replica` has sent a PREPARE or a COMMIT for `digest`, in any view.
+    pub(super) fn has_vote_of(&self, replica: NodeId, digest: Digest) -> bool {
+        self.ballots().any(|(voter, ballot)| voter == replica && ballot.digest == digest)
+    }
+
+    /// Who has voted for what, including the surplus votes.
+    fn ballots(&self) -> impl Iterator<Item = (NodeId, Ballot)> + '_ {
+        let prepares = self.prepares.iter().map(|(voter, prepare)| (*voter, prepare.body.into()));
+        let commits = self.commits.iter().map(|(voter, commit)| (*voter, commit.body.into()));
+        let surplus = self.surplus.iter().map(|((voter, _), ballot)| (*voter, *ballot));
+        prepares.chain(commits).chain(surplus)
+    }
+
+    /// Notes that `voter` has sent a [surplus](crate::proof::ReachedQuorums) vote.
+    pub(crate) fn note_surplus(&mut self, voter: NodeId, ballot: Ballot) {
+        self.surplus.insert((voter, ballot.phase), ballot);
     }
 
     /// Whether `commit` contradicts the batch that was decided for this slot.
@@ -165,10 +186,16 @@ impl Slot {
         votes.iter().find(|(_, count)| **count >= quorum.quorum()).map(|(vote, _)| *vote)
     }
 
-    /// The replicas whose COMMIT is for this view and digest, in ascending order.
-    pub(super) fn committers(&self, vote: (View, Digest)) -> Vec<NodeId> {
-        let commits = self.commits.values().map(|commit| commit.body);
-        commits.filter(|commit| (commit.view, commit.digest) == vote).map(|commit| commit.replica).collect()
+    /// The COMMITs for this view and digest, in ascending order of their signers.
+    pub(super) fn commits_for(&self, view: View, digest: Digest) -> Vec<Signed<Commit>> {
+        let matches = |commit: &&Signed<Commit>| (commit.body.view, commit.body.digest) == (view, digest);
+        self.commits.values().filter(matches).copied().collect()
+    }
+
+    /// All COMMITs for the decided batch: first those that have decided the slot, then any others.
+    pub(super) fn commits_for_decided(&self) -> impl Iterator<Item = &Signed<Commit>> {
+        let matching = self.commits.values().filter(|commit| Some(commit.body.digest) == self.decided);
+        self.deciding.iter().chain(matching.filter(|commit| !self.deciding.contains(commit)))
     }
 
     /// The batch that is decided, or else accepted, with its votes; `None` if there is neither.
@@ -177,13 +204,18 @@ impl Slot {
         let digest = self.decided.or(accepted.map(|body| body.digest))?;
         let accepted = accepted.filter(|body| body.digest == digest);
         let view = accepted.map(|body| body.view);
-        let prepares = self.prepares.values().map(|prepare| prepare.body);
-        let backups = prepares.filter(|it| it.digest == digest && view.is_none_or(|view| it.view == view));
+        let voters = |phase, view: Option<View>| -> BTreeSet<NodeId> {
+            let matches = |it: &Ballot| {
+                (it.phase, it.digest) == (phase, digest) && view.is_none_or(|view| it.view == view)
+            };
+            self.ballots().filter(|(_, ballot)| matches(ballot)).map(|(voter, _)| voter).collect()
+        };
         // The PRE-PREPARE is the primary's vote.
-        let prepared_by = backups.map(|it| it.replica).chain(accepted.map(|body| body.replica)).collect();
+        let prepared_by =
+            voters(Phase::Prepare, view).into_iter().chain(accepted.map(|body| body.replica)).collect();
         // Only COMMITs of one view count together.
-        let committed_by =
-            self.commits.values().map(|it| self.committers((it.body.view, digest))).max_by_key(Vec::len);
+        let committers = self.commits.values().map(|commit| voters(Phase::Commit, Some(commit.body.view)));
+        let committed_by = committers.max_by_key(BTreeSet::len).into_iter().flatten().collect();
         let batch = self.batch(&digest);
         let first = |batch: &Batch| {
             let (_, command) = batch.0.iter().find_map(|request| request.body.commands.first())?;
@@ -195,7 +227,7 @@ impl Slot {
             commands: batch.and_then(first),
             what: if batch.is_some() { "null request" } else { "" },
             digest: Some(digest),
-            votes: vec![("PREPARE", prepared_by), ("COMMIT", committed_by.unwrap_or_default())],
+            votes: vec![("PREPARE", prepared_by), ("COMMIT", committed_by)],
             is_unsynced: false,
         })
     }

@@ -4,6 +4,7 @@ use consensusctl_core::{Pressure, Shortage};
 
 use super::*;
 use crate::message::Message;
+use crate::proof::VoteUse;
 use crate::state::ordering::{Accepted, Ordering, Slot};
 use crate::state::peers::Peers;
 
@@ -46,7 +47,8 @@ fn a_lagging_replica_collects_commits_only_near_its_execution_and_near_the_windo
     let mut ctx = context();
     let mut ordering = Ordering::recover([].into(), Sequence(3), None, &position(40), &mut ctx);
     for slot in [3, 4, 11, 12, 32, 33, 34, 48, 49] {
-        let _ = ordering.on_commit(NodeId(1), &commit(1, 0, slot, DIGEST), &position(40), &ctx);
+        let _ =
+            ordering.on_commit(NodeId(1), &commit(1, 0, slot, DIGEST), VoteUse::Counts, &position(40), &ctx);
     }
     let kept = |ordering: &Ordering| ordering.slots().keys().map(|slot| slot.0).collect::<Vec<_>>();
     assert_eq!(kept(&ordering), [4, 11, 33, 34, 48]);
@@ -61,7 +63,9 @@ fn a_decided_batch_is_requested_from_one_peer_after_another_until_it_arrives() {
     let window = position(0);
     let mut ordering = Ordering::recover([].into(), Sequence::ZERO, None, &window, &mut ctx);
     for id in [1, 3, 4] {
-        ordering.on_commit(NodeId(id), &commit(id, 0, 1, batch(1).digest()), &window, &ctx).unwrap();
+        ordering
+            .on_commit(NodeId(id), &commit(id, 0, 1, batch(1).digest()), VoteUse::Counts, &window, &ctx)
+            .unwrap();
     }
     ordering.try_decide(Sequence(1), NodeId(4), &window, &ctx, &mut out).unwrap();
     for (now, asked) in [(0, 4), (100, 3), (200, 1), (300, 4)] {
@@ -101,7 +105,7 @@ fn a_commit_is_late_if_it_is_its_senders_first_vote_and_contradicts_only_in_the_
         let mut ctx = context();
         let mut ordering = with_decided_slot(&mut ctx);
         ctx.now = at(now);
-        let faults = ordering.on_commit(NodeId(from), &vote, &position(0), &ctx).unwrap();
+        let faults = ordering.on_commit(NodeId(from), &vote, VoteUse::Counts, &position(0), &ctx).unwrap();
         assert_eq!((faults.late, faults.contradicts), expected, "{vote:?} from {from}");
     }
 }

@@ -6,6 +6,7 @@ use consensusctl_core::transport::{Lane, LinkEvent};
 use super::peers::after_reports;
 use super::*;
 use crate::message::{Message, lanes};
+use crate::proof::VoteUse;
 use crate::state::ordering::Ordering;
 use crate::state::repeats::{Answer, Repeats};
 
@@ -52,14 +53,18 @@ fn a_vote_on_a_slot_that_a_new_view_repeats_is_not_late() {
         let window = position(0);
         let mut ordering = Ordering::recover([].into(), Sequence::ZERO, None, &window, &mut ctx);
         for id in 1..=3 {
-            ordering.on_commit(NodeId(id), &commit(id, 0, 1, DIGEST), &window, &ctx).unwrap();
+            ordering
+                .on_commit(NodeId(id), &commit(id, 0, 1, DIGEST), VoteUse::Counts, &window, &ctx)
+                .unwrap();
         }
         ordering.try_decide(Sequence(1), NodeId(3), &window, &ctx, &mut Out::default()).unwrap();
         ctx.now = at(1000);
         if view > 0 {
             ordering.begin_view(Sequence(1));
         }
-        let faults = ordering.on_commit(NodeId(4), &commit(4, view, 1, DIGEST), &window, &ctx).unwrap();
+        let faults = ordering
+            .on_commit(NodeId(4), &commit(4, view, 1, DIGEST), VoteUse::Counts, &window, &ctx)
+            .unwrap();
         assert_eq!(faults.late, view == 0);
     }
 }
@@ -83,7 +88,9 @@ fn requests(slots: u64, senders: &[u64], lane: Lane) -> Vec<(u64, u64)> {
     let mut ordering = Ordering::recover([].into(), Sequence::ZERO, None, &window, &mut ctx);
     for slot in 1..=slots {
         for id in [1, 3, 4] {
-            ordering.on_commit(NodeId(id), &commit(id, 0, slot, DIGEST), &window, &ctx).unwrap();
+            ordering
+                .on_commit(NodeId(id), &commit(id, 0, slot, DIGEST), VoteUse::Counts, &window, &ctx)
+                .unwrap();
         }
         ordering.try_decide(Sequence(slot), NodeId(4), &window, &ctx, &mut out).unwrap();
     }
