@@ -75,8 +75,8 @@ fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
 
 /// Identifies a signature in the cache. `bytes` are the statement's [`signed_bytes`].
 fn cache_name<T: Statement>(signed: &Signed<T>, bytes: &[u8]) -> [u8; 32] {
-    let signer = signed.body.signer().0.to_le_bytes();
-    Sha256::new().chain_update(signer).chain_update(signed.signature.0).chain_update(bytes).finalize().0
+    let id = signed.body.signer().0.to_le_bytes();
+    Sha256::new().chain_update(id).chain_update(signed.signature.0).chain_update(bytes).finalize().0
 }
 
 /// Signs the statements of one replica or client. Equal statements get equal signatures, so repeating a statement does
@@ -160,13 +160,13 @@ impl Verifier {
     /// [`verify_once`](Self::verify_once) need not verify the statement then.
     pub(crate) fn sign_known<T: Statement>(&self, signer: &Signer, body: T) -> Signed<T> {
         let bytes = signed_bytes(signer.cluster_id, &body);
-        let signed = signer.sign_bytes(body, &bytes);
+        let statement = signer.sign_bytes(body, &bytes);
         // These members may know the signer by another key.
         let public = signer.keys.secret().map(SecretKey::public);
         if self.key(signer.id) == public.as_ref() {
-            self.verified.insert(cache_name(&signed, &bytes));
+            self.verified.insert(cache_name(&statement, &bytes));
         }
-        signed
+        statement
     }
 
     /// The number of signatures that were actually checked.
