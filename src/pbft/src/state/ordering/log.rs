@@ -240,7 +240,9 @@ impl Ordering {
                 };
                 ctx.count_once_durable(Lsn::ZERO, vote);
             }
-            if let Some(prepared) = &slot.prepared {
+            // A COMMIT with a newer key would be invalid in the certificate's view.
+            if let Some(prepared) = slot.prepared.as_ref().filter(|prepared| ctx.has_key_of(prepared.view()))
+            {
                 let commit = ctx.own_commit(prepared.view(), *sequence, prepared.digest());
                 ctx.count_once_durable(Lsn::ZERO, OwnVote::Commit(commit));
             }
