@@ -116,6 +116,13 @@ fn records_that_are_not_awaited_share_the_next_sync_or_wait_for_ten_milliseconds
         }
         assert_eq!(log.deadline(), at_ms(deadline_ms), "{case}");
     }
+
+    let records = vec![(last.next(), Bytes::from_static(b"record"))];
+    let work = LogWork { records, unawaited: 1, ..LogWork::default() };
+    log.accept::<()>(LogJob::Work(work), &mut logger).unwrap();
+    assert!(!log.write(at_ms(300), &mut logger).unwrap());
+    log.hurry();
+    assert!(log.write(at_ms(301), &mut logger).unwrap(), "a node that stops writes its delayed records");
 }
 
 #[test]
