@@ -53,7 +53,8 @@ def _find_program(name):
 def require_binary(binary):
     """Exits, with a remedy, unless the file can be executed."""
     if not os.access(binary, os.X_OK):
-        sys.exit(f"{binary} does not exist: run `cargo build --release`, or name another file with --binary")
+        build = "cargo build --release --bin consensusctl"
+        sys.exit(f"{binary} does not exist: run `{build}`, or name another file with --binary")
 
 
 def hide_users_cluster():

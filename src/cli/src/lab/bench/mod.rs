@@ -194,7 +194,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BenchCommand) -> 
 
 fn warn_of_debug_build(context: &mut CliContext<'_>) {
     if cfg!(debug_assertions) {
-        context.out.warn("this is a debug build, so the results mean little; use cargo build --release");
+        context.out.warn("this is a debug build, so the results mean little; use `cargo run --release`");
     }
 }
 
