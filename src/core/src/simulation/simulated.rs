@@ -90,6 +90,13 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         u64::MAX
     }
 
+    /// Returns the longest read from disk, in microseconds, with which a starved node can still help a peer to catch up.
+    ///
+    /// The simulator applies this limit once it has stopped injecting faults.
+    fn slowest_read(_options: &Self::Options) -> u64 {
+        u64::MAX
+    }
+
     // Optional: leaders.
 
     /// Whether the replica considers itself the leader. Called after every step, so it must be cheap.

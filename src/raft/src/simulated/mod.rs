@@ -83,6 +83,11 @@ impl Simulated for Raft {
         5_000 * (options.max_inflight_messages * options.max_append_entries) as u64
     }
 
+    // A leader reads one message at a time, and each read that outlasts its time slice waits for the next slice.
+    fn slowest_read(options: &Options) -> u64 {
+        500 * options.max_append_entries as u64
+    }
+
     fn small_options(rng: &mut Rng) -> Options {
         const KIB: usize = 1024;
         let snapshot_log_bytes = *rng.pick(&[2, 8, 32, 128]) * KIB;

@@ -108,7 +108,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.is_job_slow(SLOW_READS_PER_MILLE) {
             return self.handover.below(SLOWEST_READ_US);
         }
-        self.sync_delay(n) / 4
+        let delay = self.sync_delay(n) / 4;
+        let stays_starved = self.progress.calm.is_some() && self.has_limited_processors();
+        if stays_starved { delay.min(P::slowest_read(&self.plan.settings)) } else { delay }
     }
 
     /// How long a node takes to prepare its next segment, in microseconds.
