@@ -52,9 +52,9 @@ def _find_program(name):
 
 def require_binary(binary):
     """Exits, with a remedy, unless the file can be executed."""
-    if not os.access(binary, os.X_OK):
+    if not os.path.isfile(binary) or not os.access(binary, os.X_OK):
         build = "cargo build --release --bin consensusctl"
-        sys.exit(f"{binary} does not exist: run `{build}`, or name another file with --binary")
+        sys.exit(f"{binary} is not a program: run `{build}`, or name another file with --binary")
 
 
 def hide_users_cluster():
@@ -90,6 +90,9 @@ def exit_with(main):
         sys.exit(main())
     except Failure as failure:
         sys.exit(f"error: {failure}")
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+        sys.exit(128 + signal.SIGINT)
 
 
 # --- Waiting
