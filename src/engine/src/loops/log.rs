@@ -96,15 +96,20 @@ impl LogLoop {
 
     /// Writes the accepted records, or tests the disk if a test is due. Returns whether a sync is due. An error is final.
     pub fn write(&mut self, now: Time, logger: &mut Logger) -> Result<bool, WalError> {
-        let may_delay = !std::mem::take(&mut self.is_urgent) && !logger.is_idle() && now < self.probe_at;
-        if may_delay && now < *self.write_at.get_or_insert(now + UNAWAITED_DELAY) {
-            return Ok(false);
+        let is_urgent = std::mem::take(&mut self.is_urgent);
+        let is_probe_due = self.probe_at <= now;
+        // Records that nobody waits for are held back briefly, so that they share the next sync.
+        if !is_urgent && !is_probe_due && !logger.is_idle() {
+            let write_at = *self.write_at.get_or_insert(now + UNAWAITED_DELAY);
+            if now < write_at {
+                return Ok(false);
+            }
         }
         self.write_at = None;
         self.began = now;
         self.is_requested = !logger.is_idle();
         logger.set_probe_kind(if self.is_slow { Probe::Write } else { Probe::Sync });
-        logger.push(LogWork { probe: self.probe_at <= now, ..LogWork::default() });
+        logger.push(LogWork { probe: is_probe_due, ..LogWork::default() });
         logger.write()
     }
 
