@@ -18,7 +18,7 @@ fn labs(settings: &str) -> [Lab; 2] {
 }
 
 #[test]
-fn a_full_store_refuses_new_data_until_there_is_space_and_the_alarm_is_disarmed() {
+fn a_full_store_refuses_new_data_until_there_is_space() {
     for lab in labs("") {
         let value = "v".repeat(100_000);
         eventually("the store is full", || {
@@ -42,8 +42,9 @@ fn a_full_store_refuses_new_data_until_there_is_space_and_the_alarm_is_disarmed(
 
         lab.run(&["kv", "del", "old"]).ok();
         lab.run(&["kv", "compact"]).ok();
-        assert_eq!(lab.run(&["kv", "alarm", "disarm"]).ok().stdout, "disarmed NOSPACE\n");
-        lab.run(&["kv", "put", "new", "x"]).ok();
+        eventually("the alarm ends by itself", || {
+            (lab.run(&["kv", "put", "new", "x"]).code == 0).then_some(())
+        });
         assert_eq!(lab.run(&["kv", "alarm", "list"]).ok().stdout, "");
     }
 }

@@ -6,12 +6,12 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use consensusctl_core::NodeId;
-use consensusctl_kv::{Challenge, Credential, Password, Token};
+use consensusctl_core::{NodeId, Scheme, SecretKey};
+use consensusctl_kv::{Challenge, Credential, KeyDerivation, Password, Token};
 use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::options::User;
-use crate::proto::{ANONYMOUS, Bearer, key_of_password};
+use crate::proto::{ANONYMOUS, Bearer, key_of_bcrypt_password, key_of_password};
 
 /// The user credentials that a client attaches to its calls.
 ///
@@ -102,18 +102,17 @@ impl fmt::Debug for Login {
 /// If the runtime is shutting down.
 pub async fn sign_token(
     User { name, password }: User,
-    Challenge { salt, validity }: Challenge,
+    (Challenge { salt, validity }, derivation): (Challenge, KeyDerivation),
     lifetime: u64,
 ) -> Token {
     let sign = move || {
-        Token::lasting(
-            lifetime,
-            name,
-            &key_of_password(password, &salt),
-            validity,
-            unix_seconds(),
-            rand::random(),
-        )
+        let key = match derivation {
+            KeyDerivation::Argon2 => key_of_password(password, &salt),
+            // No store has a password with an unacceptable cost, so the login fails with any key.
+            KeyDerivation::Bcrypt { cost } => key_of_bcrypt_password(password, salt, cost)
+                .unwrap_or_else(|| SecretKey::from_seed(Scheme::Ed25519, rand::random())),
+        };
+        Token::lasting(lifetime, name, &key, validity, unix_seconds(), rand::random())
     };
     tokio::task::spawn_blocking(sign).await.expect("the runtime is running")
 }

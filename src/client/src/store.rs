@@ -103,6 +103,11 @@ impl Client {
         Ok(Self(self.0, Some(Arc::new(Relogin { recheck, _task: task }))))
     }
 
+    /// Whether this client has a user, as whom it [logs in](Self::log_in) while auth is enabled.
+    pub fn has_user(&self) -> bool {
+        self.1.is_some()
+    }
+
     /// Triggers a background check of this client's token, and a new login if the token is no longer valid. Does
     /// nothing if the client has no user.
     pub fn check_login(&self) {
@@ -114,8 +119,9 @@ impl Client {
     /// Gets a new token, unless auth is disabled.
     async fn get_token(&self, user: &User) -> Result<(), Error> {
         let challenge = match self.auth(AuthOp::Challenge(user.name.clone())).await {
-            Ok(AuthResult::Challenge(challenge)) => challenge,
-            Ok(other) => return Err(Error::Unknown { message: format!("unexpected answer: {other:?}") }),
+            Ok(result) => result
+                .challenge()
+                .ok_or_else(|| Error::Unknown { message: format!("unexpected answer: {result:?}") })?,
             Err(Error::Refused { reason: Some(Reason::Store(KvError::AuthNotEnabled)), .. }) => return Ok(()),
             Err(error) => return Err(error),
         };

@@ -89,12 +89,13 @@ mod supervisor;
 pub use backup::attestation::{check_attestation, collect_attestation};
 pub use backup::bump::RevisionBump;
 pub use backup::first_starts::FirstStarts;
-pub use backup::{RestoreTarget, read_backup, refuse_etcd_snapshot, restore, salvage};
+pub use backup::{RestoreTarget, read_backup, restore, salvage};
 pub use connector::Connector;
 pub use consensusctl_coordination::DesiredMembers;
 pub use consensusctl_scenario::{
     AttackSpec, DiskFault, Fault, KillSignal, LinkEffect, LinkFault, Partition, Target,
 };
+pub use consensusctl_server::usable_memory;
 pub use error::{Error, ErrorKind, Result, needs_supervisor};
 pub use etcd_flags::{EtcdFlags, EtcdNode};
 pub use faults::assignment::{Adversaries, AdversaryChoice, outside_fault_model};
@@ -118,7 +119,6 @@ pub use observe::status;
 pub use observe::status::{ClusterStatus, Condition, ObservedNode, StatusCollector, SuspectedNode};
 pub use os::files::open_log;
 pub use os::lock::{Lock, LockAttempt};
-pub use os::memory::usable_memory;
 pub use os::paths::{ClusterDir, KEYS, StateDir};
 pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sockets};
 pub use os::process::{ProcessId, this_program};

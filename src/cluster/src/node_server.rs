@@ -6,18 +6,19 @@ use std::path::PathBuf;
 
 use consensusctl_core::{Attack, DataId, Keys, NodeId};
 use consensusctl_engine::OpenError;
+use consensusctl_net::{ListenAddress, Listener};
 use consensusctl_node::{Member, NodeConfig, NodeFailure, StartError};
 use consensusctl_server as api;
 use consensusctl_server::registry::Entry;
-use consensusctl_server::{Handle, Listeners, LocalSettings, Node};
+use consensusctl_server::{Handle, Listeners, LocalSettings, Node, PortKind};
 use consensusctl_telemetry::Advertised;
 use consensusctl_wal::{WalError, WalOptions};
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::config::{ClusterConfig, Endpoints};
+use crate::config::{ClusterConfig, Endpoints, MemberConfig};
+use crate::etcd_flags::remember_advertised;
 use crate::faults::links::rules_of;
 use crate::pki::certificates::CredentialSource;
 use crate::pki::keys;
@@ -35,9 +36,6 @@ pub struct NodeStart {
     ///
     /// The nodes of a new cluster use zero.
     pub create: Option<u64>,
-    /// Whether the members are fixed. See [`NodeConfig::is_static`].
-    #[serde(default)]
-    pub is_static: bool,
     /// The node's rollback marker: a file outside the data directory that reveals if the directory was replaced with an
     /// older copy.
     #[serde(rename = "anchor")]
@@ -78,8 +76,10 @@ pub struct ServerConfig {
     node: NodeConfig,
     local: LocalSettings,
     source: CredentialSource,
-    endpoints: Endpoints,
-    call_memory: u64,
+    ports: Listeners<ListenAddress>,
+    /// The file in which the node remembers the names and URLs of the members.
+    advertised_file: Option<PathBuf>,
+    call_memory: Option<u64>,
 }
 
 fn local_settings(config: &ClusterConfig, id: NodeId) -> LocalSettings {
@@ -88,14 +88,14 @@ fn local_settings(config: &ClusterConfig, id: NodeId) -> LocalSettings {
         slow_request: config.slow_request,
         api: config.api,
         reported: config.settings_of(id),
+        etcd: config.etcd.as_ref().map(|etcd| etcd.mode),
     }
 }
 
 /// The configuration of one node of a cluster. Fails if the node's private key or certificate cannot be
 /// used.
 pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerConfig> {
-    let member =
-        |member: &crate::config::MemberConfig| Member { id: member.id, address: member.address.clone() };
+    let member = |member: &MemberConfig| Member { id: member.id, address: member.address.clone() };
     // Attacks are allowed only in laboratory mode.
     let attack = start.malicious.filter(|_| start.laboratory);
     let keys = match &start.key_file {
@@ -104,22 +104,24 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
     };
     let advertised = config.members.iter().map(|member| {
         let Endpoints { name, client_address, .. } = member.endpoints.clone();
-        (member.id, Advertised { name, client_address })
+        (member.id, Advertised { name, client_address, ..Advertised::default() })
     });
+    let etcd = config.etcd.as_deref();
     let source = CredentialSource::new(config, start.id, &start.certificate);
     let node = NodeConfig {
         id: start.id,
         cluster_name: config.name.clone(),
         cluster_id: config.cluster_id,
+        replaced_cluster: etcd.and_then(|etcd| etcd.replaced_cluster),
         members: config.members.iter().map(member).collect(),
         bootstrap: config.bootstrap(),
-        advertised: advertised.collect(),
+        advertised: etcd.map_or_else(|| advertised.collect(), |etcd| etcd.advertised.clone()),
         credentials: source.load()?,
         clients: config.client_tls,
         keys,
         data_dir: start.data_dir,
         create: start.create.map(DataId),
-        is_static: start.is_static,
+        has_fixed_flags: etcd.is_some(),
         marker: start.marker,
         laboratory: start.laboratory,
         record_events: config.record_events,
@@ -131,25 +133,44 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         disk_fault: start.disk.into(),
         attack,
     };
-    let endpoints = config.member(start.id).map(|member| member.endpoints.clone()).unwrap_or_default();
+    let own = config.member(start.id);
+    let own = own.ok_or_else(|| Error::usage(format!("node {} is not a member of the cluster", start.id)))?;
     Ok(ServerConfig {
         node,
         local: local_settings(config, start.id),
         source,
-        endpoints,
+        ports: etcd.map_or_else(|| ports_of(own), |etcd| etcd.ports.clone()),
+        advertised_file: etcd.map(|etcd| etcd.advertised_file.clone()),
         call_memory: config.call_memory_bytes,
     })
 }
 
-async fn bind(addresses: Option<&String>) -> Result<Vec<TcpListener>> {
-    let mut listeners = Vec::new();
-    for address in addresses.map_or("", String::as_str).split_terminator(',') {
-        listeners.push(TcpListener::bind(address).await.map_err(|error| cannot_listen(address, &error))?);
+/// Where a member listens.
+fn ports_of(MemberConfig { address, endpoints, .. }: &MemberConfig) -> Listeners<ListenAddress> {
+    let lists = [
+        (PortKind::Member, endpoints.listen.as_ref().or(Some(address))),
+        (PortKind::Clients, endpoints.client_listen.as_ref().or(endpoints.client_address.as_ref())),
+        (PortKind::PlainMetrics, endpoints.metrics_listen.as_ref()),
+    ];
+    let mut ports = Vec::new();
+    for (kind, list) in lists {
+        let addresses = list.map_or("", String::as_str).split_terminator(',');
+        ports.extend(addresses.map(|address| (kind, ListenAddress::tcp(address))));
     }
-    Ok(listeners)
+    Listeners(ports)
 }
 
-fn cannot_listen(address: &str, error: &io::Error) -> Error {
+/// Binds each port once, even if it is listed twice.
+async fn bind(Listeners(ports): &Listeners<ListenAddress>) -> Result<Listeners> {
+    let mut listeners = Vec::new();
+    for (kind, address) in BTreeSet::from_iter(ports) {
+        listeners
+            .push((*kind, Listener::bind(address).await.map_err(|error| cannot_listen(address, &error))?));
+    }
+    Ok(Listeners(listeners))
+}
+
+fn cannot_listen(address: &ListenAddress, error: &io::Error) -> Error {
     let failed = Error::io(format!("cannot listen on {address}"), error);
     if error.kind() != io::ErrorKind::AddrNotAvailable {
         return failed;
@@ -187,20 +208,13 @@ pub struct NodeServer {
 impl NodeServer {
     /// Starts the node and serves its ports. Returns once it listens.
     pub async fn start(entry: &'static Entry, config: ServerConfig) -> Result<Self> {
-        let id = config.node.id;
-        let endpoints = &config.endpoints;
-        let address = endpoints.listen.as_ref().or(config.node.member().map(|member| &member.address));
-        let address =
-            address.ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?;
         let clients = config.node.clients;
-        api::limit_call_memory(config.call_memory);
+        if let Some(bytes) = config.call_memory {
+            api::limit_call_memory(bytes);
+        }
         // Bind the port first: a node counts its starts, and a start that fails because the port is taken must not
         // count.
-        let listeners = Listeners {
-            member: bind(Some(address)).await?,
-            clients: bind(endpoints.client_listen.as_ref().or(endpoints.client_address.as_ref())).await?,
-            metrics: bind(endpoints.metrics_listen.as_ref()).await?,
-        };
+        let listeners = bind(&config.ports).await?;
         let how = Box::new((entry, config.clone()));
         let limits = config.local.limits;
         // Not on the runtime's own threads, as reading a long log takes time.
@@ -216,10 +230,12 @@ impl NodeServer {
         let serving = api::serve(&node, clients, listeners, stop);
         let source = watch::Sender::new(config.source);
         let reloading = follow_files(node.handle.clone(), source.subscribe());
+        let remembering = remember_advertised(node.handle.clone(), config.advertised_file);
         let server = tokio::spawn(async {
             tokio::select! {
                 ended = serving => ended.map_err(|error| error.to_string()),
                 never = reloading => match never {},
+                never = remembering => match never {},
             }
         });
         Ok(Self { node, server, shutdown, source, started: how })

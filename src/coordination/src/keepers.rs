@@ -95,6 +95,9 @@ impl LeaseKeeper {
     }
 }
 
+/// How often etcd compacts with `--auto-compaction-mode=revision`.
+const ETCD_COMPACTION_INTERVAL: Duration = Duration::from_mins(5);
+
 /// How large the store may become, and how much of its history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
@@ -107,12 +110,15 @@ pub struct StoreLimits {
     pub memory: u64,
     /// The history that is kept. Without limits, history is kept until a client compacts it.
     pub history: HistoryLimits,
+    /// Whether the node stands in for etcd. The alarm for a full store then stays until it is disarmed, and a limit on the
+    /// number of revisions is applied every five minutes.
+    pub is_like_etcd: bool,
 }
 
 impl Default for StoreLimits {
     /// No automatic compaction, and a quota that suits small machines.
     fn default() -> Self {
-        Self { quota: None, memory: 2 << 30, history: HistoryLimits::default() }
+        Self { quota: None, memory: 2 << 30, history: HistoryLimits::default(), is_like_etcd: false }
     }
 }
 
@@ -173,7 +179,9 @@ pub struct Maintainer {
 impl Maintainer {
     /// Creates the maintainer of a `member` that has just started with these `limits`.
     pub fn new(member: NodeId, fault_model: FaultModel, limits: StoreLimits) -> Self {
-        let voter = MaintenanceVoter::new(member, limits.history, limits.wanted_quota());
+        let interval = if limits.is_like_etcd { ETCD_COMPACTION_INTERVAL } else { Duration::ZERO };
+        let voter =
+            MaintenanceVoter::new(member, limits.history, limits.wanted_quota()).compacting_every(interval);
         Self { member, fault_model, limits, voter, continues: false, is_proposing: false }
     }
 
@@ -190,7 +198,9 @@ impl Maintainer {
         // A Byzantine primary might not continue a compaction.
         self.continues = leadership.leads || self.fault_model == FaultModel::Byzantine;
         self.voter.on_disk_space(space);
-        let proposal = self.voter.next(store, now, wall, self.continues);
+        let vote = self.voter.next(store, now, wall, self.continues);
+        let ends_alarm = !limits.is_like_etcd && store.has_member(self.member) && store.has_room_again();
+        let proposal = vote.or(ends_alarm.then_some(Maintenance::EndSpaceAlarm));
         self.is_proposing = proposal.is_some();
         MaintenanceStep { proposal, shortens_log: space.is_some_and(|space| space.is_tight(store.memory())) }
     }
@@ -209,7 +219,9 @@ impl Maintainer {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_kv::{LeaseOp, Op, StoreConfig};
+    use consensusctl_kv::{
+        Alarm, AlarmKind, AlarmOp, CompactionRequest, LeaseOp, Op, PutRequest, StoreConfig,
+    };
 
     use super::*;
 
@@ -224,6 +236,69 @@ mod tests {
 
     fn led_by(leader: NodeId) -> Leadership {
         Leadership::of(ME, &Status { leader: Some(leader), ..Status::default() })
+    }
+
+    fn conditions(minutes: u64, limits: StoreLimits) -> MemberConditions {
+        let now = Time::ZERO + Duration::from_mins(minutes);
+        MemberConditions { now, wall: WallTime(0), leadership: led_by(ME), space: None, limits }
+    }
+
+    /// Executes all that `maintainer` proposes.
+    fn maintain(maintainer: &mut Maintainer, store: &mut Store, conditions: &MemberConditions) {
+        while let Some(proposal) = maintainer.check(store, conditions).proposal {
+            store.maintain(ME, &proposal).unwrap();
+            maintainer.on_outcome(None);
+        }
+    }
+
+    fn put(store: &mut Store, bytes: usize) -> Reply {
+        store.execute(&Op::Put(PutRequest {
+            key: "k".into(),
+            value: vec![0; bytes].into(),
+            ..PutRequest::default()
+        }))
+    }
+
+    #[test]
+    fn the_alarm_for_a_full_store_ends_with_its_cause_except_in_place_of_etcd() {
+        for is_like_etcd in [false, true] {
+            let limits = StoreLimits { quota: Some(100_000), is_like_etcd, ..StoreLimits::default() };
+            let mut maintainer = Maintainer::new(ME, FaultModel::Crash, limits);
+            let mut store = Store::new();
+            let mut is_refusing = |store: &mut Store| {
+                maintain(&mut maintainer, store, &conditions(0, limits));
+                store.refusal().is_some()
+            };
+            assert!(!is_refusing(&mut store));
+            while put(&mut store, 10_000).is_ok() {}
+            assert!(is_refusing(&mut store));
+            let compaction = CompactionRequest { revision: store.revision(), ..CompactionRequest::default() };
+            store.execute(&Op::Compact(compaction)).unwrap();
+            assert_eq!(is_refusing(&mut store), is_like_etcd);
+
+            for kind in [AlarmKind::NoSpace, AlarmKind::Corrupt] {
+                let alarm = Alarm { kind, member: NodeId::ZERO };
+                store.execute(&Op::Alarm(AlarmOp::Raise(alarm))).unwrap();
+                assert!(is_refusing(&mut store), "a client's {kind:?} stays");
+                store.execute(&Op::Alarm(AlarmOp::Disarm(alarm))).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn in_place_of_etcd_revisions_are_compacted_every_five_minutes() {
+        let history = HistoryLimits { revisions: Some(3), time: None };
+        let limits = StoreLimits { history, is_like_etcd: true, ..StoreLimits::default() };
+        let mut maintainer = Maintainer::new(ME, FaultModel::Crash, limits);
+        let mut store = Store::new();
+        let compacted_after = |minutes| {
+            for _ in 0..10 {
+                put(&mut store, 1).unwrap();
+            }
+            maintain(&mut maintainer, &mut store, &conditions(minutes, limits));
+            store.compacted()
+        };
+        assert_eq!([0, 4, 5, 9, 10].map(compacted_after), [-1, -1, 28, 28, 48]);
     }
 
     #[test]

@@ -51,6 +51,16 @@ pub struct Backup<M> {
     pub state: State<M>,
     /// The signatures of replicas, if there are any. The signatures were not checked.
     pub attestation: Option<Attestation>,
+    /// What was lost when the backup was converted from another format, one sentence each.
+    pub notes: Vec<String>,
+}
+
+impl<M> Backup<M> {
+    /// What to tell an operator who restores the backup.
+    pub fn warnings(&self) -> Vec<String> {
+        let behind = "the backup was saved without a quorum, so it may lack acknowledged writes";
+        self.origin.may_be_behind.then(|| behind.to_owned()).into_iter().chain(self.notes.clone()).collect()
+    }
 }
 
 /// Where a backup comes from.
@@ -65,14 +75,6 @@ pub struct BackupOrigin {
     pub protocol: String,
     /// Whether the state was saved without a quorum, so that it may lack acknowledged writes.
     pub may_be_behind: bool,
-}
-
-impl BackupOrigin {
-    /// What to tell an operator who restores the backup.
-    pub fn warning(&self) -> Option<&'static str> {
-        self.may_be_behind
-            .then_some("the backup was saved without a quorum, so it may lack acknowledged writes")
-    }
 }
 
 /// Why a file cannot be used as a backup.
@@ -204,6 +206,7 @@ impl<M: StateMachine> Backup<M> {
             digest,
             state: restore.finish()?,
             attestation,
+            notes: Vec::new(),
         })
     }
 
@@ -372,8 +375,8 @@ mod tests {
             let origin = BackupOrigin { cluster_id: 7, protocol: "known".to_owned(), may_be_behind };
             let mut bytes = Vec::new();
             write_backup(&origin, &*State::<Store>::default().snapshot(), &mut bytes).unwrap();
-            let warning = Backup::read(&bytes[..], Store::new(), model).unwrap().origin.warning();
-            assert_eq!(warning.map(|text| text.contains("may lack")), may_be_behind.then_some(true));
+            let warnings = Backup::read(&bytes[..], Store::new(), model).unwrap().warnings();
+            assert_eq!(warnings.first().map(|text| text.contains("may lack")), may_be_behind.then_some(true));
         }
     }
 }

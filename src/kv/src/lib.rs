@@ -119,6 +119,7 @@ mod types;
 mod watch;
 
 pub use auth::authorize::SystemPrincipal;
+pub use auth::{Auth, UserAccount};
 pub use codec::MAX_TXN_DEPTH;
 pub use config::{COMPACTION_STEP, StoreConfig};
 pub use maintenance::auto_compaction::HistoryLimits;
@@ -131,10 +132,11 @@ pub use model::generator::Generator;
 pub use mvcc::lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
 pub use pages::Pages;
 pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
+pub use snapshot::portable::{BuildError, StoreBuilder, StoredWrite, StoredWrites};
 pub use store::Store;
 pub use types::auth::{
-    Access, Action, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, Password, Permission, ROOT,
-    Validity,
+    Access, Action, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, KeyDerivation, Password,
+    Permission, ROOT, StoredPassword, Validity,
 };
 pub use types::changes::{Change, Changes, Compacted};
 pub use types::error::{ErrorClass, KvError};

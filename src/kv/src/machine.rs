@@ -107,6 +107,7 @@ impl StateMachine for Store {
             applied,
             sessions,
             alarms,
+            is_space_alarm_manual,
             auth,
             validity,
             votes,
@@ -119,7 +120,7 @@ impl StateMachine for Store {
         let fields = [
             ("applied", *applied == other.applied),
             ("sessions", *sessions == other.sessions),
-            ("alarms", *alarms == other.alarms),
+            ("alarms", *alarms == other.alarms && *is_space_alarm_manual == other.is_space_alarm_manual),
             ("auth", *auth == other.auth),
             ("validity", *validity == other.validity),
             ("votes", *votes == other.votes),

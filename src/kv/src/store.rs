@@ -31,6 +31,12 @@ use crate::{
 /// The alarm of a store that has reached its quota.
 const STORE_IS_FULL: Alarm = Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO };
 
+/// How many bytes of the quota allow one lease. A lease and its timer take less than half as much memory.
+const QUOTA_PER_LEASE: u64 = 1 << 10;
+
+/// How many leases even the smallest quota allows.
+const MIN_LEASES: u64 = 10_000;
+
 /// How many users can have a pinned snapshot. Each snapshot keeps overwritten values in memory.
 const MAX_PINNED: usize = 4;
 
@@ -44,6 +50,8 @@ pub struct Store {
     pub(crate) mvcc: Mvcc,
     pub(crate) sessions: Sessions,
     pub(crate) alarms: Alarms,
+    /// Whether a client has raised the alarm `NOSPACE`. Such an alarm does not end when there is room.
+    pub(crate) is_space_alarm_manual: bool,
     pub(crate) auth: Arc<Auth>,
     pub(crate) validity: Validity,
     pub(crate) votes: Votes,
@@ -154,6 +162,21 @@ impl Store {
     /// neither exists yet.
     pub fn quota(&self) -> Option<u64> {
         self.settings.get(&Setting::QuotaBytes).copied().or(self.quota.bytes)
+    }
+
+    /// How many leases there can be. Leases take memory besides the quota, so their number grows with the quota.
+    pub fn max_leases(&self) -> usize {
+        let by_quota = self.quota().map_or(u64::MAX, |quota| (quota / QUOTA_PER_LEASE).max(MIN_LEASES));
+        by_quota.min(self.config.max_leases as u64) as usize
+    }
+
+    /// Whether the alarm `NOSPACE` has lost its cause: the cluster itself has raised the alarm, the disks are not full, and
+    /// the store uses at most three quarters of its quota.
+    pub fn has_room_again(&self) -> bool {
+        self.alarms.0.contains(&STORE_IS_FULL)
+            && !self.is_space_alarm_manual
+            && !self.are_disks_full()
+            && self.quota().is_none_or(|quota| self.memory() <= quota / 4 * 3)
     }
 
     /// The cluster-wide settings that the operator has set.
@@ -271,6 +294,11 @@ impl Store {
                 }
                 self.alarm(AlarmOp::Raise(STORE_IS_FULL))
             }
+            Maintenance::EndSpaceAlarm => {
+                let ended = self.has_room_again().then(|| self.alarms.0.take(&STORE_IS_FULL)).flatten();
+                probe!("the alarm for a full store ends by itself", if ended.is_some());
+                Ok(Response::Alarm(AlarmResponse { revision, alarms: ended.into_iter().collect() }))
+            }
             Maintenance::Quota(bytes) => {
                 self.quota.votes.insert(member, bytes);
                 self.quota.count(needed);
@@ -314,11 +342,13 @@ impl Store {
         if were_disks_full && !self.are_disks_full() {
             probe!("the alarm for full disks loses its votes");
             self.alarms.0.remove(&STORE_IS_FULL);
+            self.is_space_alarm_manual = false;
         }
     }
 
     fn alarm(&mut self, op: AlarmOp) -> Reply {
         if op == AlarmOp::Disarm(STORE_IS_FULL) {
+            self.is_space_alarm_manual = false;
             self.votes.withdraw(|vote| &mut vote.no_space);
         }
         let alarms = self.alarms.execute(&self.config, op)?;
@@ -427,9 +457,13 @@ impl Store {
             Op::OpenSession => Ok(self.open_session(None, 0)),
             Op::Lease(op) => {
                 let grantee = user.and_then(|user| self.auth.grantee(user));
-                apply::lease(&mut self.mvcc, &self.config, op, grantee)
+                let max_leases = self.max_leases();
+                apply::lease(&mut self.mvcc, op, grantee, max_leases)
             }
-            Op::Alarm(op) => self.alarm(*op),
+            Op::Alarm(op) => {
+                self.is_space_alarm_manual |= *op == AlarmOp::Raise(STORE_IS_FULL);
+                self.alarm(*op)
+            }
             Op::Auth(op) => {
                 if *op == AuthOp::Disable && self.auth.enabled {
                     self.validity = self.validity.next_epoch(0);
@@ -540,6 +574,7 @@ impl Store {
             votes: self.votes.clone(),
             quota: self.quota.clone(),
             settings: self.settings.clone(),
+            is_space_alarm_manual: self.is_space_alarm_manual,
             sessions_opened: self.sessions.opened,
             session_uses: self.sessions.uses,
             lease_renewals: self.mvcc.leases.renewals,
@@ -574,6 +609,7 @@ pub(crate) struct StateSummary {
     pub(crate) votes: Votes,
     pub(crate) quota: Quota,
     pub(crate) settings: Settings,
+    pub(crate) is_space_alarm_manual: bool,
     pub(crate) requests: BTreeMap<u32, Digest>,
     pub(crate) sessions: BTreeMap<u64, Digest>,
     pub(crate) leases: BTreeMap<u64, Digest>,
@@ -585,6 +621,7 @@ impl StateSummary {
         let alarms = self.alarms.0.iter().fold(Hasher::new(Domain::Alarms), |hasher, alarm| {
             hasher.u64(alarm.kind as u64).u64(alarm.member.0)
         });
+        let alarms = if self.is_space_alarm_manual { alarms.u64(1) } else { alarms };
         let hasher = Hasher::new(Domain::State)
             .u64(self.applied.0)
             .u64(self.revision as u64)

@@ -14,6 +14,7 @@
 
 mod codec;
 mod framing;
+mod listener;
 pub mod log_throttle;
 mod read_ahead;
 mod socket;
@@ -23,4 +24,5 @@ pub mod transport;
 
 pub use codec::ProstCodec;
 pub use framing::{MessageReader, Undecoded};
+pub use listener::{ListenAddress, Listener, Socket, bind_tcp};
 pub use read_ahead::{ReadAhead, read_ahead};

@@ -38,6 +38,9 @@ pub struct NodeConfig {
     pub cluster_name: String,
     /// The cluster's id. Data and peers with another id are refused.
     pub cluster_id: u64,
+    /// The id of a cluster that this cluster has replaced by force. Its members are told that they were removed, so that
+    /// they stop serving.
+    pub replaced_cluster: Option<u64>,
     /// All members, in ascending order of ids.
     pub members: Vec<Member>,
     /// The bootstrap members: the cluster's first configuration.
@@ -58,11 +61,12 @@ pub struct NodeConfig {
     ///
     /// Use [`DataId::BOOTSTRAP`] for a new cluster, and a fresh id for a node that joins or has lost its data.
     pub create: Option<DataId>,
-    /// Whether the cluster's members are fixed, as they are when nodes are started with etcd's flags. All members must
-    /// have the same setting.
+    /// Whether the node gets the same settings at every start, whatever has happened since, as with etcd's flags. All
+    /// members must have the same value.
     ///
-    /// A node of such a cluster bootstraps only after all peers have confirmed that they have not seen it run before.
-    pub is_static: bool,
+    /// Such a node bootstraps only after all peers have confirmed that they have not seen it run before. Once it has
+    /// peers, its address in the cluster's configuration no longer follows its settings.
+    pub has_fixed_flags: bool,
     /// The path of the rollback marker: a file outside the data directory that records how far the log is durable. With
     /// this file, the node notices if its directory is replaced by an older copy.
     pub marker: Option<PathBuf>,
@@ -111,6 +115,7 @@ impl NodeConfig {
                 id: *id,
                 cluster_name: P::NAME.to_owned(),
                 cluster_id,
+                replaced_cluster: None,
                 members: members.clone(),
                 bootstrap: Configuration::bootstrap(
                     members.iter().map(|member| (member.id, member.address.clone())),
@@ -121,7 +126,7 @@ impl NodeConfig {
                 keys: secrets.get(id).map(keys).unwrap_or_default(),
                 data_dir: dir.join(format!("node-{id}")),
                 create: Some(DataId::BOOTSTRAP),
-                is_static: false,
+                has_fixed_flags: false,
                 marker: None,
                 laboratory: false,
                 record_events: true,

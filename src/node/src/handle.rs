@@ -13,8 +13,7 @@ use consensusctl_core::{
     State, StateMachine, Time,
 };
 use consensusctl_engine::{Attestation, ClientCall, ExecutorWork, RequestIds};
-use consensusctl_net::tls::Credentials;
-use consensusctl_net::tls::is_due;
+use consensusctl_net::tls::{Credentials, is_due};
 use consensusctl_net::transport::{LinkFaults, Rule};
 use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{
@@ -148,9 +147,9 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.reconfigurable
     }
 
-    /// Whether the cluster's members are fixed; see [`NodeConfig::is_static`].
-    pub fn is_static(&self) -> bool {
-        self.shared.config.is_static
+    /// See [`NodeConfig::has_fixed_flags`].
+    pub(crate) fn has_fixed_flags(&self) -> bool {
+        self.shared.config.has_fixed_flags
     }
 
     /// The time by the node's own clock.

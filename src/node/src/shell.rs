@@ -11,6 +11,7 @@ use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{FaultModel, Index, NodeId, RemovedOption, StateMachine};
 use consensusctl_engine::{CoreLoop, Effects, EngineConfig, OpenError, Opened};
+use consensusctl_net::tls::MemberProof;
 use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
@@ -48,6 +49,9 @@ pub enum StartError {
     /// The protocol's section of the configuration is not valid.
     #[error("invalid section [{protocol}] in the configuration: {why}")]
     Options { protocol: &'static str, why: String },
+    /// The node would believe a caller's word about which member it is, although members may lie.
+    #[error("{0} needs a certificate of its own for each member")]
+    UnprovenMembers(&'static str),
     /// The data cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -94,6 +98,11 @@ impl<M: StateMachine> Node<M> {
         config: NodeConfig,
         mut observer: Box<dyn Observer<M> + Send>,
     ) -> Result<Self, StartError> {
+        if P::FAULT_MODEL == FaultModel::Byzantine
+            && config.credentials.member_proof() != MemberProof::OwnCertificate
+        {
+            return Err(StartError::UnprovenMembers(P::NAME));
+        }
         let clock = Clock::start();
         let disk = DiskFaults::default();
         disk.set(config.disk_fault);
@@ -365,7 +374,7 @@ fn host_setup(
         own_marker,
         new_data_id: new_data_id(),
         listed: config.members.iter().map(|member| member.id).collect(),
-        is_static: config.is_static,
+        bootstraps_when_empty: config.has_fixed_flags,
         address: member.address.clone(),
         instance: rand::random(),
         process_id: std::process::id(),
@@ -456,6 +465,7 @@ fn start_links<P: Wire>(
     Links::start(LinkSetup {
         me: config.id,
         cluster_id: config.cluster_id,
+        replaced_cluster: config.replaced_cluster,
         hints: config.members.iter().map(|member| (member.id, member.address.clone())).collect(),
         credentials: config.credentials.clone(),
         keys: config.keys.clone(),

@@ -17,6 +17,7 @@ use consensusctl_client::proto::pb::session::session_service_server::SessionServ
 use consensusctl_client::proto::pb::v3electionpb::election_server::ElectionServer;
 use consensusctl_client::proto::pb::v3lockpb::lock_server::LockServer;
 use consensusctl_core::FaultModel;
+use consensusctl_net::Listener;
 use consensusctl_net::tls::{ClientPolicy, Roles, ServerTls};
 use consensusctl_net::transport::{Acceptor, Gate};
 use futures_util::future::BoxFuture;
@@ -51,21 +52,31 @@ use crate::upstream::node::NodeUpstream;
 /// How long calls in progress may continue when a node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// The ports of a node.
-#[derive(Debug)]
-pub struct Listeners {
-    /// The listeners at the member's address; at least one. If clients have a port of their own, these listeners refuse
-    /// clients. The exception is BFT, where clients take part in the protocol.
-    pub member: Vec<TcpListener>,
-    /// The listeners that are only for clients and the operator.
-    pub clients: Vec<TcpListener>,
-    /// The listeners for the metrics and the health checks, without TLS.
-    pub metrics: Vec<TcpListener>,
+/// The ports of a node. `L` is a listener, or its address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listeners<L = Listener>(pub Vec<(PortKind, L)>);
+
+/// Whom a port of a node serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PortKind {
+    /// The member's address. If clients have a port of their own, this port refuses clients. The exception is BFT, where
+    /// clients take part in the protocol.
+    Member,
+    /// The same, but whoever reaches the port counts as a member, as at an `http` peer URL of etcd.
+    OpenMember,
+    /// Clients and the operator, subject to the node's [`ClientPolicy`].
+    Clients,
+    /// Clients and the operator, who need no TLS.
+    PlainClients,
+    /// The metrics and the health checks, subject to the node's [`ClientPolicy`].
+    Metrics,
+    /// The metrics and the health checks, without TLS.
+    PlainMetrics,
 }
 
 impl From<TcpListener> for Listeners {
     fn from(member: TcpListener) -> Self {
-        Self { member: vec![member], clients: Vec::new(), metrics: Vec::new() }
+        Self(vec![(PortKind::Member, member.into())])
     }
 }
 
@@ -81,25 +92,29 @@ pub fn serve(
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     let handle = node.handle.clone();
-    let listeners = listeners.into();
+    let Listeners(listeners) = listeners.into();
     let is_bft = handle.fault_model() == FaultModel::Byzantine;
-    let is_shared = listeners.clients.is_empty() || is_bft;
+    let has_client_port =
+        listeners.iter().any(|(kind, _)| matches!(kind, PortKind::Clients | PortKind::PlainClients));
+    let at_member = if has_client_port && !is_bft { Offers::Peers } else { Offers::All };
+    let client_roles = if handle.etcd_mode().is_some() { Roles::WithoutMembers } else { Roles::All };
     let accounts = MemberAccounts::default();
-    let port = |listener, offers| {
-        let is_client_url = offers == Offers::Clients && handle.is_static();
-        let roles = if is_client_url { Roles::WithoutMembers } else { Roles::All };
-        let acceptor = (offers != Offers::Metrics).then(|| node.replica.acceptor().recognising(roles));
+    let port = |(kind, listener)| {
+        let (offers, roles, clients) = match kind {
+            PortKind::Member => (at_member, Some(Roles::All), clients),
+            PortKind::OpenMember => (at_member, Some(Roles::AnyoneAsMember), clients),
+            PortKind::Clients => (Offers::Clients, Some(client_roles), clients),
+            PortKind::PlainClients => (Offers::Clients, Some(client_roles), ClientPolicy::Optional),
+            PortKind::Metrics => (Offers::Metrics, Some(client_roles), clients),
+            PortKind::PlainMetrics => (Offers::Metrics, None, ClientPolicy::Optional),
+        };
+        let acceptor = roles.map(|roles| node.replica.acceptor().recognising(roles));
         Port { listener, acceptor, offers, clients, accounts: accounts.clone(), gate: node.replica.gate() }
     };
-    let kinds = [
-        (listeners.member, if is_shared { Offers::All } else { Offers::Peers }),
-        (listeners.clients, Offers::Clients),
-        (listeners.metrics, Offers::Metrics),
-    ];
-    let ports =
-        kinds.into_iter().flat_map(|(all, offers)| all.into_iter().map(move |it| port(it, offers))).collect();
+    let ports = listeners.into_iter().map(port).collect();
 
     let queues = Arc::new(Queues::new(if is_bft { MAX_EXECUTING_BFT } else { MAX_EXECUTING }));
+    handle.report_usage_of(&queues);
     let upstream = Arc::new(NodeUpstream::start(handle.clone(), Arc::clone(&queues)));
     let service =
         SharedService::start(upstream, queues, handle.api_settings(), Arc::clone(handle.activity()));
@@ -142,7 +157,7 @@ pub async fn serve_gateway(
     };
     let acceptor = tls.map(Acceptor::new);
     let ports = vec![Port {
-        listener,
+        listener: listener.into(),
         acceptor,
         offers: Offers::All,
         clients,

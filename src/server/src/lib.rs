@@ -38,6 +38,7 @@
 //! | `etcd` | the services for clients, which convert between messages and the store's requests |
 //! | `service` | `SharedService`, which authenticates and admits the requests of each `Caller` |
 //! | `upstream` | the trait `Upstream`: the way to the store, through a node's replica or a gateway's client |
+//! | [`etcd_snapshot`] | etcd's format of snapshots |
 //! | [`registry`] | the protocols that a program offers |
 //! | `node` | a running [`Node`] of the store, with its background tasks |
 //! | `admission` | all queues of calls, and the limits on connections, memory and streams |
@@ -96,6 +97,7 @@ mod admission;
 mod api;
 mod assembly;
 mod etcd;
+pub mod etcd_snapshot;
 #[doc(hidden)]
 pub mod fuzzing;
 mod listener;
@@ -107,13 +109,15 @@ mod service;
 mod tests;
 mod upstream;
 
-pub use admission::connection_slots::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
+pub use admission::budget::{MIN_CALL_MEMORY, memory_budget, usable_memory};
+pub use admission::connection_slots::limit_call_memory;
 pub use api::settings::ApiSettings;
 pub use api::version::VERSION as ETCD_VERSION;
-pub use assembly::{Listeners, serve, serve_gateway};
+pub use assembly::{Listeners, PortKind, serve, serve_gateway};
 pub use consensusctl_coordination::StoreLimits;
 pub use listener::ServeError;
-pub use node::{Handle, LocalSettings, Node, version};
+pub use node::membership::{ClusterMembers, ask_for_members};
+pub use node::{EtcdMode, Handle, LocalSettings, Node, version};
 pub use observe::activity::DEFAULT_SLOW_REQUEST;
 pub use observe::exposition::Metrics;
 pub use observe::{AUDIT, REQUESTS};

@@ -10,7 +10,7 @@ use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, joined};
 use serde::{Deserialize, Serialize};
 
-use crate::{DialError, NodeStatus};
+use crate::{DialError, Limit, NodeStatus};
 
 /// How long a peer or a disk may be unresponsive before it is reported as lost or stalled.
 ///
@@ -166,6 +166,17 @@ pub struct Advertised {
     pub name: Option<String>,
     /// Where clients reach the member, as `host:port`, if its address is only for peers.
     pub client_address: Option<String>,
+    /// The member's `--advertise-client-urls`, if it runs with etcd's flags.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_urls: Vec<String>,
+    /// The member's `--initial-advertise-peer-urls`, if it runs with etcd's flags.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub peer_urls: Vec<String>,
+}
+
+impl Advertised {
+    /// The most bytes that all texts may have together, because each heartbeat carries them.
+    pub const MAX_BYTES: usize = 3072;
 }
 
 impl LinkReport {
@@ -270,6 +281,7 @@ pub enum ProblemKind {
     UnusableFiles,
     OutdatedFile,
     OutdatedAddress,
+    NearLimit(Limit),
 }
 
 impl NodeStatus {
@@ -382,7 +394,23 @@ impl NodeStatus {
         problems.extend(self.outdated_settings());
         problems.extend(self.outdated_address());
         problems.extend(self.storage_problems());
+        problems.extend(Limit::ALL.into_iter().filter_map(|limit| self.near(limit)));
         problems
+    }
+
+    /// Returns a problem if the node has used up most of `limit`.
+    fn near(&self, limit: Limit) -> Option<Problem> {
+        let row = limit.row();
+        let usage = self.limits.get(row.name).filter(|usage| usage.is_near_limit())?;
+        let capacity = limit.amount(usage.capacity);
+        Some(Problem {
+            kind: ProblemKind::NearLimit(limit),
+            text: format!(
+                "{} % of {capacity} are in use; at the limit, {}",
+                usage.percent(),
+                row.consequence
+            ),
+        })
     }
 
     fn storage_problems(&self) -> impl Iterator<Item = Problem> {

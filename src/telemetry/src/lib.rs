@@ -33,6 +33,7 @@ mod event;
 mod export;
 mod health;
 mod histogram;
+mod limits;
 mod raw_event;
 mod recorder;
 pub mod scene;
@@ -52,6 +53,7 @@ pub use health::{
     ProblemKind, SILENCE_TIMEOUT, Slowness, StorageFault, StorageFaultKind,
 };
 pub use histogram::Histogram;
+pub use limits::{Limit, LimitRow, Usage};
 pub use raw_event::{MessageRecord, RawEvent, Terms};
 pub use recorder::{Position, Recorded, Recorder};
 pub use status::{ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Standing, Totals};

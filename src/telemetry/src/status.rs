@@ -34,6 +34,10 @@ pub struct NodeStatus {
     pub certificate_days: Option<u64>,
     /// Whether the node's certificate should have been renewed by now.
     pub certificate_is_due: bool,
+    /// How much of each [`Limit`](crate::Limit) is in use, by the limit's name.
+    pub limits: BTreeMap<String, crate::Usage>,
+    /// Whether the node takes whoever reaches its peer port for a member.
+    pub peer_port_is_open: bool,
     /// The operating system's id of the node's process.
     pub pid: u32,
     /// Whether the node runs in laboratory mode, in which faults can be injected.
@@ -104,6 +108,10 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// What [`peer_port_is_open`](Self::peer_port_is_open) means, as a sentence about the node.
+    pub const OPEN_PEER_PORT: &str =
+        "its peers need no certificate: whoever reaches its peer port controls the store";
+
     /// Whether the node's [reported problems](Status::why) include a cluster-wide alarm that blocks writes.
     ///
     /// Such an entry says nothing about this node in particular, because all nodes report the same alarms.

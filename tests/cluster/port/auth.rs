@@ -7,6 +7,7 @@ use consensusctl_client::proto::pb::etcdserverpb::auth_client::AuthClient;
 use consensusctl_client::proto::{ANONYMOUS, Bearer, TOKEN, key_of_password};
 use consensusctl_client::{Client, Options, User, sign_token};
 use consensusctl_core::NodeId;
+use consensusctl_kv::KeyDerivation;
 use consensusctl_kv::{AuthOp, AuthResult, KvError, Token};
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
@@ -147,7 +148,7 @@ async fn guesses_by_token_are_slow_however_many_come_at_once() {
 async fn old_tokens_and_delegations_from_the_log_are_refused() {
     let (node, _) = protected().await;
     let challenge = challenge(&node).await;
-    let token = sign_token(root("secret"), challenge, 600).await;
+    let token = sign_token(root("secret"), (challenge, KeyDerivation::Argon2), 600).await;
     assert_eq!(put_with(&node, &Bearer::Token(token.clone()).to_text()).await, Ok(()));
     let key = key_of_password("secret".to_owned(), &challenge.salt);
     let old = Token::new(
@@ -201,7 +202,7 @@ async fn nobody_gets_the_empty_password() {
     let empty = pb::AuthUserChangePasswordRequest { name: "root".to_owned(), ..Default::default() };
     auth.user_change_password(with_token(&token, empty)).await.unwrap();
     assert_eq!(log_in(auth, root("")).await, Err(KvError::AuthFailed.to_string()));
-    let own = sign_token(root(""), challenge(&node).await, 600).await;
+    let own = sign_token(root(""), (challenge(&node).await, KeyDerivation::Argon2), 600).await;
     assert_eq!(
         put_with(&node, &Bearer::Token(own).to_text()).await,
         Err(KvError::InvalidAuthToken.to_string())

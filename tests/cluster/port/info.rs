@@ -4,12 +4,13 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use consensusctl_client::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use consensusctl_telemetry::{Limit, ProblemKind, Usage};
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt as _};
 use serde_json::json;
 use tonic::{Code, Request};
 
-use super::rig::{channel, http, start, start_among};
+use super::rig::{capacity_of, channel, http, start, start_among};
 
 #[tokio::test]
 async fn status_and_members_are_reported_as_by_etcd() {
@@ -115,6 +116,29 @@ async fn unknown_services_and_methods_get_an_explanation() {
 }
 
 #[tokio::test]
+async fn every_limit_has_gauges_a_problem_and_a_row_in_the_book() {
+    let node = start(true).await;
+    let (_, metrics) = http(&node.address, "GET /metrics", "").await;
+    let status = node.node.handle.full_status(false).await.unwrap();
+    let book = include_str!("../../../docs/reference/limits.md");
+    assert_eq!(status.limits.len(), Limit::ALL.len());
+    for limit in Limit::ALL {
+        let name = limit.row().name;
+        for gauge in ["used", "capacity"] {
+            assert!(metrics.contains(&format!("consensusctl_limit_{gauge}{{limit=\"{name}\"}}")), "{name}");
+        }
+        assert!(book.contains(&format!("\n| `{name}` |")), "{name}");
+        assert!(status.limits[name].capacity > 0, "{name}");
+        let is_reported = |used| {
+            let mut status = status.clone();
+            status.limits.insert(name.to_owned(), Usage { used, capacity: 100 });
+            status.problems().iter().any(|problem| problem.kind == ProblemKind::NearLimit(limit))
+        };
+        assert_eq!([79, 80].map(is_reported), [false, true], "{name}");
+    }
+}
+
+#[tokio::test]
 async fn streams_of_health_and_reflection_are_limited_and_shared_fairly() {
     let node = start(true).await;
     for path in ["/grpc.health.v1.Health/Watch", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"]
@@ -131,8 +155,11 @@ async fn streams_of_health_and_reflection_are_limited_and_shared_fairly() {
         MaintenanceClient::new(greedy.clone()).status(pb::StatusRequest {}).await.unwrap();
         let mut held = Vec::new();
         // Thousands of small frames at once would count as a flood.
-        while held.len() < 4096 {
-            held.extend(try_join_all((0..128).map(|_| open(greedy.clone()))).await.unwrap());
+        let capacity = capacity_of(&node, Limit::OtherStreams).await;
+        while held.len() < capacity {
+            held.extend(
+                try_join_all((held.len()..capacity).take(128).map(|_| open(greedy.clone()))).await.unwrap(),
+            );
         }
         assert_eq!(open(greedy).await.unwrap_err().code(), Code::ResourceExhausted, "{path}");
         let _other = open(channel(&node.address).await).await.unwrap();

@@ -11,6 +11,7 @@ use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, ClientTls, Crede
 use consensusctl_net::transport::Connector;
 use consensusctl_node::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig};
 use consensusctl_server::{Node, ServeError, StoreLimits, serve};
+use consensusctl_telemetry::Limit;
 use consensusctl_wal::{DiskFault, WalOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -94,7 +95,8 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         keys: Keys::default(),
         data_dir: data.path().join("node"),
         create: Some(DataId::BOOTSTRAP),
-        is_static: false,
+        has_fixed_flags: false,
+        replaced_cluster: None,
         marker: None,
         laboratory,
         record_events: true,
@@ -106,12 +108,19 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         disk_fault: DiskFault::Ok,
         attack: None,
     };
+    // The limits of the port must not depend on the machine.
+    consensusctl_server::limit_call_memory(128 << 20);
     let node = (consensusctl_protocols::raft().start)(config, StoreLimits::default()).unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let server = tokio::spawn(serve(&node, clients, listener, async {
         let _ = stopped.await;
     }));
     Served { address, stop, server, node, ca, _data: data }
+}
+
+/// The amount at which `node` reaches a limit.
+pub(super) async fn capacity_of(node: &Served, limit: Limit) -> usize {
+    node.node.handle.full_status(false).await.unwrap().limits[limit.row().name].capacity as usize
 }
 
 /// A client that does not repeat a call just because the machine is slow. A write that is repeated may find that its

@@ -4,13 +4,14 @@ use consensusctl_client::proto::pb::etcdserverpb::watch_client::WatchClient;
 use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::proto::pb::mvccpb::Event;
 use consensusctl_kv::{CompactionRequest, DeleteRangeRequest};
+use consensusctl_telemetry::{Limit, ProblemKind};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::rig::{TIMEOUT, channel, client, put, start, start_among};
+use super::rig::{TIMEOUT, capacity_of, channel, client, put, start, start_among};
 
 /// A stream of watches, as a client sees it.
 struct Stream {
@@ -65,8 +66,11 @@ async fn one_connection_cannot_take_all_streams() {
     let node = start(false).await;
     let greedy = WatchClient::new(channel(&node.address).await);
     let open = async |_| greedy.clone().watch(tokio_stream::pending()).await.map(tonic::Response::into_inner);
-    let streams = futures_util::future::try_join_all((0..4096).map(open)).await.unwrap();
+    let capacity = capacity_of(&node, Limit::WatchStreams).await;
+    let streams = futures_util::future::try_join_all((0..capacity).map(open)).await.unwrap();
     assert_eq!(open(0).await.unwrap_err().code(), Code::ResourceExhausted);
+    let problems = node.node.handle.full_status(false).await.unwrap().problems();
+    assert!(problems.iter().any(|it| it.kind == ProblemKind::NearLimit(Limit::WatchStreams)), "{problems:?}");
     let mut other = Stream::open(&node.address, false).await.unwrap();
     other.create(watch("a")).await;
     assert!(other.response().await.created);

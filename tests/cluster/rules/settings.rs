@@ -18,7 +18,7 @@ const SETTINGS: &str = "\
     name                          'a'        'b'
     request_timeout_ms            20000      60000
     segment_bytes                 2097152    16777216
-    call_memory_bytes             134217728  4294967296
+    call_memory_bytes             16777216   4294967296
     quota_bytes                   67108864   4294967296  quota-backend-bytes
     keep_revisions                1          1000000     auto-compaction-mode
     keep_minutes                  1          1000000     auto-compaction-retention

@@ -12,6 +12,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{Backup, BackupOrigin, write_backup};
 use consensusctl_kv::{RangeRequest, Store};
+use consensusctl_server::etcd_snapshot::{RestoredCluster, SnapshotFile};
 use consensusctl_wal::{
     Crash, DataDir, Disk as _, FaultyDisk, Identity, InspectOptions, OpenMode, Wal, WalOptions, inspect,
     read_as_far_as_possible, verify,
@@ -208,6 +209,34 @@ pub(crate) fn backup_seeds() -> Vec<Vec<u8>> {
         let mut file = Vec::new();
         write_backup(&origin, &*state.snapshot(), &mut file).unwrap();
         file
+    };
+    states().map(seed).collect()
+}
+
+/// The page size of the seeds for [`etcd_snapshot`].
+const PAGE_BYTES: usize = 4096;
+
+/// Fuzzes the readers of etcd's files. Each part of the input is a page without the zeros at its end, which keeps inputs
+/// small. The file has no checksum, which would hide every change.
+pub(crate) fn etcd_snapshot(input: &[u8]) -> bool {
+    let _ = RestoredCluster::read(input);
+    let mut file = Vec::new();
+    for page in crate::split(input).into_iter().take(64) {
+        file.extend_from_slice(&page);
+        file.resize(file.len().next_multiple_of(PAGE_BYTES), 0);
+    }
+    consensusctl_server::etcd_snapshot::read(std::io::Cursor::new(file), "raft")
+        .map(|backup| use_state(backup.state, backup.digest))
+        .is_ok()
+}
+
+pub(crate) fn etcd_snapshot_seeds() -> Vec<Vec<u8>> {
+    let seed = |state: State<Store>| {
+        let origin = BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), may_be_behind: false };
+        let mut file = Vec::new();
+        SnapshotFile::new(&state, &origin).write(&mut file).unwrap();
+        let trim = |page: &[u8]| page[..=page.iter().rposition(|byte| *byte != 0).unwrap_or(0)].to_vec();
+        join(&file.chunks_exact(PAGE_BYTES).map(trim).collect::<Vec<_>>())
     };
     states().map(seed).collect()
 }

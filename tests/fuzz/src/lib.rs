@@ -41,7 +41,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub static TARGETS: [Target; 10] = [
+pub static TARGETS: [Target; 11] = [
     Target { name: "store", seeds: store::command_seeds, check: store::commands },
     Target {
         name: "raft",
@@ -57,6 +57,7 @@ pub static TARGETS: [Target; 10] = [
     Target { name: "wal", seeds: disk::log_seeds, check: disk::log },
     Target { name: "snapshot", seeds: disk::snapshot_seeds, check: disk::snapshot },
     Target { name: "backup", seeds: disk::backup_seeds, check: disk::backup },
+    Target { name: "etcd-snapshot", seeds: disk::etcd_snapshot_seeds, check: disk::etcd_snapshot },
     Target { name: "configuration", seeds: disk::configuration_seeds, check: disk::configuration },
     Target { name: "json", seeds: listener::json_seeds, check: listener::json },
     Target { name: "authority", seeds: listener::authority_seeds, check: listener::authority },

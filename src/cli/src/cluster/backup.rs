@@ -141,10 +141,11 @@ fn prepare(
     disable_auth: bool,
 ) -> CliResult<(Box<dyn AsRef<Path>>, String)> {
     let mut file = files::stored(file)?;
-    let Backup { origin, mut state, .. } = read_backup((*file).as_ref(), |input| context.out.reading(input))?;
-    if let Some(warning) = origin.warning() {
-        context.out.warn(warning);
+    let backup = read_backup((*file).as_ref(), |input| context.out.reading(input))?;
+    for warning in backup.warnings() {
+        context.out.warn(&warning);
     }
+    let Backup { origin, mut state, .. } = backup;
     if anew {
         state = state.without_history().into();
     }

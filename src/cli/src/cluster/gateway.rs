@@ -9,7 +9,7 @@ use consensusctl_client::Options;
 use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::keys::KeyClaim;
 use consensusctl_cluster::{Connector, GatewayTlsSource, gateway_connector, keys, listen, serve_gateway};
-use consensusctl_server::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
+use consensusctl_server::{MIN_CALL_MEMORY, limit_call_memory};
 use serde_json::json;
 
 use super::node::warn_beyond_loopback;
@@ -70,9 +70,9 @@ pub(crate) struct GatewayArgs {
     /// Timeout of a call; keep it below the 5 s timeout of etcd's tools, so that they see why a call failed
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = positive_duration)]
     timeout: Duration,
-    /// The memory that calls and their messages may take
-    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT_CALL_MEMORY, value_parser = clap::value_parser!(u64).range(MIN_CALL_MEMORY..))]
-    call_memory_bytes: u64,
+    /// The memory that calls and their messages may take [default: a part of the memory of the machine or container]
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(MIN_CALL_MEMORY..))]
+    call_memory_bytes: Option<u64>,
 }
 
 /// The cluster that a gateway serves, and the connection to it.
@@ -102,7 +102,9 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: GatewayArgs) -> CliR
     let options = Options { timeout: args.timeout, ..Options::default() };
     let user = args.user.as_deref().map(log_in_as).transpose()?;
     let connector = upstream.connector.clone().as_user(user);
-    limit_call_memory(args.call_memory_bytes);
+    if let Some(bytes) = args.call_memory_bytes {
+        limit_call_memory(bytes);
+    }
     serve_gateway(&connector, options, tls, args.share_user, listener, interrupted).await?;
     tracing::info!("stopped");
     Ok(())

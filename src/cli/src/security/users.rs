@@ -237,8 +237,10 @@ async fn call(connector: &Connector, timeout: Duration, op: &AuthOp) -> Result<A
 
 fn print(out: &mut Output, result: AuthResult) -> CliResult {
     match result {
-        AuthResult::Done | AuthResult::Challenge(_) if out.is_json() => out.document(&json!({})),
-        AuthResult::Done | AuthResult::Challenge(_) => out.line("OK"),
+        AuthResult::Done | AuthResult::Challenge(_) | AuthResult::BcryptChallenge(..) if out.is_json() => {
+            out.document(&json!({}))
+        }
+        AuthResult::Done | AuthResult::Challenge(_) | AuthResult::BcryptChallenge(..) => out.line("OK"),
         AuthResult::Status(AuthStatus { enabled, revision, .. }) if out.is_json() => {
             out.document(&json!({ "enabled": enabled, "revision": revision }))
         }

@@ -49,7 +49,8 @@ pub use names::{
 pub use reason::{Reason, reason_of, set_reason};
 pub use requests::Malformed;
 pub use responses::{Header, UnexpectedResponse, to_event};
-pub use users::{Bearer, MAX_NAME_BYTES, key_of_password};
+pub(crate) use users::key_of_bcrypt_password;
+pub use users::{Bearer, MAX_NAME_BYTES, key_of_bcrypt_hash, key_of_password};
 
 /// How many commands a batch may contain: see `protos/session.proto`.
 pub const MAX_BATCH_COMMANDS: usize = 128;

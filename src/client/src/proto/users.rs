@@ -5,7 +5,7 @@ use argon2::Argon2;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use consensusctl_core::{Decode as _, Encode as _, Scheme, SecretKey};
+use consensusctl_core::{Decode as _, Encode as _, Scheme, SecretKey, Sha256};
 use consensusctl_kv::{Access, Delegation, KeyRange, Permission, Token};
 use zeroize::Zeroizing;
 
@@ -21,6 +21,32 @@ pub fn key_of_password(password: String, salt: &[u8; 16]) -> SecretKey {
         "the lengths of the salt and of the key are valid, and no password is too long for a message",
     );
     SecretKey::from_seed(Scheme::Ed25519, *seed)
+}
+
+/// The costs of bcrypt that are accepted. etcd's default is 10, and each step doubles the time of a login: at the highest
+/// cost, it takes seconds.
+const BCRYPT_COSTS: std::ops::RangeInclusive<u8> = 4..=16;
+
+/// The length of the part of a bcrypt hash that depends on the password, in characters.
+const BCRYPT_DIGEST_CHARS: usize = 31;
+
+/// The private key of a user who was imported from etcd, from the user's password. Returns `None` if the cost is not
+/// acceptable.
+pub(crate) fn key_of_bcrypt_password(password: String, salt: [u8; 16], cost: u8) -> Option<SecretKey> {
+    let password = Zeroizing::new(password);
+    let cost = Some(cost).filter(|cost| BCRYPT_COSTS.contains(cost))?;
+    let hash = bcrypt::hash_with_salt(password.as_bytes(), cost.into(), salt).ok()?;
+    key_of_bcrypt_hash(&Zeroizing::new(hash.to_string())).map(|(.., key)| key)
+}
+
+/// Reads a bcrypt hash such as `$2a$10$…`. Returns its cost, its salt, and the private key that belongs to its password.
+/// Returns `None` if the hash is invalid, or its cost is not acceptable.
+pub fn key_of_bcrypt_hash(hash: &str) -> Option<(u8, [u8; 16], SecretKey)> {
+    let parts: bcrypt::HashParts = hash.parse().ok()?;
+    let cost = u8::try_from(parts.get_cost()).ok().filter(|cost| BCRYPT_COSTS.contains(cost))?;
+    let digest = hash.get(hash.len().checked_sub(BCRYPT_DIGEST_CHARS)?..)?;
+    let seed = Sha256::digest(&[b"consensusctl bcrypt 1\0", digest.as_bytes()].concat());
+    Some((cost, parts.get_salt_raw(), SecretKey::from_seed(Scheme::Ed25519, seed.0)))
 }
 
 /// The length limit for the name of a user who logs in, in bytes.

@@ -6,16 +6,15 @@ pub(crate) mod first_starts;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufReader, Read};
-use std::os::unix::fs::FileExt as _;
+use std::io::{BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use bump::RevisionBump;
-use consensusctl_core::{BootstrapMember, Keys, NodeId, SuggestedCommand};
-use consensusctl_engine::{Backup, BackupError, BackupOrigin, Salvage, SalvageReport, Survivor};
+use consensusctl_core::{BootstrapMember, Keys, NodeId};
+use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_node::wall_time;
-use consensusctl_server::registry;
+use consensusctl_server::{etcd_snapshot, registry};
 use consensusctl_wal::{RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, restore_into};
 use first_starts::{FirstStarts, Revisions};
 
@@ -27,37 +26,18 @@ use crate::{ClusterDir, Error, Result};
 const NEW_ID: &str =
     "restore it to a new cluster: `cluster new --replace-id FILE` makes one with the same members and CA";
 
-/// Fails if `file` is an etcd snapshot, which only etcd can read. The error's hint explains how to import it.
-pub fn refuse_etcd_snapshot(file: &Path) -> Result<()> {
-    const BBOLT_MAGIC: u32 = 0xED0C_DAED;
-    let mut head = [0; 20];
-    if File::open(file).and_then(|it| it.read_exact_at(&mut head, 0)).is_err()
-        || !head.ends_with(&BBOLT_MAGIC.to_le_bytes())
-    {
-        return Ok(());
-    }
-    let restore = SuggestedCommand::external("etcdutl snapshot restore")
-        .arg(file.display())
-        .option("--data-dir", "served.etcd");
-    Err(Error::usage(format!("{} is a snapshot of etcd, which only etcd can read", file.display())).hint(
-        format!(
-            "serve it with etcd, and import that (before etcd 3.5, use etcdctl for etcdutl):\n  \
-         {restore}\n  \
-         etcd --data-dir served.etcd &\n  \
-         consensusctl import --from-etcd 127.0.0.1:2379 --out etcd.backup\n  \
-         consensusctl backup restore etcd.backup"
-        ),
-    ))
-}
-
-/// Reads a backup and checks everything in it. `observe` can wrap the open file, to show progress.
-pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup<Store>> {
-    refuse_etcd_snapshot(file)?;
+/// Reads a backup or a snapshot of etcd, and checks everything in it. `observe` can wrap the open file, to show progress.
+pub fn read_backup<R: Read + Seek>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup<Store>> {
     let fault_model = |protocol: &str| Some(registry::find(protocol)?.fault_model);
-    let opened = File::open(file).map_err(BackupError::from);
-    let read =
-        opened.and_then(|input| Backup::read(BufReader::new(observe(input)), Store::new(), fault_model));
-    read.map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
+    let read = || {
+        let mut input = File::open(file)?;
+        // A pipe cannot be read twice.
+        if input.metadata()?.is_file() && etcd_snapshot::is_snapshot(&mut input)? {
+            return Ok(etcd_snapshot::read(observe(input), registry::default_protocol().name)?);
+        }
+        Backup::read(BufReader::new(observe(input)), Store::new(), fault_model)
+    };
+    read().map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
 }
 
 /// A member of a new cluster whose data directory is to be restored.
@@ -71,7 +51,7 @@ pub struct RestoreTarget {
     pub key_file: Option<PathBuf>,
 }
 
-/// Restores the backup in `file` into the data directories of a new cluster's members. Returns the backup's origin.
+/// Restores the backup in `file` into the data directories of a new cluster's members. Returns the backup's warnings.
 ///
 /// Every member must be restored from the same backup, and with the same `bump`, which determines the cluster's first
 /// revision. All members in `config` are voters from the start, so that the cluster has its full fault tolerance
@@ -82,7 +62,7 @@ pub fn restore(
     targets: &[RestoreTarget],
     bump: RevisionBump,
     first_starts: &FirstStarts,
-) -> Result<BackupOrigin> {
+) -> Result<Vec<String>> {
     for RestoreTarget { data_dir, .. } in targets {
         let is_foreign = data_dir.canonicalize().is_ok_and(|dir| list_data_dir(&RealDisk, &dir).is_err());
         if (is_foreign || holds_data(&RealDisk, data_dir)) && !is_partly_restored(&RealDisk, data_dir)? {
@@ -92,7 +72,17 @@ pub fn restore(
     if !config.bootstrap_members.is_empty() {
         return Err(Error::usage("the configuration is that of a cluster that has run before").hint(NEW_ID));
     }
-    let backup = read_backup(file, |input| input)?;
+    restore_from(read_backup(file, |input| input)?, config, targets, bump, first_starts)
+}
+
+/// Does what [`restore`] does, with a backup that is in memory and for directories that are known to be empty.
+pub(crate) fn restore_from(
+    backup: Backup<Store>,
+    config: &ClusterConfig,
+    targets: &[RestoreTarget],
+    bump: RevisionBump,
+    first_starts: &FirstStarts,
+) -> Result<Vec<String>> {
     if backup.origin.cluster_id == config.cluster_id {
         return Err(Error::usage(
             "the backup is of this cluster, whose other nodes may still have newer data",
@@ -127,7 +117,7 @@ pub fn restore(
         })?;
         first_starts.record_restore(config, *id, revisions);
     }
-    Ok(backup.origin)
+    Ok(backup.warnings())
 }
 
 /// Recovers the best available state from the surviving data directories `dirs`.

@@ -132,7 +132,7 @@ impl ClusterConfig {
         let _ = writeln!(text, "protocol = {}", quoted(self.protocol));
         let _ = writeln!(text, "request_timeout_ms = {}", self.request_timeout.as_millis());
         let _ = writeln!(text, "segment_bytes = {}", self.segment_bytes);
-        let _ = writeln!(text, "call_memory_bytes = {}", self.call_memory_bytes);
+        text.extend(self.call_memory_bytes.map(|bytes| format!("call_memory_bytes = {bytes}\n")));
         text.push_str(&self.store_settings());
         if let Some(dir) = &self.data_dir {
             let _ = writeln!(text, "data_dir = {}", quoted(&dir.to_string_lossy()));
@@ -236,8 +236,7 @@ pub(super) fn parse(
     config.request_timeout = timeout.map_or(config.request_timeout, Duration::from_millis);
     let segment_bytes = at_least("segment_bytes", file.segment_bytes, MIN_SEGMENT_BYTES)?;
     config.segment_bytes = segment_bytes.unwrap_or(config.segment_bytes);
-    let call_memory = at_least("call_memory_bytes", file.call_memory_bytes, MIN_CALL_MEMORY)?;
-    config.call_memory_bytes = call_memory.unwrap_or(config.call_memory_bytes);
+    config.call_memory_bytes = at_least("call_memory_bytes", file.call_memory_bytes, MIN_CALL_MEMORY)?;
     config.quota_bytes = at_least("quota_bytes", file.quota_bytes, MIN_QUOTA_BYTES)?;
     if let Some(minutes) = &file.keep_minutes {
         if !(1..=MAX_KEEP_MINUTES).contains(minutes.get_ref()) {

@@ -11,7 +11,7 @@
 //! hexadecimal. Only the owner can read a new key file. A file that others can read is refused, because they may
 //! already have copied the key.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -81,24 +81,43 @@ pub fn read(path: &Path) -> Result<SecretKey, KeyFileError> {
 
 /// Reads a short file that only its owner may access. The text is erased from memory when it is dropped.
 pub fn read_private(path: &Path) -> Result<Zeroizing<String>, KeyFileError> {
-    let unreadable = |error: io::Error| KeyFileError::io(path, "cannot be read", &error);
-    let file = File::open(path).map_err(unreadable)?;
-    // The mode of the open file, as another file may have taken its name by now.
-    let metadata = file.metadata().map_err(unreadable)?;
+    // The mode of the open file counts, as another file may have taken its name by now.
+    let (file, metadata) = open(path)?;
+    check_mode(path, &metadata)?;
+    read_short(path, file)
+}
+
+/// Reads a short file like [`read_private`], but whoever else may access it.
+pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, KeyFileError> {
+    read_short(path, open(path)?.0)
+}
+
+/// Fails if others than its owner can access the file at `path`, which has this `metadata`.
+pub(crate) fn check_mode(path: &Path, metadata: &Metadata) -> Result<(), KeyFileError> {
     let mode = metadata.mode();
     let allowed = if metadata.uid() == 0 { GROUP_CAN_READ } else { 0 };
-    if mode & NON_OWNER_BITS & !allowed != 0 {
-        let error =
-            KeyFileError::new(path, format!("others can access it (its mode is {:03o})", mode & 0o777));
-        let chmod = SuggestedCommand::external("chmod 600").arg(path.display());
-        return Err(KeyFileError { hint: Some(format!("run: {chmod}")), ..error });
+    if mode & NON_OWNER_BITS & !allowed == 0 {
+        return Ok(());
     }
+    let error = KeyFileError::new(path, format!("others can access it (its mode is {:03o})", mode & 0o777));
+    let chmod = SuggestedCommand::external("chmod 600").arg(path.display());
+    Err(KeyFileError { hint: Some(format!("run: {chmod}")), ..error })
+}
+
+fn open(path: &Path) -> Result<(File, Metadata), KeyFileError> {
+    let unreadable = |error: io::Error| KeyFileError::io(path, "cannot be read", &error);
+    let file = File::open(path).map_err(unreadable)?;
+    let metadata = file.metadata().map_err(unreadable)?;
     if metadata.len() > MAX_BYTES {
         return Err(KeyFileError::new(path, "is too large for a key".to_owned()));
     }
+    Ok((file, metadata))
+}
+
+fn read_short(path: &Path, file: File) -> Result<Zeroizing<String>, KeyFileError> {
     let mut text = Zeroizing::new(String::new());
-    file.take(MAX_BYTES).read_to_string(&mut text).map_err(unreadable)?;
-    Ok(text)
+    let read = file.take(MAX_BYTES).read_to_string(&mut text);
+    read.map(|_| text).map_err(|error| KeyFileError::io(path, "cannot be read", &error))
 }
 
 fn parse(text: &str) -> Result<SecretKey, String> {

@@ -19,6 +19,7 @@ mod checkpoint;
 mod draft;
 mod edit;
 mod error;
+mod etcd;
 mod file;
 pub mod key_file;
 mod keys;
@@ -34,12 +35,14 @@ use consensusctl_core::{Configuration, NodeId, PublicKey, TrustedCheckpoint};
 use consensusctl_kv::{HistoryLimits, Setting};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_server::registry::{self, Entry};
-use consensusctl_server::{ApiSettings, DEFAULT_CALL_MEMORY, DEFAULT_SLOW_REQUEST, StoreLimits};
+use consensusctl_server::{ApiSettings, DEFAULT_SLOW_REQUEST, StoreLimits, memory_budget};
 use consensusctl_wal::Identity;
 use consensusctl_wal::WalOptions;
 pub use draft::{Draft, with_cluster_id};
 pub use edit::{rewrite, write_checkpoint};
 pub use error::ConfigError;
+pub use etcd::EtcdSettings;
+pub(crate) use etcd::EtcdTls;
 pub use file::{check_address, check_listen_address};
 pub(crate) use keys::MAKE_KEYS;
 pub use keys::parse_key_owner;
@@ -47,7 +50,6 @@ pub use local::{Endpoints, LogConfig, LogFormat};
 pub use pki::{Pki, for_node, read_pair, read_public};
 
 pub use crate::os::paths::is_valid_name;
-use crate::usable_memory;
 
 /// The most nodes in a cluster. More replicas slow every write down without a useful gain in fault tolerance.
 pub const MAX_NODES: usize = 31;
@@ -58,7 +60,7 @@ const MIN_REQUEST_TIMEOUT_MS: u64 = 100;
 /// A segment of this size fits the largest request that the default settings allow (1.5 MiB), with its encoding
 /// overhead.
 pub const MIN_SEGMENT_BYTES: u64 = 2 << 20;
-const MIN_QUOTA_BYTES: u64 = *Setting::QuotaBytes.range().start();
+pub(crate) const MIN_QUOTA_BYTES: u64 = *Setting::QuotaBytes.range().start();
 const MAX_KEEP_MINUTES: u64 = *Setting::KeepMinutes.range().end();
 /// The default request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -178,8 +180,9 @@ pub struct ClusterConfig {
     pub segment_bytes: u64,
     /// The memory that the store may need, in bytes. `None` leaves the quota unchanged; see [`StoreLimits`].
     pub quota_bytes: Option<u64>,
-    /// The memory that the calls of clients may take in each node and gateway, in bytes.
-    pub call_memory_bytes: u64,
+    /// The memory that the calls of clients may take in each node, in bytes. With `None`, a part of the node's
+    /// memory.
+    pub call_memory_bytes: Option<u64>,
     /// How much of the history is kept.
     pub history: HistoryLimits,
     /// Where `consensusctl node` stores its data. A supervised cluster stores everything in its state directory.
@@ -192,6 +195,8 @@ pub struct ClusterConfig {
     pub record_events: bool,
     /// The protocol's own section of the file.
     pub options: toml::Table,
+    /// What only etcd's flags can say, if the configuration was translated from them.
+    pub etcd: Option<Box<EtcdSettings>>,
 }
 
 impl ClusterConfig {
@@ -224,13 +229,14 @@ impl ClusterConfig {
             request_timeout: REQUEST_TIMEOUT,
             segment_bytes: WalOptions::default().segment_bytes,
             quota_bytes: None,
-            call_memory_bytes: DEFAULT_CALL_MEMORY,
+            call_memory_bytes: None,
             history: HistoryLimits::default(),
             data_dir: None,
             log: LogConfig::default(),
             slow_request: DEFAULT_SLOW_REQUEST,
             record_events: true,
             options: (protocol.default_options)(),
+            etcd: None,
         }
     }
 
@@ -248,8 +254,12 @@ impl ClusterConfig {
     /// Returns the store's limits: the configured quota and history retention, and the memory available to this
     /// process.
     pub(crate) fn store_limits(&self) -> StoreLimits {
-        let memory = usable_memory().unwrap_or(StoreLimits::default().memory);
-        StoreLimits { quota: self.quota_bytes, memory, history: self.history }
+        StoreLimits {
+            quota: self.quota_bytes,
+            memory: memory_budget(),
+            history: self.history,
+            is_like_etcd: self.etcd.is_some(),
+        }
     }
 
     /// Returns the protocol's options, with `max_request_bytes` raised if necessary to fit the largest command that the

@@ -8,7 +8,8 @@ use consensusctl_net::tls::{ClientFiles, CredentialFiles, CrlFile, ID, Subjects,
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::key_file::read_private;
+use super::EtcdTls;
+use super::key_file::{read_private, read_secret};
 use crate::{Error, Result};
 
 /// The `[pki]` section of the configuration: the certificate issuers, subjects and files for members, operators and
@@ -26,6 +27,8 @@ pub struct Pki {
     operators: Operators,
     clients: Option<Clients>,
     server: Option<Server>,
+    #[serde(skip)]
+    etcd: Option<EtcdTls>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +115,14 @@ impl Pki {
             .chain(server)
     }
 
+    /// Creates the settings of a node that runs with etcd's flags. `section` is the content of `[pki]`, whose paths are
+    /// relative to `dir`.
+    pub(crate) fn of_etcd(section: toml::Table, etcd: EtcdTls, dir: &Path) -> Self {
+        let mut pki: Self = section.try_into().expect("the flags were translated into a valid section");
+        pki.resolve(dir);
+        Self { etcd: Some(etcd), ..pki }
+    }
+
     /// Makes all paths absolute, given the directory of the configuration.
     pub(super) fn resolve(&mut self, dir: &Path) {
         let resolve = |path: &mut PathBuf| *path = std::path::absolute(dir.join(&*path)).unwrap_or_default();
@@ -130,9 +141,13 @@ impl Pki {
 
     /// Reads the files of a node.
     pub(crate) fn read(&self, id: NodeId) -> Result<CredentialFiles> {
-        let Self { crls, revoked, members, operators, clients, server } = self;
+        let Self { crls, revoked, members, operators, clients, server, etcd } = self;
         let public = |path: &PathBuf| read_public(&for_node(path, id));
-        let pair = |cert, key| read_pair(&for_node(cert, id), &for_node(key, id));
+        let pair = |cert: &PathBuf, key: &PathBuf| match etcd {
+            // etcd takes a key with any mode.
+            Some(_) => Ok([&*read_public(cert)?, &read_secret(key)?].join("\n").into()),
+            None => read_pair(&for_node(cert, id), &for_node(key, id)),
+        };
         let listed =
             members.subjects.iter().filter_map(|(id, name)| Some((id.parse::<NodeId>().ok()?, name.clone())));
         let subjects = Subjects {
@@ -146,7 +161,7 @@ impl Pki {
             let path = for_node(path, id);
             read_crl(&path).unwrap_or(CrlFile { path, contents: Vec::new() })
         };
-        let policy = TrustPolicy {
+        let mut policy = TrustPolicy {
             member_ca: public(&members.ca)?,
             operator_ca: public(&operators.ca)?,
             client_ca: clients.as_ref().map(|clients| public(&clients.ca)).transpose()?,
@@ -159,7 +174,14 @@ impl Pki {
             ..TrustPolicy::default()
         };
         let server = server.as_ref().map(|server| pair(&server.cert, &server.key)).transpose()?;
-        Ok(CredentialFiles { member: pair(&members.cert, &members.key)?, server, policy })
+        let mut caller = None;
+        if let Some(etcd) = etcd {
+            policy.member_proof = etcd.member_proof.clone();
+            policy.client_names = etcd.client_names.clone();
+            policy.limits = etcd.limits.clone();
+            caller = etcd.caller.as_ref().map(|(cert, key)| pair(cert, key)).transpose()?;
+        }
+        Ok(CredentialFiles { member: pair(&members.cert, &members.key)?, server, caller, policy })
     }
 
     /// Adds the configured revoked serial numbers and certificate revocation lists to a client's TLS `files`.

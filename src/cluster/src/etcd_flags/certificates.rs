@@ -2,170 +2,240 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
-use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, ID};
+use consensusctl_net::tls::{
+    AllowedNames, CertificateAuthority, ClientPolicy, Credentials, ID, MemberProof, TlsLimits,
+};
 use toml::{Table, toml};
 
 use super::EtcdFlags;
-use crate::config::{ClusterConfig, MemberConfig, is_local};
+use super::urls::{NodeUrls, Url};
+use crate::config::key_file::check_mode;
+use crate::config::{EtcdTls, Pki, host_of};
 use crate::os::files::{create_private, replace};
 use crate::pki::certificates::{cannot_issue, generate_ca, open_ca};
-use crate::{CredentialSource, Error, KEYS, Result, StateDir};
+use crate::{Error, KEYS, Result, StateDir};
 
-/// The name of a CA's key file in the state directory. All of this user's clusters with `http` peer URLs share that CA.
+/// The name of a CA's key file in the state directory. All of this user's nodes that listen only on loopback share that CA.
 const SHARED_CA: &str = "etcd-peers.key";
 
 const CA_FILE: &str = "keys/ca.crt";
 const NODE_FILE: &str = "keys/node.pem";
 const OPERATOR_FILE: &str = "keys/operator.pem";
 
-/// Where the certificates of the members come from.
-#[derive(PartialEq)]
-enum PeerCertificates {
-    None,
-    Loopback,
-    Certified,
+/// What the flags say about TLS.
+#[derive(Debug)]
+pub(super) struct Tls {
+    /// The section `[pki]`, for the file from which the operator's commands learn how to reach the node.
+    pub(super) section: Table,
+    /// The same settings for the node itself, with what the section cannot say.
+    pub(super) pki: Pki,
+    /// What the client URLs with TLS demand.
+    pub(super) clients: ClientPolicy,
+    /// Whether the peer URLs with TLS demand a certificate.
+    pub(super) checks_peers: bool,
+}
+
+impl Tls {
+    /// Reads and checks the files, as a node that does not know its id.
+    pub(super) fn credentials(&self) -> Result<Credentials> {
+        Credentials::new(Subject::Node(NodeId::ZERO), &self.pki.read(NodeId::ZERO)?).map_err(|why| {
+            Error::usage(format!("a certificate in the flags cannot be used: {why}")).hint(
+                "check that each *-cert-file fits its *-key-file, and that each *-ca-file has a certificate",
+            )
+        })
+    }
+}
+
+/// The paths of a certificate, its key, and a CA that vouches for the certificate.
+struct Files {
+    cert: String,
+    key: String,
+    ca: String,
+}
+
+impl Files {
+    /// The certificate that each start generates.
+    fn generated() -> Self {
+        Self { cert: NODE_FILE.to_owned(), key: NODE_FILE.to_owned(), ca: CA_FILE.to_owned() }
+    }
 }
 
 impl EtcdFlags {
-    fn peers(&self, config: &ClusterConfig) -> Result<PeerCertificates> {
-        if config.members.len() == 1 {
-            return Ok(PeerCertificates::None);
+    /// Translates the flags for TLS. The generated certificates will be in `dir`.
+    pub(super) fn tls(&mut self, urls: &NodeUrls, dir: &Path) -> Result<Tls> {
+        let has_tls = |urls: &[Url]| urls.iter().any(|url| url.uses_tls);
+        let peer_files = self.files("peer-", has_tls(&urls.peers))?;
+        let serves_tls = has_tls(&urls.clients) || has_tls(&urls.metrics);
+        let server_files = self.files("", serves_tls)?;
+        let checks_peers = self.demands_certificate("peer-", has_tls(&urls.peers))?;
+        let checks_clients = self.demands_certificate("", serves_tls)?;
+        if checks_clients {
+            let open = urls.clients.iter().filter(|url| !url.uses_tls && !url.is_local());
+            self.warnings.extend(open.map(|url| format!("clients at {url} need no certificate")));
         }
-        if self.urls("listen-peer-urls")?.uses_tls {
-            return Ok(PeerCertificates::Certified);
-        }
-        let all =
-            config.members.iter().flat_map(|member| member.endpoints.listen.iter().chain([&member.address]));
-        match all.flat_map(|it| it.split(',')).find(|address| !is_local(address)) {
-            None => Ok(PeerCertificates::Loopback),
-            Some(address) => Err(Error::usage(format!(
-                "peers without certificates must all be on loopback, but {address} is not: anyone could pose as a member"
-            ))
-            .hint("use https peer URLs, with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")),
-        }
-    }
 
-    /// Returns the absolute path given with the TLS flag `name`. Fails if the flag is missing, because `https` URLs
-    /// require it.
-    fn file(&self, name: &str) -> Result<String> {
-        let path = self.path(name)?.ok_or_else(|| Error::usage(format!("these https URLs need --{name}")))?;
-        Ok(path.to_string_lossy().into_owned())
-    }
-
-    /// Sets `crl` in the TOML table `role` to the revocation list file that the etcd flag `flag` names. Leaves the
-    /// table unchanged if the flag is not set.
-    fn with_crl(&self, mut role: Table, flag: &str) -> Result<Table> {
-        if !self.text(flag).is_empty() {
-            role.insert("crl".to_owned(), self.file(flag)?.into());
-        }
-        Ok(role)
-    }
-
-    pub(super) fn pki(&self, config: &ClusterConfig) -> Result<Table> {
-        let members = if self.peers(config)? == PeerCertificates::Certified {
-            let members = toml! {
-                ca = (self.file("peer-trusted-ca-file")?)
-                cert = (self.file("peer-cert-file")?)
-                key = (self.file("peer-key-file")?)
-                check_address = (!self.is_set("peer-skip-client-san-verification"))
-                subjects = (subjects(&config.members))
-            };
-            self.with_crl(members, "peer-crl-file")?
-        } else {
-            toml! {
-                ca = CA_FILE
-                cert = NODE_FILE
-                key = NODE_FILE
-                subject = (format!("node-{ID}{SUBJECT_DOMAIN}"))
-            }
+        let Files { cert, key, ca } = peer_files.unwrap_or_else(Files::generated);
+        let members = toml! {
+            ca = ca
+            cert = cert
+            key = key
+            check_address = (!self.is_set("peer-skip-client-san-verification"))
+            subject = (format!("node-{ID}{SUBJECT_DOMAIN}"))
         };
-        let mut pki = toml! {
-            members = members
+        let mut section = toml! {
+            members = (self.with_crl(members, checks_peers.then_some("peer-crl-file"))?)
             [operators]
             ca = CA_FILE
             cert = OPERATOR_FILE
             key = OPERATOR_FILE
             subjects = [(format!("dns:{}", Subject::Operator.name()))]
         };
-        if config.client_tls != ClientPolicy::Optional || !self.text("cert-file").is_empty() {
-            pki.extend(toml! {
-                [server]
-                cert = (self.file("cert-file")?)
-                key = (self.file("key-file")?)
-                ca = (self.file("trusted-ca-file").or_else(|_| self.file("cert-file"))?)
-            });
+        if let Some(Files { cert, key, ca }) = server_files.or_else(|| serves_tls.then(Files::generated)) {
+            section.insert("server".to_owned(), toml! { ca = ca cert = cert key = key }.into());
         }
-        if config.client_tls == ClientPolicy::Certificate {
+        if checks_clients {
             let clients = toml! {
                 ca = (self.file("trusted-ca-file")?)
                 subjects = (if self.is_set("client-cert-auth") { vec!["*", "cn:*"] } else { vec!["*"] })
             };
-            pki.insert("clients".to_owned(), self.with_crl(clients, "client-crl-file")?.into());
+            section.insert("clients".to_owned(), self.with_crl(clients, Some("client-crl-file"))?.into());
         }
-        Ok(toml! { pki = pki })
+        let etcd = EtcdTls {
+            member_proof: if checks_peers {
+                MemberProof::AnyCertificate(self.peer_names()?)
+            } else {
+                MemberProof::Nothing
+            },
+            client_names: AllowedNames {
+                common_names: Vec::new(),
+                hosts: self.list("client-cert-allowed-hostname"),
+            },
+            limits: self.limits()?,
+            caller: self.pair("peer-client-")?,
+        };
+        let clients = match (serves_tls, checks_clients) {
+            (false, _) => ClientPolicy::Optional,
+            (true, false) => ClientPolicy::Required,
+            (true, true) => ClientPolicy::Certificate,
+        };
+        Ok(Tls { pki: Pki::of_etcd(section.clone(), etcd, dir), section, clients, checks_peers })
     }
 
-    /// Writes the CA, node and operator certificates to the `keys` directory in `dir`, and checks all of the node's
-    /// certificates.
-    pub(super) fn issue_certificates(
-        &mut self,
-        config: &ClusterConfig,
-        id: NodeId,
-        dir: &Path,
-        state: Option<&StateDir>,
-    ) -> Result<()> {
-        let peers = self.peers(config)?;
-        let ca = if peers == PeerCertificates::Loopback {
-            shared_ca(
-                state
-                    .ok_or_else(|| {
-                        Error::usage("peers without certificates need $HOME or $CONSENSUSCTL_STATE_DIR")
-                    })?
-                    .path(),
-            )?
-        } else {
-            CertificateAuthority::generate().map_err(|error| cannot_issue(&error))?
-        };
-        create_private(&dir.join(KEYS))?;
-        let node = ca.issue_to_node(id, config.member(id).map(MemberConfig::host));
-        let files = [
-            (CA_FILE, ca.certificate().to_owned()),
-            (NODE_FILE, node.map_err(|error| cannot_issue(&error))?),
-            (OPERATOR_FILE, ca.issue_to_operator().map_err(|error| cannot_issue(&error))?),
-        ];
-        let written = files.iter().try_for_each(|(file, text)| replace(&dir.join(file), text));
-        let source = CredentialSource::new(config, id, dir);
-        if let Err(error) = written {
-            // A node has to start on a full disk, too.
-            source.load().map_err(|_| error.clone())?;
-            self.warnings.push(format!("the node keeps the certificates of its last start: {error}"));
+    /// The certificate and the key in the flags that begin with `prefix`. Warns if others can read the key.
+    fn pair(&mut self, prefix: &str) -> Result<Option<(PathBuf, PathBuf)>> {
+        match (self.path(&format!("{prefix}cert-file"))?, self.path(&format!("{prefix}key-file"))?) {
+            (Some(cert), Some(key)) => {
+                let exposed = key.metadata().ok().and_then(|metadata| check_mode(&key, &metadata).err());
+                self.warnings.extend(exposed.map(|problem| problem.to_string()));
+                Ok(Some((cert, key)))
+            }
+            (None, None) => Ok(None),
+            _ => Err(Error::usage(format!("--{prefix}cert-file and --{prefix}key-file need each other"))),
         }
-        source.read()?;
-        source.load().map(drop).map_err(|error| match subjects(&config.members).get(&id.to_string()) {
-            Some(name) if peers == PeerCertificates::Certified => error.hint(format!(
-                "--peer-cert-file must chain to --peer-trusted-ca-file, allow client and server authentication, \
-                 and have {name} among its alternative names, but no other member; and each key must fit its certificate"
-            )),
-            _ => error.hint("check --cert-file, --key-file and --trusted-ca-file"),
-        })
+    }
+
+    /// The files in the flags that begin with `prefix`; `None` if the node must generate a certificate.
+    fn files(&mut self, prefix: &str, has_tls_url: bool) -> Result<Option<Files>> {
+        let Some((cert, key)) = self.pair(prefix)? else {
+            if has_tls_url && !self.is_set(&format!("{prefix}auto-tls")) {
+                return Err(Error::usage(format!(
+                    "URLs with TLS need --{prefix}cert-file and --{prefix}key-file, or --{prefix}auto-tls"
+                )));
+            }
+            return Ok(None);
+        };
+        // Without a CA, the operator's commands trust the certificate itself.
+        let ca = self.path(&format!("{prefix}trusted-ca-file"))?.unwrap_or_else(|| cert.clone());
+        let [cert, key, ca] = [cert, key, ca].map(|path| path.to_string_lossy().into_owned());
+        Ok(Some(Files { cert, key, ca }))
+    }
+
+    /// Whether the flags that begin with `prefix` make callers show a certificate. Warns of such flags without an effect.
+    fn demands_certificate(&mut self, prefix: &str, has_tls_url: bool) -> Result<bool> {
+        let has_ca = !self.text(&format!("{prefix}trusted-ca-file")).is_empty();
+        let has_own_certificate = !self.text(&format!("{prefix}cert-file")).is_empty();
+        let names: &[_] = match prefix {
+            "" => &["client-cert-allowed-hostname"],
+            _ => &["peer-cert-allowed-cn", "peer-cert-allowed-hostname"],
+        };
+        let auth = format!("{prefix}client-cert-auth");
+        let wishes = names.iter().copied().filter(|name| !self.text(name).is_empty());
+        let wish = wishes.chain(self.is_set(&auth).then_some(&*auth)).next();
+        match (has_tls_url && has_own_certificate, has_ca, wish) {
+            (true, false, Some(flag)) => {
+                Err(Error::usage(format!("--{flag} needs --{prefix}trusted-ca-file")))
+            }
+            (true, ..) => Ok(has_ca),
+            (false, ..) => {
+                let unused = wish.map(str::to_owned).or(has_ca.then(|| format!("{prefix}trusted-ca-file")));
+                let needs = format!("a URL with TLS and --{prefix}cert-file");
+                self.warnings.extend(unused.map(|flag| format!("--{flag} has no effect without {needs}")));
+                Ok(false)
+            }
+        }
+    }
+
+    fn peer_names(&self) -> Result<AllowedNames> {
+        let common_names = self.list("peer-cert-allowed-cn");
+        let hosts = self.list("peer-cert-allowed-hostname");
+        if !common_names.is_empty() && !hosts.is_empty() {
+            return Err(Error::usage(
+                "--peer-cert-allowed-cn and --peer-cert-allowed-hostname exclude each other",
+            ));
+        }
+        Ok(AllowedNames { common_names, hosts })
+    }
+
+    fn limits(&self) -> Result<TlsLimits> {
+        let cipher_suites = self.list("cipher-suites");
+        if let Some(unknown) = cipher_suites.iter().find(|suite| !suite.starts_with("TLS_")) {
+            return Err(self.invalid("cipher-suites", format!("{unknown} is not a cipher suite")));
+        }
+        let invalid = |why| Err(self.invalid("tls-min-version", why));
+        match self.text("tls-min-version") {
+            "TLS1.2" => Ok(TlsLimits { requires_tls13: false, cipher_suites }),
+            "TLS1.3" if !cipher_suites.is_empty() => invalid("--cipher-suites is only for TLS 1.2"),
+            "TLS1.3" if self.text("tls-max-version") == "TLS1.2" => invalid("it is above --tls-max-version"),
+            "TLS1.3" => Ok(TlsLimits { requires_tls13: true, cipher_suites }),
+            _ => invalid("use TLS1.2 or TLS1.3"),
+        }
+    }
+
+    /// The absolute path in a flag, or an empty text.
+    fn file(&self, name: &str) -> Result<String> {
+        Ok(self.path(name)?.unwrap_or_default().to_string_lossy().into_owned())
+    }
+
+    /// Adds the revocation list in `flag`, if there is one, to the settings of a `role`.
+    fn with_crl(&self, mut role: Table, flag: Option<&str>) -> Result<Table> {
+        if let Some(flag) = flag.filter(|flag| !self.text(flag).is_empty()) {
+            role.insert("crl".to_owned(), self.file(flag)?.into());
+        }
+        Ok(role)
     }
 }
 
-/// Maps each member's id to the subject that its certificate must have. This is the member's host, or its name if any
-/// host is shared or is a loopback address.
-fn subjects(members: &[MemberConfig]) -> Table {
-    let host = |member: &MemberConfig| member.host().trim_matches(['[', ']']).to_owned();
-    // Most certificates have these names.
-    let hosts = members.iter().map(host).filter(|host| !["localhost", "127.0.0.1", "::1"].contains(&&**host));
-    let by_host = hosts.collect::<BTreeSet<_>>().len() == members.len();
-    let subject = |member: &MemberConfig| {
-        member.endpoints.name.clone().filter(|_| !by_host).unwrap_or_else(|| host(member))
-    };
-    members.iter().map(|member| (member.id.to_string(), subject(member).into())).collect()
+/// Writes a CA's certificate, the node's and the operator's to the directory `keys` in `dir`.
+pub(super) fn issue_certificates(urls: &NodeUrls, dir: &Path, state: Option<&StateDir>) -> Result<()> {
+    // The state directory of a container may be missing or read-only.
+    let shared = state.filter(|_| urls.are_local()).and_then(|state| shared_ca(state.path()).ok());
+    let ca = shared.map_or_else(CertificateAuthority::generate, Ok).map_err(|error| cannot_issue(&error))?;
+    let addresses =
+        urls.for_peers.iter().chain(&urls.for_clients).chain(&urls.clients).filter_map(Url::address);
+    let hosts = addresses.map(|address| host_of(&address).trim_matches(['[', ']']).to_owned());
+    let hosts: BTreeSet<_> = hosts.chain(["localhost", "127.0.0.1", "::1"].map(str::to_owned)).collect();
+    let node = ca.issue_to_client("node", hosts.into_iter().collect());
+    let files = [
+        (CA_FILE, ca.certificate().to_owned()),
+        (NODE_FILE, node.map_err(|error| cannot_issue(&error))?),
+        (OPERATOR_FILE, ca.issue_to_operator().map_err(|error| cannot_issue(&error))?),
+    ];
+    create_private(&dir.join(KEYS))?;
+    files.iter().try_for_each(|(file, text)| replace(&dir.join(file), text))
 }
 
 fn shared_ca(dir: &Path) -> Result<CertificateAuthority> {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use crate::{Error, Result};
 
-/// The flags that take effect: name, default and help. Flags with the default `false` are switches.
+/// The flags that take effect: name, default and help. Flags with the default `false` or `true` are switches.
 const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("name", "default", "The name of this member"),
     ("data-dir", "", "Its directory [default: NAME.etcd]"),
@@ -18,23 +19,36 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("initial-advertise-peer-urls", "", "Where peers reach it, as in --initial-cluster"),
     ("listen-metrics-urls", "", "Where it serves metrics and health checks without TLS"),
     ("initial-cluster", "", "All members, as NAME=URL,... [default: only this one]"),
-    ("initial-cluster-state", "new", "`existing` for a member that has lost its data"),
+    ("initial-cluster-state", "new", "`existing` to join a running cluster"),
     ("initial-cluster-token", "etcd-cluster", "Distinguishes clusters with the same members"),
+    ("force-new-cluster", "false", "Continue alone, after the other members are lost for good"),
+    ("strict-reconfig-check", "true", "Add a member only while all voters are connected"),
+    ("max-learners", "1", "The most learners in the cluster"),
+    ("config-file", "", "A YAML file that replaces all other flags and variables"),
     ("cert-file", "", "The certificate that clients see"),
     ("key-file", "", "Its private key"),
+    ("auto-tls", "false", "Generate that certificate"),
     ("trusted-ca-file", "", "Clients need a certificate from this CA"),
     ("client-cert-auth", "false", "The common name of a client's certificate is its user"),
+    ("client-cert-allowed-hostname", "", "A client's certificate must be valid for one of these hosts"),
     ("client-crl-file", "", "The revocation list for clients"),
     ("peer-cert-file", "", "The certificate that peers see"),
     ("peer-key-file", "", "Its private key"),
-    ("peer-trusted-ca-file", "", "The CA of the peers"),
-    ("peer-client-cert-auth", "false", "Peers always need a certificate"),
+    ("peer-client-cert-file", "", "Another certificate, for calls to peers"),
+    ("peer-client-key-file", "", "Its private key"),
+    ("peer-auto-tls", "false", "Generate a certificate, and check those of peers not at all"),
+    ("peer-trusted-ca-file", "", "Peers need a certificate from this CA"),
+    ("peer-client-cert-auth", "false", "Refuse to start without that CA"),
+    ("peer-cert-allowed-cn", "", "A peer's certificate must have one of these common names"),
+    ("peer-cert-allowed-hostname", "", "A peer's certificate must be valid for one of these hosts"),
     ("peer-crl-file", "", "The revocation list for peers"),
     (
         "peer-skip-client-san-verification",
         "false",
         "Peers may call from addresses that their certificates lack",
     ),
+    ("tls-min-version", "TLS1.2", "Or `TLS1.3`"),
+    ("cipher-suites", "", "The cipher suites for TLS 1.2"),
     ("quota-backend-bytes", "0", "The quota; 0 for an eighth of the memory, -1 for none"),
     ("auto-compaction-mode", "periodic", "Or `revision`"),
     ("auto-compaction-retention", "0", "The history to keep: a time, hours, or revisions"),
@@ -46,50 +60,36 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("auth-token-ttl", "", "The lifetime of tokens, in seconds"),
     ("log-level", "info", "debug, info, warn, error, panic or fatal"),
     ("log-format", "console", "Or `json`"),
-    ("restore", "", "Not in etcd: a backup of consensusctl, for the first start"),
+    ("restore", "", "Not in etcd: a backup or a snapshot, for the first start"),
     ("bump-revision", "", "Not in etcd: what --restore adds to the revision"),
     ("version", "false", "Print the version"),
     ("help", "false", "Print this help"),
 ];
 
 /// The etcd flags with a value that are accepted but ignored, separated by spaces. A trailing `*` matches any suffix.
-const IGNORED_FLAGS: &str = "auth-token backend-* bcrypt-cost bootstrap-defrag-threshold-megabytes cipher-suites \
+const IGNORED_FLAGS: &str = "auth-token backend-* bcrypt-cost bootstrap-defrag-threshold-megabytes \
     compact-hash-check-time compaction-* corrupt-check-time cors discovery-* distributed-tracing-* \
     downgrade-check-time enable-v2v3 feature-gates grpc-keepalive-* log-output log-outputs log-package-levels \
-    log-rotation-config-json logger max-concurrent-streams max-learners max-snapshots max-wals metrics proxy-* \
-    raft-read-timeout raft-write-timeout self-signed-cert-validity snapshot-catchup-entries snapshot-count \
+    log-rotation-config-json logger max-concurrent-streams max-snapshots max-wals metrics proxy-* \
+    raft-read-timeout raft-write-timeout self-signed-cert-validity snapshot-catch* snapshot-count \
     tls-max-version v2-deprecation wait-cluster-ready-timeout warning-* client-cert-file client-key-file";
 const IGNORED_SWITCHES: &str = "compact-hash-check-enabled debug discovery-insecure-* enable-distributed-tracing \
     enable-grpc-gateway enable-lease-checkpoint* enable-log-rotation enable-pprof enable-v2 \
     initial-corrupt-check initial-election-tick-advance memory-mlock pre-vote \
-    socket-reuse-* stop-grpc-service-on-defrag strict-reconfig-check txn-mode-write-with-shared-buffer \
+    socket-reuse-* stop-grpc-service-on-defrag txn-mode-write-with-shared-buffer \
     unsafe-no-fsync";
 
 /// The unsupported etcd flags that cause an error, because ignoring them would be unsafe.
 ///
 /// Each entry holds flag names separated by spaces, a harmless value that is accepted, and advice for the user.
 const REFUSED_FLAGS: &[(&str, &str, &str)] = &[
-    (
-        "force-new-cluster",
-        "false",
-        "save the data with `consensusctl cluster recover --config DIR/cluster.toml --data-dir DIR/node --out FILE`, and start with --restore FILE",
-    ),
-    ("config-file", "", "pass its settings as flags or ETCD_* variables"),
     ("wal-dir", "", "put --data-dir on that disk"),
-    ("auto-tls peer-auto-tls", "false", "such certificates prove nothing: issue some from a CA"),
     (
         "discovery discovery-srv discovery-endpoints discovery-token",
         "",
         "list the members in --initial-cluster",
     ),
     ("proxy", "off", "use `consensusctl gateway`"),
-    (
-        "peer-cert-allowed-* client-cert-allowed-*",
-        "",
-        "list subjects in a section [pki] for `consensusctl node`",
-    ),
-    ("peer-client-cert-file peer-client-key-file", "", "use one certificate for both directions"),
-    ("tls-min-version", "TLS1.2", "clients can always use TLS 1.2"),
     ("host-whitelist", "*", "requests from foreign web pages are always refused, and others never"),
 ];
 
@@ -98,12 +98,17 @@ fn lists(names: &str, name: &str) -> bool {
 }
 
 /// The value of a flag that is not given; `None` if there is no such flag.
-fn default_of(name: &str) -> Option<&'static str> {
+pub(super) fn default_of(name: &str) -> Option<&'static str> {
     let mut all = HONOURED_FLAGS
         .iter()
         .chain(REFUSED_FLAGS)
         .chain(&[(IGNORED_SWITCHES, "false", ""), (IGNORED_FLAGS, "", "")]);
     all.find(|(names, ..)| lists(names, name)).map(|(_, default, _)| *default)
+}
+
+/// Whether a flag with this default is a switch.
+pub(super) fn is_switch(default: &str) -> bool {
+    matches!(default, "false" | "true")
 }
 
 /// The parsed etcd command-line flags. Flag names are stored without the prefix `experimental-`.
@@ -115,7 +120,8 @@ pub struct EtcdFlags {
 }
 
 impl EtcdFlags {
-    /// Reads the arguments after the program's name, and the `ETCD_*` variables among `environment`.
+    /// Reads the arguments after the program's name, and the `ETCD_*` variables among `environment`. As in etcd,
+    /// `--config-file` replaces both.
     pub fn parse(args: &[String], environment: impl Iterator<Item = (String, String)>) -> Result<Self> {
         let mut flags = Self::default();
         let mut args = args.iter();
@@ -125,7 +131,7 @@ impl EtcdFlags {
             let (name, value) =
                 flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
             let name = if name == "h" { "help" } else { name.trim_start_matches("experimental-") };
-            let is_switch = default_of(name).ok_or_else(unknown)? == "false";
+            let is_switch = is_switch(default_of(name).ok_or_else(unknown)?);
             let value = value.or(is_switch.then_some("true")).or_else(|| args.next().map(String::as_str));
             flags.set(name, value.ok_or_else(|| Error::usage(format!("{arg} needs a value")))?)?;
         }
@@ -142,11 +148,17 @@ impl EtcdFlags {
                 flags.set(&name, &value)?;
             }
         }
-        Ok(flags)
+        let Some(file) = flags.value::<String>("config-file")? else { return Ok(flags) };
+        let mut from_file = Self::from_file(file.as_ref())?;
+        let ignored = flags.values.keys().filter(|name| *name != "config-file");
+        from_file
+            .warnings
+            .extend(ignored.map(|name| format!("--{name} has no effect together with --config-file")));
+        Ok(from_file)
     }
 
-    fn set(&mut self, name: &str, mut value: &str) -> Result<()> {
-        if default_of(name) == Some("false") {
+    pub(super) fn set(&mut self, name: &str, mut value: &str) -> Result<()> {
+        if default_of(name).is_some_and(is_switch) {
             value = match &*value.to_ascii_lowercase() {
                 "1" | "t" | "true" => "true",
                 "0" | "f" | "false" => "false",
@@ -196,6 +208,17 @@ impl EtcdFlags {
     pub(super) fn value<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>> {
         let text = Some(self.text(name)).filter(|text| !text.is_empty());
         text.map(|text| text.parse().map_err(|why| self.invalid(name, why))).transpose()
+    }
+
+    /// The items of a flag that is a list with commas.
+    pub(super) fn list(&self, name: &str) -> Vec<String> {
+        self.text(name).split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// The value of a flag as an absolute path; `None` if it is empty.
+    pub(super) fn path(&self, name: &str) -> Result<Option<PathBuf>> {
+        let path = self.value::<PathBuf>(name)?;
+        path.map(|path| std::path::absolute(path).map_err(|why| self.invalid(name, why))).transpose()
     }
 
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>> {

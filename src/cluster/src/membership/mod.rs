@@ -207,7 +207,8 @@ impl Cluster {
         }
         if is_from_etcd_flags(&file) {
             progress(ChangeProgress::Instruction(format!(
-                "stop node {id}; then start it with its old flags, an empty --data-dir and --initial-cluster-state=existing"
+                "stop node {id}; then start it with an empty --data-dir, --initial-cluster-state=existing, and the other \
+                 members in --initial-cluster"
             )));
             return Ok(());
         }

@@ -62,7 +62,7 @@ fn bind(who: &str, address: &str, choose: &str, elsewhere: &str) -> Result<TcpLi
         .map_err(|error| Error::io(format!("{who}: cannot resolve {address}"), &error))?
         .collect();
     let failed = |what: &str| Error::failed(format!("{who}: {address} is {what}"));
-    TcpListener::bind(&resolved[..]).map_err(|error| match error.kind() {
+    consensusctl_net::bind_tcp(&resolved).map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrInUse => {
             let port = resolved.first().map_or(0, SocketAddr::port);
             let holder = holder(port);

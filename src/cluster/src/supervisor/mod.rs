@@ -272,7 +272,6 @@ impl Supervisor {
             return Err(Error::failed(why));
         }
         let start = NodeStart {
-            is_static: false,
             id,
             data_dir: dir.node_dir(id),
             create: if slot.joins { Some(new_data_id().0) } else { bootstrap },

@@ -153,7 +153,8 @@ impl Obstacle {
             | ProblemKind::UnusableFiles
             | ProblemKind::UnwritableMarker
             | ProblemKind::OutdatedFile
-            | ProblemKind::OutdatedAddress => None,
+            | ProblemKind::OutdatedAddress
+            | ProblemKind::NearLimit(_) => None,
         }
     }
 }

@@ -27,7 +27,7 @@ pub struct HostSetup {
     /// The members according to the cluster file.
     pub listed: BTreeSet<NodeId>,
     /// Whether the node bootstraps whenever its directory is empty: see [`HandshakeSetup::witnesses`].
-    pub is_static: bool,
+    pub bootstraps_when_empty: bool,
     /// The address that the node advertises.
     pub address: String,
     /// A number that distinguishes this process from all others that run, or ran, as the same node.
@@ -92,7 +92,7 @@ pub fn assemble<P: FullProtocol, M: StateMachine>(
         process_id: host.process_id,
         address: host.address,
         shared_options: shared_options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
-        witnesses: host.listed.iter().copied().filter(|id| host.is_static && *id != me).collect(),
+        witnesses: host.listed.iter().copied().filter(|id| host.bootstraps_when_empty && *id != me).collect(),
     };
     let (handshake, commits) = found.begin(setup, replica.commit_point());
     let markers = MarkerKeeper {
@@ -120,8 +120,8 @@ mod tests {
     use crate::links::tests::engine_config;
 
     #[test]
-    fn only_a_static_node_has_witnesses_and_only_a_bootstrap_member_has_a_first_state() {
-        for (is_static, data_id, witnesses, first_state) in
+    fn only_an_unattended_node_has_witnesses_and_only_a_bootstrap_member_has_a_first_state() {
+        for (bootstraps_when_empty, data_id, witnesses, first_state) in
             [(true, DataId::BOOTSTRAP, vec![NodeId(2)], Some("")), (false, DataId::new(1, 1), vec![], None)]
         {
             let disk = Arc::new(FaultyDisk::new());
@@ -132,7 +132,7 @@ mod tests {
                 own_marker: None,
                 new_data_id: DataId::new(2, 2),
                 listed: [1, 2].map(NodeId).into(),
-                is_static,
+                bootstraps_when_empty,
                 address: String::new(),
                 instance: 1,
                 process_id: 1,

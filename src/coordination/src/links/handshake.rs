@@ -17,7 +17,8 @@
 //! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
 //! 6. **A bootstrap that nobody vouches for.** If an empty directory may be a lost one, the node opens no link until
 //!    all its [witnesses](HandshakeSetup::witnesses) have passed the second check. For the sake of that check, the node
-//!    opens no link to a peer before it has stored a marker of that peer.
+//!    opens no link to a peer before it has stored a marker of that peer. Once the witnesses have passed, the cluster is
+//!    new. A peer that remembers the node from before then belongs to an earlier cluster with the same id, and is refused.
 //! 7. **Shared options.** The nodes must agree on the options that decide which messages are valid. A Byzantine replica
 //!    that names other values loses only its own links.
 
@@ -342,6 +343,11 @@ impl Handshake {
             {
                 return Err("a younger process runs as this replica".to_owned());
             }
+            if self.was_founded_after(&marker) {
+                return Err(format!(
+                    "node {peer} has the data of an earlier cluster with the same id: empty its data directory"
+                ));
+            }
             if let Some(why) = self.outdated_by(&marker) {
                 let markers = &mut self.markers;
                 markers.floor = markers.floor.max(Some(marker.incarnation));
@@ -358,6 +364,14 @@ impl Handshake {
             PeerMarkers { floor: Some(_), .. } => Err(SUPERSEDED.to_owned()),
             _ => Ok(()),
         }
+    }
+
+    /// Whether this node has founded its cluster, with the consent of its witnesses, after it had reached `last`.
+    fn was_founded_after(&self, last: &RollbackMarker) -> bool {
+        let has_consent = !self.setup.witnesses.is_empty() && self.awaited.is_empty();
+        has_consent
+            && self.setup.run.found.data_id == DataId::BOOTSTRAP
+            && self.markers.runs.begins_after(last.incarnation)
     }
 
     /// Checks this node against `last`, a durable position that a peer remembers from another start of the node.

@@ -286,3 +286,21 @@ fn a_node_restarts_on_the_word_of_a_peer_unless_its_successor_is_running() {
         assert_eq!(node.witness(), exposed_by);
     }
 }
+
+#[test]
+fn a_member_of_an_earlier_cluster_cannot_condemn_a_founder_once_the_witnesses_have_agreed() {
+    let now = Time::ZERO;
+    for have_agreed in [false, true] {
+        let founders = [NodeId(3)].into();
+        let setup = HandshakeSetup { witnesses: founders, ..run(None, DataId::BOOTSTRAP, (0, 0), 30).setup };
+        let mut known = PeerMarkers::default();
+        known.runs.begin(&setup.run);
+        let mut node = Handshake::new(setup, known);
+        if have_agreed {
+            let founder = run(None, DataId::BOOTSTRAP, (0, 0), 31);
+            node.verify(NodeId(3), "c", &founder.greeting(NODE, now, true), now).unwrap();
+        }
+        assert!(greet(&mut node, &mut witness(None, now), now).is_err());
+        assert_eq!(node.remembered().old_copy.is_some(), !have_agreed);
+    }
+}

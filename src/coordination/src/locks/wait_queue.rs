@@ -86,6 +86,14 @@ impl Wakeup {
         &self.keys
     }
 
+    /// The revision of the first change that ends the wait; `None` if there is none yet, or if `events` may lack it.
+    ///
+    /// Must be called before [`is_due`](Self::is_due) with the same events.
+    pub fn first_change(&self, events: &EventBuffer) -> Option<i64> {
+        let mut changes = events.has_all_from(self.seen + 1).then(|| events.from(self.seen + 1))?;
+        changes.find(|change| self.keys.contains(&change.kv.key)).map(|change| change.revision())
+    }
+
     /// Whether the waiter should wake up, because a key that it waits on has changed or it may have missed changes.
     ///
     /// Must be called when the wait begins, and whenever `events` has new changes.

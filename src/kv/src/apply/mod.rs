@@ -140,13 +140,13 @@ pub(crate) fn delete_range(
 
 pub(crate) fn lease(
     mvcc: &mut Mvcc,
-    config: &StoreConfig,
     op: &LeaseOp,
     grantee: Option<Grantee>,
+    max_leases: usize,
 ) -> Result<Response, KvError> {
     let result = match op {
         LeaseOp::Grant { id, ttl } => {
-            LeaseResult::Granted { id: *id, ttl: mvcc.leases.grant(*id, *ttl, grantee, config.max_leases)? }
+            LeaseResult::Granted { id: *id, ttl: mvcc.leases.grant(*id, *ttl, grantee, max_leases)? }
         }
         LeaseOp::Revoke(id) => {
             let mut writer = mvcc.write();

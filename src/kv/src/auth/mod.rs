@@ -14,26 +14,31 @@ use crate::hash::{Domain, Hasher};
 use crate::mvcc::lease::Grantee;
 use crate::types::auth::{
     Access, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, MAX_AUTH_BYTES, Password, Permission,
-    ROOT, Validity,
+    ROOT, StoredPassword, Validity,
 };
 use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange, KeySet};
 
 /// Users, roles and permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Auth {
-    pub(crate) enabled: bool,
+pub struct Auth {
+    /// Whether requests are authenticated and authorized.
+    pub enabled: bool,
     /// The number of changes to users, roles and permissions. As in etcd, the count starts at 1.
-    revision: u64,
-    users: BTreeMap<String, UserAccount>,
-    roles: BTreeMap<String, RolePermissions>,
+    pub revision: u64,
+    /// The users, by name.
+    pub users: BTreeMap<String, UserAccount>,
+    /// The permissions of each role, by the role's name.
+    pub roles: BTreeMap<String, RolePermissions>,
 }
 
+/// What the store knows about a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-struct UserAccount {
-    /// The user's password; `None` for a user who is known only by a certificate.
-    password: Option<Password>,
-    roles: BTreeSet<String>,
+pub struct UserAccount {
+    /// What the store keeps of the user's password.
+    pub password: StoredPassword,
+    /// The names of the user's roles.
+    pub roles: BTreeSet<String>,
 }
 
 /// The permissions of a role, by key and end of the range.
@@ -53,7 +58,10 @@ impl Auth {
 
     /// The password of a user; `None` if the user does not exist or has no password.
     pub(crate) fn password_of(&self, name: &str) -> Option<Password> {
-        self.users.get(name)?.password
+        match self.users.get(name)?.password {
+            StoredPassword::None => None,
+            StoredPassword::Argon2(password) | StoredPassword::Bcrypt { password, .. } => Some(password),
+        }
     }
 
     /// The roles of a user, if there is such a user.
@@ -121,7 +129,8 @@ impl Auth {
                 if self.users.contains_key(name) {
                     return Err(KvError::UserExists);
                 }
-                self.users.insert(name.clone(), UserAccount { password: *password, roles: BTreeSet::new() });
+                let password = password.map_or(StoredPassword::None, StoredPassword::Argon2);
+                self.users.insert(name.clone(), UserAccount { password, roles: BTreeSet::new() });
             }
             AuthOp::DeleteUser(name) if protects(name, ROOT) => return Err(KvError::InvalidAuthMgmt),
             AuthOp::DeleteUser(name) => {
@@ -130,8 +139,8 @@ impl Auth {
             AuthOp::SetPassword { name, password } => {
                 let user = self.user(name)?;
                 // A user who is known by a certificate has no password.
-                if user.password.is_some() {
-                    user.password = Some(*password);
+                if user.password != StoredPassword::None {
+                    user.password = StoredPassword::Argon2(*password);
                 }
             }
             AuthOp::GrantRole { user, role } => {
@@ -220,7 +229,11 @@ impl Auth {
                 // Anyone may ask, so nothing in the answer may depend on a password: it would let them test guesses
                 // offline.
                 let salt = self.password_of(name).map_or([0; 16], |known| known.salt);
-                AuthResult::Challenge(Challenge { salt, validity })
+                let challenge = Challenge { salt, validity };
+                match self.users.get(name).map(|user| user.password) {
+                    Some(StoredPassword::Bcrypt { cost, .. }) => AuthResult::BcryptChallenge(challenge, cost),
+                    _ => AuthResult::Challenge(challenge),
+                }
             }
             _ => AuthResult::Done,
         })

@@ -40,6 +40,10 @@ const SLACK_DIVISOR: u32 = 10;
 #[derive(Clone, Debug)]
 pub(crate) struct AutoCompaction {
     pub(crate) limits: HistoryLimits,
+    /// How often the limit on the number of revisions is applied. With zero, it is applied whenever it is exceeded.
+    pub(crate) interval: Duration,
+    /// When the current interval has begun, and the store's revision then. The revision is 0 in the first interval.
+    last_round: Option<(Time, i64)>,
     /// Times and the revisions that the store had reached by then, the oldest first.
     reached: VecDeque<(Time, i64)>,
 }
@@ -47,7 +51,7 @@ pub(crate) struct AutoCompaction {
 impl AutoCompaction {
     /// Creates a policy that decides when to compact, so that the store's history stays within `limits`.
     pub(crate) fn new(limits: HistoryLimits) -> Self {
-        Self { limits, reached: VecDeque::new() }
+        Self { limits, interval: Duration::ZERO, last_round: None, reached: VecDeque::new() }
     }
 
     /// Returns the revision to compact at, if it is time to. Must be called regularly.
@@ -58,15 +62,26 @@ impl AutoCompaction {
         compacted: i64,
         is_half_full: bool,
     ) -> Option<i64> {
+        let counted_from = self.revision_of_last_round(now, revision);
         let by_number =
             self.limits.revisions.filter(|_| !is_half_full || self.limits.time.is_none()).map(|kept| {
                 let slack = (kept / u64::from(SLACK_DIVISOR)).max(1) as i64;
-                let oldest = revision.saturating_sub_unsigned(kept);
-                if oldest - compacted.max(1) >= slack { oldest } else { 0 }
+                let oldest = counted_from.saturating_sub_unsigned(kept);
+                if !self.interval.is_zero() || oldest - compacted.max(1) >= slack { oldest } else { 0 }
             });
         let by_time = self.limits.time.map(|time| self.reached_before(now, time, revision));
         let oldest = by_number.into_iter().chain(by_time).min()?;
         (oldest > compacted.max(1)).then_some(oldest)
+    }
+
+    /// The revision that the store had when the current interval began.
+    fn revision_of_last_round(&mut self, now: Time, revision: i64) -> i64 {
+        let (began, reached) = self.last_round.get_or_insert((now, 0));
+        if now.since(*began) >= self.interval {
+            *began = now;
+            *reached = revision;
+        }
+        *reached
     }
 
     /// The revision that the store had reached `time` before `now`; 0 if that is unknown.

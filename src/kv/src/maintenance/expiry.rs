@@ -11,6 +11,10 @@ use crate::{ExpiryVote, Leases, Renewal};
 /// been lost, or other replicas may not agree yet.
 const VOTE_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How many renewals, and how many timers, one check examines at most. With many leases, a check would otherwise hold up its
+/// thread.
+const STEP: usize = 10_000;
+
 /// Tracks when each lease expires, by the local replica's clock.
 ///
 /// Each grant or keep-alive of a lease is a *renewal*. A lease's timer restarts when the replica first
@@ -30,6 +34,17 @@ pub struct Expiry {
     timers: BTreeMap<i64, (u64, Time)>,
     /// The leases in `timers`, ordered by when they expire.
     due: BTreeSet<(Time, i64)>,
+    /// Where [`Self::reconcile`] continues; `None` if it has nothing to do.
+    sweep: Option<Sweep>,
+}
+
+/// The progress of a comparison between the timers and the leases.
+#[derive(Clone, Copy, Debug)]
+struct Sweep {
+    /// The id of the next lease whose timer is examined; `None` once all are.
+    next_timer: Option<i64>,
+    /// The number of the last renewal that is known to have a timer.
+    renewal: u64,
 }
 
 impl Default for Expiry {
@@ -44,7 +59,14 @@ impl Expiry {
 
     /// Creates a tracker that returns at most `max_votes` expiry votes at once, so that no command takes long.
     pub fn new(max_votes: usize) -> Self {
-        Self { max_votes, minimum: Duration::ZERO, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
+        Self {
+            max_votes,
+            minimum: Duration::ZERO,
+            seen: 0,
+            timers: BTreeMap::new(),
+            due: BTreeSet::new(),
+            sweep: None,
+        }
     }
 
     /// Sets the minimum duration of every lease.
@@ -67,12 +89,10 @@ impl Expiry {
             probe!(Rare, "a repair takes back renewals of leases");
             self.restart(); // The state was wrong and was replaced by an older one.
         }
-        probe!("a lease is shorter than the grace period", if leases.renewed_after(self.seen).any(|it| time_of(it) < self.minimum));
-        leases.renewed_after(self.seen).for_each(|renewal| self.start(renewal, now));
-        self.seen = leases.latest_renewal();
-        if self.timers.len() != leases.len() {
-            self.reconcile(now, leases);
-        }
+        probe!("a lease is shorter than the grace period", if leases.renewed_after(self.seen).take(STEP).any(|it| time_of(it) < self.minimum));
+        let mut renewals = leases.renewed_after(self.seen);
+        renewals.by_ref().take(STEP).for_each(|renewal| self.start(renewal, now));
+        self.seen = renewals.next().map_or(leases.latest_renewal(), |next| next.number - 1);
         let mut expiry_votes = Vec::new();
         while expiry_votes.len() < self.max_votes
             && let Some((at, lease)) = self.due.first().copied().filter(|(at, _)| *at <= now)
@@ -81,12 +101,18 @@ impl Expiry {
             let Some((renewal, due)) = self.timers.get_mut(&lease) else { continue };
             let vote = ExpiryVote { lease, renewal: *renewal };
             if !leases.is_current(vote) {
-                self.reconcile(now, leases);
+                self.timers.remove(&lease);
+                if let Some((renewal, _)) = leases.get(lease) {
+                    self.start(renewal, now);
+                }
                 continue;
             }
             *due = now + VOTE_REPEAT_INTERVAL;
             self.due.insert((*due, lease));
             expiry_votes.push(vote);
+        }
+        if self.sweep.is_some() || self.timers.len() != leases.len() {
+            self.reconcile(now, leases);
         }
         probe!("more leases expire than fit into one command", if self.due.first().is_some_and(|(at, _)| *at <= now));
         expiry_votes
@@ -109,24 +135,41 @@ impl Expiry {
         self.due.insert((due, renewal.lease));
     }
 
-    /// Brings the timers in line with `leases`: drops outdated timers, and starts a timer for each lease that has none.
+    /// Takes a step towards timers that match `leases`: drops outdated timers, and starts a timer for each lease that has none.
     ///
-    /// Timers can be missing after a snapshot has replaced the state. `check` calls this method when the numbers of
-    /// timers and leases differ, or when an outdated timer fires.
+    /// The timer of a lease that has ended is outdated. Timers can be missing after a snapshot has replaced the state.
     fn reconcile(&mut self, now: Time, leases: &Leases) {
-        let due = &mut self.due;
-        self.timers.retain(|lease, (renewal, at)| {
-            let is_current = leases.is_current(ExpiryVote { lease: *lease, renewal: *renewal });
-            if !is_current {
-                due.remove(&(*at, *lease));
-            }
-            is_current
-        });
-        for renewal in leases.renewed_after(0) {
+        let mut sweep = self.sweep.take().unwrap_or(Sweep { next_timer: Some(i64::MIN), renewal: 0 });
+        if let Some(first) = sweep.next_timer {
+            sweep.next_timer = self.drop_outdated(first, leases);
+        }
+        if sweep.next_timer.is_some() {
+            self.sweep = Some(sweep);
+            return;
+        }
+        let mut renewals = leases.renewed_after(sweep.renewal);
+        for renewal in renewals.by_ref().take(STEP) {
             if !self.timers.contains_key(&renewal.lease) {
                 self.start(renewal, now);
             }
         }
+        self.sweep = renewals.next().map(|next| Sweep { renewal: next.number - 1, ..sweep });
+    }
+
+    /// Drops outdated timers, from that of the lease `first` on. Returns the lease at which to continue, if there is one.
+    fn drop_outdated(&mut self, first: i64, leases: &Leases) -> Option<i64> {
+        let mut timers = self.timers.range(first..);
+        let is_outdated = |(lease, (renewal, _)): &(&i64, &(u64, Time))| {
+            !leases.is_current(ExpiryVote { lease: **lease, renewal: *renewal })
+        };
+        let outdated: Vec<_> =
+            timers.by_ref().take(STEP).filter(is_outdated).map(|(lease, (_, at))| (*at, *lease)).collect();
+        let next = timers.next().map(|(lease, _)| *lease);
+        for (at, lease) in outdated {
+            self.timers.remove(&lease);
+            self.due.remove(&(at, lease));
+        }
+        next
     }
 }
 
@@ -188,6 +231,20 @@ mod tests {
         assert!(over(&mut expiry, 9, &store).is_empty());
         assert!(over(&mut expiry, 18, &store).is_empty());
         assert_eq!(over(&mut expiry, 19, &store), [1]);
+    }
+
+    #[test]
+    fn many_leases_are_timed_and_forgotten_in_steps() {
+        let mut store = Store::new();
+        let mut expiry = Expiry::default();
+        let count = 5 * STEP as i64 / 2;
+        (1..=count).for_each(|id| lease(&mut store, LeaseOp::Grant { id, ttl: 10 }));
+        over(&mut expiry, 0, &store);
+        assert!(expiry.timers.len() < count as usize);
+        (2..count).for_each(|id| lease(&mut store, LeaseOp::Revoke(id)));
+        while over(&mut expiry, 0, &store).is_empty() && expiry.sweep.is_some() {}
+        assert_eq!((expiry.timers.len(), expiry.due.len()), (2, 2));
+        assert_eq!(over(&mut expiry, 10, &store), [1, count]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! [`MaintenanceVoter`]: decides which [`Maintenance`] a member asks for, apart from the expiry of leases.
 
+use std::time::Duration;
+
 use consensusctl_core::{NodeId, Time, WallTime, probe};
 
 use super::auto_compaction::{AutoCompaction, HistoryLimits};
@@ -15,6 +17,9 @@ const TIME_STEP: u64 = 10 * 60;
 /// Members postpone their first vote for a large quota until the store reaches this size. This keeps the votes out of a
 /// new cluster's log, which then shows only the clients' commands.
 const SMALL_STORE: u64 = 1 << 20;
+
+/// The number of leases below which a store counts as small. The quota also limits the leases.
+const FEW_LEASES: usize = 1000;
 
 /// The smallest quota, in bytes, for which a member may postpone its first quota vote while the store is small.
 ///
@@ -70,6 +75,13 @@ impl MaintenanceVoter {
         }
     }
 
+    /// Makes a limit on the number of revisions take effect only once in each `interval`.
+    #[must_use]
+    pub fn compacting_every(mut self, interval: Duration) -> Self {
+        self.compaction.interval = interval;
+        self
+    }
+
     /// Takes a measurement of the member's disk; `None` if the measurement has failed.
     pub fn on_disk_space(&mut self, space: Option<DiskSpace>) {
         self.space = space;
@@ -95,8 +107,8 @@ impl MaintenanceVoter {
         let known = voted.or(store.quota.agreed);
         let wanted = self.quota.bytes(known);
         probe!(Cft, "a member adopts the cluster's quota instead of its default", if voted.is_none() && wanted != self.quota.bytes(None));
-        let can_wait =
-            voted.or(store.quota()).is_none() && store.memory() < SMALL_STORE && wanted >= LARGE_QUOTA;
+        let is_small = store.memory() < SMALL_STORE && store.leases().len() < FEW_LEASES;
+        let can_wait = voted.or(store.quota()).is_none() && is_small && wanted >= LARGE_QUOTA;
         (voted != Some(wanted) && !can_wait).then_some(wanted)
     }
 

@@ -57,6 +57,8 @@ pub struct Model {
     sessions: Sessions,
     users: Users,
     alarms: BTreeSet<Alarm>,
+    /// Whether a client has raised the alarm `NOSPACE`.
+    is_space_alarm_manual: bool,
     votes: BTreeMap<NodeId, Vote>,
     quota: Option<u64>,
     /// The latest quota for which more members than may be faulty have voted at least as much.
@@ -92,6 +94,7 @@ impl Model {
             sessions: Sessions::default(),
             users: Users::default(),
             alarms: BTreeSet::new(),
+            is_space_alarm_manual: false,
             votes: BTreeMap::new(),
             quota: None,
             agreed_quota: None,
@@ -128,6 +131,7 @@ impl Model {
     fn recount_space_votes(&mut self, was_agreed: bool) {
         if was_agreed && self.agreed(|vote| vote.no_space) != Some(true) {
             self.alarms.remove(&Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO });
+            self.is_space_alarm_manual = false;
         }
     }
 
@@ -319,7 +323,11 @@ impl Model {
                 Ok(Response::OpenSession(OpenSessionResponse { revision, session }))
             }
             (Op::Lease(op), _) => self.lease(op, user).and_then(fitting),
-            (Op::Alarm(op), _) => self.alarm(*op).and_then(fitting),
+            (Op::Alarm(op), _) => {
+                self.is_space_alarm_manual |=
+                    *op == AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO });
+                self.alarm(*op).and_then(fitting)
+            }
             (Op::Auth(op), _) => fitting(Response::Auth(AuthResponse { revision, result: self.auth(op)? })),
             (Op::Configure(change), _) => {
                 require(
@@ -394,6 +402,10 @@ impl Model {
                 }
                 self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
             }
+            Maintenance::EndSpaceAlarm => {
+                let alarms = self.end_space_alarm(actual).into_iter().collect();
+                Ok(Response::Alarm(AlarmResponse { revision, alarms }))
+            }
             Maintenance::Quota(bytes) => {
                 self.quota_votes.insert(member, bytes);
                 self.count_quota_votes(self.faulty());
@@ -447,6 +459,17 @@ impl Model {
         Err(KvError::NoSpace)
     }
 
+    /// Ends the alarm `NOSPACE` if it has lost its cause. As in [`Self::check_quota`], a pending compaction may leave that open.
+    fn end_space_alarm(&mut self, actual: &Reply) -> Option<Alarm> {
+        let has_stayed = matches!(actual, Ok(Response::Alarm(response)) if response.alarms.is_empty());
+        let memory = self.size().1 + if has_stayed { self.unswept } else { 0 };
+        let is_full = self.quota().is_some_and(|quota| memory > quota / 4 * 3);
+        if is_full || self.is_space_alarm_manual || self.agreed(|vote| vote.no_space) == Some(true) {
+            return None;
+        }
+        self.alarms.take(&Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO })
+    }
+
     fn alarm(&mut self, op: AlarmOp) -> Reply {
         let alarms = match op {
             AlarmOp::Raise(alarm) => {
@@ -459,6 +482,7 @@ impl Model {
             }
             AlarmOp::Disarm(alarm) => {
                 if alarm.kind == AlarmKind::NoSpace && alarm.member == NodeId::ZERO {
+                    self.is_space_alarm_manual = false;
                     self.votes.values_mut().for_each(|vote| vote.no_space = false);
                 }
                 self.alarms.take(&alarm).into_iter().collect()

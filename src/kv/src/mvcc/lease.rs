@@ -33,6 +33,10 @@ pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 /// How many sections the leases form. A lease's id determines its section, which is hashed and transferred as a whole.
 const SECTION_COUNT: u64 = 64;
 
+/// The maximum number of leases in a section, so that a section fits into a piece of a snapshot. Only ids that were chosen to
+/// collide reach this limit.
+pub(crate) const MAX_SECTION_LEASES: usize = 100_000;
+
 /// The size of an encoded lease, in bytes.
 const LEASE_BYTES: usize = 41;
 
@@ -65,7 +69,10 @@ pub struct Leases {
     /// The number of the latest renewal of any lease. Each grant and each keep-alive is a renewal, and gets the next
     /// number.
     pub(crate) renewals: u64,
-    table: OrdMap<i64, Lease>,
+    /// The leases by section and id.
+    table: OrdMap<(u64, i64), Lease>,
+    /// The number of leases in each section that has any.
+    sections: OrdMap<u64, usize>,
     /// Maps the number of each lease's latest renewal to the lease's id.
     by_renewal: OrdMap<u64, i64>,
     /// The number of leases of each owner that has any.
@@ -122,7 +129,7 @@ impl Leases {
         later.into_iter().flatten().map(|(number, lease)| Renewal {
             number: *number,
             lease: *lease,
-            ttl: self.table[lease].terms.ttl,
+            ttl: self.table[&place_of(*lease)].terms.ttl,
         })
     }
 
@@ -147,16 +154,24 @@ impl Leases {
     }
 
     pub(crate) fn contains(&self, id: i64) -> bool {
-        self.table.contains_key(&id)
+        self.table.contains_key(&place_of(id))
     }
 
-    pub(crate) fn ids(&self) -> impl Iterator<Item = i64> {
-        self.table.keys().copied()
+    /// The ids of all leases, in ascending order.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = i64> + use<> {
+        let mut ids: Vec<i64> = self.table.keys().map(|(_, id)| *id).collect();
+        ids.sort_unstable();
+        ids.into_iter()
+    }
+
+    /// The leases of a section, in the order of their ids.
+    fn section(&self, number: u64) -> impl Iterator<Item = (i64, LeaseState)> {
+        self.table.range((number, i64::MIN)..=(number, i64::MAX)).map(|((_, id), lease)| (*id, lease.terms))
     }
 
     /// The latest renewal of a lease, and its keys.
     pub(crate) fn get(&self, id: i64) -> Option<(Renewal, &KeyIndex)> {
-        let Lease { terms, keys } = self.table.get(&id)?;
+        let Lease { terms, keys } = self.table.get(&place_of(id))?;
         Some((Renewal { number: terms.renewal, lease: id, ttl: terms.ttl }, keys))
     }
 
@@ -179,7 +194,9 @@ impl Leases {
         if self.contains(id) {
             return Err(KvError::LeaseExists);
         }
-        if !self.has_room(grantee, max_leases) {
+        let is_section_full =
+            self.sections.get(&section_of(id)).is_some_and(|count| *count >= MAX_SECTION_LEASES);
+        if is_section_full || !self.has_room(grantee, max_leases) {
             probe!("there are too many leases");
             return Err(KvError::TooManyLeases);
         }
@@ -201,12 +218,13 @@ impl Leases {
         if let Some(owner) = terms.owner {
             *self.held.entry(owner).or_default() += 1;
         }
-        self.table.insert(id, Lease { terms, keys: KeyIndex::default() });
+        *self.sections.entry(section_of(id)).or_default() += 1;
+        self.table.insert(place_of(id), Lease { terms, keys: KeyIndex::default() });
     }
 
     /// Renews a lease, and returns its time to live; 0 if it does not exist.
     pub(crate) fn renew(&mut self, id: i64) -> i64 {
-        let Some(Lease { terms, .. }) = self.table.get_mut(&id) else { return 0 };
+        let Some(Lease { terms, .. }) = self.table.get_mut(&place_of(id)) else { return 0 };
         probe!(Bft, "a keep-alive saves a lease that has votes to expire", if terms.voters != 0);
         self.renewals += 1;
         self.by_renewal.remove(&terms.renewal);
@@ -226,7 +244,7 @@ impl Leases {
             probe!("a keep-alive overtakes a vote to expire its lease", if self.contains(vote.lease));
             return 0;
         }
-        let Some(Lease { terms, .. }) = self.table.get_mut(&vote.lease) else { return 0 };
+        let Some(Lease { terms, .. }) = self.table.get_mut(&place_of(vote.lease)) else { return 0 };
         terms.voters |= 1 << place;
         self.digests.remove(&section_of(vote.lease));
         terms.voters.count_ones() as usize
@@ -238,9 +256,9 @@ impl Leases {
     /// dropped.
     pub(crate) fn change_members(&mut self, before: &[NodeId], now: &[NodeId]) {
         let found: Vec<i64> =
-            self.table.iter().filter(|(_, lease)| lease.terms.voters != 0).map(|(id, _)| *id).collect();
+            self.table.iter().filter(|(_, lease)| lease.terms.voters != 0).map(|((_, id), _)| *id).collect();
         for id in found {
-            let Some(Lease { terms, .. }) = self.table.get_mut(&id) else { continue };
+            let Some(Lease { terms, .. }) = self.table.get_mut(&place_of(id)) else { continue };
             let voters = before.iter().enumerate().filter(|(place, _)| terms.voters & 1 << place != 0);
             let places = voters.filter_map(|(_, voter)| now.binary_search(voter).ok());
             terms.voters = places.map(|place| 1 << place).sum();
@@ -250,11 +268,14 @@ impl Leases {
 
     /// Removes a lease, and returns the keys that were attached to it.
     pub(crate) fn remove(&mut self, id: i64) -> Option<KeyIndex> {
-        let Lease { terms, keys } = self.table.remove(&id)?;
+        let Lease { terms, keys } = self.table.remove(&place_of(id))?;
         if let Some(owner) = terms.owner
             && let Some(held @ 2..) = self.held.remove(&owner)
         {
             self.held.insert(owner, held - 1);
+        }
+        if let Some(count @ 2..) = self.sections.remove(&section_of(id)) {
+            self.sections.insert(section_of(id), count - 1);
         }
         self.by_renewal.remove(&terms.renewal);
         self.digests.remove(&section_of(id));
@@ -264,7 +285,7 @@ impl Leases {
 
     /// Attaches a key to its lease, if it has one.
     pub(crate) fn attach(&mut self, entry: &IndexEntry) {
-        if let Some(lease) = self.table.get_mut(&entry.lease) {
+        if let Some(lease) = self.table.get_mut(&place_of(entry.lease)) {
             lease.keys.insert(entry.clone());
             // So keys are dropped at least as fast as they are attached, however busy the store is.
             self.settle(1);
@@ -273,14 +294,14 @@ impl Leases {
 
     /// Detaches a key from its lease, if it has one.
     pub(crate) fn detach(&mut self, id: i64, key: &Key) {
-        if let Some(lease) = self.table.get_mut(&id) {
+        if let Some(lease) = self.table.get_mut(&place_of(id)) {
             lease.keys.remove(key);
         }
     }
 
     /// Detaches all keys of a lease within these bounds.
     pub(crate) fn detach_within(&mut self, id: i64, bounds: Bounds<'_>) {
-        if let Some(lease) = self.table.get_mut(&id) {
+        if let Some(lease) = self.table.get_mut(&place_of(id)) {
             self.detached.extend(lease.keys.cut(bounds));
         }
     }
@@ -303,24 +324,20 @@ impl Leases {
     ///
     /// A section is a group of entries that is hashed and transferred as a unit.
     pub(crate) fn section_digests(&mut self) -> BTreeMap<u64, Digest> {
-        let mut stale: BTreeMap<u64, Hasher> = BTreeMap::new();
-        for (id, lease) in &self.table {
-            let number = section_of(*id);
-            if !self.digests.contains_key(&number) {
-                let hasher = stale.remove(&number).unwrap_or_else(|| Hasher::new(Domain::LeaseSection));
-                stale.insert(number, lease.terms.hash(*id, hasher));
-            }
+        let stale: Vec<u64> =
+            self.sections.keys().copied().filter(|number| !self.digests.contains_key(number)).collect();
+        for number in stale {
+            let hasher = self
+                .section(number)
+                .fold(Hasher::new(Domain::LeaseSection), |hasher, (id, terms)| terms.hash(id, hasher));
+            self.digests.insert(number, hasher.finish());
         }
-        self.digests.extend(stale.into_iter().map(|(number, hasher)| (number, hasher.finish())));
         self.digests.iter().map(|(number, digest)| (*number, *digest)).collect()
     }
 
     pub(crate) fn encode_section(&self, number: u64, buf: &mut BytesMut) {
-        let leases = || self.table.iter().filter(|(id, _)| section_of(**id) == number);
-        buf.put_u32_le(leases().count() as u32);
-        for (id, Lease { terms, .. }) in leases() {
-            (*id, *terms).encode(buf);
-        }
+        buf.put_u32_le(self.section(number).count() as u32);
+        self.section(number).for_each(|lease| lease.encode(buf));
     }
 
     /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
@@ -358,11 +375,7 @@ impl Leases {
 
     /// Returns the number of bytes that each section of the lease table takes in a snapshot, by section number.
     pub(crate) fn weights(&self) -> BTreeMap<u64, usize> {
-        let mut weights = BTreeMap::new();
-        for id in self.ids() {
-            *weights.entry(section_of(id)).or_default() += LEASE_BYTES;
-        }
-        weights
+        self.sections.iter().map(|(number, count)| (*number, count * LEASE_BYTES)).collect()
     }
 }
 
@@ -372,6 +385,11 @@ pub(crate) struct LeaseSection(Vec<(i64, LeaseState)>);
 
 fn section_of(id: i64) -> u64 {
     id as u64 % SECTION_COUNT
+}
+
+/// The key of a lease in the table.
+fn place_of(id: i64) -> (u64, i64) {
+    (section_of(id), id)
 }
 
 impl LeaseState {
@@ -387,10 +405,10 @@ impl LeaseState {
     }
 }
 
-/// Ignores the cached digests, and the memory that is yet to be freed.
+/// Ignores the cached counts and digests, and the memory that is yet to be freed.
 impl PartialEq for Leases {
     fn eq(&self, other: &Self) -> bool {
-        let Self { renewals, table, by_renewal, held, digests: _, detached: _ } = self;
+        let Self { renewals, table, by_renewal, held, sections: _, digests: _, detached: _ } = self;
         *renewals == other.renewals
             && *table == other.table
             && *by_renewal == other.by_renewal

@@ -14,7 +14,7 @@
 //!            | u64 lease renewals | u64 epoch of tokens | u64 clock
 //!            | votes: list of (u64 member, i64 compact, u8 no space, u64 time)
 //!            | optional u64 quota | optional u64 agreed quota | votes on it: list of (u64 member, u64 bytes)
-//!            | settings: list of (u8 setting, u64 value)
+//!            | settings: list of (u8 setting, u64 value) | u8 whether a client has raised NOSPACE
 //!            | sections of requests: list of (u32 number, digest)
 //!            | sections of sessions: list of (u64 number, digest) | sections of leases: the same
 //!            | buckets: list of (u32 number, digest)
@@ -39,6 +39,7 @@
 
 mod bootstrap;
 mod layout;
+pub(crate) mod portable;
 pub(crate) mod restore;
 
 use std::collections::BTreeMap;
@@ -62,12 +63,13 @@ use crate::store::{StateSummary, Store};
 use crate::{Alarm, Settings, Validity};
 
 /// The version of the piece format.
-pub(crate) const FORMAT: u32 = 11;
+pub(crate) const FORMAT: u32 = 12;
 
 /// The snapshot format versions that can be read. Older versions are supported because backups use them.
 ///
 /// Version 8 added the validity of tokens, the votes, and the owners of sessions. Version 9 added the quota, version 10
-/// the settings, and version 11 the owners of leases. A state without these parts has the same digest in all versions.
+/// the settings, and version 11 the owners of leases. Version 12 added imported passwords, and who has raised `NOSPACE`. A
+/// state without these parts has the same digest in all versions.
 pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
 
 const _: () = assert!(BUCKETS / 8 <= MAX_SHARED_BYTES);
@@ -198,6 +200,7 @@ impl Decode for Manifest {
             votes: if format >= 8 { Votes::decode(reader)? } else { Votes::default() },
             quota: if format >= 9 { Quota::decode(reader)? } else { Quota::default() },
             settings: if format >= 10 { Settings::decode(reader)? } else { Settings::new() },
+            is_space_alarm_manual: format >= 12 && bool::decode(reader)?,
             requests: numbered(reader)?,
             sessions: numbered(reader)?,
             leases: numbered(reader)?,

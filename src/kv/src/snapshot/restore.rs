@@ -175,6 +175,7 @@ impl Restore {
         store.mvcc.compacted = manifest.summary.compacted;
         store.mvcc.sweep = manifest.summary.sweep;
         store.alarms = manifest.summary.alarms;
+        store.is_space_alarm_manual = manifest.summary.is_space_alarm_manual;
         store.auth = manifest.summary.auth;
         store.validity = manifest.summary.validity;
         store.votes = manifest.summary.votes;

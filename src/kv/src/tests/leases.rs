@@ -85,13 +85,26 @@ fn a_key_belongs_to_the_lease_of_its_last_write() {
 }
 
 #[test]
-fn the_number_of_leases_is_limited() {
+fn the_number_of_leases_follows_from_the_quota() {
     let mut store = Store::default();
-    for id in 1..=MAX_LEASES as i64 {
-        // All in one section, which a snapshot transfers as a whole.
-        execute(&mut store, LeaseOp::Grant { id: id * 64, ttl: 10 }).unwrap();
+    for (quota, leases) in [(1 << 20, 10_000), (16 << 20, 16_384), (1 << 30, 1 << 20), (1 << 40, MAX_LEASES)]
+    {
+        store.maintain(NodeId(1), &Maintenance::Quota(quota)).unwrap();
+        assert_eq!(store.max_leases(), leases);
     }
-    assert_eq!(execute(&mut store, LeaseOp::Grant { id: 1, ttl: 10 }), Err(KvError::TooManyLeases));
+    store.maintain(NodeId(1), &Maintenance::Quota(1 << 20)).unwrap();
+    let granted = (1..).take_while(|id| execute(&mut store, LeaseOp::Grant { id: *id, ttl: 10 }).is_ok());
+    assert_eq!(granted.count(), 10_000);
+}
+
+#[test]
+fn leases_with_colliding_ids_fit_into_a_piece_of_a_snapshot() {
+    let mut store = Store::default();
+    let mut grant = |id| execute(&mut store, LeaseOp::Grant { id, ttl: 10 }).map(drop);
+    // All in one section, which a snapshot transfers as a whole.
+    let refusal = (1..).map(|number| grant(number * 64)).find(Result::is_err);
+    assert_eq!(refusal, Some(Err(KvError::TooManyLeases)));
+    assert_eq!(grant(1), Ok(()));
     let snapshot = store.snapshot();
-    assert!((0..snapshot.pieces()).all(|number| snapshot.piece(number).unwrap().len() <= 2 << 20));
+    assert!((0..snapshot.pieces()).all(|number| snapshot.piece(number).unwrap().len() <= 4 << 20));
 }

@@ -63,6 +63,35 @@ impl Password {
     }
 }
 
+/// A user's password, together with how the user's key is derived from it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub enum StoredPassword {
+    /// The user is known only by a certificate.
+    #[default]
+    None,
+    /// The password was set in this store.
+    Argon2(Password),
+    /// The password was set in etcd.
+    Bcrypt {
+        /// The salt of etcd's hash, and the public key that belongs to the hash.
+        password: Password,
+        /// The binary logarithm of bcrypt's number of rounds.
+        cost: u8,
+    },
+}
+
+/// How a password becomes a private key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyDerivation {
+    /// With Argon2id.
+    Argon2,
+    /// From the password's bcrypt hash.
+    Bcrypt {
+        /// The binary logarithm of bcrypt's number of rounds.
+        cost: u8,
+    },
+}
+
 /// What a command does with users, roles and permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
@@ -196,6 +225,8 @@ pub enum AuthResult {
     Permissions(Vec<Permission>),
     /// The data that a user needs to create a login token.
     Challenge(Challenge),
+    /// The same for a user whose [password is from etcd](StoredPassword::Bcrypt), with bcrypt's cost.
+    BcryptChallenge(Challenge, u8),
 }
 
 /// Whether authentication is enabled, together with the auth revision and the log index at which this was read.
@@ -218,10 +249,19 @@ impl AuthStatus {
 }
 
 impl AuthResult {
+    /// The login challenge in this result, and how the user's key is derived; `None` for any other result.
+    pub fn challenge(&self) -> Option<(Challenge, KeyDerivation)> {
+        match *self {
+            Self::Challenge(challenge) => Some((challenge, KeyDerivation::Argon2)),
+            Self::BcryptChallenge(challenge, cost) => Some((challenge, KeyDerivation::Bcrypt { cost })),
+            _ => None,
+        }
+    }
+
     /// The maximum size of the result in any encoding, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            Self::Done | Self::Status(_) | Self::Challenge(_) => 48,
+            Self::Done | Self::Status(_) | Self::Challenge(_) | Self::BcryptChallenge(..) => 48,
             Self::Names(names) => names.iter().map(|name| 8 + name.len()).sum(),
             Self::Permissions(permissions) => {
                 let bytes = |keys: &KeyRange| 24 + keys.key.len() + keys.range_end.len();

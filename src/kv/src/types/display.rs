@@ -174,6 +174,7 @@ impl fmt::Display for Maintenance {
             Self::NoSpace => f.write_str("vote that disk space is exhausted"),
             Self::Raise(alarm) => Op::Alarm(AlarmOp::Raise(*alarm)).fmt(f),
             Self::Time(seconds) => write!(f, "vote for the time {seconds}"),
+            Self::EndSpaceAlarm => f.write_str("end the alarm NOSPACE"),
             Self::Withdraw => f.write_str("withdraw the votes"),
             Self::Quota(bytes) => write!(f, "vote for a quota of {bytes} bytes"),
         }

@@ -4,7 +4,6 @@ use consensusctl_core::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::auth::MAX_AUTH_BYTES;
-use super::request::MAX_LEASES;
 use super::response::MAX_RESULT_BYTES;
 
 /// Why a command is refused. If etcd has the same error, the text is exactly etcd's, because clients compare it.
@@ -52,7 +51,7 @@ pub enum KvError {
     LeaseTtlTooLarge,
     /// There are too many leases.
     #[error(
-        "this caller has no room among the {MAX_LEASES} leases that all users share: revoke some, or let them expire"
+        "this caller has no room among the leases that all users share: revoke some, let them expire, or raise the quota"
     )]
     TooManyLeases,
     /// A transaction has too many comparisons or operations, or is nested too deeply.

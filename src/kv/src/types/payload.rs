@@ -94,6 +94,9 @@ pub enum Maintenance {
     Withdraw,
     /// Votes for a quota: the most [memory](crate::Store::memory) that the store may use, in bytes.
     Quota(u64),
+    /// Ends the alarm `NOSPACE` if the store [has room again](crate::Store::has_room_again). The store checks that itself, so one
+    /// member is enough.
+    EndSpaceAlarm,
 }
 
 impl Maintenance {

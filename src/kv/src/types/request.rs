@@ -155,8 +155,9 @@ pub enum AlarmOp {
     List,
 }
 
-/// The maximum number of leases. It is low enough that all leases would fit into a single section of a snapshot.
-pub const MAX_LEASES: usize = 50_000;
+/// The maximum number of leases, however large the [quota](crate::Store::max_leases) is. A list of all leases must fit into
+/// one result.
+pub const MAX_LEASES: usize = 4_000_000;
 
 /// What a command does with leases.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]

@@ -1,7 +1,7 @@
 //! [`accept`]: the called node's side of a connection, with or without TLS.
 
 use std::io;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,15 +9,16 @@ use std::task::{Context, Poll};
 use consensusctl_core::transport::Subject;
 use rustls::{CertificateError, OtherError};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use super::credentials::Admitted;
-use super::trust::Certified;
+use super::members::claimed_id;
+use super::trust::{Certified, Presenter};
 use super::{Roles, ServerTls};
+use crate::Socket;
 use crate::socket::{SocketStatistics, limit_unsent_bytes};
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with this
@@ -32,7 +33,7 @@ struct ForeignAddress;
 /// An accepted connection.
 #[derive(Debug)]
 pub struct ServerStream {
-    stream: Either<TcpStream, Box<tokio_rustls::server::TlsStream<TcpStream>>>,
+    stream: Either<Socket, Box<tokio_rustls::server::TlsStream<Socket>>>,
     caller: PeerIdentity,
     /// The caller's certificate, if it has one.
     trusted: Option<Admitted>,
@@ -43,7 +44,7 @@ pub struct ServerStream {
 /// extension.
 #[derive(Clone, Debug)]
 pub struct PeerIdentity {
-    /// The addresses of both ends.
+    /// The addresses of both ends, unless the connection is a Unix socket.
     pub addresses: TcpConnectInfo,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
@@ -76,27 +77,28 @@ impl PeerIdentity {
 }
 
 /// Waits for the caller's first byte, and performs the handshake if the caller wants TLS.
-pub async fn accept(stream: TcpStream, tls: &ServerTls, roles: Roles) -> io::Result<ServerStream> {
-    let mut first = [0];
-    if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE_RECORD] {
+pub async fn accept(stream: Socket, tls: &ServerTls, roles: Roles) -> io::Result<ServerStream> {
+    if stream.first_byte().await? != Some(HANDSHAKE_RECORD) {
         return Ok(stream.into());
     }
-    let addresses = stream.connect_info();
-    let stream = TlsAcceptor::from(tls.config()).accept(stream).await?;
+    let addresses = stream.addresses();
+    let stream = TlsAcceptor::from(tls.config(roles)).accept(stream).await?;
     let (socket, connection) = stream.get_ref();
     if connection.peer_certificates().is_some() {
         tls.wait_for_policy().await;
     }
+    let presenter = Presenter::Caller { roles, claimed: claimed_id(connection.server_name()) };
     // Also for a resumed session, whose certificate the library does not check again.
     let trusted = connection
         .peer_certificates()
-        .map(|chain| tls.admit(chain.to_vec(), roles))
+        .map(|chain| tls.admit(chain.to_vec(), presenter))
         .transpose()
         .map_err(io::Error::other)?;
     let certificate = trusted.as_ref().and_then(|admitted| admitted.holder.clone()).map(Arc::new);
     let is_member = certificate.as_ref().is_some_and(|it| matches!(it.subject, Some(Subject::Node(_))));
-    if let Some(member) = trusted.as_ref().filter(|_| is_member)
-        && !member.may_call_from(socket.peer_addr()?.ip()).await
+    if let Some(member) = trusted.as_ref().filter(|_| is_member && roles != Roles::AnyoneAsMember)
+        && let Some(stream) = socket.tcp()
+        && !member.may_call_from(stream.peer_addr()?.ip().to_canonical()).await
     {
         let refusal = CertificateError::Other(OtherError(Arc::new(ForeignAddress)));
         return Err(io::Error::other(rustls::Error::from(refusal)));
@@ -132,7 +134,7 @@ impl ServerStream {
             Either::Left(socket) => socket,
             Either::Right(tls) => tls.get_ref().0,
         };
-        socket.peer_addr().map(drop)
+        socket.tcp().map_or(Ok(()), |stream| stream.peer_addr().map(drop))
     }
 
     /// Registers the socket with another tokio runtime. After an error, the connection works as before.
@@ -144,17 +146,15 @@ impl ServerStream {
             Either::Left(socket) => socket,
             Either::Right(tls) => tls.get_mut().0,
         };
-        let _entered = runtime.enter();
-        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
-        Ok(())
+        socket.move_to(runtime)
     }
 }
 
-impl From<TcpStream> for ServerStream {
+impl From<Socket> for ServerStream {
     /// A connection without TLS.
-    fn from(stream: TcpStream) -> Self {
+    fn from(stream: Socket) -> Self {
         let caller = PeerIdentity {
-            addresses: stream.connect_info(),
+            addresses: stream.addresses(),
             is_encrypted: false,
             certificate: None,
             socket: SocketStatistics::default(),

@@ -11,22 +11,30 @@
 //! 5. has no critical extension that is not understood.
 //!
 //! Also, neither the trusted CA nor any presented certificate is revoked.
+//!
+//! The library refuses three kinds of first certificates that Go accepts: those of version 1, those of CAs, and those that
+//! are trusted themselves but have another issuer. `verify_unusual` checks these without the library.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use rustls::pki_types::{
+    CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, TrustAnchor, UnixTime,
+};
 use rustls::{CertificateError, OtherError, RootCertStore};
-use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
-use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate, X509Version};
+use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity, VerifiedPath};
+use x509_parser::prelude::{ASN1Time, FromDer as _, ParsedExtension, X509Certificate, X509Version};
 
 use super::{InvalidCredentials, Issued, Revocations};
 
 /// The longest time between two checks of an open connection's certificate. A timer for the expiry date alone would not
 /// be enough, because the wall clock can jump.
 pub(super) const MAX_RECHECK_INTERVAL: Duration = Duration::from_mins(10);
+
+/// The most intermediate CAs in a chain, as in the library.
+const MAX_INTERMEDIATES: usize = 6;
 
 /// What a certificate is used for.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +89,10 @@ impl Authorities {
     ) -> Result<(), rustls::Error> {
         let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         revocations.check(chain)?;
+        let leaf = parse(own).map_err(tls_error)?;
+        if leaf.version() == X509Version::V1 || leaf.is_ca() || self.certificates.contains(own) {
+            return self.verify_unusual(own, intermediates, purpose, revocations).map_err(tls_error);
+        }
         let usage = match purpose {
             Purpose::Client => KeyUsage::client_auth(),
             Purpose::Server => KeyUsage::server_auth(),
@@ -101,6 +113,49 @@ impl Authorities {
         .map_err(tls_error)
     }
 
+    /// Verifies a chain whose first certificate, `own`, the library would refuse. The intermediates must be in order.
+    fn verify_unusual(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        purpose: Purpose,
+        revocations: &Revocations,
+    ) -> Result<(), webpki::Error> {
+        let leaf = parse(own)?;
+        check_usable(&leaf, purpose).map_err(|error| match error {
+            webpki::Error::InvalidCertValidity => outside_validity(&leaf),
+            other => other,
+        })?;
+        if self.certificates.contains(own) {
+            return Ok(());
+        }
+        let has_names = !matches!(leaf.subject_alternative_name(), Ok(None));
+        let mut below = leaf;
+        let mut intermediates = intermediates.iter().take(MAX_INTERMEDIATES);
+        let mut cas_below = 0;
+        loop {
+            let vouches = |der: &CertificateDer<'_>| {
+                // Only the library can check names against constraints.
+                let may_issue = |issuer: &X509Certificate<'_>| {
+                    !has_names || matches!(issuer.name_constraints(), Ok(None))
+                };
+                parse(der).is_ok_and(|issuer| has_issued(&issuer, &below) && may_issue(&issuer))
+                    && check_issuer(der, purpose, cas_below).is_ok()
+            };
+            let mut trusted = self.certificates.iter().zip(&self.issued);
+            if trusted.any(|(der, issued)| !revocations.contains(issued) && vouches(der)) {
+                return Ok(());
+            }
+            let next = intermediates.next().filter(|der| vouches(der)).ok_or(webpki::Error::UnknownIssuer)?;
+            below = parse(next)?;
+            if !below.is_ca() {
+                // Only a trusted root can be a CA without saying so.
+                return Err(webpki::Error::EndEntityUsedAsCa);
+            }
+            cas_below += 1;
+        }
+    }
+
     /// Checks each issuer on a candidate certification path. If this fails, webpki tries other paths.
     fn check_path(
         &self,
@@ -114,27 +169,90 @@ impl Authorities {
         if revocations.contains(&self.issued[position]) {
             return Err(webpki::Error::CertRevoked);
         }
-        let trusted = &self.certificates[position];
-        if *trusted == path.end_entity().der() {
-            return Ok(());
-        }
         let mut cas_below = 0;
         for intermediate in path.intermediate_certificates() {
             check_issuer(&intermediate.der(), purpose, cas_below)?;
             cas_below += 1;
         }
-        check_issuer(trusted, purpose, cas_below)
+        check_issuer(&self.certificates[position], purpose, cas_below)
     }
+}
+
+fn parse(der: &[u8]) -> Result<X509Certificate<'_>, webpki::Error> {
+    X509Certificate::from_der(der).map(|(_, certificate)| certificate).map_err(|_| webpki::Error::BadDer)
+}
+
+/// Whether `issuer` has signed `certificate`.
+fn has_issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
+    let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
+    let signed = certificate.tbs_certificate.as_ref();
+    certificate.issuer().as_raw() == issuer.subject().as_raw()
+        && is_signed_by(
+            &issuer.public_key().raw.into(),
+            algorithms,
+            signed,
+            &certificate.signature_value.data,
+        )
+}
+
+/// Whether the owner of `key` has signed `message` with one of the `algorithms`.
+pub(super) fn is_signed_by(
+    key: &SubjectPublicKeyInfoDer<'_>,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    RawPublicKeyEntity::try_from(key).is_ok_and(|key| {
+        algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
+    })
+}
+
+/// The error for a first certificate that has expired, or is not valid yet.
+fn outside_validity(certificate: &X509Certificate<'_>) -> webpki::Error {
+    let unix =
+        |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().max(0) as u64));
+    let time = UnixTime::now();
+    let not_before = unix(certificate.validity().not_before);
+    if time < not_before {
+        return webpki::Error::CertNotValidYet { time, not_before };
+    }
+    webpki::Error::CertExpired { time, not_after: unix(certificate.validity().not_after) }
+}
+
+/// Checks that a certificate is valid now, allows `purpose`, and has no unknown critical extension.
+fn check_usable(certificate: &X509Certificate<'_>, purpose: Purpose) -> Result<(), webpki::Error> {
+    if !certificate.validity().is_valid() {
+        return Err(webpki::Error::InvalidCertValidity);
+    }
+    for extension in certificate.extensions() {
+        match (extension.parsed_extension(), purpose) {
+            (ParsedExtension::ExtendedKeyUsage(usage), Purpose::Client) if usage.any || usage.client_auth => {
+            }
+            (ParsedExtension::ExtendedKeyUsage(usage), Purpose::Server) if usage.any || usage.server_auth => {
+            }
+            (ParsedExtension::ExtendedKeyUsage(_), _) => return Err(webpki::Error::EndEntityUsedAsCa),
+            (
+                ParsedExtension::BasicConstraints(_)
+                | ParsedExtension::KeyUsage(_)
+                | ParsedExtension::NameConstraints(_)
+                | ParsedExtension::SubjectAlternativeName(_)
+                | ParsedExtension::CertificatePolicies(_)
+                | ParsedExtension::CRLDistributionPoints(_),
+                _,
+            ) => {}
+            _ if extension.critical => return Err(webpki::Error::UnsupportedCriticalExtension),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the certificate `der` may act as an issuer for `purpose`, with `cas_below` intermediate CAs below it.
 ///
-/// It must be a currently valid CA certificate that may sign certificates, and must have no unknown critical extension.
+/// It must be [usable](check_usable), and be the certificate of a CA that may sign certificates.
 fn check_issuer(der: &[u8], purpose: Purpose, cas_below: u32) -> Result<(), webpki::Error> {
-    let (_, issuer) = X509Certificate::from_der(der).map_err(|_| webpki::Error::BadDer)?;
-    if !issuer.validity().is_valid() {
-        return Err(webpki::Error::InvalidCertValidity);
-    }
+    let issuer = parse(der)?;
+    check_usable(&issuer, purpose)?;
     // Roots of version 1 have no extension with which to say so.
     let mut is_ca = issuer.version() == X509Version::V1 && issuer.subject() == issuer.issuer();
     let mut may_sign = true;
@@ -147,17 +265,6 @@ fn check_issuer(der: &[u8], purpose: Purpose, cas_below: u32) -> Result<(), webp
                 }
             }
             ParsedExtension::KeyUsage(usage) => may_sign &= usage.key_cert_sign(),
-            ParsedExtension::ExtendedKeyUsage(usage) => {
-                may_sign &= match purpose {
-                    Purpose::Client => usage.any || usage.client_auth,
-                    Purpose::Server => usage.any || usage.server_auth,
-                };
-            }
-            ParsedExtension::NameConstraints(_)
-            | ParsedExtension::SubjectAlternativeName(_)
-            | ParsedExtension::CertificatePolicies(_)
-            | ParsedExtension::CRLDistributionPoints(_) => {}
-            _ if extension.critical => return Err(webpki::Error::UnsupportedCriticalExtension),
             _ => {}
         }
     }

@@ -8,23 +8,28 @@ use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
-use rustls::ServerConfig;
-use rustls::crypto::aws_lc_rs;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
+use rustls::version::{TLS12, TLS13};
+use rustls::{ServerConfig, SupportedCipherSuite};
 use tokio::net::lookup_host;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 use zeroize::Zeroizing;
 
 use super::authorities::MAX_RECHECK_INTERVAL;
+use super::caller::CallerVerifier;
 use super::peer::PeerVerifier;
 use super::problem::classify;
-use super::trust::{Certified, Roles, Trust};
-use super::{Issued, ListProblem, REVOKED, RevocationReport, TrustPolicy, revoked_in};
+use super::trust::{Certified, Presenter, Roles, Trust};
+use super::{
+    Issued, ListProblem, MemberProof, REVOKED, RevocationReport, TlsLimits, TrustPolicy, revoked_in,
+};
 
 /// The protocols above TLS that a port serves, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -51,6 +56,8 @@ pub struct CredentialFiles {
     pub member: Zeroizing<String>,
     /// The private key and the certificates that the node presents to clients, if they differ from the member's.
     pub server: Option<Zeroizing<String>>,
+    /// The private key and the certificates with which the node calls other members, if they differ from the member's.
+    pub caller: Option<Zeroizing<String>>,
     /// The rules that decide which certificates the node accepts.
     pub policy: TrustPolicy,
 }
@@ -66,7 +73,7 @@ impl CredentialFiles {
             revoked: revoked_in(text).collect(),
             ..TrustPolicy::default()
         };
-        Ok(Self { member: own.to_owned().into(), server: None, policy })
+        Ok(Self { member: own.to_owned().into(), server: None, caller: None, policy })
     }
 }
 
@@ -76,14 +83,33 @@ pub struct ServerTls(watch::Sender<AcceptSettings>);
 
 struct AcceptSettings {
     config: Arc<ServerConfig>,
+    /// The same for ports that let callers with unknown certificates in.
+    lenient_config: Arc<ServerConfig>,
     /// Decides whose certificates are accepted; `None` if callers have no certificates.
     trust: Option<Arc<Trust>>,
     identity: Identity,
-    /// The port's own keys and certificates as PEM text: first for connections from members, then for those from
-    /// clients.
-    keys: [Zeroizing<String>; 2],
+    keys: OwnFiles,
     /// All certificates that this end presents.
     presented: Vec<Issued>,
+}
+
+/// A node's own keys and certificates, as PEM text.
+#[derive(Clone)]
+struct OwnFiles {
+    /// For connections from members.
+    member: Zeroizing<String>,
+    /// For connections from clients.
+    server: Zeroizing<String>,
+    /// For connections to members.
+    caller: Zeroizing<String>,
+}
+
+impl OwnFiles {
+    /// The same key and certificates for all connections.
+    fn single(text: &str) -> Self {
+        let text = Zeroizing::new(text.to_owned());
+        Self { member: text.clone(), server: text.clone(), caller: text }
+    }
 }
 
 /// Credentials that cannot be used.
@@ -137,13 +163,13 @@ impl ServerTls {
     /// Reads a PEM file with a private key and its certificates. Without a policy, callers are asked for no certificate.
     pub fn new(text: &str, policy: Option<TrustPolicy>) -> Result<Self, InvalidCredentials> {
         let trust = policy.map(Trust::new).transpose()?;
-        Ok(Self(watch::Sender::new(AcceptSettings::new(text, text, trust)?)))
+        Ok(Self(watch::Sender::new(AcceptSettings::new(OwnFiles::single(text), trust)?)))
     }
 
     /// Uses another key and policy from now on. Connections stay open, unless the caller is no longer trusted.
     pub fn replace(&self, text: &str, policy: Option<TrustPolicy>) -> Result<(), InvalidCredentials> {
         let trust = policy.map(Trust::new).transpose()?;
-        self.0.send_replace(AcceptSettings::new(text, text, trust)?);
+        self.0.send_replace(AcceptSettings::new(OwnFiles::single(text), trust)?);
         Ok(())
     }
 
@@ -165,17 +191,19 @@ impl ServerTls {
         self.0.borrow().trust.is_some()
     }
 
-    pub(super) fn config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.0.borrow().config)
+    pub(super) fn config(&self, roles: Roles) -> Arc<ServerConfig> {
+        let settings = self.0.borrow();
+        let is_lenient = settings.trust.as_ref().is_some_and(|trust| trust.ignores_unknown_issuers(roles));
+        Arc::clone(if is_lenient { &settings.lenient_config } else { &settings.config })
     }
 
     /// Verifies a certificate chain with the current trust policy, and returns its holder. See [`Trust::identify`].
     pub(super) fn identify(
         &self,
         chain: &[CertificateDer<'_>],
-        roles: Roles,
+        presenter: &Presenter,
     ) -> Result<Option<Certified>, rustls::Error> {
-        self.trust().map_or(Ok(None), |trust| trust.identify(chain, roles))
+        self.trust().map_or(Ok(None), |trust| trust.identify(chain, presenter))
     }
 
     /// Verifies the certificate chain of a new connection, and identifies its holder. Also fails while the revocation
@@ -183,16 +211,16 @@ impl ServerTls {
     pub(super) fn admit(
         &self,
         chain: Vec<CertificateDer<'static>>,
-        roles: Roles,
+        presenter: Presenter,
     ) -> Result<Admitted, rustls::Error> {
         let changes = self.0.subscribe();
-        let holder = self.identify(&chain, roles)?;
+        let holder = self.identify(&chain, &presenter)?;
         if let (Some(trust), Some(holder)) = (self.trust(), &holder)
             && trust.is_suspended(holder)
         {
             return Err(rustls::CertificateError::UnknownRevocationStatus.into());
         }
-        Ok(Admitted { holder, chain: chain.into(), roles, tls: self.clone(), changes })
+        Ok(Admitted { holder, chain: chain.into(), presenter, tls: self.clone(), changes })
     }
 }
 
@@ -202,7 +230,7 @@ impl ServerTls {
 pub(super) struct Admitted {
     pub(super) holder: Option<Certified>,
     chain: Arc<[CertificateDer<'static>]>,
-    roles: Roles,
+    presenter: Presenter,
     tls: ServerTls,
     changes: watch::Receiver<AcceptSettings>,
 }
@@ -214,30 +242,34 @@ impl fmt::Debug for Admitted {
 }
 
 impl Admitted {
-    /// Checks that this member's certificate is also valid for TLS server authentication.
-    pub(super) fn check_server(&self) -> Result<(), rustls::Error> {
-        self.tls.trust().map_or(Ok(()), |trust| trust.check_server(&self.chain))
-    }
-
     /// Whether the member that presented this certificate may connect from the address `caller`.
     ///
-    /// If the trust policy checks members' addresses, `caller` must match a host in the certificate, which may take DNS
-    /// lookups. Otherwise, any address is allowed.
+    /// If the trust policy checks members' addresses, etcd's rule applies: a certificate that names any hosts must name the
+    /// caller's. That may take DNS lookups. Otherwise, any address is allowed.
     pub(super) async fn may_call_from(&self, caller: IpAddr) -> bool {
         if !self.tls.trust().is_some_and(|trust| trust.policy.checks_member_address) {
             return true;
         }
-        let is_caller = |address: IpAddr| address.to_canonical() == caller.to_canonical();
         let Some(issued) = self.chain.first().and_then(Issued::parse) else { return false };
-        if issued.hosts.iter().any(|host| host.parse().is_ok_and(is_caller)) {
+        if issued.hosts.is_empty() || issued.addresses().any(|address| address == caller) {
             return true;
         }
-        for name in issued.dns_names {
-            if lookup_host((name, 0)).await.into_iter().flatten().any(|found| is_caller(found.ip())) {
+        for name in issued.dns_names.iter().filter(|name| !name.starts_with('*')) {
+            let mut found = lookup_host((name.as_str(), 0)).await.into_iter().flatten();
+            if found.any(|found| found.ip().to_canonical() == caller) {
                 return true;
             }
         }
-        false
+        let matches = |host: String| {
+            let host = host.to_ascii_lowercase();
+            let covers =
+                |name: &String| name.strip_prefix('*').map_or(*name == host, |end| host.ends_with(end));
+            issued.dns_names.iter().any(covers)
+        };
+        !issued.dns_names.is_empty()
+            && spawn_blocking(move || dns_lookup::lookup_addr(&caller))
+                .await
+                .is_ok_and(|host| host.is_ok_and(matches))
     }
 
     /// Completes when the certificate has expired, was revoked, or maps to another role. The connection must then be
@@ -247,7 +279,7 @@ impl Admitted {
             let next =
                 self.tls.trust().map_or(MAX_RECHECK_INTERVAL, |trust| trust.all.recheck_in(&self.chain));
             let _ = timeout(next, self.changes.changed()).await;
-            if self.tls.identify(&self.chain, self.roles).as_ref() != Ok(&self.holder) {
+            if self.tls.identify(&self.chain, &self.presenter).as_ref() != Ok(&self.holder) {
                 return;
             }
         }
@@ -261,8 +293,8 @@ impl Credentials {
         Self::new(subject, &CredentialFiles::issued(text)?)
     }
 
-    /// Creates credentials from files. Fails unless the files' own policy identifies the certificate as belonging to
-    /// `subject`.
+    /// Creates credentials from files. If certificates name their members, fails unless the files' own policy
+    /// identifies the certificate as belonging to `subject`.
     pub fn new(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
         Ok(Self {
             subject,
@@ -291,8 +323,8 @@ impl Credentials {
         let replace = |settings| drop(self.server.0.send_replace(settings));
         let Err(unusable) = AcceptSettings::of(self.subject, files).map(replace) else { return Ok(()) };
         if files.policy.subjects.is_some() {
-            let [member, server] = self.server.0.borrow().keys.clone();
-            replace(AcceptSettings::new(&member, &server, Some(Trust::new(files.policy.clone())?))?);
+            let keys = self.server.0.borrow().keys.clone();
+            replace(AcceptSettings::new(keys, Some(Trust::new(files.policy.clone())?))?);
         }
         Err(unusable)
     }
@@ -327,12 +359,17 @@ impl Credentials {
         settings.trust.as_ref()?.list_problem(&settings.presented)
     }
 
+    /// What makes a caller a member.
+    pub fn member_proof(&self) -> MemberProof {
+        self.server.trust().map(|trust| trust.policy.member_proof.clone()).unwrap_or_default()
+    }
+
     /// The settings for accepting connections.
     pub fn server(&self) -> ServerTls {
         self.server.clone()
     }
 
-    /// Configures an `https` endpoint for mutual TLS, so that it accepts only the certificate of node `id`.
+    /// Configures an `https` endpoint for mutual TLS, so that it accepts only a node that passes for the member `id`.
     ///
     /// Also returns a future that completes when the connected node's certificate is no longer trusted.
     pub fn to_node(
@@ -342,9 +379,10 @@ impl Credentials {
     ) -> Result<(Endpoint, impl Future<Output = ()> + use<>), tonic::transport::Error> {
         let config = ClientTlsConfig::new()
             .identity(self.server.0.borrow().identity.clone())
-            .domain_name(Subject::Node(id).name())
+            .domain_name(self.member_proof().server_name(self.subject, id))
             .timeout(HANDSHAKE_TIMEOUT);
-        let verifier = Arc::new(PeerVerifier::new(id, self.server()));
+        let callee = Presenter::Callee { id, host: endpoint.uri().host().unwrap_or_default().to_owned() };
+        let verifier = Arc::new(PeerVerifier::new(callee, self.server()));
         Ok((endpoint.tls_config_with_verifier(config, verifier.clone())?, verifier.distrusted()))
     }
 }
@@ -352,35 +390,70 @@ impl Credentials {
 impl AcceptSettings {
     fn of(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
         let trust = Trust::new(files.policy.clone())?;
-        let own = certified_key(&files.member)?;
-        if trust.identify(&own.cert, Roles::All)?.and_then(|holder| holder.subject) != Some(subject) {
-            return Err(InvalidCredentials::OtherSubject(subject));
+        if files.policy.member_proof == MemberProof::OwnCertificate {
+            let own = certified_key(&files.member)?;
+            let caller = Presenter::Caller { roles: Roles::All, claimed: NodeId::ZERO };
+            if trust.identify(&own.cert, &caller)?.and_then(|holder| holder.subject) != Some(subject) {
+                return Err(InvalidCredentials::OtherSubject(subject));
+            }
+            if let Subject::Node(id) = subject {
+                trust.identify(&own.cert, &Presenter::Callee { id, host: String::new() })?;
+            }
         }
-        if let Subject::Node(_) = subject {
-            trust.check_server(&own.cert)?;
-        }
-        Self::new(&files.member, files.server.as_ref().unwrap_or(&files.member), Some(trust))
+        let or_member = |file: &Option<_>| file.as_ref().unwrap_or(&files.member).clone();
+        let member = files.member.clone();
+        Self::new(
+            OwnFiles { member, server: or_member(&files.server), caller: or_member(&files.caller) },
+            Some(trust),
+        )
     }
 
-    fn new(member: &str, server: &str, trust: Option<Trust>) -> Result<Self, InvalidCredentials> {
-        let keys = OwnKeys { member: certified_key(member)?, server: certified_key(server)? };
-        let presented = keys.member.cert.iter().chain(&keys.server.cert).filter_map(Issued::parse).collect();
-        let verifier =
-            trust.as_ref().map_or_else(WebPkiClientVerifier::no_client_auth, |it| Arc::clone(&it.handshake));
-        let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(keys));
-        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        let identity = Identity::from_pem(member, member);
+    fn new(files: OwnFiles, trust: Option<Trust>) -> Result<Self, InvalidCredentials> {
+        let keys = Arc::new(OwnKeys {
+            member: certified_key(&files.member)?,
+            server: certified_key(&files.server)?,
+        });
+        let caller = certified_key(&files.caller)?;
+        let chains = [&keys.member.cert, &keys.server.cert, &caller.cert];
+        let presented = chains.into_iter().flatten().filter_map(Issued::parse).collect();
+        let limits = trust.as_ref().map(|trust| trust.policy.limits.clone()).unwrap_or_default();
+        let versions: &[_] = if limits.requires_tls13 { &[&TLS13] } else { &[&TLS13, &TLS12] };
+        let provider = Arc::new(provider_within(&limits));
+        let config = |checks_issuers: bool| {
+            let verifier = match &trust {
+                Some(trust) => Arc::new(CallerVerifier::new(checks_issuers.then(|| Arc::clone(&trust.all)))),
+                None => WebPkiClientVerifier::no_client_auth(),
+            };
+            let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+                .with_protocol_versions(versions)?
+                .with_client_cert_verifier(verifier)
+                .with_cert_resolver(keys.clone());
+            config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+            Ok::<_, rustls::Error>(Arc::new(config))
+        };
         Ok(Self {
-            config: Arc::new(config),
+            config: config(true)?,
+            lenient_config: config(false)?,
             trust: trust.map(Arc::new),
-            identity,
-            keys: [member, server].map(|text| text.to_owned().into()),
+            identity: Identity::from_pem(&*files.caller, &*files.caller),
+            keys: files,
             presented,
         })
     }
+}
+
+/// The cryptography of a port, with only the cipher suites that `limits` allows.
+fn provider_within(limits: &TlsLimits) -> CryptoProvider {
+    let is_allowed = |suite: &SupportedCipherSuite| {
+        // Go omits the hash in some names.
+        let name = suite.suite().as_str().unwrap_or_default();
+        let is_listed =
+            limits.cipher_suites.iter().any(|listed| name == listed || name == format!("{listed}_SHA256"));
+        is_listed || limits.cipher_suites.is_empty() || suite.tls13().is_some()
+    };
+    let mut provider = aws_lc_rs::default_provider();
+    provider.cipher_suites.retain(is_allowed);
+    provider
 }
 
 /// Selects the certificate that a port presents: one for members, and one for clients.

@@ -72,6 +72,22 @@ impl Issued {
         })
     }
 
+    /// Whether the certificate is valid for a host name or an IP address. A wildcard stands for the first label of a name.
+    pub(super) fn is_valid_for(&self, host: &str) -> bool {
+        if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            return self.addresses().any(|own| own == address.to_canonical());
+        }
+        let host = host.trim_end_matches('.').to_ascii_lowercase();
+        let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+        self.dns_names.iter().any(|name| *name == host || Some(name) == wildcard.as_ref())
+    }
+
+    /// The IP addresses for which the certificate is valid.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let others = self.hosts.iter().filter(|host| !self.dns_names.contains(&host.to_ascii_lowercase()));
+        others.filter_map(|host| host.parse::<IpAddr>().ok()).map(|address| address.to_canonical())
+    }
+
     pub(super) fn validity(&self) -> Duration {
         (self.expires - self.begins).try_into().unwrap_or_default()
     }

@@ -13,6 +13,8 @@
 //! With an external PKI, a [`TrustPolicy`] names the issuers and the subjects of each role instead. Nodes, gateways
 //! and clients all check chains in `authorities`, against [`Revocations`], and check open connections again.
 //!
+//! Under etcd's flags, members need [less proof](MemberProof).
+//!
 //! A port also accepts connections without TLS, which the first byte distinguishes. Their callers have no certificate,
 //! and so are clients.
 //!
@@ -23,10 +25,12 @@
 mod accept;
 mod authorities;
 mod ca;
+mod caller;
 mod client;
 mod client_policy;
 mod credentials;
 mod issued;
+mod members;
 mod peer;
 mod problem;
 mod revocations;
@@ -40,9 +44,10 @@ pub use client_policy::ClientPolicy;
 pub(crate) use credentials::HANDSHAKE_TIMEOUT;
 pub use credentials::{CredentialFiles, Credentials, InvalidCredentials, ServerTls, keeping_revocations};
 pub use issued::{Issued, is_due};
+pub use members::{AllowedNames, MemberProof};
 pub use problem::problem;
 pub use revocations::{CrlFile, REVOKED, RevocationReport, Revocations, revoked_in};
-pub use trust::{ID, ListProblem, Roles, Subjects, TrustPolicy};
+pub use trust::{ID, ListProblem, Roles, Subjects, TlsLimits, TrustPolicy};
 
 #[cfg(test)]
 mod tests;

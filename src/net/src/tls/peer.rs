@@ -2,31 +2,28 @@
 
 use std::sync::Arc;
 
-use consensusctl_core::NodeId;
-use consensusctl_core::transport::Subject;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
+use rustls::{DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
 use tokio::sync::watch;
 
-use super::Roles;
 use super::credentials::{Admitted, ServerTls};
+use super::trust::Presenter;
 
-/// Verifies that a dialled server is one specific member, by the same rules as for incoming connections. The default
-/// verifier of rustls is not used, because it accepts wildcard certificates.
+/// Verifies that a dialled server is the member that was called, by the same policy as for incoming connections.
 #[derive(Debug)]
 pub(super) struct PeerVerifier {
-    id: NodeId,
+    callee: Presenter,
     tls: ServerTls,
     algorithms: WebPkiSupportedAlgorithms,
     admitted: watch::Sender<Option<Admitted>>,
 }
 
 impl PeerVerifier {
-    pub(super) fn new(id: NodeId, tls: ServerTls) -> Self {
+    pub(super) fn new(callee: Presenter, tls: ServerTls) -> Self {
         let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
-        Self { id, tls, algorithms, admitted: watch::Sender::default() }
+        Self { callee, tls, algorithms, admitted: watch::Sender::default() }
     }
 
     /// Completes when the certificate of the latest connection is [distrusted](Admitted::distrusted).
@@ -47,22 +44,12 @@ impl ServerCertVerifier for PeerVerifier {
         &self,
         own: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        expected: &ServerName<'_>,
+        _name: &ServerName<'_>,
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let chain = std::iter::once(own).chain(intermediates).map(|it| it.clone().into_owned());
-        let admitted = self.tls.admit(chain.collect(), Roles::All)?;
-        let subject = admitted.holder.as_ref().and_then(|holder| holder.subject);
-        if subject != Some(Subject::Node(self.id)) {
-            let presented = subject.iter().map(|subject| format!("{:?}", subject.name())).collect();
-            return Err(CertificateError::NotValidForNameContext {
-                expected: expected.to_owned(),
-                presented,
-            }
-            .into());
-        }
-        admitted.check_server()?;
+        let admitted = self.tls.admit(chain.collect(), self.callee.clone())?;
         self.admitted.send_replace(Some(admitted));
         Ok(ServerCertVerified::assertion())
     }

@@ -27,7 +27,7 @@ async fn connect(
     let endpoint = client(Endpoint::from_shared(address).unwrap());
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
-        let mut stream = accept(stream, &server.server(), Roles::All)
+        let mut stream = accept(stream.into(), &server.server(), Roles::All)
             .await
             .map_err(|error| problem(&error).unwrap().to_string())?;
         // In TLS 1.3, the caller sends its certificate after it has accepted the other one.
@@ -106,10 +106,13 @@ async fn a_connection_without_tls_is_accepted_unchanged() {
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     client.write_all(b"GET").await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
-    let mut stream =
-        accept(stream, &credentials(&CertificateAuthority::generate().unwrap(), 1).server(), Roles::All)
-            .await
-            .unwrap();
+    let mut stream = accept(
+        stream.into(),
+        &credentials(&CertificateAuthority::generate().unwrap(), 1).server(),
+        Roles::All,
+    )
+    .await
+    .unwrap();
     let mut read = [0; 3];
     stream.read_exact(&mut read).await.unwrap();
     assert_eq!(&read, b"GET");
@@ -175,9 +178,16 @@ fn a_role_needs_both_its_issuer_and_its_subject() {
     ] {
         let pem = ca.issue_to_client(name, hosts.split_whitespace().map(str::to_owned).collect()).unwrap();
         let chain = [rustls::pki_types::CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()];
-        let found = trust.identify(&chain, Roles::All).unwrap().map_or("none".to_owned(), |holder| {
-            holder.subject.map(|subject| subject.to_string()).or(holder.name).unwrap_or("no user".to_owned())
-        });
+        let found = trust
+            .identify(&chain, &trust::Presenter::Caller { roles: Roles::All, claimed: NodeId(9) })
+            .unwrap()
+            .map_or("none".to_owned(), |holder| {
+                holder
+                    .subject
+                    .map(|subject| subject.to_string())
+                    .or(holder.name)
+                    .unwrap_or("no user".to_owned())
+            });
         assert_eq!(found, role, "{name} with {hosts}");
     }
 }

@@ -8,15 +8,12 @@ use std::sync::Arc;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
-use rustls::CertificateError;
-use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::CertificateDer;
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{CertificateError, OtherError};
 
 use super::authorities::{Authorities, Purpose};
 use super::revocations::Scope;
-use super::{CrlFile, InvalidCredentials, Issued, RevocationReport, Revocations};
+use super::{AllowedNames, CrlFile, InvalidCredentials, Issued, MemberProof, RevocationReport, Revocations};
 
 /// The placeholder for a member's id in [`Subjects::member_pattern`].
 pub const ID: &str = "{id}";
@@ -33,6 +30,12 @@ pub struct TrustPolicy {
     /// The certificate names that are accepted for members, operators and clients. `None` if the cluster has its own
     /// CA, whose certificates are all accepted.
     pub subjects: Option<Subjects>,
+    /// What makes a caller a member.
+    pub member_proof: MemberProof,
+    /// The names of which a client's certificate must have one.
+    pub client_names: AllowedNames,
+    /// Which versions and cipher suites of TLS the port offers.
+    pub limits: TlsLimits,
     /// Certificate revocation lists.
     pub crls: Vec<CrlFile>,
     /// The revocation list for members. As in etcd, it applies by serial number, whatever the issuer. While the list is
@@ -48,6 +51,16 @@ pub struct TrustPolicy {
     pub learned: Revocations,
     /// Whether a gateway has yet to learn the cluster's revocations. Callers with a certificate wait until then.
     pub is_incomplete: bool,
+}
+
+/// Restrictions on the TLS that a port speaks. By default, the port offers TLS 1.2 and 1.3 with all cipher suites.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsLimits {
+    /// Whether the port refuses TLS 1.2.
+    pub requires_tls13: bool,
+    /// The cipher suites for TLS 1.2, by their names in Go, such as `TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256`. An empty list
+    /// allows all.
+    pub cipher_suites: Vec<String>,
 }
 
 /// The certificate names that identify members, operators and clients when an external PKI issues the certificates.
@@ -74,6 +87,18 @@ pub enum Roles {
     /// Only operators and clients, as at etcd's client URLs. A member's certificate counts only if it also qualifies
     /// for one of these roles.
     WithoutMembers,
+    /// The operator, and every other holder of a certificate as a member, whoever has issued it. Only for credentials whose
+    /// members [claim their ids](MemberProof).
+    AnyoneAsMember,
+}
+
+/// Which end of a connection has presented a certificate.
+#[derive(Clone, Debug)]
+pub(super) enum Presenter {
+    /// A caller, at a port that recognises `roles`. The caller [claims](MemberProof) to be the member `claimed`.
+    Caller { roles: Roles, claimed: NodeId },
+    /// The member `id`, which this node has called at `host`.
+    Callee { id: NodeId, host: String },
 }
 
 /// The holder of an accepted certificate.
@@ -100,10 +125,7 @@ pub(super) struct Trust {
     operators: RoleIssuers,
     clients: RoleIssuers,
     /// The CAs for members, operators and clients, combined.
-    pub(super) all: Authorities,
-    /// The verifier for the TLS handshake. It checks that a caller owns its certificate's key, and refuses unknown
-    /// issuers early. [`Trust::identify`] makes the final decision afterwards.
-    pub(super) handshake: Arc<dyn ClientCertVerifier>,
+    pub(super) all: Arc<Authorities>,
 }
 
 /// The trusted CAs and the revocation list for one kind of caller: members, operators or clients.
@@ -148,6 +170,9 @@ impl Trust {
     pub(super) fn new(policy: TrustPolicy) -> Result<Self, InvalidCredentials> {
         let client_ca = policy.client_ca.as_deref().unwrap_or_default();
         let all = Authorities::new(&[&policy.member_ca, &policy.operator_ca, client_ca].join("\n"))?;
+        if all.issued.is_empty() {
+            return Err(InvalidCredentials::NoCertificate);
+        }
 
         let mut revocations = Revocations::default();
         let mut list_issuers = Vec::new();
@@ -174,13 +199,6 @@ impl Trust {
         revocations.merge(&policy.learned);
         reported.merge(&revocations);
 
-        let handshake = WebPkiClientVerifier::builder_with_provider(
-            all.roots().into(),
-            aws_lc_rs::default_provider().into(),
-        )
-        .allow_unauthenticated()
-        .build()
-        .map_err(|_| InvalidCredentials::NoCertificate)?;
         Ok(Self {
             members: RoleIssuers::new(&policy.member_ca, Scope::Members, policy.member_crl.as_ref())?,
             operators: RoleIssuers::new(&policy.operator_ca, Scope::All, None)?,
@@ -190,9 +208,17 @@ impl Trust {
             revocations,
             listed,
             list_issuers,
-            all,
-            handshake,
+            all: Arc::new(all),
         })
+    }
+
+    /// Whether a port lets a caller with an unknown certificate in. etcd does so where it has no CA for its callers.
+    pub(super) fn ignores_unknown_issuers(&self, roles: Roles) -> bool {
+        match roles {
+            Roles::All => false,
+            Roles::AnyoneAsMember => true,
+            Roles::WithoutMembers => self.policy.client_ca.is_none(),
+        }
     }
 
     fn roles(&self) -> impl Iterator<Item = &RoleIssuers> {
@@ -237,13 +263,16 @@ impl Trust {
 
     /// Verifies a certificate chain, and returns who holds its first certificate.
     ///
-    /// Returns `None` if the certificate is valid, but its holder has none of the given `roles`.
+    /// Returns `None` if a caller may connect, but has none of the roles that the port recognises.
     pub(super) fn identify(
         &self,
         chain: &[CertificateDer<'_>],
-        roles: Roles,
+        presenter: &Presenter,
     ) -> Result<Option<Certified>, rustls::Error> {
-        let holder = self.holder(chain, roles)?;
+        let holder = match presenter {
+            Presenter::Caller { roles, claimed } => self.caller(chain, *roles, *claimed)?,
+            Presenter::Callee { id, host } => Some(self.callee(chain, *id, host)?),
+        };
         if holder.as_ref().is_some_and(|holder| self.is_revoked_for(self.role_of(holder), chain)) {
             return Err(CertificateError::Revoked.into());
         }
@@ -254,14 +283,45 @@ impl Trust {
         chain.iter().filter_map(Issued::parse).any(|issued| self.revocations.has_entry(&issued, role.scope))
     }
 
-    /// Checks that a member's certificate is also valid for TLS server authentication.
-    pub(super) fn check_server(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
-        self.members.authorities.verify(chain, Purpose::Server, &self.revocations)
+    /// Checks that a called node is the member `id`, which was called at `host`.
+    fn callee(
+        &self,
+        chain: &[CertificateDer<'_>],
+        id: NodeId,
+        host: &str,
+    ) -> Result<Certified, rustls::Error> {
+        let member = Certified { subject: Some(Subject::Node(id)), name: None };
+        let verify = || self.members.authorities.verify(chain, Purpose::Server, &self.revocations);
+        match &self.policy.member_proof {
+            MemberProof::OwnCertificate => {
+                let subject = self.caller(chain, Roles::All, NodeId::ZERO)?.and_then(|holder| holder.subject);
+                if subject != member.subject {
+                    return Err(other_subject(id, subject));
+                }
+                verify()?;
+            }
+            MemberProof::AnyCertificate(names) => {
+                verify()?;
+                let issued = first_of(chain)?;
+                if !issued.is_valid_for(host) {
+                    return Err(other_subject(id, None));
+                }
+                if !names.admits(&issued) {
+                    return Err(CertificateError::Other(OtherError(Arc::new(NameNotAllowed))).into());
+                }
+            }
+            MemberProof::Nothing => {}
+        }
+        Ok(member)
     }
 
-    fn holder(&self, chain: &[CertificateDer<'_>], roles: Roles) -> Result<Option<Certified>, rustls::Error> {
-        let own = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        let issued = &Issued::parse(own).ok_or(CertificateError::BadEncoding)?;
+    fn caller(
+        &self,
+        chain: &[CertificateDer<'_>],
+        roles: Roles,
+        claimed: NodeId,
+    ) -> Result<Option<Certified>, rustls::Error> {
+        let issued = &first_of(chain)?;
         let verify = |by: &Authorities| by.verify(chain, Purpose::Client, &self.revocations);
         let is_from = |role: &RoleIssuers| verify(&role.authorities).is_ok();
         let name = issued.common_name.clone();
@@ -277,17 +337,33 @@ impl Trust {
                 (name_among(operators, issued), user, clients.contains("*"))
             }
         };
-        let ids: BTreeSet<_> =
-            issued.hosts.iter().filter_map(|name| self.member_named(&name.to_ascii_lowercase())).collect();
-        if let Some(id) = ids.first().filter(|_| roles == Roles::All && is_from(&self.members)) {
-            Ok((ids.len() == 1).then_some(Certified { subject: Some(Subject::Node(*id)), name }))
-        } else if operator.is_some() && is_from(&self.operators) {
-            Ok(Some(Certified { subject: Some(Subject::Operator), name: operator }))
-        } else if (user.is_some() || admits_all) && is_from(&self.clients) {
-            Ok(Some(Certified { subject: None, name: user }))
-        } else {
-            verify(&self.all).map(|()| None)
+        let proof = Some(&self.policy.member_proof).filter(|_| roles != Roles::WithoutMembers);
+        if proof == Some(&MemberProof::OwnCertificate) {
+            let names = issued.hosts.iter().map(|name| name.to_ascii_lowercase());
+            let ids: BTreeSet<_> = names.filter_map(|name| self.member_named(&name)).collect();
+            if let Some(id) = ids.first().filter(|_| is_from(&self.members)) {
+                return Ok((ids.len() == 1).then_some(Certified { subject: Some(Subject::Node(*id)), name }));
+            }
         }
+        if operator.is_some() && is_from(&self.operators) {
+            return Ok(Some(Certified { subject: Some(Subject::Operator), name: operator }));
+        }
+        let member = Some(Certified { subject: Some(Subject::Node(claimed)), name: None });
+        match proof {
+            Some(MemberProof::Nothing | MemberProof::AnyCertificate(_)) if roles == Roles::AnyoneAsMember => {
+                return Ok(member);
+            }
+            Some(MemberProof::AnyCertificate(names)) if is_from(&self.members) => {
+                let refusal = || CertificateError::Other(OtherError(Arc::new(NameNotAllowed))).into();
+                return if names.admits(issued) { Ok(member) } else { Err(refusal()) };
+            }
+            _ => {}
+        }
+        if (user.is_some() || admits_all) && is_from(&self.clients) && self.policy.client_names.admits(issued)
+        {
+            return Ok(Some(Certified { subject: None, name: user }));
+        }
+        if self.ignores_unknown_issuers(roles) { Ok(None) } else { verify(&self.all).map(|()| None) }
     }
 
     fn member_named(&self, name: &str) -> Option<NodeId> {
@@ -304,6 +380,23 @@ impl Trust {
                 .filter(|id| *id < NodeId::FIRST_CLIENT && !members.contains_key(id))
         })
     }
+}
+
+/// A member's certificate has none of the [`AllowedNames`].
+#[derive(Debug, thiserror::Error)]
+#[error("it lacks the name in --peer-cert-allowed-cn or --peer-cert-allowed-hostname")]
+struct NameNotAllowed;
+
+fn first_of(chain: &[CertificateDer<'_>]) -> Result<Issued, rustls::Error> {
+    let own = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    Ok(Issued::parse(own).ok_or(CertificateError::BadEncoding)?)
+}
+
+/// The error for a call to the member `id` that was answered by the holder of another certificate.
+fn other_subject(id: NodeId, found: Option<Subject>) -> rustls::Error {
+    let expected = ServerName::try_from(Subject::Node(id).name()).expect("a subject's name is a DNS name");
+    let presented = found.iter().map(|subject| format!("{:?}", subject.name())).collect();
+    CertificateError::NotValidForNameContext { expected, presented }.into()
 }
 
 /// Finds the first entry of `subjects` that matches the certificate, and returns the matching name.

@@ -32,6 +32,8 @@ pub struct LinkSetup<P: Wire> {
     pub me: NodeId,
     /// The cluster's id, as in the nodes' data directories.
     pub cluster_id: u64,
+    /// The id of a cluster that this cluster has replaced. Its members are told that they were removed.
+    pub replaced_cluster: Option<u64>,
     /// The addresses of members (host and port) according to this replica's own configuration. See
     /// [`AddressBook`].
     pub hints: BTreeMap<NodeId, String>,
@@ -78,7 +80,13 @@ impl<P: Wire> Links<P> {
         context.events = Some(Arc::clone(&events));
         let clients = Arc::new(ClientStreams::new(setup.clients, &context, checker.clone(), inbox.clone()));
         let peers = Peers::new(context, checker, inbox);
-        let shared = Arc::new(SharedLinks { identity, peers, clients, handshake });
+        let shared = Arc::new(SharedLinks {
+            identity,
+            replaced_cluster: setup.replaced_cluster,
+            peers,
+            clients,
+            handshake,
+        });
         let server = PeerServer::new(Arc::clone(&shared));
         let acceptor = Acceptor::new(credentials.server());
         Self {

@@ -64,13 +64,14 @@ impl<M: StateMachine> Handle<M> {
         }
     }
 
-    /// Returns `true` if the cluster's configuration already has `address` for this node. Otherwise, tries once to
-    /// change the address, and returns `false`.
+    /// Returns `true` if the cluster's configuration needs no change. Otherwise, tries once to change this node's
+    /// address to `address`, and returns `false`.
     async fn try_to_publish(&self, address: &str) -> bool {
         let configuration = self.configuration();
         // A node that has not joined yet is not among the members.
         let Some(member) = configuration.get(self.id()) else { return false };
-        if member.address == address {
+        // Fixed flags may be older than the last change of the address.
+        if member.address == address || (self.has_fixed_flags() && configuration.ids().count() > 1) {
             return true;
         }
         let votes = member.goal == Goal::Voter;

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use consensusctl_telemetry::{Limit, Usage};
 use tonic::Code;
 
 use crate::api::version::VERSION;
@@ -19,10 +20,28 @@ use crate::service::SharedService;
 pub(super) async fn metrics_of(service: &SharedService, headers: &HeaderMap) -> Response {
     let mut metrics = Metrics::for_request(headers);
     add_port(&mut metrics, service.upstream.has_leader().await, &service.activity);
+    add_limits(
+        &mut metrics,
+        service.queues.usage().chain(service.upstream.leases().map(|usage| (Limit::Leases, usage))),
+    );
     match service.upstream.add_metrics(&mut metrics).await {
         Ok(()) => metrics.into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     }
+}
+
+/// Adds two gauges for each limit.
+fn add_limits(metrics: &mut Metrics, limits: impl Iterator<Item = (Limit, Usage)>) {
+    let (used, capacities): (Vec<_>, Vec<_>) = limits
+        .map(|(limit, usage)| ((limit.row().name, usage.used), (limit.row().name, usage.capacity)))
+        .unzip();
+    metrics.gauges("consensusctl_limit_used", "How much of a limit is in use", "limit", &used);
+    metrics.gauges(
+        "consensusctl_limit_capacity",
+        "The amount at which a limit is reached",
+        "limit",
+        &capacities,
+    );
 }
 
 /// Adds the metrics that nodes and gateways have in common.

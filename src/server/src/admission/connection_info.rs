@@ -1,6 +1,6 @@
 //! [`ConnectionInfo`]: who is at the other end of a connection, and the accounts that its calls are charged to.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use consensusctl_core::transport::Subject;
 use consensusctl_net::tls::PeerIdentity;
@@ -16,9 +16,6 @@ pub(crate) struct ConnectionInfo {
     pub(crate) memory: ConnectionMemory,
     pub(crate) flow: Flow,
     pub(crate) throttle: Arc<Throttle>,
-    /// A handle for suspending the idle timeout. The connection does not count as idle while someone holds an `Arc`
-    /// upgraded from this pointer.
-    pub(crate) kept_open: Weak<()>,
 }
 
 impl ConnectionInfo {
@@ -26,12 +23,5 @@ impl ConnectionInfo {
     /// calls do not queue. Members are treated like any other client.
     pub(crate) fn client_flow(&self) -> Option<Flow> {
         (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
-    }
-
-    /// Returns a guard that keeps the connection open, even while it is idle, until the guard is dropped.
-    ///
-    /// Returns `None` if the connection is already closed.
-    pub(crate) fn keep_open(&self) -> Option<Arc<()>> {
-        self.kept_open.upgrade()
     }
 }

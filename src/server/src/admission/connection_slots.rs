@@ -5,8 +5,8 @@
 //! its log and its links: without one, it cannot begin the next log segment. So ports use only a share of the process's
 //! descriptors. When all slots are in use, a new connection is still accepted, and another connection is closed
 //! instead. The address with the most connections loses the connection that has been idle the longest. This way clients
-//! lose connections that they open and do not use, while members, which have proved who they are, keep a few. In
-//! addition, a connection that is not yet HTTP/2 must send something every few seconds.
+//! lose connections that they open and do not use, while members, which have proved who they are, keep a few. An
+//! idle connection is closed for no other reason.
 //!
 //! Connections also share a limit on the memory for their calls. When little is left, connections that hold much are
 //! read slowly, and large results of reads [wait for room](ConnectionMemory::reserve). When the limit is exceeded, the
@@ -20,11 +20,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use consensusctl_net::log_throttle::RepeatedWarning;
+use consensusctl_kv::MAX_RESULT_BYTES;
+use consensusctl_telemetry::{Limit, Usage};
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+use super::budget::{default_call_memory, log_reached, max_connections, memory_budget};
 use super::members::MemberAccount;
 use super::result_queue::{ConnectionResults, POLL, ResultQueue, Room};
 use super::throttle::{CpuBudget, Throttle};
@@ -36,16 +38,9 @@ use crate::api::flow::{Flow, Principal};
 /// At most half of the process's descriptor limit is reserved.
 const RESERVED_DESCRIPTORS: u64 = 256;
 
-/// The upper limit for the number of connections, which is more than any process needs.
-const MAX_CONNECTIONS: u64 = 65_536;
-
-/// How much memory calls and their messages may take by default, in bytes: enough for 256 of the largest requests.
-pub const DEFAULT_CALL_MEMORY: u64 = 512 << 20;
-
-/// The lowest sensible limit for the memory of calls, in bytes: room for two of the largest replies of the store.
-pub const MIN_CALL_MEMORY: u64 = 128 << 20;
-
 /// Sets how much memory calls and their messages may take, on all ports of this process together, in bytes.
+///
+/// The default follows from the [budget](crate::memory_budget). Call this before the ports are served.
 pub fn limit_call_memory(bytes: u64) {
     ConnectionSlots::of_this_process()
         .0
@@ -89,10 +84,6 @@ struct OpenConnections {
     slots: BTreeMap<u64, Arc<SlotState>>,
     /// The connection that has been told to close, and has not closed yet.
     closing: Option<u64>,
-    /// The warning that connections are closed to make room for new connections.
-    warning: RepeatedWarning,
-    /// Rate-limits the warning that is logged when connections are closed for using too much memory.
-    memory_warning: RepeatedWarning,
 }
 
 #[derive(Default)]
@@ -134,13 +125,13 @@ pub(crate) struct ConnectionSlot {
 impl ConnectionSlots {
     /// Returns the process-wide pool of connection slots.
     ///
-    /// The capacity is the process's limit on file descriptors, minus a reserve. All ports share one pool because that
+    /// The capacity is the process's limit on file descriptors, minus a reserve, if the memory suffices. All ports share one pool because that
     /// limit applies to them together.
     pub(crate) fn of_this_process() -> Self {
         static SLOTS: LazyLock<ConnectionSlots> = LazyLock::new(|| {
             // If the system does not report a limit, assume the usual one.
             let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
-            ConnectionSlots::new(capacity_of(limit))
+            ConnectionSlots::new(capacity_of(limit, memory_budget()))
         });
         SLOTS.clone()
     }
@@ -154,7 +145,7 @@ impl ConnectionSlots {
             freed: Notify::new(),
             held: AtomicUsize::new(0),
             results: OnceLock::new(),
-            limit: AtomicUsize::new(DEFAULT_CALL_MEMORY as usize),
+            limit: AtomicUsize::new(default_call_memory(memory_budget())),
             budget: Arc::new(CpuBudget::new()),
         }))
     }
@@ -166,6 +157,14 @@ impl ConnectionSlots {
     /// How much memory all connections together may hold, in bytes.
     pub(crate) fn limit(&self) -> usize {
         self.0.limit.load(Ordering::Relaxed)
+    }
+
+    /// How many of the slots, and how much of the memory, are in use.
+    pub(super) fn usage(&self) -> [(Limit, Usage); 2] {
+        let connections = Usage { used: self.lock().slots.len() as u64, capacity: self.0.capacity as u64 };
+        let memory =
+            Usage { used: self.0.held.load(Ordering::Relaxed) as u64, capacity: self.limit() as u64 };
+        [(Limit::Connections, connections), (Limit::CallMemory, memory)]
     }
 
     fn now(&self) -> u64 {
@@ -224,25 +223,14 @@ impl OpenConnections {
 
     fn evict_largest(&mut self, limit: usize) {
         let held = |slot: &SlotState| slot.held.load(Ordering::Relaxed);
-        if self.evict(held, |slot| Reverse(held(slot)))
-            && let Some(evicted) = self.memory_warning.record(Instant::now())
-        {
-            tracing::warn!(
-                "requests and unread responses take more than {} MiB: closed {evicted} connections that had \
-                 the most",
-                limit >> 20
-            );
+        if self.evict(held, |slot| Reverse(held(slot))) {
+            log_reached(Limit::CallMemory, limit as u64);
         }
     }
 
     fn evict_longest_idle(&mut self, capacity: usize) {
-        if self.evict(|slot| (!slot.is_kept.load(Ordering::Acquire)).into(), SlotState::last_active)
-            && let Some(evicted) = self.warning.record(Instant::now())
-        {
-            tracing::warn!(
-                "all {capacity} connection slots are in use: closed {evicted} that had been idle the longest (raise the \
-                 limit of open files with `ulimit -n`, or find out which clients open so many connections)"
-            );
+        if self.evict(|slot| (!slot.is_kept.load(Ordering::Acquire)).into(), SlotState::last_active) {
+            log_reached(Limit::Connections, capacity as u64);
         }
     }
 }
@@ -341,6 +329,23 @@ impl ConnectionMemory {
         self.state.account.get().map(|_| self.hold(bytes))
     }
 
+    /// The size in bytes above which a result must be sent in pages, because the result would never find room.
+    pub(crate) fn max_result_bytes(&self) -> usize {
+        (self.slots.limit() / 2).min(MAX_RESULT_BYTES)
+    }
+
+    /// Waits until a result may be sent in pages. Only a process with little memory makes such results take turns, because a
+    /// few pages of each would fill that memory.
+    pub(crate) async fn reserve_for_pages(&self) -> Option<Room> {
+        let bytes = self.max_result_bytes();
+        if bytes == MAX_RESULT_BYTES {
+            return None;
+        }
+        // The pages count by themselves.
+        let (room, _held) = self.reserve(bytes).await;
+        Some(room)
+    }
+
     /// Waits until `bytes` of memory are available for a large read result, and reserves them.
     ///
     /// Returns the permit from the result queue, and a guard that counts the memory. If the memory is still in use
@@ -355,7 +360,7 @@ impl ConnectionMemory {
         let deadline = Instant::now() + MEMORY_TIMEOUT;
         while slots.0.held.load(Ordering::Relaxed) + bytes > most {
             if Instant::now() >= deadline {
-                slots.lock().evict_largest(most);
+                slots.lock().evict_largest(slots.limit());
             }
             sleep(POLL).await;
         }
@@ -417,11 +422,12 @@ impl Drop for HeldMemory {
     }
 }
 
-/// Returns how many connections a process may serve if it may open `limit` file descriptors.
+/// Returns how many connections a process may serve if it may open `limit` file descriptors, and has a memory `budget`.
 ///
 /// [`RESERVED_DESCRIPTORS`] descriptors are set aside for other uses, or half of `limit` if that is less.
-fn capacity_of(limit: u64) -> usize {
-    limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2).clamp(1, MAX_CONNECTIONS) as usize
+fn capacity_of(limit: u64, budget: u64) -> usize {
+    let descriptors = limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2);
+    descriptors.min(max_connections(budget)).max(1) as usize
 }
 
 #[cfg(test)]
@@ -455,7 +461,7 @@ mod tests {
         let honest = connect(1).await;
         let greedy = futures_util::future::join_all((0..20).map(|_| connect(2))).await;
         assert_eq!(greedy.iter().filter(|slot| is_open(slot)).count(), 8);
-        let too_much = DEFAULT_CALL_MEMORY as usize + 1;
+        let too_much = slots.limit() + 1;
         let _of_member = greedy[19].memory().hold(too_much);
         assert_eq!([&greedy[19], &client, &honest].map(is_open), [false, true, true]);
         let _of_client = client.memory().hold(too_much);
@@ -464,8 +470,8 @@ mod tests {
 
     #[test]
     fn some_descriptors_are_left_for_logs_and_links() {
-        assert_eq!([1, 128, 512, 1024].map(capacity_of), [1, 64, 256, 768]);
-        assert_eq!(capacity_of(u64::MAX), 65_536);
+        assert_eq!([1, 128, 512, 1024].map(|limit| capacity_of(limit, 8 << 30)), [1, 64, 256, 768]);
+        assert_eq!(capacity_of(u64::MAX, 8 << 30), 65_536);
     }
 
     #[tokio::test]
@@ -478,12 +484,12 @@ mod tests {
         one.keep();
         let mut held = [&third, &one, &two, &other].map(|slot| slot.memory().hold(0));
         for (held, sixteenths) in held.iter_mut().zip([5, 0, 3, 5]) {
-            held.set(DEFAULT_CALL_MEMORY as usize / 16 * sixteenths);
+            held.set(slots.limit() / 16 * sixteenths);
         }
         let slowed = [&one, &two, &other].map(ConnectionSlot::holds_scarce_memory);
         assert_eq!(slowed, [false, false, true], "only the last has more than an equal share");
         assert_eq!(slots.lock().closing, None, "there is enough memory");
-        held[1].set(DEFAULT_CALL_MEMORY as usize / 16 * 3 + 1);
+        held[1].set(slots.limit() / 16 * 3 + 1);
         assert_eq!(
             slots.lock().closing,
             Some(one.number),
@@ -497,7 +503,7 @@ mod tests {
     async fn a_large_result_waits_for_the_memory_of_other_calls_but_not_forever() {
         let slots = ConnectionSlots::new(2);
         let [greedy, reader] = [slots.take(CALLER).await, slots.take(CALLER).await];
-        let held = greedy.memory().hold(DEFAULT_CALL_MEMORY as usize - 1);
+        let held = greedy.memory().hold(slots.limit() - 1);
         let began = Instant::now();
         let closing = async {
             greedy.evicted().await;

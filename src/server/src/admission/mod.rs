@@ -3,11 +3,12 @@
 //! [`Queues`](queues::Queues) holds every queue in which the calls of a server wait, and the limits on its streams.
 //! The exception is [`PastReads`](past_reads::PastReads), which each source of changes holds.
 //! [`ConnectionSlots`](connection_slots::ConnectionSlots) holds what all servers of a process share: connections,
-//! memory and processor time. This layer knows who asks and for how much, but not what a call does.
+//! memory and processor time. The [`budget`] decides how large the limits are. This layer knows who asks and for how much, but not what a call does.
 //!
 //! A connection charges its member's account, and an account closes connections, so [`connection_slots`] and
 //! [`members`] import each other.
 
+pub(crate) mod budget;
 pub(crate) mod connection_info;
 pub(crate) mod connection_slots;
 pub(crate) mod cpu_offload;

@@ -1,5 +1,8 @@
 //! [`Queues`]: all queues in which the calls of a server wait, with their limits.
 
+use consensusctl_telemetry::{Limit, Usage};
+
+use super::budget::memory_usage;
 use super::connection_slots::ConnectionSlots;
 use super::fair_queue::{FairQueue, Permit};
 use super::forwarded::ForwardedCalls;
@@ -99,8 +102,14 @@ impl Queues {
             forwarded: ForwardedCalls::new(),
             key_turns: KeyTurns::default(),
             logins: LoginThrottle::new(),
-            streams: StreamLimits::new(),
+            streams: StreamLimits::new(call_memory),
         }
+    }
+
+    /// How much of each limit of this server and of its process is in use.
+    pub(crate) fn usage(&self) -> impl Iterator<Item = (Limit, Usage)> + use<> {
+        let process = ConnectionSlots::of_this_process().usage();
+        [(Limit::Memory, memory_usage())].into_iter().chain(process).chain(self.streams.usage())
     }
 
     /// Waits until a request of `bytes` bytes may be passed on to the store. Cancel safe.

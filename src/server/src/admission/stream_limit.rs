@@ -10,12 +10,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 
+use consensusctl_telemetry::{Limit, Usage};
 use futures_util::stream::{BoxStream, Stream, StreamExt as _, poll_fn};
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use super::budget::log_reached;
 use crate::api::flow::{Flow, Principal};
 
 /// A limit on a resource that the streams of a server share, such as stream slots or memory, measured in units. Cheap
@@ -29,6 +31,9 @@ pub(crate) struct StreamLimit(Arc<Mutex<Holdings>>);
 #[derive(Debug, Default)]
 struct Holdings {
     free: usize,
+    capacity: usize,
+    /// The row of this limit, for the log.
+    limit: Option<Limit>,
     principals: BTreeMap<Principal, usize>,
     flows: BTreeMap<Flow, usize>,
     streams: BTreeMap<(Flow, u64), (usize, Arc<Notify>)>,
@@ -53,8 +58,15 @@ pub(crate) struct Share {
 }
 
 impl StreamLimit {
-    pub(super) fn new(units: usize) -> Self {
-        Self(Arc::new(Mutex::new(Holdings { free: units, ..Holdings::default() })))
+    pub(super) fn new(limit: Limit, units: usize) -> Self {
+        let holdings = Holdings { free: units, capacity: units, limit: Some(limit), ..Holdings::default() };
+        Self(Arc::new(Mutex::new(holdings)))
+    }
+
+    /// How many of the units are taken.
+    pub(super) fn usage(&self) -> Usage {
+        let holdings = self.lock();
+        Usage { used: (holdings.capacity - holdings.free) as u64, capacity: holdings.capacity as u64 }
     }
 
     /// Reserves `units` of the limit's capacity for the stream `holder`. `units` must not be zero.
@@ -64,6 +76,9 @@ impl StreamLimit {
     pub(crate) fn take(&self, holder: &StreamHolder, units: usize) -> Option<Share> {
         let mut holdings = self.lock();
         let (flow, _) = &holder.key;
+        if let Some(limit) = holdings.limit.filter(|_| holdings.free < units) {
+            log_reached(limit, holdings.capacity as u64);
+        }
         while holdings.free < units {
             let (key, evicted) = holdings.victim(flow, units)?;
             holdings.release(&key, usize::MAX);
@@ -193,7 +208,7 @@ mod tests {
     ///
     /// Returns how many streams each flow keeps, since later flows may evict the streams of earlier ones.
     fn shares_of<const N: usize>(flows: [Flow; N]) -> [usize; N] {
-        let limit = StreamLimit::new(12);
+        let limit = StreamLimit::new(Limit::WatchStreams, 12);
         let open = |flow: &Flow| {
             let holder = StreamHolder::new(flow.clone());
             Some((limit.take(&holder, 1)?, holder))
@@ -217,7 +232,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_evicted_stream_is_dropped_although_nobody_reads_it() {
-        let limit = StreamLimit::new(10);
+        let limit = StreamLimit::new(Limit::WatchStreams, 10);
         let holder = StreamHolder::new(flow(1, 1));
         let share = limit.take(&holder, 10);
         let (mut sender, receiver) = oneshot::channel::<()>();

@@ -3,39 +3,20 @@
 use std::collections::BTreeMap;
 
 use consensusctl_client::proto::pb::DESCRIPTORS;
+use consensusctl_telemetry::{Limit, Usage};
 use prost_reflect::DescriptorPool;
 use tonic::Status;
 
+use super::budget::{max_other_streams, max_streams};
 use super::stream_limit::{Share, StreamHolder, StreamLimit};
 use crate::api::errors::too_many_streams;
 use crate::api::is_for_peers;
 
-/// The maximum number of watch streams on a server.
-///
-/// Each stream can hold one unsent response in memory if its client stops reading. With this limit, those responses
-/// normally take up to 512 MiB in total, at 128 KiB each. That total is not a hard bound, because the changes of a
-/// single revision can exceed 128 KiB.
-const MAX_WATCH_STREAMS: usize = 4096;
-
-/// The maximum number of streams of keep-alives on a server.
-const MAX_KEEP_ALIVE_STREAMS: usize = 16_384;
-
-/// The maximum number of streams of etcd's `Election.Observe` on a server.
-const MAX_OBSERVER_STREAMS: usize = 4096;
-
-/// The maximum number of streams of one method on a server. Addresses share the limit fairly.
-const MAX_METHOD_STREAMS: usize = 4096;
-
 /// How many snapshots a server sends at the same time. Each snapshot keeps an old state in memory.
 const MAX_SNAPSHOTS: usize = 4;
 
-/// How much memory the keys of all watches of a server may take, in units of [`WATCH_UNIT_BYTES`]: 256 MiB.
-const MAX_WATCH_UNITS: usize = 512 * 1024;
-
-/// The size of the units in which the memory of watches is counted, in bytes.
-///
-/// A watch is charged one unit, plus the length of its `key` and `range_end` in units, rounded down.
-pub(crate) const WATCH_UNIT_BYTES: usize = 512;
+/// The memory that a watch takes apart from its `key` and `range_end`, in bytes.
+pub(crate) const WATCH_BYTES: usize = 512;
 
 /// The streaming methods whose limit is shared out by user instead of by address. Their handlers apply the limit
 /// themselves, after they have authenticated the caller.
@@ -47,7 +28,7 @@ const LIMITED_BY_USER: [&str; 3] =
 /// The streams that carry consensus messages are limited separately, by the transport.
 pub(crate) struct StreamLimits {
     pub(crate) watches: StreamSlots,
-    /// The memory for the keys of all watches, in units of [`WATCH_UNIT_BYTES`].
+    /// The memory for the keys of all watches, in bytes.
     pub(crate) watch_memory: StreamLimit,
     pub(crate) keep_alives: StreamSlots,
     pub(crate) observers: StreamSlots,
@@ -58,15 +39,32 @@ pub(crate) struct StreamLimits {
 }
 
 impl StreamLimits {
-    pub(super) fn new() -> Self {
+    /// Creates the limits of a server whose calls may take `call_memory` bytes.
+    ///
+    /// The streams and their unsent responses count towards that memory, so slow clients cannot make them exceed it.
+    pub(super) fn new(call_memory: usize) -> Self {
+        let streams = max_streams(call_memory);
         Self {
-            watches: StreamSlots::new("watch", MAX_WATCH_STREAMS),
-            watch_memory: StreamLimit::new(MAX_WATCH_UNITS),
-            keep_alives: StreamSlots::new("keep-alive", MAX_KEEP_ALIVE_STREAMS),
-            observers: StreamSlots::new("observer", MAX_OBSERVER_STREAMS),
-            snapshots: StreamSlots::new("snapshot", MAX_SNAPSHOTS),
-            by_method: slots_by_method(),
+            watches: StreamSlots::new(Limit::WatchStreams, "watch", streams),
+            watch_memory: StreamLimit::new(Limit::WatchMemory, call_memory / 2),
+            keep_alives: StreamSlots::new(Limit::KeepAliveStreams, "keep-alive", streams),
+            observers: StreamSlots::new(Limit::ObserverStreams, "observer", streams),
+            snapshots: StreamSlots::new(Limit::Snapshots, "snapshot", MAX_SNAPSHOTS),
+            by_method: slots_by_method(max_other_streams(call_memory)),
         }
+    }
+
+    /// How much of each limit is in use. The busiest of the other methods stands for all of them.
+    pub(super) fn usage(&self) -> [(Limit, Usage); 6] {
+        let others = self.by_method.values().map(|slots| slots.limit.usage());
+        [
+            (Limit::WatchStreams, self.watches.limit.usage()),
+            (Limit::WatchMemory, self.watch_memory.usage()),
+            (Limit::KeepAliveStreams, self.keep_alives.limit.usage()),
+            (Limit::ObserverStreams, self.observers.limit.usage()),
+            (Limit::OtherStreams, others.max_by_key(|usage| usage.used).unwrap_or_default()),
+            (Limit::Snapshots, self.snapshots.limit.usage()),
+        ]
     }
 }
 
@@ -79,8 +77,8 @@ pub(crate) struct StreamSlots {
 }
 
 impl StreamSlots {
-    fn new(kind: &str, capacity: usize) -> Self {
-        Self { kind: kind.to_owned(), capacity, limit: StreamLimit::new(capacity) }
+    fn new(limit: Limit, kind: &str, capacity: usize) -> Self {
+        Self { kind: kind.to_owned(), capacity, limit: StreamLimit::new(limit, capacity) }
     }
 
     /// Reserves a slot for a new stream of `holder`.
@@ -95,7 +93,7 @@ impl StreamSlots {
 ///
 /// The methods are read from the protobuf descriptors, so new methods are covered automatically. Peer methods and those
 /// in `LIMITED_BY_USER` are left out.
-fn slots_by_method() -> BTreeMap<String, StreamSlots> {
+fn slots_by_method(capacity: usize) -> BTreeMap<String, StreamSlots> {
     let mut limits = BTreeMap::new();
     for descriptors in [
         DESCRIPTORS,
@@ -108,7 +106,7 @@ fn slots_by_method() -> BTreeMap<String, StreamSlots> {
             let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
             let is_stream = method.is_client_streaming() || method.is_server_streaming();
             if is_stream && !is_for_peers(&path) && !LIMITED_BY_USER.contains(&path.as_str()) {
-                let slots = StreamSlots::new(&path, MAX_METHOD_STREAMS);
+                let slots = StreamSlots::new(Limit::OtherStreams, &path, capacity);
                 limits.insert(path, slots);
             }
         }

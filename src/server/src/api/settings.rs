@@ -42,7 +42,7 @@ impl ApiSettings {
     /// Checks that all settings are within their ranges. The error names the first setting that is not.
     pub fn check(&self) -> Result<(), String> {
         let ranges = [
-            ("max_request_bytes", self.max_request_bytes as u64, 1024, Self::LARGEST_REQUEST as u64),
+            ("max_request_bytes", self.max_request_bytes as u64, 1, Self::LARGEST_REQUEST as u64),
             ("max_txn_ops", self.max_txn_ops as u64, 1, 1_000_000),
             ("watch_progress_ms", self.watch_progress_ms, 100, 24 * 3_600_000),
             ("token_lifetime_seconds", self.token_lifetime_seconds, 1, 365 * TOKEN_LIFETIME),

@@ -9,7 +9,7 @@ use consensusctl_client::proto::pb::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use consensusctl_coordination::{QueueCall, WaitQueue};
-use consensusctl_kv::RangeResponse;
+use consensusctl_kv::{KvError, RangeRequest, RangeResponse};
 use futures_util::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status};
 use super::wait_queue::{acquire, lease_for, read, run};
 use crate::admission::key_turns::Turn;
 use crate::admission::stream_limit::StreamHolder;
+use crate::api::errors::store_error_of;
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 use crate::service::subscription::Subscription;
@@ -117,7 +118,8 @@ impl Election for ElectionService {
 /// Serves the `Observe` call of etcd's election API: sends a response whenever the election's leader or its value
 /// changes.
 ///
-/// Runs until an error occurs or the caller is gone. Changes in quick succession may be skipped.
+/// Runs until an error occurs or the caller is gone. The leader is read at the revision of each change, so a change is skipped
+/// only if the caller falls behind the latest changes, or behind a compaction.
 async fn observe(
     service: &SharedService,
     caller: &Caller,
@@ -126,8 +128,19 @@ async fn observe(
     responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
     let mut reported = 0;
+    let mut next_change = None;
     loop {
-        let (RangeResponse { kvs, revision, .. }, header) = read(service, caller, queue.first()).await?;
+        let request = RangeRequest { revision: next_change.unwrap_or_default(), ..queue.first() };
+        let (RangeResponse { kvs, revision, .. }, header) = match read(service, caller, request).await {
+            Err(status)
+                if matches!(store_error_of(&status), Some(KvError::Compacted | KvError::FutureRevision)) =>
+            {
+                next_change = None;
+                continue;
+            }
+            answer => answer?,
+        };
+        let revision = next_change.unwrap_or(revision);
         if let Some(kv) = kvs.first().filter(|kv| kv.mod_revision != reported) {
             reported = kv.mod_revision;
             let response = LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.clone().into()) };
@@ -136,7 +149,12 @@ async fn observe(
             }
         }
         let mut wakeup = queue.after_first(kvs.first(), revision);
-        while !wakeup.is_due(&subscription.events()) {
+        loop {
+            let events = subscription.events();
+            next_change = wakeup.first_change(&events);
+            if wakeup.is_due(&events) {
+                break;
+            }
             subscription.changed().await?;
         }
     }

@@ -192,9 +192,7 @@ impl JsonMethod {
         let body = body.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
         let body =
             body.map_err(|error| Status::try_from_error(error.into()).unwrap_or_else(|_| too_large()))?;
-        // From now on, the connection stays open even if nothing is sent for a long time.
         let connection = extensions.get::<ConnectionInfo>().cloned();
-        let kept_open = connection.as_ref().and_then(ConnectionInfo::keep_open);
         let translations = Translations { queue: self.translations.clone(), connection };
         let method = self.descriptor.clone();
         let requests = translations.run(body, move |body| from_json(&method, &body)).await?;
@@ -218,8 +216,6 @@ impl JsonMethod {
             Ok::<_, Status>(rest.message().await?.map(|message| (message, rest)))
         });
         let lines = responses.then(move |message| {
-            // The connection is kept open until the stream ends.
-            let _ = &kept_open;
             let translations = translations.clone();
             let output = output.clone();
             async move {

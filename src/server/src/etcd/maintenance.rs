@@ -224,7 +224,8 @@ impl Cluster for MaintenanceService {
         let access = self.service.access_of(&caller);
         let mut response = self.service.upstream.members(&access, request.local_addr()).await?;
         // A client that uses TLS should use it for the other members, too.
-        if request.extensions().get::<PeerIdentity>().is_some_and(|peer| peer.is_encrypted) {
+        let uses_tls = request.extensions().get::<PeerIdentity>().is_some_and(|peer| peer.is_encrypted);
+        if uses_tls && !self.service.upstream.has_etcd_flags() {
             for url in response.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
                 *url = url.replacen("http://", "https://", 1);
             }

@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{Share, StreamHolder};
-use crate::admission::streams::WATCH_UNIT_BYTES;
+use crate::admission::streams::WATCH_BYTES;
 use crate::api::errors::{stopped, store_error_of};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
@@ -256,12 +256,12 @@ impl WatchSession {
 
     fn create(&mut self, request: WatchRequest) {
         let events = self.subscription.events();
-        let units = 1 + (request.keys.key.len() + request.keys.range_end.len()) / WATCH_UNIT_BYTES;
-        let Some(permit) = self.service.queues.streams.watch_memory.take(&self.holder, units) else {
+        let bytes = WATCH_BYTES + request.keys.key.len() + request.keys.range_end.len();
+        let Some(permit) = self.service.queues.streams.watch_memory.take(&self.holder, bytes) else {
             return self.stream.watches.refuse(WatchError::NoMemory, &events);
         };
         if let Some(id) = self.stream.watches.create(request, &events) {
-            let held = self.caller.hold_if_member(units * WATCH_UNIT_BYTES);
+            let held = self.caller.hold_if_member(bytes);
             self.permits.insert(id, (permit, held, Arc::clone(&self.service.activity.watches)));
         }
     }

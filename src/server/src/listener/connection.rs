@@ -10,17 +10,11 @@ use consensusctl_net::tls::ServerStream;
 use consensusctl_net::transport::{CoalescingWriter, Gate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
-use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
 use super::h2_authority::AuthorityRewriter;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::{ConnectionSlot, HeldMemory};
-
-/// The idle timeout for a connection that is not, or not yet, using HTTP/2.
-///
-/// HTTP/2 connections do not need it, because their pings detect a dead peer.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause between socket reads that slows down a connection with high memory use while the server is short of
 /// memory.
@@ -34,8 +28,8 @@ const HTTP1_BUFFER: usize = 408 << 10;
 /// The connection closes when its shutdown signal is sent or dropped. Each connection runs in a task that outlives the
 /// server, so a node that is killed in-process would otherwise keep communicating.
 ///
-/// The connection also closes when it is evicted to make room for another connection. Until it uses HTTP/2, it has an
-/// idle timeout too, except while a [response](ConnectionInfo::keep_open) is in progress.
+/// The connection also closes when it is evicted to make room for another connection. It has no idle timeout: a
+/// client cannot tell when such a timeout strikes, and would lose a call that it sends at that moment.
 ///
 /// While the node is paused, nothing is read or written, so that clients find it as silent as a process after SIGSTOP.
 pub(crate) struct Connection {
@@ -49,12 +43,6 @@ pub(crate) struct Connection {
     /// The memory charged to this connection for bytes that the HTTP/1 library may have buffered since the last
     /// response.
     buffered: HeldMemory,
-    /// Fires when the connection has been idle for too long; `None` once it is HTTP/2.
-    idle_timer: Option<Pin<Box<Sleep>>>,
-    /// A reference count of the long-running responses on this connection.
-    ///
-    /// Each such response holds a clone. The connection is not closed for being idle while any clone exists.
-    kept_open: Arc<()>,
     rewriter: AuthorityRewriter,
     /// A future that completes when the connection must be closed; `None` once it has completed.
     cut: Option<Wakeup>,
@@ -88,7 +76,6 @@ impl Connection {
                 () = distrusted => {}
             }
         };
-        let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));
         let cut: Option<Wakeup> = Some(Box::pin(cut));
         let stream = CoalescingWriter::new(stream);
         let buffered = slot.memory().hold(0);
@@ -99,8 +86,6 @@ impl Connection {
             slot,
             delay: None,
             buffered,
-            idle_timer,
-            kept_open: Arc::default(),
             rewriter: AuthorityRewriter::default(),
             cut,
             read_since_yield: 0,
@@ -127,10 +112,7 @@ impl Connection {
         self.read_since_yield += bytes;
         self.slot.record_activity();
         let frames = self.rewriter.take_frames();
-        if self.rewriter.is_http2() {
-            self.idle_timer = None;
-        } else if let Some(idle_timer) = &mut self.idle_timer {
-            idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+        if !self.rewriter.is_http2() {
             self.buffered.set((self.buffered.bytes() + bytes).min(HTTP1_BUFFER));
         }
         if self.slot.is_kept() {
@@ -169,24 +151,11 @@ impl Connection {
         Poll::Ready(())
     }
 
-    /// Ready once the connection has been idle for too long.
-    fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let Some(idle_timer) = &mut self.idle_timer else { return Poll::Pending };
-        while idle_timer.as_mut().poll(context).is_ready() {
-            if Arc::strong_count(&self.kept_open) == 1 && !self.gate.is_paused() {
-                return Poll::Ready(());
-            }
-            idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
-        }
-        Poll::Pending
-    }
-
-    /// Restarts the idle timer after a write: a large response may take a long time.
+    /// Accounts for a write. With HTTP/1, a response shows that the library no longer buffers the request.
     fn note_written(&mut self, written: &Poll<io::Result<usize>>) {
         let Poll::Ready(Ok(bytes)) = written else { return };
         self.slot.throttle().on_written(*bytes);
-        if let Some(idle_timer) = &mut self.idle_timer {
-            idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+        if self.buffered.bytes() > 0 {
             self.buffered.set(0);
         }
     }
@@ -206,9 +175,8 @@ impl Connection {
 
     /// Ready with an error once the connection must be closed.
     fn poll_cut(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
-        let is_idle = self.poll_idle(context).is_ready();
         if let Some(cut) = &mut self.cut {
-            if !is_idle && cut.as_mut().poll(context).is_pending() {
+            if cut.as_mut().poll(context).is_pending() {
                 return Poll::Pending;
             }
             self.cut = None;
@@ -287,38 +255,9 @@ impl Connected for Connection {
 
     fn connect_info(&self) -> ConnectionInfo {
         let caller = self.stream.get_ref().connect_info();
-        let kept_open = Arc::downgrade(&self.kept_open);
         let memory = self.slot.memory();
         let flow = self.slot.flow().clone();
         let throttle = Arc::clone(self.slot.throttle());
-        ConnectionInfo { caller, memory, flow, throttle, kept_open }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::AsyncReadExt as _;
-    use tokio::net::{TcpListener, TcpStream};
-    use tokio::time::timeout;
-
-    use super::*;
-    use crate::admission::connection_slots::ConnectionSlots;
-
-    #[tokio::test]
-    async fn an_idle_connection_stays_open_while_a_response_is_in_progress() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (stream, caller) = listener.accept().await.unwrap();
-        let (_stop, stopped) = watch::channel(false);
-        let slot = ConnectionSlots::of_this_process().take(caller.ip()).await;
-        let mut connection = Connection::new(stream.into(), slot, Gate::default(), stopped);
-        let response = connection.connect_info().keep_open();
-        let read = async |connection: &mut Connection, limit| {
-            connection.idle_timer = Some(Box::pin(tokio::time::sleep(Duration::ZERO)));
-            timeout(limit, connection.read_u8()).await
-        };
-        assert!(read(&mut connection, Duration::from_millis(50)).await.is_err(), "still open");
-        drop(response);
-        assert!(read(&mut connection, Duration::from_mins(1)).await.expect("closed").is_err());
+        ConnectionInfo { caller, memory, flow, throttle }
     }
 }

@@ -113,14 +113,22 @@ impl Drop for TransferProgress {
 }
 
 /// Builds a gRPC response that streams one message of `length` bytes in parts. If a part is an error, the response ends
-/// in the middle of the message.
+/// in the middle of the message. `room` is held until the response has been sent.
 pub(crate) fn respond_in_parts(
     length: usize,
     parts: BoxStream<'static, Result<Bytes, Status>>,
+    room: Option<Room>,
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Response {
-    let parts = parts.map(move |part| part.map_or_else(|status| failure(&status), Frame::data));
+    let transfer = room.map(|room| Arc::new(room.begin_sending()));
+    let parts = parts.map(move |part| match part {
+        Ok(part) => {
+            let progress = transfer.clone().map(|transfer| TransferProgress(transfer, part.len()));
+            Frame::data(holding(part, progress))
+        }
+        Err(status) => failure(&status),
+    });
     let first = Frame::data(Bytes::copy_from_slice(&prefix(length)));
     // Nothing is read after the first trailers.
     grpc_response(stream::iter([first]).chain(parts).chain(stream::iter([success()])), call, connection)

@@ -59,7 +59,7 @@ pub(crate) enum Offers {
     Peers,
     /// The port offers all services except those that carry the consensus protocol's messages.
     Clients,
-    /// The metrics and the health checks, to anyone.
+    /// The metrics and the health checks.
     Metrics,
 }
 
@@ -89,8 +89,9 @@ impl PortPolicy {
         }
         let ConnectionInfo { caller, .. } = request.extensions().get()?;
         let why = match (offers, request.uri().path()) {
-            (Offers::Metrics, "/metrics") => return None,
-            (Offers::Metrics, _) => "this port serves only /metrics, /health, /livez, /readyz and /version",
+            (Offers::Metrics, path) if path != "/metrics" => {
+                "this port serves only /metrics, /health, /livez, /readyz and /version"
+            }
             (Offers::Peers, _) if caller.subject().is_none() => {
                 "this port is for peers: connect to the member's client_address"
             }

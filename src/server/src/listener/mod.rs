@@ -10,6 +10,7 @@ mod streams;
 
 use std::convert::Infallible;
 use std::io;
+use std::net::Ipv4Addr;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,12 +21,13 @@ use consensusctl_core::transport::Subject;
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{ClientPolicy, ServerStream};
 use consensusctl_net::transport::{Acceptor, Gate, MAX_MEMBER_CALLS};
+use consensusctl_net::{Listener, Socket};
 use consensusctl_node::CLIENT_THREADS;
 use futures_util::future::{BoxFuture, select_all};
 use middleware::{Offers, PortPolicy};
 use router::PortRouter;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -121,7 +123,7 @@ pub(crate) fn serve_ports(
     let ServerParts { service, routes, replica, tasks, stop } = shared;
     Box::pin(async move {
         let cluster_id = service.upstream.cluster_id();
-        let policy = PortPolicy { cluster_id, clients: ports[0].clients, offers: Offers::All };
+        let policy = PortPolicy { cluster_id, clients: ClientPolicy::Certificate, offers: Offers::All };
         let activity = Arc::clone(&service.activity);
         let health = HealthService { service: Arc::clone(&service), replica };
         let port_router = PortRouter::new(policy, routes, health, service);
@@ -138,7 +140,7 @@ pub(crate) fn serve_ports(
             let mut stop = stop.subscribe();
             let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
             builder(windows).serve_with_incoming_shutdown(
-                port_router.offering(port.offers),
+                port_router.offering(port.offers, port.clients),
                 incoming,
                 stopped,
             )
@@ -209,7 +211,7 @@ struct AcceptQueues {
 
 /// A listening port, with the settings for its connections.
 pub(crate) struct Port {
-    pub(crate) listener: TcpListener,
+    pub(crate) listener: Listener,
     /// Performs TLS handshakes; `None` if connections cannot use TLS.
     pub(crate) acceptor: Option<Acceptor>,
     pub(crate) offers: Offers,
@@ -230,8 +232,11 @@ impl Port {
         while !accepted.clients.is_closed() {
             while opening.try_join_next().is_some() {}
             match self.listener.accept().await {
-                Ok((stream, caller)) => {
-                    let slot = slots.take(caller.ip()).await;
+                Ok(stream) => {
+                    // The caller of a Unix socket is on this machine.
+                    let caller =
+                        stream.addresses().remote_addr.map_or(Ipv4Addr::LOCALHOST.into(), |it| it.ip());
+                    let slot = slots.take(caller).await;
                     let acceptor = self.acceptor.clone();
                     let gate = self.gate.clone();
                     let opened = open(stream, slot, acceptor, self.accounts.clone(), gate, accepted.clone());
@@ -253,7 +258,7 @@ impl Port {
 ///
 /// The connection is closed if it is not ready within `OPENING_TIMEOUT`.
 async fn open(
-    stream: TcpStream,
+    stream: Socket,
     slot: ConnectionSlot,
     acceptor: Option<Acceptor>,
     accounts: MemberAccounts,
@@ -264,9 +269,9 @@ async fn open(
         gate.wait_until_open().await;
         let stream = async {
             // A health check that only connects costs nothing.
-            stream.peek(&mut [0]).await.ok().filter(|bytes| *bytes > 0)?;
+            stream.first_byte().await.ok()??;
             slot.throttle().open().await;
-            let stream = prepare(stream).ok()?;
+            stream.tcp().map_or(Ok(()), prepare).ok()?;
             match acceptor {
                 Some(acceptor) => acceptor.accept(stream).await.ok(),
                 None => Some(stream.into()),
@@ -301,10 +306,9 @@ async fn open(
 ///
 /// `TCP_NODELAY` lets small responses be sent immediately. Keepalive is needed to detect vanished HTTP/1.1 clients,
 /// because only HTTP/2 has pings of its own.
-fn prepare(stream: TcpStream) -> io::Result<TcpStream> {
+fn prepare(stream: &TcpStream) -> io::Result<()> {
     // The caller may have gone by now.
     stream.take_error()?.map_or(Ok(()), Err)?;
     stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL))?;
-    Ok(stream)
+    SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL))
 }

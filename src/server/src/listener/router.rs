@@ -13,7 +13,8 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use consensusctl_client::proto::LARGE_RESULT;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_kv::MAX_RESULT_BYTES;
+use consensusctl_kv::{KvError, MAX_RESULT_BYTES};
+use consensusctl_net::tls::ClientPolicy;
 use futures_util::FutureExt as _;
 use prost::Message;
 use tonic::codegen::Service;
@@ -32,6 +33,7 @@ use crate::admin::reflection::MAX_QUERY_BYTES;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::memory::hold_for_call;
 use crate::admission::result_queue::Room;
+use crate::api::errors::store_error;
 use crate::etcd::json_gateway::with_json;
 use crate::etcd::kv::KvCall;
 use crate::etcd::large_reads::{LargeRead, needs_pages};
@@ -75,10 +77,10 @@ impl PortRouter {
         Self(Arc::new(Services { policy, service, router: all_pages }))
     }
 
-    /// A copy of this router for a port that serves what `offers` says.
-    pub(crate) fn offering(&self, offers: Offers) -> Self {
+    /// A copy of this router for a port that serves what `offers` says, to the callers that `clients` admits.
+    pub(crate) fn offering(&self, offers: Offers, clients: ClientPolicy) -> Self {
         Self(Arc::new(Services {
-            policy: PortPolicy { offers, ..self.0.policy },
+            policy: PortPolicy { offers, clients, ..self.0.policy },
             ..Services::clone(&self.0)
         }))
     }
@@ -144,9 +146,14 @@ impl PortRouter {
             && let Ok(bytes @ LARGE_RESULT..) = answer.as_ref().map(Message::encoded_len)
             && room.as_ref().is_none_or(|room| room.bytes() < bytes)
         {
+            let max_bytes = connection.memory.max_result_bytes();
+            if bytes > max_bytes && max_bytes < MAX_RESULT_BYTES {
+                answer = Err(store_error(KvError::ResultTooLarge));
+                break;
+            }
             // It may grow while it waits. If it outgrows its room, it gets twice as much, so that this ends.
             let ample = room.take().map_or(bytes + bytes / 16, |room| 2 * room.bytes());
-            let mut reserving = Box::pin(connection.memory.reserve(ample.min(MAX_RESULT_BYTES).max(bytes)));
+            let mut reserving = Box::pin(connection.memory.reserve(ample.min(max_bytes).max(bytes)));
             let (reserved, _held) = if let Some(reserved) = (&mut reserving).now_or_never() {
                 reserved
             } else {
@@ -164,12 +171,13 @@ impl PortRouter {
             }
             (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
                 drop(room);
+                let room = Box::pin(connection.memory.reserve_for_pages()).await;
                 let encoded = Box::pin(async {
                     LargeRead::new(range.clone(), service, &caller, &metadata)?.encode().await
                 })
                 .await;
                 encoded.map(|(length, parts)| {
-                    (length, respond_in_parts(length, parts, (held, permit), connection))
+                    (length, respond_in_parts(length, parts, room, (held, permit), connection))
                 })
             }
             (Err(status), _) => Err(status),

@@ -18,8 +18,8 @@ mod problem_log;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use changes::{Publisher, ToHub};
@@ -32,12 +32,14 @@ use consensusctl_kv::{
     Alarm, AlarmKind, ChangeFeed, KvError, Maintenance, Payload, Renewal, Reply, Settings, Store,
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
-use consensusctl_telemetry::{AlarmReport, NodeStatus, Version};
+use consensusctl_telemetry::{AlarmReport, Limit, NodeStatus, Usage, Version};
 use lease_time::LeaseClocks;
 use leases::RemainingTime;
 use maintenance::LogGrowth;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::admission::budget::log_reached;
+use crate::admission::queues::Queues;
 use crate::api::settings::ApiSettings;
 use crate::observe::activity::{Activity, DEFAULT_SLOW_REQUEST};
 use crate::observe::{audit, operation_name};
@@ -53,6 +55,20 @@ pub struct LocalSettings {
     pub api: ApiSettings,
     /// All settings of the node by name, for its status.
     pub reported: BTreeMap<String, String>,
+    /// Set if the node runs with etcd's flags.
+    pub etcd: Option<EtcdMode>,
+}
+
+/// The settings of a node that runs with etcd's flags. Such a node sends snapshots in etcd's format, and checks membership
+/// changes as etcd does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EtcdMode {
+    /// Whether a member can be added only while all voters are connected: `--strict-reconfig-check`.
+    pub needs_all_voters: bool,
+    /// How many learners the cluster may have.
+    pub max_learners: usize,
+    /// Whether whoever reaches one of the node's peer ports counts as a member.
+    pub peer_port_is_open: bool,
 }
 
 /// The version of this program, and of its formats.
@@ -95,6 +111,7 @@ impl Node {
             slow_request: DEFAULT_SLOW_REQUEST,
             api: ApiSettings::default(),
             reported: BTreeMap::new(),
+            etcd: None,
         });
         let shared = Arc::new(Shared {
             store_status,
@@ -103,6 +120,7 @@ impl Node {
             lease_clocks: LeaseClocks::start(),
             settings,
             unusable_files: watch::Sender::default(),
+            queues: watch::Sender::default(),
             activity,
             leads,
             is_stopping: AtomicBool::default(),
@@ -121,7 +139,7 @@ impl Node {
 /// A copy of a few facts about the store, which can be read even while a long command keeps the apply thread busy.
 #[derive(Clone, Debug, Default)]
 struct StoreStatus {
-    leases: usize,
+    leases: Usage,
     compacted: i64,
     alarms: Vec<Alarm>,
     settings: Settings,
@@ -156,6 +174,9 @@ impl Observer<Store> for StoreObserver {
         }
         self.log_growth.add(proposal.command.len());
         audit::executed(index, proposal, reply);
+        if matches!(reply, Err(KvError::TooManyLeases)) {
+            log_reached(Limit::Leases, self.status.borrow().leases.capacity);
+        }
         // Clients with a key send their commands to no port, so the leader counts them.
         if proposal.id.origin >= NodeId::FIRST_CLIENT && self.leads.load(Ordering::Relaxed) {
             self.activity.record(Duration::ZERO, || match Payload::from_bytes(proposal.command.clone()) {
@@ -185,7 +206,7 @@ impl Observer<Store> for StoreObserver {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
             bytes: store.memory(),
-            leases: store.leases().len(),
+            leases: Usage { used: store.leases().len() as u64, capacity: store.max_leases() as u64 },
             quota: store.quota(),
             compacted: store.compacted(),
             alarms: store.alarms().collect(),
@@ -217,6 +238,8 @@ struct Shared {
     lease_clocks: LeaseClocks,
     settings: watch::Sender<LocalSettings>,
     unusable_files: watch::Sender<Option<String>>,
+    /// The queues and limits of the server that serves the node.
+    queues: watch::Sender<Weak<Queues>>,
     activity: Arc<Activity>,
     /// Whether the node was the leader at its last status.
     leads: Arc<AtomicBool>,
@@ -255,9 +278,22 @@ impl Handle {
         self.shared.store_status.borrow().needs_login
     }
 
-    /// The number of leases.
-    pub(crate) fn leases(&self) -> usize {
+    /// The number of leases, and how many there can be.
+    pub(crate) fn leases(&self) -> Usage {
         self.shared.store_status.borrow().leases
+    }
+
+    /// Makes the node's status report how much of the limits in `queues` is in use.
+    pub(crate) fn report_usage_of(&self, queues: &Arc<Queues>) {
+        self.shared.queues.send_replace(Arc::downgrade(queues));
+    }
+
+    /// How much of each limit is in use, by the limit's name.
+    fn usage(&self) -> BTreeMap<String, Usage> {
+        let queues = self.shared.queues.borrow().upgrade();
+        let of_server = queues.into_iter().flat_map(|queues| queues.usage());
+        let all = of_server.chain([(Limit::Leases, self.leases())]);
+        all.map(|(limit, usage)| (limit.row().name.to_owned(), usage)).collect()
     }
 
     /// Publishes the changes of this node's store, which may be behind the leader's.
@@ -303,6 +339,7 @@ impl Handle {
             compacted: store.compacted,
             alarms: store.alarms.into_iter().chain(diverged).map(alarm_report).collect(),
             auth_enabled: store.needs_login,
+            peer_port_is_open: self.etcd_mode().is_some_and(|mode| mode.peer_port_is_open),
             cluster_settings: store
                 .settings
                 .iter()
@@ -322,7 +359,15 @@ impl Handle {
         let Shared { settings, unusable_files, activity, .. } = &*self.shared;
         let settings = settings.borrow().reported.clone();
         let unusable_files = unusable_files.borrow().clone();
-        Ok(NodeStatus { measurements, unusable_files, settings, activity: activity.report(), ..status })
+        let limits = self.usage();
+        Ok(NodeStatus {
+            measurements,
+            limits,
+            unusable_files,
+            settings,
+            activity: activity.report(),
+            ..status
+        })
     }
 
     /// Uses these settings from now on.
@@ -333,6 +378,10 @@ impl Handle {
 
     pub(crate) fn api_settings(&self) -> ApiSettings {
         self.shared.settings.borrow().api
+    }
+
+    pub(crate) fn etcd_mode(&self) -> Option<EtcdMode> {
+        self.shared.settings.borrow().etcd
     }
 
     fn limits(&self) -> StoreLimits {

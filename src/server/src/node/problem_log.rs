@@ -16,14 +16,21 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// [`RELAPSE_WINDOW`], so a problem that comes and goes takes few log lines.
 const CALM_PERIOD: Duration = Duration::from_millis(500);
 const RELAPSE_WINDOW: Duration = Duration::from_mins(1);
+/// How often the node repeats that its peer port is open.
+const REMINDER_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Logs the problems of a node until the node has stopped.
 pub(crate) async fn log_problems(node: Handle) -> Result<(), NodeError> {
     let mut episodes = Episodes::default();
     let mut last = None::<(Time, NodeStatus)>;
+    let mut remind_at = Time::ZERO;
     loop {
         let status = node.full_status(false).await?;
         let now = node.now();
+        if status.peer_port_is_open && remind_at <= now {
+            tracing::warn!(target: HEALTH, node = status.id.0, "{}", NodeStatus::OPEN_PEER_PORT);
+            remind_at = now + REMINDER_INTERVAL;
+        }
         let (gap, before) = last.map(|(then, before)| (now.since(then), before)).unzip();
         if let Some(gap) = gap.filter(|gap| *gap >= SILENCE_TIMEOUT) {
             // All peers seem lost until their heartbeats have been read.

@@ -16,7 +16,7 @@ use consensusctl_client::proto::pb::etcdserverpb::ResponseHeader;
 use consensusctl_client::proto::{Bearer, MAX_NAME_BYTES};
 use consensusctl_client::{User, sign_token, unix_seconds};
 use consensusctl_coordination::Freshness;
-use consensusctl_kv::{Action, AuthOp, AuthResponse, AuthResult, KvError, Op, Response};
+use consensusctl_kv::{Action, AuthOp, AuthResponse, KvError, Op, Response};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -239,12 +239,12 @@ impl Authenticator {
         lifetime: u64,
         flow: Option<&Flow>,
     ) -> Result<(String, ResponseHeader), Status> {
-        let (challenge, header) = match self.challenge(user.name.clone(), flow).await? {
-            (Response::Auth(AuthResponse { revision, result: AuthResult::Challenge(challenge) }), header) => {
-                (challenge, header.at(revision))
-            }
-            (other, _) => return Err(mismatch(&other)),
+        let (response, header) = self.challenge(user.name.clone(), flow).await?;
+        let Response::Auth(AuthResponse { revision, result }) = &response else {
+            return Err(mismatch(&response));
         };
+        let challenge = result.challenge().ok_or_else(|| mismatch(&response))?;
+        let header = header.at(*revision);
         // Earlier versions could set the empty password.
         if user.password.is_empty() {
             return Err(store_error(KvError::AuthFailed));

@@ -114,6 +114,11 @@ pub(crate) trait Upstream: Send + Sync {
     /// Whether this server has found a fault in its files, and so executes nothing more.
     fn is_quarantined(&self) -> bool;
 
+    /// Whether this server runs with etcd's flags, and so knows the exact URLs of the members.
+    fn has_etcd_flags(&self) -> bool {
+        false
+    }
+
     // Requests to the store.
 
     /// Orders and executes a command.
@@ -187,6 +192,11 @@ pub(crate) trait Upstream: Send + Sync {
 
     /// Whether auth is enabled, as far as is known without asking the cluster.
     fn needs_login(&self) -> bool;
+
+    /// The number of leases, and how many there can be; `None` if this server has no store.
+    fn leases(&self) -> Option<consensusctl_telemetry::Usage> {
+        None
+    }
 
     /// Whether a caller with an invalid token can be treated as anonymous right away.
     ///

@@ -1,7 +1,8 @@
-//! A node's state as a stream of bytes, for etcd's `Snapshot`. [`Backup`] reads the stream.
+//! A node's state as a stream of bytes, for etcd's `Snapshot`. The stream is a [`Backup`], or under etcd's flags a
+//! [`SnapshotFile`].
 
 use std::fs::File;
-use std::io::{BufReader, Read as _, Seek as _, Write as _};
+use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write as _};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use consensusctl_client::proto::pb::etcdserverpb::SnapshotResponse;
 use consensusctl_client::{Client, Download};
 use consensusctl_core::{Digest, FaultModel, Sha256};
 use consensusctl_engine::{Backup, BackupOrigin, backup_parts};
-use consensusctl_kv::Store;
+use consensusctl_kv::{Store, StoredPassword};
 use tokio::runtime;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -19,6 +20,7 @@ use tonic::Status;
 use crate::admission::stream_limit::Share;
 use crate::api::errors::{client_error, node_error};
 use crate::api::version::CLUSTER_VERSION;
+use crate::etcd_snapshot::SnapshotFile;
 use crate::node::Handle;
 use crate::registry;
 
@@ -27,7 +29,7 @@ use crate::registry;
 /// The limit is needed because a download keeps an old state of the store in memory until it ends.
 const PIECE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The size of the pieces in which a gateway sends a snapshot, in bytes.
+/// The size of the pieces in which a file is sent, in bytes.
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// How many bytes a downloaded snapshot may have besides its keys and values, for sessions, leases and deletions.
@@ -57,6 +59,9 @@ pub(super) async fn send(
         protocol: node.protocol().to_owned(),
         may_be_behind: wanted.is_none() && node.is_quarantined(),
     };
+    if node.etcd_mode().is_some() && frozen.is_none() {
+        return Ok(respond(permit, move |sink| send_as_etcd(&store, &origin, sink)));
+    }
     Ok(respond(permit, move |sink| {
         let frozen = frozen.unwrap_or_else(|| store.snapshot());
         // The responses say how much will follow, so all pieces are made twice: together, they may not fit in memory.
@@ -69,6 +74,22 @@ pub(super) async fn send(
         }
         sink.send(Bytes::copy_from_slice(&checksum.finalize().0))
     }))
+}
+
+/// Sends a store in etcd's format.
+fn send_as_etcd(store: &Store, origin: &BackupOrigin, sink: &mut SnapshotSink) -> Result<(), Status> {
+    if store.auth().users.values().any(|user| user.password != StoredPassword::None) {
+        tracing::warn!(
+            "only consensusctl can check the passwords in this snapshot: etcd would refuse them all"
+        );
+    }
+    let file = SnapshotFile::new(store, origin);
+    sink.remaining = file.bytes();
+    let mut output = BufWriter::with_capacity(PIECE_BYTES as usize, sink);
+    let written = file.write(&mut output).and_then(|()| output.flush());
+    // Dropping the writer would try to send the rest again.
+    let _ = output.into_parts();
+    written.map_err(|_| too_slow())
 }
 
 /// Downloads a snapshot from the cluster, and streams it to a gateway's caller.
@@ -160,6 +181,17 @@ impl SnapshotSink {
         self.runtime
             .block_on(self.responses.send_timeout(Ok(response), PIECE_TIMEOUT))
             .map_err(|_| too_slow())
+    }
+}
+
+impl io::Write for SnapshotSink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(PIECE_BYTES as usize)];
+        self.send(Bytes::copy_from_slice(piece)).map(|()| piece.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

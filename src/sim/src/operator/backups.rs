@@ -65,7 +65,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let snapshot = state.snapshot();
         let origin =
             BackupOrigin { cluster_id: CLUSTER_ID + 1, protocol: P::NAME.to_owned(), may_be_behind: false };
-        let mut backup = Backup { origin, digest: snapshot.digest(), state, attestation: None };
+        let mut backup =
+            Backup { origin, digest: snapshot.digest(), state, attestation: None, notes: Vec::new() };
         let slot = Committed::new(snapshot.index(), P::FIRST_EPOCH, Vec::new());
         let bootstrap = self.plan.participants.bootstrap();
         self.observed.agreement.slot(bootstrap[0], &slot)?;

@@ -57,7 +57,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             own_marker: node.storage.known(),
             new_data_id: new_id,
             listed: listed.clone(),
-            is_static: false,
+            bootstraps_when_empty: false,
             address: address_of(node.id),
             instance: node.incarnation.into(),
             process_id: node.incarnation,

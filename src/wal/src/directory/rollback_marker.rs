@@ -91,6 +91,11 @@ impl Lineage {
         self.0.iter().any(|(known, _)| *known == incarnation)
     }
 
+    /// Whether the node's very first start with this log is known to be later than `incarnation`.
+    pub fn begins_after(&self, incarnation: u64) -> bool {
+        self.0.len() < Self::MAX_INCARNATIONS && self.0.first().is_some_and(|(first, _)| *first > incarnation)
+    }
+
     /// Whether the log position in `marker` is part of this log's history before the latest start.
     pub fn includes(&self, marker: &RollbackMarker) -> bool {
         let next = self.0.partition_point(|(incarnation, _)| *incarnation <= marker.incarnation);

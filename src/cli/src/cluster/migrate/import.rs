@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_client::{User, hash_password};
-use consensusctl_cluster::{Access, Connector, RevisionBump, refuse_etcd_snapshot};
+use consensusctl_cluster::{Access, Connector, RevisionBump, read_backup};
 use consensusctl_core::text::{counted, joined};
-use consensusctl_engine::BackupOrigin;
-use consensusctl_kv::{AuthOp, KeyValue, KvError, MIN_LEASE_TTL, Op, Store};
+use consensusctl_engine::{Backup, BackupOrigin};
+use consensusctl_kv::{AuthOp, KeyValue, KvError, MIN_LEASE_TTL, Op, RangeRequest, Store};
 use consensusctl_server::registry;
 
 use super::{Contents, Side};
@@ -21,16 +21,17 @@ const EXAMPLES: &str = "\
 Examples:
   consensusctl import --from-etcd 10.0.0.1:2379,10.0.0.2:2379 --name moved
   consensusctl import --from-etcd 10.0.0.1:2379 --cacert ca.crt --user root:secret
+  consensusctl import --from-etcd snapshot.db                       with the history and all passwords
   consensusctl import --from-etcd 10.0.0.1:2379 --out etcd.backup   for a cluster on several hosts
 
---cacert, --cert and --key are for etcd. The new cluster has all keys with their revisions and leases, but not their older \
+--cacert, --cert and --key are for etcd. From a running etcd, the new cluster gets all keys with their revisions and leases, but not their older \
 versions. It has the same users and roles, but only the password of --user. Auth stays enabled if that user has the role root. \
 First stop the programs that write to etcd: later changes will be missing from the new cluster.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ImportArgs {
-    /// The etcd endpoints, as host:port, separated by commas; for a snapshot file, this prints how to serve it
+    /// The etcd endpoints, as host:port, separated by commas; or a file from `etcdctl snapshot save`
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', required = true)]
     from_etcd: Vec<String>,
     /// The private key of --cert, if it is in a file of its own
@@ -50,7 +51,12 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &ImportArgs) -> CliR
     let out = args.out.as_deref().or(context.select.config.is_some().then_some(Path::new("imported.backup")));
     let new = out.map(|out| args.new.refuse().and_then(|()| NewFile::begin(out, context.out))).transpose()?;
     let user = args.user.as_deref().map(log_in_as).transpose()?;
-    args.from_etcd.iter().try_for_each(|source| refuse_etcd_snapshot(source.as_ref()))?;
+    if let [source] = &args.from_etcd[..]
+        && (Path::new(source).is_file() || !source.contains(':'))
+    {
+        let backup = read_backup(source.as_ref(), |input| context.out.reading(input))?;
+        return import_snapshot(context, backup, &args.new, new.zip(out)).await;
+    }
     let access = match (&context.select.cacert, &context.select.cert, &args.key) {
         (_, _, None) => context.select.given_access()?.unwrap_or_default(),
         (Some(ca), Some(cert), Some(key)) => Access::with_pair(ca, Some((cert, key)))?,
@@ -71,12 +77,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &ImportArgs) -> CliR
     if let Some((new, out)) = new.zip(out) {
         write_new(&origin, store.into(), new)?;
         spinner.finish_and_clear();
-        let count = counted(keys.len() as u64, "key", "keys");
-        let text = format!("wrote {count} at revision {revision} to {}", out.display());
-        context
-            .out
-            .result(&serde_json::json!({"file": out, "keys": keys.len(), "revision": revision}), &text)?;
-        context.out.note("copy it to each host of a new cluster, and run there: consensusctl backup restore BACKUP --config FILE");
+        report_file(context, out, keys.len() as u64, *revision)?;
     } else {
         let backup = write_temporary(&origin, store.into())?;
         spinner.finish_and_clear();
@@ -96,6 +97,43 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &ImportArgs) -> CliR
              everything. Import again with --user root, or set up its users and run `consensusctl auth enable`",
 );
     }
+    Ok(())
+}
+
+/// Starts a cluster with the data of a snapshot, or writes that data to the backup `out`.
+async fn import_snapshot(
+    context: &mut CliContext<'_>,
+    snapshot: Backup<Store>,
+    new: &NewClusterArgs,
+    out: Option<(NewFile, &Path)>,
+) -> CliResult {
+    for warning in snapshot.warnings() {
+        context.out.warn(&warning);
+    }
+    let Backup { origin, state, .. } = snapshot;
+    let revision = state.revision();
+    let all = RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let keys = state.range(&all).map_or(0, |all| all.count.unsigned_abs());
+    if let Some((file, out)) = out {
+        write_new(&origin, state, file)?;
+        return report_file(context, out, keys, revision);
+    }
+    let backup = write_temporary(&origin, state)?;
+    new.start(context, (backup.path(), RevisionBump::NONE), &origin.protocol).await?;
+    context.out.note(&format!("imported {} at revision {revision}", counted(keys, "key", "keys")));
+    Ok(())
+}
+
+/// Says that the backup `out` was written, and how to use it.
+fn report_file(context: &mut CliContext<'_>, out: &Path, keys: u64, revision: i64) -> CliResult {
+    let text = format!("wrote {} at revision {revision} to {}", counted(keys, "key", "keys"), out.display());
+    context.out.result(&serde_json::json!({"file": out, "keys": keys, "revision": revision}), &text)?;
+    context.out.note("copy it to each host of a new cluster, and run there: consensusctl backup restore BACKUP --config FILE");
     Ok(())
 }
 

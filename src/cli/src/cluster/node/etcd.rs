@@ -6,12 +6,13 @@ use std::path::Path;
 
 use clap::Args;
 use consensusctl_cluster::{EtcdFlags, EtcdNode};
+use consensusctl_core::DataId;
 use consensusctl_server::ETCD_VERSION;
 
 use super::serve;
 use crate::shell::logging;
 use crate::shell::signals::Signals;
-use crate::{CliContext, CliResult};
+use crate::{CliContext, CliResult, Exit};
 
 const NAME: &str = "etcd";
 
@@ -58,13 +59,24 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &EtcdArgs) -> CliRes
             env!("CARGO_PKG_VERSION")
         ));
     }
-    let EtcdNode { config, start, lock: _lock } = flags.prepare(context.state().ok())?;
-    let log = logging::start(context.log.as_deref(), &config.log)?;
+    let log = logging::start(context.log.as_deref(), &flags.log()?)?;
+    let prepared = flags.prepare(context.state().ok()).await;
     for warning in &flags.warnings {
         tracing::warn!("{warning}");
     }
-    if start.create.is_some() && config.members.len() > 1 {
+    let EtcdNode { config, start, lock: _lock } = prepared?;
+    if start.create == Some(DataId::BOOTSTRAP.0) && config.members.len() > 1 {
         tracing::info!("has no data, and asks its peers: a new cluster begins when all its members run");
     }
-    serve(context, &|| Ok(config.clone()), start, (Signals::of_node()?, &log), std::future::pending()).await
+    let signals = Signals::of_node()?;
+    match serve(context, &|| Ok(config.clone()), start, (signals, &log), std::future::pending()).await {
+        // Scripts look for etcd's words, and services would start the node again after another exit code.
+        Err(error) if error.exit == Exit::Removed => {
+            tracing::warn!(
+                "the member has been permanently removed from the cluster; to add it again, empty --data-dir"
+            );
+            Ok(())
+        }
+        result => result,
+    }
 }

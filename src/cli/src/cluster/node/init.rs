@@ -45,14 +45,16 @@ impl Origin {
         let data_dir = &target.data_dir;
         if let Some(backup) = &self.restore {
             self.bump.warning().inspect(|text| context.out.warn(text));
-            let origin = restore(
+            let warnings = restore(
                 (*files::stored(backup)?).as_ref(),
                 config,
                 std::slice::from_ref(target),
                 self.bump,
                 first_starts,
             )?;
-            origin.warning().inspect(|text| context.out.warn(text));
+            for warning in warnings {
+                context.out.warn(&warning);
+            }
             return Ok(None);
         }
         // Nodes that were added later could otherwise bootstrap the cluster a second time.

@@ -132,6 +132,7 @@ fn for_real_fault(finding: &Finding, status: &ClusterStatus) -> Remedy {
         Finding::LowSpace { .. } | Finding::NoRoomForCopy { .. } => Remedy::FreeSpace,
         Finding::ClockSkew { .. } => Remedy::SynchronizeClock,
         Finding::SettingsDiffer { .. } => Remedy::CorrectSetting,
+        Finding::OpenPeerPort { .. } => Remedy::CertifyPeers,
         Finding::NoCompaction => Remedy::EnableCompaction,
         Finding::AuthOff => Remedy::EnableAuth,
     }
@@ -170,6 +171,7 @@ fn for_problem(problem: ProblemKind, file: Option<&StorageFault>, status: &Clust
         ProblemKind::Corrupt => Remedy::RecoverAndDisarm,
         ProblemKind::CertificateDue | ProblemKind::UnusableFiles => for_outdated_certificates(status),
         ProblemKind::OutdatedFile => Remedy::CorrectSetting,
+        ProblemKind::NearLimit(limit) => Remedy::RaiseLimit(limit.row().remedy),
         ProblemKind::OutdatedAddress => Remedy::MoveMember,
     }
 }

@@ -30,6 +30,11 @@ pub(super) enum Remedy {
     RenewExpiredCertificates,
     ReissueCertificates,
     ReplacePkiFiles,
+    CertifyPeers,
+
+    // Limits.
+    /// The limit's own [advice](consensusctl_telemetry::LimitRow::remedy).
+    RaiseLimit(&'static str),
 
     // A lost quorum.
     Initialize,
@@ -154,6 +159,12 @@ impl Remedy {
             Self::ReplacePkiFiles => Fix::advise(format!(
                 "replace the files in [pki] on the host of node {id}, which reads them by itself"
             )),
+            Self::CertifyPeers => Fix::advise(
+                "unless only members can reach the port: restart each member with --peer-cert-file, --peer-key-file and \
+                 --peer-trusted-ca-file, and then each with https in its peer URLs",
+            ),
+
+            Self::RaiseLimit(advice) => Fix::advise(advice),
 
             Self::Initialize => Fix::advise(
                 "no node has data: stop them and empty their directories; then restore a backup, or \

@@ -8,7 +8,9 @@ use std::fmt;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, joined};
-use consensusctl_telemetry::{DialError, Latency, Problem, ProblemKind, Slowness, StorageFault, TlsProblem};
+use consensusctl_telemetry::{
+    DialError, Latency, NodeStatus, Problem, ProblemKind, Slowness, StorageFault, TlsProblem,
+};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 
@@ -75,6 +77,8 @@ pub enum Finding {
     ClockSkew { node: NodeId, offset_ms: i64, peers: Vec<NodeId> },
     /// The nodes' files have different `values` for a setting. The most frequent value is the last.
     SettingsDiffer { name: String, values: Vec<(Option<String>, Vec<NodeId>)> },
+    /// A node takes whoever reaches its peer port for a member.
+    OpenPeerPort { node: NodeId },
     /// The history was never compacted, and automatic compaction is off.
     NoCompaction,
     /// Clients need no login.
@@ -181,6 +185,8 @@ pub enum FindingKind {
     Suspected,
     SaturatedLink,
     UnstableLeader,
+    LimitNear,
+    OpenPeerPort,
     MissedRevocation,
     Certificate,
     QuotaNear,
@@ -206,7 +212,7 @@ impl FindingKind {
 
     /// Whether a warning of this kind can explain slow or failed calls in a cluster that has no fault.
     pub fn shows_strain(self) -> bool {
-        matches!(self, Self::SaturatedLink | Self::UnstableLeader)
+        matches!(self, Self::SaturatedLink | Self::UnstableLeader | Self::LimitNear)
     }
 
     /// Returns whether a finding of this kind prevents the affected nodes from counting towards a quorum.
@@ -247,6 +253,7 @@ impl Finding {
             Self::LowSpace { .. } | Self::NoRoomForCopy { .. } => FindingKind::LowSpace,
             Self::ClockSkew { .. } => FindingKind::ClockSkew,
             Self::SettingsDiffer { .. } => FindingKind::SettingsDiffer,
+            Self::OpenPeerPort { .. } => FindingKind::OpenPeerPort,
             Self::NoCompaction => FindingKind::NoCompaction,
             Self::AuthOff => FindingKind::AuthOff,
         }
@@ -272,6 +279,7 @@ impl Finding {
             Self::Absent { node, .. }
             | Self::UnusableMarker { node, .. }
             | Self::ForeignData { node }
+            | Self::OpenPeerPort { node }
             | Self::Byzantine { node, .. }
             | Self::Suspected { node, .. }
             | Self::Isolated { node, .. }
@@ -340,6 +348,7 @@ impl LinkSymptom {
 
 fn kind_of_problem(problem: ProblemKind) -> FindingKind {
     match problem {
+        ProblemKind::NearLimit(_) => FindingKind::LimitNear,
         ProblemKind::PeerLost(_) => FindingKind::LinkCut,
         ProblemKind::SlowLink(_) => FindingKind::SlowLink,
         ProblemKind::LossyLink(_) => FindingKind::LossyLink,
@@ -451,6 +460,7 @@ impl fmt::Display for Finding {
                 });
                 write!(f, "{name} is {}", joined(values))
             }
+            Self::OpenPeerPort { node } => write!(f, "node {node}: {}", NodeStatus::OPEN_PEER_PORT),
             Self::NoCompaction => {
                 f.write_str("the history is never compacted, so the store will reach its quota")
             }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{NodeId, Suspicion};
-use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, TlsProblem};
+use consensusctl_telemetry::{Limit, NodeStatus, Problem, ProblemKind, TlsProblem};
 
 use super::finding::{Absence, Finding, FindingKind};
 use super::no_answer::Silence;
@@ -89,7 +89,7 @@ fn of_problem(problem: Problem, report: &NodeStatus) -> Option<Finding> {
         | ProblemKind::SlowLink(_)
         | ProblemKind::LossyLink(_)
         | ProblemKind::ClockSkew(_) => return None,
-        ProblemKind::QuotaReached | ProblemKind::DataDiffers => None,
+        ProblemKind::QuotaReached | ProblemKind::DataDiffers | ProblemKind::NearLimit(Limit::Leases) => None,
         _ => Some(report.id),
     };
     let file = match problem.kind {
@@ -109,6 +109,9 @@ fn of_report(report: &NodeStatus) -> Vec<Finding> {
         && let Some(address) = report.advertised.client_address.clone()
     {
         findings.push(Finding::ClientPortClosed { node, address });
+    }
+    if report.peer_port_is_open {
+        findings.push(Finding::OpenPeerPort { node });
     }
     let used_bytes = report.store_bytes;
     let disk = report.measurements.disk;

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -12,6 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
+use crate::Socket;
 use crate::log_throttle::RepeatedWarning;
 use crate::tls::{self, HANDSHAKE_TIMEOUT, Roles, ServerStream, ServerTls};
 use crate::transport::endpoint::{
@@ -40,15 +41,15 @@ impl Acceptor {
     }
 
     /// Waits for the first byte, and performs the TLS handshake if the caller starts one.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<ServerStream> {
-        let from = stream.peer_addr()?.ip();
+    pub async fn accept(&self, stream: Socket) -> io::Result<ServerStream> {
+        let from = stream.addresses().remote_addr.map(|address| tracing::field::display(address.ip()));
         let accepted = tls::accept(stream, &self.tls, self.roles).await;
         // Anyone can cause this, and the caller learns the reason, so it is not part of the replica's status. A caller
         // that is cut off in the middle has no problem with TLS.
         if let Some(problem) = accepted.as_ref().err().and_then(|error| tls::problem(error)) {
             let mut warning = self.warning.lock().unwrap_or_else(PoisonError::into_inner);
             if warning.record(Instant::now()).is_some() {
-                tracing::warn!(target: crate::transport::LOG, %from, reason = problem.to_string(), "a TLS handshake failed");
+                tracing::warn!(target: crate::transport::LOG, from, reason = problem.to_string(), "a TLS handshake failed");
             }
         }
         accepted
@@ -77,7 +78,7 @@ pub async fn serve_peers(listener: TcpListener, acceptor: Acceptor, routes: Rout
         let accepted = accepted.clone();
         handshakes.spawn(async move {
             if stream.set_nodelay(true).is_ok()
-                && let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await
+                && let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream.into())).await
             {
                 let _ = accepted.send(stream).await;
             }

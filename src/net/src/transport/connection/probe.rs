@@ -9,6 +9,7 @@ use std::time::Duration;
 use consensusctl_coordination::HandshakeError;
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Introduction, Wire};
+use consensusctl_telemetry::Advertised;
 use futures_util::{Stream, StreamExt as _};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -31,8 +32,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a peer's answer to a probe (a repeated handshake).
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The size limit for handshake messages in bytes, which leaves room for fields of later versions.
-const MAX_BYTES: usize = 1024;
+/// The size limit for handshake messages and heartbeats in bytes, which leaves room for fields of later versions.
+const MAX_BYTES: usize = Advertised::MAX_BYTES + 1024;
 
 /// Sends handshakes and heartbeats on a connection that this replica has opened to a peer. If this replica refuses the
 /// peer, the error code is `Unauthenticated`.

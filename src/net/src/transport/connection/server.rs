@@ -27,6 +27,8 @@ use crate::transport::streams::peers::Peers;
 /// State shared by all tasks of a replica's links.
 pub(crate) struct SharedLinks<P: Wire> {
     pub(crate) identity: Identity,
+    /// See [`LinkSetup::replaced_cluster`](crate::transport::LinkSetup::replaced_cluster).
+    pub(crate) replaced_cluster: Option<u64>,
     pub(crate) peers: Peers<P>,
     pub(crate) clients: Arc<ClientStreams<P>>,
     pub(crate) handshake: Arc<SharedHandshake>,
@@ -61,7 +63,11 @@ impl<P: Wire> SharedLinks<P> {
             refusal(why)
         };
         let proved = request.extensions().get::<tls::PeerIdentity>().and_then(tls::PeerIdentity::subject);
-        let is_new = P::RECONFIGURABLE && proved == Some(Subject::Node(id)) && id != me;
+        if proved == Some(Subject::Node(id)) && self.replaced_cluster == Some(introduction.cluster_id) {
+            return Err(removal(id));
+        }
+        let is_new =
+            P::RECONFIGURABLE && proved == Some(Subject::Node(id)) && ![me, NodeId::ZERO].contains(&id);
         let is_peer = is_new || self.peers.get(id).is_some();
         let identity =
             Identity { keys: self.identity.keys.with(&self.clients.key_changes()), ..self.identity };

@@ -151,6 +151,8 @@ impl Heartbeats {
             lost_segments: segments.lost,
             name: sender.advertised.name,
             client_address: sender.advertised.client_address,
+            client_urls: sender.advertised.client_urls,
+            peer_urls: sender.advertised.peer_urls,
             applied: sender.applied,
         }
     }
@@ -194,6 +196,8 @@ impl Heartbeats {
             lost_segments,
             name,
             client_address,
+            client_urls,
+            peer_urls,
             applied,
         } = heartbeat;
         let time = |micros| Time::from_origin(Duration::from_micros(micros));
@@ -216,6 +220,8 @@ impl Heartbeats {
         state.advertised = Advertised {
             name: name.as_deref().map(one_line),
             client_address: client_address.filter(|it| is_valid_address(it)),
+            client_urls: client_urls.iter().map(|url| one_line(url)).collect(),
+            peer_urls: peer_urls.iter().map(|url| one_line(url)).collect(),
         };
     }
 }

@@ -162,6 +162,7 @@ impl Replica {
         };
         let recorder = Recorder::new(me, terms, (tokio::time::Instant::now().into_std(), 0));
         let setup = LinkSetup {
+            replaced_cluster: None,
             me,
             cluster_id,
             hints: BTreeMap::new(),

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use consensusctl_client::{Client, WatchEnd};
 use consensusctl_kv::{
-    AuthOp, AuthResult, Change, Changes, EventBuffer, KeyRange, Update, WATCH_RESPONSE_BYTES,
+    Action, AuthOp, AuthResult, Change, Changes, EventBuffer, KeyRange, KvError, Update, WATCH_RESPONSE_BYTES,
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use tonic::Status;
 
 use crate::admission::past_reads::PastReads;
-use crate::api::errors::{CallKind, deadline_exceeded};
+use crate::api::errors::{CallKind, client_error, deadline_exceeded, store_error_of};
 use crate::node::fanout::{Fanout, Subscriber};
 use crate::upstream::{PastChanges, Synced};
 
@@ -135,9 +136,14 @@ impl Feed {
     }
 
     /// Waits until `events` includes everything that the cluster had executed before the call.
-    pub(crate) fn sync(&self, mut events: watch::Receiver<EventBuffer>) -> Synced {
+    ///
+    /// If the cluster `needs_login`, fails at once unless the gateway may watch.
+    pub(crate) fn sync(&self, mut events: watch::Receiver<EventBuffer>, needs_login: bool) -> Synced {
         let client = self.client.clone();
         Box::pin(async move {
+            if needs_login {
+                check_may_watch(&client).await?;
+            }
             // Clients do not continue after an error that says that the gateway is busy.
             let revision = client.revision().await.map_err(|_| deadline_exceeded(false, CallKind::Read))?;
             let reached = timeout(SYNC_TIMEOUT, events.wait_for(|events| events.through() >= revision)).await;
@@ -147,6 +153,22 @@ impl Feed {
             }
         })
     }
+}
+
+/// Fails if the gateway lacks a user who may watch all keys. Other errors pass, because they may be temporary.
+async fn check_may_watch(client: &Client) -> Result<(), Status> {
+    let problem =
+        match client.auth(AuthOp::Check(Action::Watch(vec![KeyRange::ALL]))).await.map_err(client_error) {
+            Err(status) => match store_error_of(&status) {
+                Some(KvError::UserEmpty) if !client.has_user() => "this gateway was started without --user",
+                Some(KvError::PermissionDenied) => "the --user of this gateway may not read all keys",
+                _ => return Ok(()),
+            },
+            Ok(_) => return Ok(()),
+        };
+    Err(Status::failed_precondition(format!(
+        "{problem}, so it cannot serve watches or wait for locks while auth is enabled"
+    )))
 }
 
 /// Fetches the changes of `keys` from the cluster, from revision `from` on. Stops once revision `until` is reached, or

@@ -245,7 +245,7 @@ impl Upstream for GatewayUpstream {
     }
 
     fn sync(&self, subscriber: &Subscriber) -> Synced {
-        self.feed.sync(subscriber.events.clone())
+        self.feed.sync(subscriber.events.clone(), self.needs_login())
     }
 
     fn past_changes(&self, subscriber: &Subscriber, keys: KeyRange, from: i64) -> PastChanges {

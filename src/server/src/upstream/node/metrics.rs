@@ -38,7 +38,7 @@ pub(super) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(),
         "To",
         &by_peer(|it| it.dial_failures),
     );
-    metrics.gauge("consensusctl_leases", "Leases that have not ended", node.leases() as u64);
+    metrics.gauge("consensusctl_leases", "Leases that have not ended", node.leases().used);
     metrics.gauge(
         "consensusctl_certificate_remaining_seconds",
         "The time until the first of the node's certificates expires",
@@ -112,6 +112,11 @@ fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
         "Alarms in the store",
         "alarm",
         &[AlarmReport::NO_SPACE, AlarmReport::CORRUPT].map(count),
+    );
+    metrics.gauge(
+        "consensusctl_peer_port_open",
+        "Whether whoever reaches the peer port counts as a member",
+        node.peer_port_is_open,
     );
     metrics.gauge("consensusctl_epoch", "Raft's term, PBFT's view", status.epoch);
     metrics.gauge("consensusctl_revision", "The store's revision", node.revision as u64);

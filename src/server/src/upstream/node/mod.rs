@@ -171,6 +171,10 @@ impl Upstream for NodeUpstream {
         matches!(self.node.wait_until_applied(first).now_or_never(), Some(Ok(())))
     }
 
+    fn has_etcd_flags(&self) -> bool {
+        self.node.etcd_mode().is_some()
+    }
+
     fn vouches_for_certificates(&self) -> bool {
         self.trusts_members()
     }
@@ -178,6 +182,8 @@ impl Upstream for NodeUpstream {
     fn is_open_to(&self, subject: Subject, action: &Action) -> bool {
         match subject {
             Subject::Operator => action.is_open_to(SystemPrincipal::Operator),
+            // A node that is about to join does not know its id yet.
+            Subject::Node(_) if self.has_etcd_flags() && *action == Action::Inspect => true,
             Subject::Node(id) => {
                 self.trusts_members()
                     && self.node.configuration().get(id).is_some()
@@ -202,6 +208,10 @@ impl Upstream for NodeUpstream {
             client: None,
             is_read_only,
         })
+    }
+
+    fn leases(&self) -> Option<consensusctl_telemetry::Usage> {
+        Some(self.node.leases())
     }
 
     fn needs_login(&self) -> bool {
@@ -313,7 +323,7 @@ impl Upstream for NodeUpstream {
     ) -> Result<pb::MemberListResponse, Status> {
         let configuration = self.node.configuration();
         let advertised = self.node.advertised().await.map_err(node_error)?;
-        let members = membership::members(&configuration, advertised);
+        let members = membership::members(&self.node, &configuration, advertised);
         Ok(pb::MemberListResponse { header: Some(self.header().await?), members })
     }
 

@@ -187,6 +187,7 @@ impl WorkloadSettings {
         let memory = self.usual.memory + (member.0 + u64::from(is_corrected)) * MEMORY_STEP;
         if self.misconfigured == Some(member) && !is_corrected {
             return StoreLimits {
+                is_like_etcd: false,
                 history: HistoryLimits { revisions: Some(1), time: None },
                 quota: Some(0),
                 memory,

@@ -77,6 +77,8 @@ impl Duties<'_> {
                     || vote.compact > store.compacted().max(self.overdue_compaction()).max(0)
                     || (vote.no_space && !sustains_alarm && !self.needs_alarm())
             }
+            // The model judges whether the alarm ends.
+            Maintenance::EndSpaceAlarm => store.has_room_again(),
             Maintenance::ExpireLeases(_) | Maintenance::Raise(_) => false,
         }
     }
@@ -89,6 +91,7 @@ impl Duties<'_> {
         let duties = [
             (self.owes_withdrawal(), "withdraw a vote that no longer holds"),
             (self.needs_alarm() && !vote.no_space, "report its full disk"),
+            (store.has_room_again(), "end an alarm that has lost its cause"),
             (self.owes_quota(), "vote on the quota"),
             (self.owes_time(), "vote on the time"),
             (owes_compaction && store.refusal() != Some(KvError::Corrupt), "vote for a compaction"),

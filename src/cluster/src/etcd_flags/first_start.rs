@@ -1,0 +1,282 @@
+//! Decides which member of which cluster a node is, and gives a new node its first data.
+//!
+//! "The first start" in `docs/reference/etcd-flags.md` lists the cases.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{DataId, NodeId, Sha256};
+use consensusctl_engine::Backup;
+use consensusctl_kv::Store;
+use consensusctl_net::tls::Credentials;
+use consensusctl_node::{new_data_id, wall_time};
+use consensusctl_server::etcd_snapshot::RestoredCluster;
+use consensusctl_server::registry;
+use consensusctl_telemetry::Advertised;
+use consensusctl_wal::{RealDisk, directory_owner};
+
+use super::EtcdFlags;
+use super::directory::{Contents, EtcdDir, Identity};
+use super::join::join;
+use super::urls::{NodeUrls, Url, member_address};
+use crate::backup::restore_from;
+use crate::config::{ClusterConfig, MemberConfig, new_cluster_id};
+use crate::{Error, FirstStarts, RestoreTarget, Result, RevisionBump, StateDir, read_backup, salvage};
+
+/// The peer URLs of the members of a new cluster, by name.
+type Founders = BTreeMap<String, Vec<Url>>;
+
+/// A node without data, and what it knows about its cluster.
+pub(super) struct NewNode {
+    pub(super) identity: Identity,
+    pub(super) advertised: BTreeMap<NodeId, Advertised>,
+}
+
+impl NewNode {
+    /// The member `own` of a new cluster. If there are several founders, the cluster's id follows from them and `token`.
+    fn founder(founders: &Founders, own: &str, token: &str) -> std::result::Result<Self, String> {
+        let position =
+            founders.keys().position(|name| name == own).ok_or_else(|| format!("it lacks --name={own}"))?;
+        let mut members = BTreeMap::new();
+        let mut advertised = BTreeMap::new();
+        let mut seed = token.to_owned();
+        for (id, (name, urls)) in (1..).map(NodeId).zip(founders) {
+            let address = member_address(urls);
+            if founders.len() > 1 && urls.iter().all(|url| url.is_unix) {
+                return Err(format!("the other members cannot call {name} at a Unix socket"));
+            }
+            if members.values().any(|other| *other == address) {
+                return Err(format!("two members have the address {address}"));
+            }
+            seed.extend(["\0", name, "=", &address]);
+            members.insert(id, address);
+            let peer_urls = urls.iter().map(Url::to_string).collect();
+            advertised
+                .insert(id, Advertised { name: Some(name.clone()), peer_urls, ..Advertised::default() });
+        }
+        let is_alone = founders.len() == 1;
+        let derived = Sha256::digest(seed.as_bytes()).0.first_chunk().copied().map_or(0, u64::from_be_bytes);
+        let identity = Identity {
+            // TOML's integers are signed.
+            cluster_id: if is_alone { new_cluster_id() } else { (derived >> 1).max(1) },
+            id: NodeId::from_position(position),
+            members,
+            created_ms: is_alone.then(|| wall_time().0),
+            replaced_cluster: None,
+            is_still_forced: false,
+        };
+        Ok(Self { identity, advertised })
+    }
+
+    /// Puts the node into `dir`, without data.
+    fn begin_empty(self, dir: &EtcdDir) -> Result<Identity> {
+        dir.begin(&self.identity, &self.advertised, |_| Ok(())).map(|()| self.identity)
+    }
+
+    /// Puts the node into `dir`, with the data of `backup`. Returns the backup's warnings.
+    fn begin_with(
+        &self,
+        dir: &EtcdDir,
+        backup: Backup<Store>,
+        bump: RevisionBump,
+        first_starts: &FirstStarts,
+    ) -> Result<Vec<String>> {
+        dir.begin(&self.identity, &self.advertised, |data_dir| {
+            let target = RestoreTarget { id: self.identity.id, data_dir, key_file: None };
+            restore_from(backup, &cluster_of(&self.identity), &[target], bump, first_starts)
+        })
+    }
+}
+
+/// The configuration of the cluster in `identity`, with default settings.
+pub(super) fn cluster_of(identity: &Identity) -> ClusterConfig {
+    ClusterConfig {
+        cluster_id: identity.cluster_id,
+        created_ms: identity.created_ms,
+        members: identity.members.iter().map(|(id, address)| MemberConfig::new(*id, address)).collect(),
+        ..ClusterConfig::defaults(registry::default_protocol())
+    }
+}
+
+impl EtcdFlags {
+    /// Returns who the node in `dir` is. If the node has yet to create its data, also returns the id for that data.
+    pub(super) async fn identify(
+        &mut self,
+        dir: &EtcdDir,
+        urls: &NodeUrls,
+        credentials: &Credentials,
+        state: Option<&StateDir>,
+    ) -> Result<(Identity, Option<DataId>)> {
+        let is_joining = match self.text("initial-cluster-state") {
+            "new" => false,
+            "existing" => true,
+            _ => return Err(self.invalid("initial-cluster-state", "use `new` or `existing`")),
+        };
+        let is_restoring = !self.text("restore").is_empty();
+        if !is_restoring && !self.text("bump-revision").is_empty() {
+            return Err(self.invalid("bump-revision", "it needs --restore"));
+        }
+        let identity = match dir.contents()? {
+            Contents::Empty if is_joining && is_restoring => {
+                return Err(self.invalid("initial-cluster-state", "--restore is for a new cluster"));
+            }
+            Contents::Empty if is_joining => {
+                let node = join(&self.initial_cluster()?, urls, credentials).await?;
+                return Ok((node.begin_empty(dir)?, Some(new_data_id())));
+            }
+            Contents::Empty if is_restoring => self.restore(dir, urls, state)?,
+            Contents::Empty => return Ok((self.founder(urls)?.begin_empty(dir)?, Some(DataId::BOOTSTRAP))),
+            _ if is_restoring => {
+                return Err(Error::usage(format!(
+                    "{} is not empty; nothing was restored",
+                    dir.path.display()
+                ))
+                .hint(
+                    "--restore is for one start, with an empty directory and a new --initial-cluster-token",
+                ));
+            }
+            Contents::Restored(cluster) => self.adopt(dir, &cluster)?,
+            Contents::Node(identity) if self.is_set("force-new-cluster") => {
+                self.force(dir, urls, identity)?
+            }
+            Contents::Node(Some(identity)) if identity.is_still_forced => {
+                let identity = Identity { is_still_forced: false, ..identity };
+                dir.update(&identity).map(|()| identity)?
+            }
+            Contents::Node(Some(identity)) => identity,
+            Contents::Node(None) => {
+                return Err(Error::usage(format!("{} no longer says which member it belongs to", dir.path.display())).hint(
+                    "empty it, and start with --initial-cluster-state existing; if no other member is left, start with \
+                     --force-new-cluster instead",
+                ));
+            }
+        };
+        Ok((identity, None))
+    }
+
+    /// This node as a founder of the cluster in `--initial-cluster`.
+    fn founder(&self, urls: &NodeUrls) -> Result<NewNode> {
+        let own = self.text("name");
+        let mut founders = self.initial_cluster()?;
+        if founders.is_empty() {
+            founders.insert(own.to_owned(), urls.for_peers.clone());
+        }
+        let is_elsewhere = |listed: &Vec<Url>| member_address(listed) != member_address(&urls.for_peers);
+        if founders.len() > 1 && founders.get(own).is_some_and(is_elsewhere) {
+            let why = format!("the URL of {own} is not that in --initial-advertise-peer-urls");
+            return Err(self.invalid("initial-cluster", why));
+        }
+        NewNode::founder(&founders, own, self.text("initial-cluster-token"))
+            .map_err(|why| self.invalid("initial-cluster", why))
+    }
+
+    /// Founds a cluster with the data in `--restore`.
+    fn restore(&mut self, dir: &EtcdDir, urls: &NodeUrls, state: Option<&StateDir>) -> Result<Identity> {
+        let node = self.founder(urls)?;
+        let backup = read_backup(self.text("restore").as_ref(), |input| input)?;
+        let bump_revision = self.value::<u64>("bump-revision")?.map(|it| it.min(1 << 52) as i64);
+        if bump_revision.is_none() && node.identity.members.len() > 1 {
+            // The members have no common time from which to derive it.
+            let saved = backup.state.revision();
+            return Err(Error::usage(format!(
+                "--restore needs the same bump on all members, above all earlier revisions: add --bump-revision={}",
+                RevisionBump::default().restoration(Some(wall_time().0)).first_revision(saved) - saved
+            )));
+        }
+        let bump = RevisionBump { bump_revision, mark_compacted: None };
+        let warnings = node.begin_with(dir, backup, bump, &FirstStarts::new(state, [&*dir.path])).map_err(|error| {
+            let advice = "each --restore needs a new --initial-cluster-token; leave out --bump-revision to get a safe one";
+            let general = error.hint.as_ref().map(|hint| format!("; in general, {hint}")).unwrap_or_default();
+            error.hint(format!("{advice}{general}"))
+        })?;
+        self.warnings.extend(bump.warning().map(str::to_owned).into_iter().chain(warnings));
+        Ok(node.identity)
+    }
+
+    /// Founds the cluster for which `etcdutl` has made the directory.
+    fn adopt(&mut self, dir: &EtcdDir, cluster: &RestoredCluster) -> Result<Identity> {
+        let invalid = |why| {
+            Error::usage(format!("the members that etcdutl has written to {}: {why}", dir.path.display()))
+        };
+        let own = cluster.members.iter().find(|member| member.id == cluster.own_id);
+        let own = own.ok_or_else(|| invalid("they lack this one".to_owned()))?;
+        let mut founders = Founders::new();
+        for member in
+            cluster.members.iter().filter(|member| *member == own || !self.is_set("force-new-cluster"))
+        {
+            let urls =
+                member.peer_urls.iter().map(|url| Url::parse(url)).collect::<std::result::Result<_, _>>();
+            founders.insert(member.name.clone(), urls.map_err(invalid)?);
+        }
+        let mut backup = read_backup(&dir.etcd_database(), |input| input)?;
+        let revision = backup.state.revision();
+        // Members that were restored from different snapshots, or into the same cluster again, must not meet.
+        let token = format!("{} {revision}", cluster.cluster_id);
+        let mut node = NewNode::founder(&founders, &own.name, &token).map_err(invalid)?;
+        node.identity.is_still_forced = self.is_set("force-new-cluster");
+        // As in etcd, a snapshot can be restored twice with the same token.
+        backup.origin.cluster_id = 0;
+        let warnings = node.begin_with(dir, backup, RevisionBump::NONE, &FirstStarts::default())?;
+        self.warnings.extend(warnings);
+        self.warnings.push(format!(
+            "continues at revision {revision}, as etcdutl has restored it: clients that have seen a later revision miss changes \
+             without noticing"
+        ));
+        Ok(node.identity)
+    }
+
+    /// Handles `--force-new-cluster` for a node with data, whose `identity` may be lost.
+    fn force(&mut self, dir: &EtcdDir, urls: &NodeUrls, identity: Option<Identity>) -> Result<Identity> {
+        if let Some(identity) = identity.clone().filter(|identity| identity.is_still_forced) {
+            self.warnings.push(
+                "--force-new-cluster was used before, and has no effect until one start has lacked it"
+                    .to_owned(),
+            );
+            return Ok(identity);
+        }
+        let unusable =
+            |why: String| Error::failed(format!("the data in {} cannot be used: {why}", dir.path.display()));
+        let owner = directory_owner(&RealDisk, &dir.node())?
+            .ok_or_else(|| unusable("it names no owner".to_owned()))?;
+        let own = self.text("name");
+        let founders = [(own.to_owned(), urls.for_peers.clone())].into();
+        let mut node = NewNode::founder(&founders, own, "").map_err(Error::usage)?;
+        node.identity.replaced_cluster = Some(owner.cluster_id);
+        node.identity.is_still_forced = true;
+
+        let old = ClusterConfig {
+            cluster_id: owner.cluster_id,
+            ..cluster_of(identity.as_ref().unwrap_or(&node.identity))
+        };
+        let mut problem = "it is empty".to_owned();
+        let found = salvage(&old, None, &[(owner.node, dir.node())].into(), &mut |_, salvaged| {
+            if let Err(error) = salvaged {
+                problem = error.to_string();
+            }
+        });
+        let is_alone =
+            |found: &consensusctl_engine::Salvage<Store>| found.configuration.ids().eq([owner.node]);
+        if let Some(identity) =
+            identity.filter(|_| found.as_ref().is_some_and(|it| is_alone(it) && it.incomplete.is_none()))
+        {
+            self.warnings.push("--force-new-cluster has no effect: this node is the only member".to_owned());
+            let identity = Identity { is_still_forced: true, ..identity };
+            return dir.update(&identity).map(|()| identity);
+        }
+        let found = found.filter(|found| found.last.1.0 > 0).ok_or_else(|| unusable(problem))?;
+        let revision = found.state.revision();
+        self.warnings
+            .extend(found.damage.map(|damage| format!("the log was used only up to its damage: {damage}")));
+        let backup = Backup {
+            origin: found.origin,
+            digest: found.digest,
+            state: found.state,
+            attestation: None,
+            notes: Vec::new(),
+        };
+        node.begin_with(dir, backup, RevisionBump::default(), &FirstStarts::default())?;
+        self.warnings.push(format!(
+            "has founded a new cluster with its data up to revision {revision}: writes that only other members had are lost"
+        ));
+        Ok(node.identity)
+    }
+}

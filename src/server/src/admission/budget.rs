@@ -1,0 +1,140 @@
+//! The memory budget of this process, and the sizes of the [`Limit`]s that follow from it.
+//!
+//! The budget is the [usable memory](usable_memory). The store's default quota takes an eighth of it, and the number of
+//! leases follows from the quota. Calls take another part, from which the numbers of streams follow.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{LazyLock, Mutex, PoisonError};
+
+use consensusctl_net::log_throttle::RepeatedWarning;
+use consensusctl_telemetry::{Limit, LimitRow, Usage};
+use nix::unistd::{SysconfVar, sysconf};
+use procfs_core::process::StatM;
+use procfs_core::{FromRead as _, Meminfo};
+use tokio::time::Instant;
+
+/// The budget of a process whose system does not say how much memory it has, in bytes.
+const ASSUMED_MEMORY: u64 = 2 << 30;
+
+/// The lowest limit for the memory of calls, in bytes: room for the largest request.
+pub const MIN_CALL_MEMORY: u64 = 16 << 20;
+
+/// The memory for calls that a small process needs no more than, in bytes: enough for 256 large requests.
+const AMPLE_CALL_MEMORY: u64 = 512 << 20;
+
+/// The memory that each connection is granted for its buffers, in bytes. These buffers are not counted one by one.
+const MEMORY_PER_CONNECTION: u64 = 128 << 10;
+
+/// The memory of an idle stream in bytes, with some room for its responses.
+const MEMORY_PER_STREAM: usize = 20 << 10;
+
+/// How many times fewer streams are allowed of methods that no fleet of clients uses, such as reflection.
+const RARE_STREAM_DIVISOR: usize = 6;
+
+static BUDGET: LazyLock<Option<u64>> = LazyLock::new(usable_memory);
+
+/// The memory that this process may use, in bytes.
+pub fn memory_budget() -> u64 {
+    BUDGET.unwrap_or(ASSUMED_MEMORY)
+}
+
+/// How much of a `budget` calls and their messages may take unless a setting says otherwise, in bytes.
+pub(super) fn default_call_memory(budget: u64) -> usize {
+    let share = (budget / 4).clamp(MIN_CALL_MEMORY, AMPLE_CALL_MEMORY).max(budget / 16);
+    usize::try_from(share).unwrap_or(usize::MAX)
+}
+
+/// How many connections fit into a `budget`.
+pub(super) fn max_connections(budget: u64) -> u64 {
+    budget / MEMORY_PER_CONNECTION
+}
+
+/// How many streams of watches, of keep-alives and of observers a server may have, each.
+pub(super) fn max_streams(call_memory: usize) -> usize {
+    call_memory / MEMORY_PER_STREAM
+}
+
+/// How many streams of each other method a server may have.
+pub(super) fn max_other_streams(call_memory: usize) -> usize {
+    max_streams(call_memory) / RARE_STREAM_DIVISOR
+}
+
+/// How much of the budget the process uses. The program's code does not count, because the system can drop it.
+pub(super) fn memory_usage() -> Usage {
+    let page_bytes = sysconf(SysconfVar::PAGE_SIZE).ok().flatten().unwrap_or(0) as u64;
+    let pages =
+        StatM::from_file("/proc/self/statm").map_or(0, |pages| pages.resident.saturating_sub(pages.shared));
+    Usage { used: pages * page_bytes, capacity: memory_budget() }
+}
+
+/// Logs that `limit` has cost a client something. Repetitions share a line.
+pub(crate) fn log_reached(limit: Limit, capacity: u64) {
+    static WARNINGS: Mutex<BTreeMap<Limit, RepeatedWarning>> = Mutex::new(BTreeMap::new());
+    let mut warnings = WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(times) = warnings.entry(limit).or_default().record(Instant::now()) {
+        let LimitRow { consequence, remedy, .. } = limit.row();
+        tracing::warn!(times, "the limit of {} is reached: {consequence} ({remedy})", limit.amount(capacity));
+    }
+}
+
+/// The memory of the machine, or the lowest limit of this process's cgroup and those above it, in bytes. `None` if the
+/// system does not say.
+pub fn usable_memory() -> Option<u64> {
+    let machine = Meminfo::from_file("/proc/meminfo").map(|memory| memory.mem_total);
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    machine.into_iter().chain(cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup"))).min()
+}
+
+/// The lowest memory limit of a process's cgroups and their ancestors, in bytes. `cgroups` has a line
+/// `ID:CONTROLLERS:PATH` for each hierarchy; version 2 names no controllers.
+fn cgroup_limit(cgroups: &str, root: &Path) -> Option<u64> {
+    let limit = |line: &str| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        let (root, file) = match controllers {
+            "" => (root.to_owned(), "memory.max"),
+            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        let read = |group| std::fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse().ok();
+        Path::new(path.trim_start_matches('/')).ancestors().filter_map(read).min()
+    };
+    cgroups.lines().filter_map(limit).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eight_gibibytes_serve_twenty_thousand_watch_streams_without_a_warning() {
+        let capacity = max_streams(default_call_memory(8 << 30)) as u64;
+        assert!(!Usage { used: 20_000, capacity }.is_near_limit());
+    }
+
+    #[test]
+    fn more_memory_never_leaves_less_for_calls() {
+        let shares = [32, 128, 1024, 4096, 8192, 65_536].map(|mib| default_call_memory(mib << 20) >> 20);
+        assert_eq!(shares, [16, 32, 256, 512, 512, 4096]);
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_own_cgroup_and_those_above_it_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let files = [
+            ("a/memory.max", "900\n"),
+            ("a/b/memory.max", "max\n"),
+            ("a/b/c/memory.max", "700\n"),
+            ("memory/memory.limit_in_bytes", "500\n"),
+        ];
+        for (file, limit) in files {
+            std::fs::create_dir_all(root.path().join(file).parent().unwrap()).unwrap();
+            std::fs::write(root.path().join(file), limit).unwrap();
+        }
+        let limits = ["0::/", "0::/a/b", "0::/a/b/c", "5:cpu:/a\n4:memory:/elsewhere", ""];
+        assert_eq!(
+            limits.map(|it| cgroup_limit(it, root.path())),
+            [None, Some(900), Some(700), Some(500), None]
+        );
+    }
+}
