@@ -10,6 +10,7 @@ mod compare_with_etcd;
 mod etcdctl;
 mod patroni;
 mod playground;
+mod procedures;
 mod prometheus;
 mod spans;
 #[path = "../support/mod.rs"]

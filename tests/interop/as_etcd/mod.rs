@@ -24,6 +24,11 @@ fn a_static_cluster_survives_a_lost_disk() {
 }
 
 #[test]
+fn limits_make_callers_wait_or_tell_them_why() {
+    follow("raft", include_str!("limits.txt"));
+}
+
+#[test]
 fn data_moves_in_and_out() {
     follow("raft", include_str!("migration.txt"));
 }

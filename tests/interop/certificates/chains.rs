@@ -115,8 +115,6 @@ pub(super) struct Chain {
     pub(super) name: String,
     pub(super) presented: String,
     pub(super) trusted: String,
-    /// Whether we may refuse the chain although etcd accepts it. Our library is stricter about the first certificate.
-    pub(super) has_unusual_leaf: bool,
 }
 
 pub(super) fn chains() -> Vec<Chain> {
@@ -146,12 +144,7 @@ pub(super) fn chains() -> Vec<Chain> {
             ("sibling", leaf_of(&sibling).pem(&[&sibling, &untrusted]), &trusted_intermediate),
         ] {
             let name = format!("{position}: {variation}");
-            chains.push(Chain {
-                name,
-                presented,
-                trusted: trusted.certificate.clone(),
-                has_unusual_leaf: false,
-            });
+            chains.push(Chain { name, presented, trusted: trusted.certificate.clone() });
         }
         let leaf = Holder::leaf(Some(&root), vary);
         // The TLS library of the test's client cannot present a certificate with an unknown critical extension.
@@ -164,8 +157,6 @@ pub(super) fn chains() -> Vec<Chain> {
                 name: format!("{position}: {variation}"),
                 presented: leaf.pem(&[]),
                 trusted: trusted.certificate.clone(),
-                has_unusual_leaf: matches!(leaf.params.is_ca, IsCa::Ca(_))
-                    || leaf.params.name_constraints.is_some(),
             });
         }
     }

@@ -1,4 +1,4 @@
-//! etcd and consensusctl get the same certificates, revocation lists and flags. We accept nothing that etcd refuses.
+//! etcd and consensusctl get the same certificates, revocation lists and flags. Both accept the same callers.
 
 mod chains;
 mod peers;
@@ -138,7 +138,7 @@ fn nodes_and_gateways_judge_chains_as_etcd_does() {
             for chain in &chains {
                 let theirs = servers.accepts(&servers.etcd, &chain.presented);
                 let ours = servers.accepts(address, &chain.presented);
-                if ours != theirs && (ours || !chain.has_unusual_leaf) {
+                if ours != theirs {
                     differences.push(format!("{port} with {flags:?}, {}: we accept it: {ours}", chain.name));
                 }
             }

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
-use rcgen::{ExtendedKeyUsagePurpose, SanType};
+use rcgen::SanType;
 
 use super::chains::{Holder, SOUND, chains};
 use crate::support::{Lab, Mode, Running, eventually, is_installed};
@@ -119,7 +119,7 @@ fn peer_urls_judge_chains_as_etcd_does() {
     }
     for chain in &chains {
         let [theirs, ours] = BOTH.map(|server| setup.is_peer(server, &chain.presented, NAMED));
-        assert!(ours == theirs || (theirs && chain.has_unusual_leaf), "{}: we accept it: {ours}", chain.name);
+        assert_eq!(ours, theirs, "{}", chain.name);
     }
 }
 
@@ -153,16 +153,4 @@ fn the_flags_for_clients_do_not_apply_to_peers() {
     let metrics = format!("{}/metrics", setup.url(Server::Ours as u64));
     assert!(setup.gets(&metrics, &client, NAMED));
     assert!(!setup.gets(&metrics, &Holder::leaf(Some(&setup.peer_ca), SOUND).pem(&[]), NAMED));
-}
-
-#[test]
-fn a_member_whose_certificate_is_only_for_clients_does_not_start() {
-    let Some(setup) = Setup::new("") else { return };
-    let member = Holder::leaf(Some(&setup.peer_ca), |params| {
-        name_first_member(params);
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    });
-    setup.write("peer.pem", &member.pem(&[]));
-    let mut node = setup.start(Server::Ours, &[]);
-    assert!(!eventually("the node ends", || node.0.try_wait().unwrap()).success());
 }

@@ -10,7 +10,7 @@ use super::beside_etcd;
 use crate::support::TIMEOUT;
 
 /// The paths and bodies of calls, in their order. The keys are `foo` and `fop`.
-const CALLS: &[(&str, &str)] = &[
+pub(super) const CALLS: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
     ("kv/put", r#"{"key":"Zm9w","value":"YmFy","prev_kv":true}"#),
     ("kv/put", r#"{"key":"Zm9v","value":"YmF6","prevKv":true}"#),

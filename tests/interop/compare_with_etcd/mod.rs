@@ -11,6 +11,7 @@
 )]
 
 mod json;
+mod services;
 mod users;
 
 use std::fmt::Debug;

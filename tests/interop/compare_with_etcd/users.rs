@@ -8,7 +8,7 @@ use super::json::{HttpResponse, post_as, wait_until_served};
 
 /// The principal of each call, its path and its body, in their order. Keys are in base64: `a` is `YQ==`, `b` is `Yg==`,
 /// `c` is `Yw==`.
-const CALLS: &[(&str, &str, &str)] = &[
+pub(super) const CALLS: &[(&str, &str, &str)] = &[
     ("", "auth/authenticate", r#"{"name":"root","password":"r"}"#),
     ("", "auth/enable", "{}"),
     ("", "auth/user/add", r#"{"name":"","password":"x"}"#),
@@ -104,7 +104,7 @@ fn log_in(address: &str, name: &str) -> Option<String> {
     Some(lines[0]["token"].as_str().unwrap().to_owned())
 }
 
-fn call(address: &str, (user, path, body): (&str, &str, &str)) -> HttpResponse {
+pub(super) fn call(address: &str, (user, path, body): (&str, &str, &str)) -> HttpResponse {
     let token = log_in(address, user);
     let (status, mut lines) = post_as(token.as_deref(), address, &format!("/v3/{path}"), body, usize::MAX);
     for line in &mut lines {
