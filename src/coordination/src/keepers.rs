@@ -69,6 +69,11 @@ impl LeaseKeeper {
         self.is_proposing.then_some(Maintenance::ExpireLeases(votes))
     }
 
+    /// Whether the last check has left renewals in `leases` untimed, so that the caller should check again at once.
+    pub fn is_behind(&self, leases: &Leases) -> bool {
+        !self.is_proposing && self.expiry.is_behind(leases)
+    }
+
     /// Records whether the pending proposal of lease expiry votes was ordered by the protocol.
     ///
     /// Returns `true` if the caller should check for expired leases again at once. More votes may be due, because one

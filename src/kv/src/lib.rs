@@ -135,8 +135,8 @@ pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 pub use snapshot::portable::{BuildError, StoreBuilder, StoredWrite, StoredWrites};
 pub use store::Store;
 pub use types::auth::{
-    Access, Action, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, KeyDerivation, Password,
-    Permission, ROOT, StoredPassword, Validity,
+    Access, Action, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, KeyDerivation, MAX_AUTH_BYTES,
+    Password, Permission, ROOT, StoredPassword, Validity,
 };
 pub use types::changes::{Change, Changes, Compacted};
 pub use types::error::{ErrorClass, KvError};

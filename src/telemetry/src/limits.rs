@@ -19,6 +19,7 @@ pub enum Limit {
     OtherStreams,
     Snapshots,
     Leases,
+    Users,
 }
 
 /// What a [`Limit`] is called, and what to do about it.
@@ -36,7 +37,7 @@ pub struct LimitRow {
 
 impl Limit {
     /// All limits, in the order of the documentation.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Memory,
         Self::CallMemory,
         Self::Connections,
@@ -47,7 +48,13 @@ impl Limit {
         Self::OtherStreams,
         Self::Snapshots,
         Self::Leases,
+        Self::Users,
     ];
+
+    /// Whether the limit is one of the replicated store, and so is the same at all nodes.
+    pub const fn is_of_store(self) -> bool {
+        matches!(self, Self::Leases | Self::Users)
+    }
 
     /// The limit's row in the table.
     pub const fn row(self) -> LimitRow {
@@ -94,6 +101,12 @@ impl Limit {
                 "new leases are refused",
                 "raise quota_bytes, or let clients share leases or revoke them",
             ),
+            Self::Users => (
+                "users_bytes",
+                "for users, roles and permissions",
+                "no more can be added",
+                "delete users, or let them share roles",
+            ),
         };
         LimitRow { name, what, consequence, remedy }
     }
@@ -101,10 +114,10 @@ impl Limit {
     /// An amount of this resource, for people, such as `5000 watch streams` or `512 MiB of memory`.
     pub fn amount(self, value: u64) -> String {
         let LimitRow { name, what, .. } = self.row();
-        if name.ends_with("_bytes") {
-            format!("{} MiB {what}", value >> 20)
-        } else {
-            format!("{value} {what}")
+        match value {
+            _ if !name.ends_with("_bytes") => format!("{value} {what}"),
+            ..0x10_0000 => format!("{} KiB {what}", value >> 10),
+            _ => format!("{} MiB {what}", value >> 20),
         }
     }
 }

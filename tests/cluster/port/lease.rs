@@ -10,12 +10,13 @@ use consensusctl_client::proto::pb::v3electionpb::{
 use consensusctl_client::proto::pb::v3lockpb::lock_client::LockClient;
 use consensusctl_client::proto::pb::v3lockpb::{LockRequest, UnlockRequest};
 use consensusctl_kv::PutRequest;
+use consensusctl_telemetry::Limit;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::rig::{Served, TIMEOUT, channel, client, put, range, start};
+use super::rig::{Served, TIMEOUT, capacity_of, channel, client, put, range, start};
 
 async fn leases(node: &Served) -> LeaseClient<Channel> {
     LeaseClient::new(channel(&node.address).await)
@@ -170,7 +171,8 @@ async fn one_connection_cannot_take_all_keep_alive_streams() {
     let open =
         async |mut client: LeaseClient<Channel>| client.lease_keep_alive(tokio_stream::pending()).await;
     let greedy = leases(&node).await;
+    let capacity = capacity_of(&node, Limit::KeepAliveStreams).await;
     let _streams =
-        futures_util::future::try_join_all((0..16_384).map(|_| open(greedy.clone()))).await.unwrap();
+        futures_util::future::try_join_all((0..capacity).map(|_| open(greedy.clone()))).await.unwrap();
     open(leases(&node).await).await.unwrap();
 }

@@ -65,13 +65,18 @@ const LOW: usize = 1;
 const HIGH: usize = 2;
 const FLAG: usize = 3;
 
-/// Substrings of the flags that set a node's identity, addresses, trust and bootstrapping. These flags set no limit, so
-/// they need no low and high values.
-const IDENTITY_FLAGS: [&str; 11] = [
+/// Substrings of the flags that set a node's identity, addresses, trust and membership. These flags set no limit on
+/// the replicated data, so they need no low and high values.
+const IDENTITY_FLAGS: [&str; 16] = [
     "name",
     "data-dir",
     "-urls",
     "initial-",
+    "force-new-cluster",
+    "reconfig",
+    "learners",
+    "tls",
+    "cipher",
     "-file",
     "cert",
     "-san-",

@@ -16,7 +16,7 @@ use consensusctl_wal::{RealDisk, directory_owner};
 
 use super::EtcdFlags;
 use super::directory::{Contents, EtcdDir, Identity};
-use super::join::join;
+use super::join::{check_no_original, join};
 use super::urls::{NodeUrls, Url, member_address};
 use crate::backup::restore_from;
 use crate::config::{ClusterConfig, MemberConfig, new_cluster_id};
@@ -150,6 +150,7 @@ impl EtcdFlags {
                 ));
             }
         };
+        check_no_original(dir, &identity, credentials).await?;
         Ok((identity, None))
     }
 
@@ -209,7 +210,7 @@ impl EtcdFlags {
         }
         let mut backup = read_backup(&dir.etcd_database(), |input| input)?;
         let revision = backup.state.revision();
-        // Members that were restored from different snapshots, or into the same cluster again, must not meet.
+        // Members that were restored at different revisions must not meet. Nothing tells two restores of one snapshot apart.
         let token = format!("{} {revision}", cluster.cluster_id);
         let mut node = NewNode::founder(&founders, &own.name, &token).map_err(invalid)?;
         node.identity.is_still_forced = self.is_set("force-new-cluster");
@@ -221,6 +222,13 @@ impl EtcdFlags {
             "continues at revision {revision}, as etcdutl has restored it: clients that have seen a later revision miss changes \
              without noticing"
         ));
+        if founders.len() > 1 {
+            self.warnings.push(
+                "if a member still has the data of an earlier restore of this snapshot, this restore fails or is undone: then stop \
+                 all members, and restore each with a new --initial-cluster-token"
+                    .to_owned(),
+            );
+        }
         Ok(node.identity)
     }
 

@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::directory::Identity;
+use super::directory::{EtcdDir, Identity};
 use super::first_start::NewNode;
 use super::urls::{NodeUrls, Url, member_address};
 use crate::{Error, Result};
@@ -44,7 +44,7 @@ pub(super) async fn join(
         return Err(Error::usage(format!("another node runs at this node's peer URL, {own}")));
     }
     tracing::info!("has no data, and asks {} which member it is", joined(&peers));
-    let ClusterMembers { cluster_id, members } = ask_any(&peers, credentials).await?;
+    let ClusterMembers { cluster_id, members, .. } = ask_any(&peers, credentials).await?;
     let addresses: BTreeMap<_, _> = members.iter().map(|(id, (address, _))| (*id, address.clone())).collect();
     let Some(id) = find_member(&addresses, &own).await else {
         let known = joined(addresses.values());
@@ -63,6 +63,26 @@ pub(super) async fn join(
         identity,
         advertised: members.into_iter().map(|(id, (_, advertised))| (id, advertised)).collect(),
     })
+}
+
+/// Fails if the same member still answers at the peer URL that the node has last had. `dir` is then a copy.
+///
+/// The peers would prefer the copy, because it is younger, and would refuse the original.
+pub(super) async fn check_no_original(
+    dir: &EtcdDir,
+    identity: &Identity,
+    credentials: &Credentials,
+) -> Result<()> {
+    let last_urls = dir.advertised().remove(&identity.id).unwrap_or_default().peer_urls;
+    let last = last_urls.first().and_then(|url| Url::parse(url).ok()?.address());
+    let Some(last) = last else { return Ok(()) };
+    match timeout(DOUBLE_TIMEOUT, ask_for_members(credentials, &last, false)).await {
+        Ok(Ok(answer)) if (answer.cluster_id, answer.sender) == (identity.cluster_id, identity.id) => {
+            Err(Error::usage(format!("{} is a copy of the member that runs at {last}", dir.path.display()))
+                .hint("to move that member, stop it first; to add a member, start with an empty --data-dir"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Asks all `peers` at once, again and again, and returns the first answer that a quorum has confirmed.

@@ -17,8 +17,9 @@
 //! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
 //! 6. **A bootstrap that nobody vouches for.** If an empty directory may be a lost one, the node opens no link until
 //!    all its [witnesses](HandshakeSetup::witnesses) have passed the second check. For the sake of that check, the node
-//!    opens no link to a peer before it has stored a marker of that peer. Once the witnesses have passed, the cluster is
-//!    new. A peer that remembers the node from before then belongs to an earlier cluster with the same id, and is refused.
+//!    opens no link to a peer before it has stored a marker of that peer. The witnesses may have lost their
+//!    directories, too, so other members get an [`OBJECTION_PERIOD`]. After that, the cluster is new. A peer that remembers
+//!    the node from before then belongs to another cluster with the same id, and is refused.
 //! 7. **Shared options.** The nodes must agree on the options that decide which messages are valid. A Byzantine replica
 //!    that names other values loses only its own links.
 
@@ -33,6 +34,10 @@ use consensusctl_wal::{IncarnationStart, PeerMarkers, RollbackMarker, SignedMark
 /// How long a handshake counts as recent. Peers repeat the handshake several times within this period, so a process
 /// that is silent for longer has probably ended.
 pub(super) const PROCESS_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a node that may be about to found a cluster hears others before it believes its witnesses. An attempt to call a
+/// node ends within a second, and a running member then calls again.
+pub(super) const OBJECTION_PERIOD: Duration = Duration::from_secs(2);
 
 /// The domain separator for signatures of rollback markers.
 ///
@@ -115,6 +120,8 @@ pub struct Handshake {
     witness: Option<NodeId>,
     /// The peers in [`HandshakeSetup::witnesses`] that have not yet reported what they remember about this node.
     awaited: BTreeSet<NodeId>,
+    /// When the first greeting arrived while witnesses were awaited.
+    first_greeted: Option<Time>,
     /// The peers whose rollback marker this node has stored durably.
     ///
     /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be
@@ -171,6 +178,7 @@ impl Handshake {
             processes: BTreeMap::new(),
             witness: None,
             awaited,
+            first_greeted: None,
             stored,
         }
     }
@@ -268,7 +276,9 @@ impl Handshake {
         if !self.awaited.is_empty() {
             // First, because a node that has lost its disk has also forgotten its initial state.
             self.verify_own_data(peer, message)?;
-            self.awaited.remove(&peer);
+            if now >= *self.first_greeted.get_or_insert(now) + OBJECTION_PERIOD {
+                self.awaited.remove(&peer);
+            }
         }
         if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(message.first_state.as_ref())
             && ours != theirs
@@ -345,7 +355,8 @@ impl Handshake {
             }
             if self.was_founded_after(&marker) {
                 return Err(format!(
-                    "node {peer} has the data of an earlier cluster with the same id: empty its data directory"
+                    "node {peer} belongs to an earlier cluster with the same id, whose founders have lost their data and have \
+                     founded another: find out which of the two has your data before you empty any directory"
                 ));
             }
             if let Some(why) = self.outdated_by(&marker) {

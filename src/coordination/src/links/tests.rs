@@ -241,7 +241,8 @@ fn unproven() -> Handshake {
 fn an_empty_node_opens_no_link_before_all_peers_have_spoken_and_its_marker_is_durable() {
     let mut node = unproven();
     let mut peer = run(None, DataId::BOOTSTRAP, (0, 0), 10);
-    let now = Time::ZERO;
+    node.verify(NodeId(3), "c", &peer.greeting(NODE, Time::ZERO, true), Time::ZERO).unwrap();
+    let now = Time::ZERO + super::handshake::OBJECTION_PERIOD;
     for is_known in [false, true] {
         assert_eq!(greet(&mut node, &mut peer, now).unwrap_err(), HandshakeError::Waiting);
         assert_eq!(node.remembered().of.contains_key(&WITNESS), is_known);
@@ -288,17 +289,17 @@ fn a_node_restarts_on_the_word_of_a_peer_unless_its_successor_is_running() {
 }
 
 #[test]
-fn a_member_of_an_earlier_cluster_cannot_condemn_a_founder_once_the_witnesses_have_agreed() {
-    let now = Time::ZERO;
-    for have_agreed in [false, true] {
+fn a_member_that_is_no_witness_can_expose_a_founder_only_during_the_period_for_objections() {
+    let period = super::handshake::OBJECTION_PERIOD;
+    for (now, have_agreed) in [(Time::ZERO + period / 2, false), (Time::ZERO + period, true)] {
         let founders = [NodeId(3)].into();
         let setup = HandshakeSetup { witnesses: founders, ..run(None, DataId::BOOTSTRAP, (0, 0), 30).setup };
         let mut known = PeerMarkers::default();
         known.runs.begin(&setup.run);
         let mut node = Handshake::new(setup, known);
-        if have_agreed {
-            let founder = run(None, DataId::BOOTSTRAP, (0, 0), 31);
-            node.verify(NodeId(3), "c", &founder.greeting(NODE, now, true), now).unwrap();
+        let founder = run(None, DataId::BOOTSTRAP, (0, 0), 31);
+        for time in [Time::ZERO, now] {
+            node.verify(NodeId(3), "c", &founder.greeting(NODE, time, true), time).unwrap();
         }
         assert!(greet(&mut node, &mut witness(None, now), now).is_err());
         assert_eq!(node.remembered().old_copy.is_some(), !have_agreed);

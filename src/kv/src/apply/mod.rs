@@ -163,7 +163,11 @@ pub(crate) fn lease(
             let keys = attached.keys().take_while(|_| *keys).map(|key| own(key)).collect();
             LeaseInfo { ttl: renewal.ttl, renewal: renewal.number, keys }
         })),
-        LeaseOp::List => LeaseResult::Listed(mvcc.leases.ids().collect()),
+        LeaseOp::List => {
+            let mut ids: Vec<i64> = mvcc.leases.ids().collect();
+            ids.sort_unstable();
+            LeaseResult::Listed(ids)
+        }
     };
     Ok(Response::Lease(LeaseResponse { revision: mvcc.revision, result }))
 }

@@ -118,6 +118,11 @@ impl Expiry {
         expiry_votes
     }
 
+    /// Whether `leases` has renewals that no [check](Self::check) has taken into account yet.
+    pub fn is_behind(&self, leases: &Leases) -> bool {
+        self.seen < leases.latest_renewal()
+    }
+
     /// How long a lease has left until it expires, given its latest renewal.
     pub fn remaining(&self, renewal: Renewal, now: Time) -> Duration {
         let full = time_of(renewal).max(self.minimum);
@@ -242,7 +247,7 @@ mod tests {
         over(&mut expiry, 0, &store);
         assert!(expiry.timers.len() < count as usize);
         (2..count).for_each(|id| lease(&mut store, LeaseOp::Revoke(id)));
-        while over(&mut expiry, 0, &store).is_empty() && expiry.sweep.is_some() {}
+        assert!((0..10).all(|_| over(&mut expiry, 0, &store).is_empty()));
         assert_eq!((expiry.timers.len(), expiry.due.len()), (2, 2));
         assert_eq!(over(&mut expiry, 10, &store), [1, count]);
     }

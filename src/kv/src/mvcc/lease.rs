@@ -157,11 +157,9 @@ impl Leases {
         self.table.contains_key(&place_of(id))
     }
 
-    /// The ids of all leases, in ascending order.
-    pub(crate) fn ids(&self) -> impl Iterator<Item = i64> + use<> {
-        let mut ids: Vec<i64> = self.table.keys().map(|(_, id)| *id).collect();
-        ids.sort_unstable();
-        ids.into_iter()
+    /// The ids of all leases, in no useful order.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = i64> {
+        self.table.keys().map(|(_, id)| *id)
     }
 
     /// The leases of a section, in the order of their ids.

@@ -87,7 +87,7 @@ pub struct StoreBuilder {
 }
 
 impl StoreBuilder {
-    /// Adds a lease that lives for `ttl` seconds. The limit on the number of leases does not apply.
+    /// Adds a lease that lives for `ttl` seconds. The quota does not limit the number of leases here.
     pub fn grant(&mut self, id: i64, ttl: i64) -> Result<(), BuildError> {
         self.store.mvcc.leases.grant(id, ttl, None, usize::MAX).map(drop).map_err(BuildError::Refused)
     }

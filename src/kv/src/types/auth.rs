@@ -16,7 +16,7 @@ pub const BACKUP_ROLE: &str = "consensusctl-backup";
 /// The maximum total size of all users, roles and permissions, in bytes.
 ///
 /// The size is limited because they are all stored in the first piece of a snapshot.
-pub(crate) const MAX_AUTH_BYTES: usize = 512 << 10;
+pub const MAX_AUTH_BYTES: usize = 512 << 10;
 
 /// The replicated state that decides which tokens are valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]

@@ -20,10 +20,7 @@ use crate::service::SharedService;
 pub(super) async fn metrics_of(service: &SharedService, headers: &HeaderMap) -> Response {
     let mut metrics = Metrics::for_request(headers);
     add_port(&mut metrics, service.upstream.has_leader().await, &service.activity);
-    add_limits(
-        &mut metrics,
-        service.queues.usage().chain(service.upstream.leases().map(|usage| (Limit::Leases, usage))),
-    );
+    add_limits(&mut metrics, service.queues.usage().chain(service.upstream.store_usage()));
     match service.upstream.add_metrics(&mut metrics).await {
         Ok(()) => metrics.into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),

@@ -20,14 +20,15 @@ const ASSUMED_MEMORY: u64 = 2 << 30;
 /// The lowest limit for the memory of calls, in bytes: room for the largest request.
 pub const MIN_CALL_MEMORY: u64 = 16 << 20;
 
-/// The memory for calls that a small process needs no more than, in bytes: enough for 256 large requests.
-const AMPLE_CALL_MEMORY: u64 = 512 << 20;
+/// The memory for calls from which on a larger budget adds less, in bytes.
+const AMPLE_CALL_MEMORY: u64 = 1 << 30;
 
 /// The memory that each connection is granted for its buffers, in bytes. These buffers are not counted one by one.
 const MEMORY_PER_CONNECTION: u64 = 128 << 10;
 
-/// The memory of an idle stream in bytes, with some room for its responses.
-const MEMORY_PER_STREAM: usize = 20 << 10;
+/// The memory for calls that allows one stream of each kind, in bytes. A typical client has two streams, of watches and of
+/// keep-alives, which take 15 KiB each.
+const MEMORY_PER_STREAM: usize = 40 << 10;
 
 /// How many times fewer streams are allowed of methods that no fleet of clients uses, such as reflection.
 const RARE_STREAM_DIVISOR: usize = 6;
@@ -115,7 +116,7 @@ mod tests {
     #[test]
     fn more_memory_never_leaves_less_for_calls() {
         let shares = [32, 128, 1024, 4096, 8192, 65_536].map(|mib| default_call_memory(mib << 20) >> 20);
-        assert_eq!(shares, [16, 32, 256, 512, 512, 4096]);
+        assert_eq!(shares, [16, 32, 256, 1024, 1024, 4096]);
     }
 
     #[test]

@@ -338,12 +338,15 @@ impl ConnectionMemory {
     /// few pages of each would fill that memory.
     pub(crate) async fn reserve_for_pages(&self) -> Option<Room> {
         let bytes = self.max_result_bytes();
-        if bytes == MAX_RESULT_BYTES {
-            return None;
-        }
-        // The pages count by themselves.
-        let (room, _held) = self.reserve(bytes).await;
-        Some(room)
+        if bytes == MAX_RESULT_BYTES { None } else { Some(self.take_turn(bytes).await) }
+    }
+
+    /// Waits in the queue of large results.
+    async fn take_turn(&self, bytes: usize) -> Room {
+        let Self { state, slots } = self;
+        let all = slots.0.results.get_or_init(|| ResultQueue::new(slots.limit()));
+        let results = state.results.get_or_init(|| all.join(state.flow.clone(), Arc::clone(&state.evicted)));
+        results.reserve(bytes).await
     }
 
     /// Waits until `bytes` of memory are available for a large read result, and reserves them.
@@ -351,10 +354,8 @@ impl ConnectionMemory {
     /// Returns the permit from the result queue, and a guard that counts the memory. If the memory is still in use
     /// after [`MEMORY_TIMEOUT`], the address that holds the most memory loses a connection.
     pub(crate) async fn reserve(&self, bytes: usize) -> (Room, HeldMemory) {
-        let Self { state, slots } = self;
-        let all = slots.0.results.get_or_init(|| ResultQueue::new(slots.limit()));
-        let results = state.results.get_or_init(|| all.join(state.flow.clone(), Arc::clone(&state.evicted)));
-        let room = results.reserve(bytes).await;
+        let slots = &self.slots;
+        let room = self.take_turn(bytes).await;
         // The last eighth is left to requests.
         let most = slots.limit() / 8 * 7;
         let deadline = Instant::now() + MEMORY_TIMEOUT;

@@ -342,9 +342,10 @@ pub(crate) fn document(status: StatusCode, body: impl Into<Body>) -> Response {
 }
 
 fn error_response(status: &Status) -> Response {
-    let text = status.message();
+    let text = json!(status.message());
     let code = status.code() as i32;
-    let body = json!({"error": text, "message": text, "code": code}).to_string();
+    // Scripts match the text, so the keys are in etcd's order.
+    let body = format!(r#"{{"error":{text},"code":{code},"message":{text}}}"#);
     let mut response = document(http_status(status.code()), body);
     response.extensions_mut().insert(status.code());
     response

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
 
 use bytes::Bytes;
+use consensusctl_client::proto::MAX_NAME_BYTES;
 use consensusctl_client::proto::pb::mvccpb;
-use consensusctl_core::text::joined;
+use consensusctl_core::text::{joined, one_line};
 use consensusctl_core::{Digest, Sha256, State};
 use consensusctl_engine::{Backup, BackupOrigin};
 use consensusctl_kv::{
@@ -165,6 +166,7 @@ impl<F: Read + Seek> Database<F> {
     fn read_users(&mut self, auth: &mut Auth) -> io::Result<()> {
         let mut locked_out = Vec::new();
         let mut exposed = Vec::new();
+        let mut too_long = Vec::new();
         for (name, value) in self.entries(schema::USERS)? {
             let name = text(&name)?;
             let user: schema::User = decode(value)?;
@@ -176,6 +178,9 @@ impl<F: Read + Seek> Database<F> {
                     schema::unknown_password()
                 }
             };
+            if name.len() > MAX_NAME_BYTES {
+                too_long.push(one_line(&name));
+            }
             if user.password.starts_with(b"$2") && matches!(password, StoredPassword::Bcrypt { .. }) {
                 exposed.push(name.clone());
             }
@@ -189,6 +194,7 @@ impl<F: Read + Seek> Database<F> {
             "whoever has etcd's snapshot can log in as these users until their passwords are changed",
             &exposed,
         );
+        self.note("these users cannot log in, because their names are too long", &too_long);
         Ok(())
     }
 

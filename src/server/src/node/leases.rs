@@ -47,6 +47,9 @@ pub(crate) async fn run_leases(
             if let Some(votes) = keeper.check(node.now(), &leases, leadership) {
                 proposal.spawn(propose(node.clone(), votes));
             }
+            if keeper.is_behind(&leases) {
+                interval.reset_immediately();
+            }
         }
     }
 }

@@ -114,7 +114,7 @@ impl<'a> View<'a> {
                 let id = self.configuration.next_id();
                 let address = address_of(&new.peer_ur_ls)?;
                 self.check_voters_run()?;
-                self.check_free(id, &address)?;
+                self.check_free(id, &new.peer_ur_ls)?;
                 if new.is_learner {
                     self.check_room_for_learner()?;
                 }
@@ -130,7 +130,7 @@ impl<'a> View<'a> {
             MemberRequest::Update(member) => {
                 let id = NodeId(member.id);
                 let address = address_of(&member.peer_ur_ls)?;
-                self.check_free(id, &address)?;
+                self.check_free(id, &member.peer_ur_ls)?;
                 Ok(set(id, Some(address), self.find(id)?.goal == Goal::Voter))
             }
             MemberRequest::Promote(member) => {
@@ -158,9 +158,14 @@ impl<'a> View<'a> {
             || has_started && self.links.iter().any(|link| link.peer == id && link.is_heard())
     }
 
-    /// Refuses an address that a member other than `id` has.
-    fn check_free(&self, id: NodeId, address: &str) -> Result<(), Status> {
-        if self.configuration.members().any(|(other, member)| other != id && member.address == address) {
+    /// Refuses `urls` if a member other than `id` has the address of one of them.
+    fn check_free(&self, id: NodeId, urls: &[String]) -> Result<(), Status> {
+        let addresses: Vec<_> = urls.chunks(1).map(address_of).collect::<Result<_, _>>()?;
+        if self
+            .configuration
+            .members()
+            .any(|(other, member)| other != id && addresses.contains(&member.address))
+        {
             return Err(Status::failed_precondition("etcdserver: Peer URLs already exists"));
         }
         Ok(())
@@ -268,6 +273,8 @@ pub(crate) fn members(
 pub struct ClusterMembers {
     /// The cluster's id.
     pub cluster_id: u64,
+    /// The member that has answered.
+    pub sender: NodeId,
     /// Each member's address as `host:port`, and its name and URLs.
     pub members: BTreeMap<NodeId, (String, Advertised)>,
 }
@@ -307,6 +314,7 @@ pub async fn ask_for_members(
         Some((NodeId(member.id), (address, advertised)))
     };
     Ok(ClusterMembers {
+        sender: NodeId(header.map_or(0, |header| header.member_id)),
         cluster_id: header
             .map(|header| header.cluster_id)
             .filter(|id| *id != 0)

@@ -26,10 +26,11 @@ use changes::{Publisher, ToHub};
 use consensusctl_coordination::{Leadership, StoreLimits};
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{Decode as _, Digest, Index, NodeId, Proposal, Role, State};
+use consensusctl_core::{Decode as _, Digest, Encode as _, Index, NodeId, Proposal, Role, State};
 use consensusctl_engine::Attestation;
 use consensusctl_kv::{
-    Alarm, AlarmKind, ChangeFeed, KvError, Maintenance, Payload, Renewal, Reply, Settings, Store,
+    Alarm, AlarmKind, ChangeFeed, KvError, MAX_AUTH_BYTES, Maintenance, Payload, Renewal, Reply, Settings,
+    Store,
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
 use consensusctl_telemetry::{AlarmReport, Limit, NodeStatus, Usage, Version};
@@ -99,6 +100,7 @@ impl Node {
             hub,
             status,
             recovered: Index::ZERO,
+            measured_auth: None,
             log_growth: LogGrowth::default(),
             activity: Arc::clone(&activity),
             leads: Arc::clone(&leads),
@@ -140,6 +142,8 @@ impl Node {
 #[derive(Clone, Debug, Default)]
 struct StoreStatus {
     leases: Usage,
+    /// The size of the users, roles and permissions, in bytes.
+    auth_bytes: u64,
     compacted: i64,
     alarms: Vec<Alarm>,
     settings: Settings,
@@ -158,6 +162,8 @@ struct StoreObserver {
     status: watch::Sender<StoreStatus>,
     /// The index of the last slot that was in the log when the node started.
     recovered: Index,
+    /// The revision of the users, roles and permissions whose size was last measured, and that size in bytes.
+    measured_auth: Option<(u64, u64)>,
     log_growth: LogGrowth,
     activity: Arc<Activity>,
     leads: Arc<AtomicBool>,
@@ -174,8 +180,10 @@ impl Observer<Store> for StoreObserver {
         }
         self.log_growth.add(proposal.command.len());
         audit::executed(index, proposal, reply);
-        if matches!(reply, Err(KvError::TooManyLeases)) {
-            log_reached(Limit::Leases, self.status.borrow().leases.capacity);
+        match reply {
+            Err(KvError::TooManyLeases) => log_reached(Limit::Leases, self.status.borrow().leases.capacity),
+            Err(KvError::TooManyUsers) => log_reached(Limit::Users, MAX_AUTH_BYTES as u64),
+            _ => {}
         }
         // Clients with a key send their commands to no port, so the leader counts them.
         if proposal.id.origin >= NodeId::FIRST_CLIENT && self.leads.load(Ordering::Relaxed) {
@@ -203,7 +211,12 @@ impl Observer<Store> for StoreObserver {
     /// This runs before replies are sent, so a client that has its reply sees the command's effect in the status. A
     /// separate task notifies the watches, and yields after each group of them so that it does not hold up the replies.
     fn on_idle(&mut self, store: &Store) {
+        let auth = store.auth();
+        if self.measured_auth.is_none_or(|(revision, _)| revision != auth.revision) {
+            self.measured_auth = Some((auth.revision, auth.to_bytes().len() as u64));
+        }
         self.status.send_replace(StoreStatus {
+            auth_bytes: self.measured_auth.map_or(0, |(_, bytes)| bytes),
             revision: store.revision(),
             bytes: store.memory(),
             leases: Usage { used: store.leases().len() as u64, capacity: store.max_leases() as u64 },
@@ -278,9 +291,16 @@ impl Handle {
         self.shared.store_status.borrow().needs_login
     }
 
-    /// The number of leases, and how many there can be.
-    pub(crate) fn leases(&self) -> Usage {
-        self.shared.store_status.borrow().leases
+    /// The number of leases.
+    pub(crate) fn leases(&self) -> u64 {
+        self.shared.store_status.borrow().leases.used
+    }
+
+    /// How much of the store's limits is in use.
+    pub(crate) fn store_usage(&self) -> Vec<(Limit, Usage)> {
+        let store = self.shared.store_status.borrow();
+        let users = Usage { used: store.auth_bytes, capacity: MAX_AUTH_BYTES as u64 };
+        vec![(Limit::Leases, store.leases), (Limit::Users, users)]
     }
 
     /// Makes the node's status report how much of the limits in `queues` is in use.
@@ -292,7 +312,7 @@ impl Handle {
     fn usage(&self) -> BTreeMap<String, Usage> {
         let queues = self.shared.queues.borrow().upgrade();
         let of_server = queues.into_iter().flat_map(|queues| queues.usage());
-        let all = of_server.chain([(Limit::Leases, self.leases())]);
+        let all = of_server.chain(self.store_usage());
         all.map(|(limit, usage)| (limit.row().name.to_owned(), usage)).collect()
     }
 

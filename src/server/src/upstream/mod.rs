@@ -31,7 +31,7 @@ use consensusctl_coordination::{Availability, Freshness};
 use consensusctl_core::transport::Subject;
 use consensusctl_kv::{Action, Alarm, Changes, Command, KeyRange, Op, Renewal};
 use consensusctl_node::NodeError;
-use consensusctl_telemetry::AlarmReport;
+use consensusctl_telemetry::{AlarmReport, Limit, Usage};
 use futures_util::future::BoxFuture;
 use identity::UserIdentity;
 use maintenance::MaintenanceOps;
@@ -193,9 +193,9 @@ pub(crate) trait Upstream: Send + Sync {
     /// Whether auth is enabled, as far as is known without asking the cluster.
     fn needs_login(&self) -> bool;
 
-    /// The number of leases, and how many there can be; `None` if this server has no store.
-    fn leases(&self) -> Option<consensusctl_telemetry::Usage> {
-        None
+    /// How much of the store's limits is in use. Empty if this server has no store.
+    fn store_usage(&self) -> Vec<(Limit, Usage)> {
+        Vec::new()
     }
 
     /// Whether a caller with an invalid token can be treated as anonymous right away.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use consensusctl_coordination::{AssembledNode, HostSetup, assemble};
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::{Configuration, FaultModel, NodeId};
+use consensusctl_core::{Configuration, FaultModel, NodeId, probe};
 use consensusctl_engine::{EngineConfig, ExecutorWork, OpenError};
 use consensusctl_telemetry::{FoundOnDisk, LifecycleFact};
 use consensusctl_wal::{Crash, Disk as _, RollbackMarker, WalError, WalOptions};
@@ -46,6 +46,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.witness_against(n).filter(|_| self.handover.chance(whole_host_per_mille(P::FAULT_MODEL)));
         self.nodes[n].storage.marker.take_if(|_| witness.is_some());
         let node = &self.nodes[n];
+        let is_founder = self.plan.participants.bootstrap().contains(&node.id);
+        probe!(Rare, "an added member joins again with an empty directory", if !is_founder && !node.storage.initialised && node.incarnation > 1);
+        probe!(Rare, "an added member starts with an older copy of its directory", if !is_founder && node.storage.rolled_back.is_some());
         let new_id = if node.storage.rolled_back.is_some() { node.storage.data } else { self.new_data_id(n) };
         let listed: BTreeSet<NodeId> = self.listed().into_iter().chain([node.id]).collect();
         let disk =

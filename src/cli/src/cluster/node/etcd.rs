@@ -73,7 +73,8 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: &EtcdArgs) -> CliRes
         // Scripts look for etcd's words, and services would start the node again after another exit code.
         Err(error) if error.exit == Exit::Removed => {
             tracing::warn!(
-                "the member has been permanently removed from the cluster; to add it again, empty --data-dir"
+                "the member has been permanently removed from the cluster; to add it again, run `etcdctl member add`, \
+                 empty --data-dir, and start with --initial-cluster-state existing"
             );
             Ok(())
         }

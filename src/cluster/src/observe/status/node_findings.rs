@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{NodeId, Suspicion};
-use consensusctl_telemetry::{Limit, NodeStatus, Problem, ProblemKind, TlsProblem};
+use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, TlsProblem};
 
 use super::finding::{Absence, Finding, FindingKind};
 use super::no_answer::Silence;
@@ -89,7 +89,8 @@ fn of_problem(problem: Problem, report: &NodeStatus) -> Option<Finding> {
         | ProblemKind::SlowLink(_)
         | ProblemKind::LossyLink(_)
         | ProblemKind::ClockSkew(_) => return None,
-        ProblemKind::QuotaReached | ProblemKind::DataDiffers | ProblemKind::NearLimit(Limit::Leases) => None,
+        ProblemKind::QuotaReached | ProblemKind::DataDiffers => None,
+        ProblemKind::NearLimit(limit) if limit.is_of_store() => None,
         _ => Some(report.id),
     };
     let file = match problem.kind {

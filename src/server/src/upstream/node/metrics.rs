@@ -38,7 +38,7 @@ pub(super) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(),
         "To",
         &by_peer(|it| it.dial_failures),
     );
-    metrics.gauge("consensusctl_leases", "Leases that have not ended", node.leases().used);
+    metrics.gauge("consensusctl_leases", "Leases that have not ended", node.leases());
     metrics.gauge(
         "consensusctl_certificate_remaining_seconds",
         "The time until the first of the node's certificates expires",

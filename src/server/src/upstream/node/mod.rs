@@ -19,7 +19,7 @@ use consensusctl_kv::{
     SystemPrincipal,
 };
 use consensusctl_node::NodeError;
-use consensusctl_telemetry::{AlarmReport, NodeStatus, SILENCE_TIMEOUT};
+use consensusctl_telemetry::{AlarmReport, Limit, NodeStatus, SILENCE_TIMEOUT, Usage};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{StreamExt as _, unfold};
@@ -210,8 +210,8 @@ impl Upstream for NodeUpstream {
         })
     }
 
-    fn leases(&self) -> Option<consensusctl_telemetry::Usage> {
-        Some(self.node.leases())
+    fn store_usage(&self) -> Vec<(Limit, Usage)> {
+        self.node.store_usage()
     }
 
     fn needs_login(&self) -> bool {
