@@ -103,7 +103,6 @@ pub async fn serve_gateway(
         cluster_id: connector.cluster_id().unwrap_or(0),
         id: connector.client().unwrap_or(NodeId::ZERO),
     };
-    api::serve_gateway(config, port, listener, shutdown, grace)
-        .await
-        .map_err(|error| Error::failed(error.to_string()))
+    api::serve_gateway(config, port, listener, shutdown, grace).await;
+    Ok(())
 }

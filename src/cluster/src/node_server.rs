@@ -198,7 +198,7 @@ fn cannot_start(error: &StartError) -> Error {
 #[derive(Debug)]
 pub struct NodeServer {
     node: Node,
-    server: JoinHandle<std::result::Result<(), String>>,
+    server: JoinHandle<()>,
     shutdown: oneshot::Sender<()>,
     source: watch::Sender<CredentialSource>,
     /// The protocol and the configuration with which the node was started, kept for restarting it.
@@ -233,7 +233,7 @@ impl NodeServer {
         let remembering = remember_advertised(node.handle.clone(), config.advertised_file);
         let server = tokio::spawn(async {
             tokio::select! {
-                ended = serving => ended.map_err(|error| error.to_string()),
+                () = serving => {}
                 never = reloading => match never {},
                 never = remembering => match never {},
             }
@@ -255,8 +255,7 @@ impl NodeServer {
         tokio::select! {
             failure = self.node.replica.failed() => failure,
             ended = &mut self.server => NodeFailure::Broken(match ended {
-                Ok(Ok(())) => "its server stopped".to_owned(),
-                Ok(Err(error)) => format!("its server failed: {error}"),
+                Ok(()) => "its server stopped".to_owned(),
                 Err(error) => format!("its server failed: {error}"),
             }),
         }

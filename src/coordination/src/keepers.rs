@@ -277,7 +277,7 @@ mod tests {
             assert!(!is_refusing(&mut store));
             while put(&mut store, 10_000).is_ok() {}
             assert!(is_refusing(&mut store));
-            let compaction = CompactionRequest { revision: store.revision(), ..CompactionRequest::default() };
+            let compaction = CompactionRequest { revision: store.revision() };
             store.execute(&Op::Compact(compaction)).unwrap();
             assert_eq!(is_refusing(&mut store), is_like_etcd);
 

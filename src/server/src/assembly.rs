@@ -41,7 +41,7 @@ use crate::etcd::maintenance::MaintenanceService;
 use crate::etcd::session::SessionHandler;
 use crate::etcd::watch::WatchService;
 use crate::listener::middleware::Offers;
-use crate::listener::{Port, ServeError, ServerParts, serve_ports};
+use crate::listener::{Port, ServerParts, serve_ports};
 use crate::node::Node;
 use crate::node::corruption_check::check_for_corruption;
 use crate::service::SharedService;
@@ -90,7 +90,7 @@ pub fn serve(
     clients: ClientPolicy,
     listeners: impl Into<Listeners>,
     shutdown: impl Future<Output = ()> + Send + 'static,
-) -> BoxFuture<'static, Result<(), ServeError>> {
+) -> BoxFuture<'static, ()> {
     let handle = node.handle.clone();
     let Listeners(listeners) = listeners.into();
     let is_bft = handle.fault_model() == FaultModel::Byzantine;
@@ -127,9 +127,8 @@ pub fn serve(
     let server = ServerParts { service, routes, replica, tasks, stop };
     let serving = serve_ports(server, ports, Box::pin(shutdown), DRAIN_TIMEOUT);
     Box::pin(async move {
-        let result = serving.await;
+        serving.await;
         drop(monitoring);
-        result
     })
 }
 
@@ -141,7 +140,7 @@ pub async fn serve_gateway(
     listener: TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
     grace: Duration,
-) -> Result<(), ServeError> {
+) {
     let _following = JoinSet::from_iter([follow_members(config.watcher.clone(), config.cluster_id)]);
     let settings = config.settings;
     let queues = Arc::new(Queues::new(MAX_EXECUTING));
@@ -165,7 +164,7 @@ pub async fn serve_gateway(
         gate: Gate::default(),
     }];
     let server = ServerParts { service, routes, replica: Arc::new(NoReplica), tasks: JoinSet::new(), stop };
-    serve_ports(server, ports, Box::pin(shutdown), grace).await
+    serve_ports(server, ports, Box::pin(shutdown), grace).await;
 }
 
 /// Adds gRPC services to `$routes`. Each service supports gzip and limits request messages to `$max_bytes`.

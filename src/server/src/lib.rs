@@ -115,7 +115,6 @@ pub use api::settings::ApiSettings;
 pub use api::version::VERSION as ETCD_VERSION;
 pub use assembly::{Listeners, PortKind, serve, serve_gateway};
 pub use consensusctl_coordination::StoreLimits;
-pub use listener::ServeError;
 pub use node::membership::{ClusterMembers, ask_for_members};
 pub use node::{EtcdMode, Handle, LocalSettings, Node, version};
 pub use observe::activity::DEFAULT_SLOW_REQUEST;

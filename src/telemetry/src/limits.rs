@@ -58,8 +58,9 @@ impl Limit {
 
     /// The limit's row in the table.
     pub const fn row(self) -> LimitRow {
-        const STREAM_ENDS: &str = "whoever has the most loses a stream, or is refused";
-        const MORE_FOR_CALLS: &str = "give the process more memory, or raise call_memory_bytes";
+        const STREAM_ENDS: &str = "the client with the most streams loses one, and can open no more";
+        const MORE_FOR_CALLS: &str =
+            "give the process more memory; or set call_memory_bytes, if it has a configuration file";
         let (name, what, consequence, remedy) = match self {
             Self::Memory => (
                 "memory_bytes",

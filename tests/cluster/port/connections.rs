@@ -146,6 +146,17 @@ async fn a_paused_node_is_silent_and_continues_where_it_was() {
 }
 
 #[tokio::test]
+async fn an_idle_connection_with_plain_http_outlasts_the_timeouts_of_libraries() {
+    let node = start(true).await;
+    let mut connection = TcpStream::connect(&node.address).await.unwrap();
+    connection.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    while connection.read_u8().await.unwrap() != b'}' {}
+    // The HTTP library would close the connection after 30 s.
+    let closed = tokio::time::timeout(Duration::from_secs(32), connection.read_to_end(&mut Vec::new())).await;
+    assert!(closed.is_err(), "{closed:?}");
+}
+
+#[tokio::test]
 async fn an_idle_connection_breaks_when_the_server_stops_or_is_dropped() {
     for orderly in [true, false] {
         let node = start(true).await;
@@ -153,7 +164,7 @@ async fn an_idle_connection_breaks_when_the_server_stops_or_is_dropped() {
         client(&node).await.put(put("a", "1")).await.unwrap();
         if orderly {
             node.stop.send(()).unwrap();
-            tokio::time::timeout(TIMEOUT, node.server).await.expect("stops").unwrap().unwrap();
+            tokio::time::timeout(TIMEOUT, node.server).await.expect("stops").unwrap();
         } else {
             node.server.abort();
         }

@@ -10,7 +10,7 @@ use consensusctl_kv::{PutRequest, RangeRequest};
 use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, ClientTls, Credentials};
 use consensusctl_net::transport::Connector;
 use consensusctl_node::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig};
-use consensusctl_server::{Node, ServeError, StoreLimits, serve};
+use consensusctl_server::{Node, StoreLimits, serve};
 use consensusctl_telemetry::Limit;
 use consensusctl_wal::{DiskFault, WalOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -26,7 +26,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Served {
     pub(crate) address: String,
     pub(super) stop: oneshot::Sender<()>,
-    pub(super) server: JoinHandle<Result<(), ServeError>>,
+    pub(super) server: JoinHandle<()>,
     pub(super) node: Node,
     ca: CertificateAuthority,
     _data: tempfile::TempDir,

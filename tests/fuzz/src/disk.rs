@@ -222,7 +222,7 @@ pub(crate) fn etcd_snapshot(input: &[u8]) -> bool {
     let _ = RestoredCluster::read(input);
     let mut file = Vec::new();
     for page in crate::split(input).into_iter().take(64) {
-        file.extend_from_slice(&page);
+        file.extend_from_slice(page);
         file.resize(file.len().next_multiple_of(PAGE_BYTES), 0);
     }
     consensusctl_server::etcd_snapshot::read(std::io::Cursor::new(file), "raft")

@@ -1,7 +1,7 @@
 //! What operators and installers do with the program `etcd`, as scripts for [`Shell`].
 //!
-//! Each script runs twice: with consensusctl under the name `etcd`, and with real etcd as the control. So a script can
-//! expect only what etcd does.
+//! The scripts run twice: with consensusctl under the name `etcd`, and with real etcd as the control. So a script can expect
+//! only what etcd does. `tests/support/shell.rs` explains the first character of each line.
 
 use crate::support::is_installed;
 use crate::support::shell::Shell;

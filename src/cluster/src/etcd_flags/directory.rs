@@ -53,7 +53,7 @@ pub(super) struct Identity {
     pub(super) created_ms: Option<u64>,
     /// The id of the cluster that `--force-new-cluster` has replaced.
     pub(super) replaced_cluster: Option<u64>,
-    /// Whether all starts since that replacement have had `--force-new-cluster`.
+    /// Whether the last start had `--force-new-cluster`, so that the flag must not act again.
     pub(super) is_still_forced: bool,
 }
 

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use consensusctl_core::{DataId, NodeId, Sha256};
-use consensusctl_engine::Backup;
+use consensusctl_engine::{Backup, Salvage};
 use consensusctl_kv::Store;
 use consensusctl_net::tls::Credentials;
 use consensusctl_node::{new_data_id, wall_time};
-use consensusctl_server::etcd_snapshot::RestoredCluster;
+use consensusctl_server::etcd_snapshot::{RestoredCluster, UNCHECKED};
 use consensusctl_server::registry;
 use consensusctl_telemetry::Advertised;
 use consensusctl_wal::{RealDisk, directory_owner};
@@ -21,6 +21,9 @@ use super::urls::{NodeUrls, Url, member_address};
 use crate::backup::restore_from;
 use crate::config::{ClusterConfig, MemberConfig, new_cluster_id};
 use crate::{Error, FirstStarts, RestoreTarget, Result, RevisionBump, StateDir, read_backup, salvage};
+
+/// The highest `--bump-revision` that is applied, which leaves room for all later writes.
+const MAX_BUMP: u64 = 1 << 52;
 
 /// The peer URLs of the members of a new cluster, by name.
 type Founders = BTreeMap<String, Vec<Url>>;
@@ -124,7 +127,9 @@ impl EtcdFlags {
                 return Ok((node.begin_empty(dir)?, Some(new_data_id())));
             }
             Contents::Empty if is_restoring => self.restore(dir, urls, state)?,
-            Contents::Empty => return Ok((self.founder(urls)?.begin_empty(dir)?, Some(DataId::BOOTSTRAP))),
+            Contents::Empty => {
+                return Ok((self.as_founder(urls)?.begin_empty(dir)?, Some(DataId::BOOTSTRAP)));
+            }
             _ if is_restoring => {
                 return Err(Error::usage(format!(
                     "{} is not empty; nothing was restored",
@@ -150,12 +155,13 @@ impl EtcdFlags {
                 ));
             }
         };
+        // The cases that have returned above have no data, and so are no copy.
         check_no_original(dir, &identity, credentials).await?;
         Ok((identity, None))
     }
 
     /// This node as a founder of the cluster in `--initial-cluster`.
-    fn founder(&self, urls: &NodeUrls) -> Result<NewNode> {
+    fn as_founder(&self, urls: &NodeUrls) -> Result<NewNode> {
         let own = self.text("name");
         let mut founders = self.initial_cluster()?;
         if founders.is_empty() {
@@ -172,9 +178,9 @@ impl EtcdFlags {
 
     /// Founds a cluster with the data in `--restore`.
     fn restore(&mut self, dir: &EtcdDir, urls: &NodeUrls, state: Option<&StateDir>) -> Result<Identity> {
-        let node = self.founder(urls)?;
+        let node = self.as_founder(urls)?;
         let backup = read_backup(self.text("restore").as_ref(), |input| input)?;
-        let bump_revision = self.value::<u64>("bump-revision")?.map(|it| it.min(1 << 52) as i64);
+        let bump_revision = self.value::<u64>("bump-revision")?.map(|it| it.min(MAX_BUMP) as i64);
         if bump_revision.is_none() && node.identity.members.len() > 1 {
             // The members have no common time from which to derive it.
             let saved = backup.state.revision();
@@ -209,12 +215,14 @@ impl EtcdFlags {
             founders.insert(member.name.clone(), urls.map_err(invalid)?);
         }
         let mut backup = read_backup(&dir.etcd_database(), |input| input)?;
+        // etcdutl has verified the checksum, and has removed it.
+        backup.notes.retain(|note| note != UNCHECKED);
         let revision = backup.state.revision();
         // Members that were restored at different revisions must not meet. Nothing tells two restores of one snapshot apart.
         let token = format!("{} {revision}", cluster.cluster_id);
         let mut node = NewNode::founder(&founders, &own.name, &token).map_err(invalid)?;
         node.identity.is_still_forced = self.is_set("force-new-cluster");
-        // As in etcd, a snapshot can be restored twice with the same token.
+        // As in etcd, a snapshot can be restored into a cluster with the same id. An origin of 0 skips that check.
         backup.origin.cluster_id = 0;
         let warnings = node.begin_with(dir, backup, RevisionBump::NONE, &FirstStarts::default())?;
         self.warnings.extend(warnings);
@@ -261,8 +269,7 @@ impl EtcdFlags {
                 problem = error.to_string();
             }
         });
-        let is_alone =
-            |found: &consensusctl_engine::Salvage<Store>| found.configuration.ids().eq([owner.node]);
+        let is_alone = |found: &Salvage<Store>| found.configuration.ids().eq([owner.node]);
         if let Some(identity) =
             identity.filter(|_| found.as_ref().is_some_and(|it| is_alone(it) && it.incomplete.is_none()))
         {
@@ -270,7 +277,8 @@ impl EtcdFlags {
             let identity = Identity { is_still_forced: true, ..identity };
             return dir.update(&identity).map(|()| identity);
         }
-        let found = found.filter(|found| found.last.1.0 > 0).ok_or_else(|| unusable(problem))?;
+        let has_entries = |Salvage { last: (_, index), .. }: &Salvage<Store>| index.0 > 0;
+        let found = found.filter(has_entries).ok_or_else(|| unusable(problem))?;
         let revision = found.state.revision();
         self.warnings
             .extend(found.damage.map(|damage| format!("the log was used only up to its damage: {damage}")));

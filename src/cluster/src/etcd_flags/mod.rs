@@ -50,7 +50,7 @@ pub struct EtcdNode {
 const CONFIG_HEADING: &str = "# Written from etcd's flags at each start.";
 
 /// Whether a configuration is that of a node which runs with etcd's flags.
-pub(crate) fn is_from_etcd_flags(file: &Path) -> bool {
+pub fn is_from_etcd_flags(file: &Path) -> bool {
     std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(CONFIG_HEADING))
 }
 
@@ -69,8 +69,10 @@ impl EtcdFlags {
 
         let dir = EtcdDir::open(path)?;
         if let Err(error) = issue_certificates(&urls, &dir.path, state) {
-            // A node has to start on a full disk, too.
-            tls.credentials().map_err(|_| error.clone())?;
+            // A node has to start on a full disk, too, if the certificates of its last start still work.
+            if tls.credentials().is_err() {
+                return Err(error);
+            }
             self.warnings.push(format!("the node keeps the certificates of its last start: {error}"));
         }
         let (identity, create) = self.identify(&dir, &urls, &tls.credentials()?, state).await?;

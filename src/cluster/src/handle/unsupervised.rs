@@ -196,6 +196,10 @@ impl UnsupervisedCluster {
     /// Returns a warning if the members in the configuration file differ from the cluster's actual members.
     fn outdated_file(&mut self) -> Option<String> {
         let file = self.file.as_ref().filter(|_| !self.differences().is_empty())?;
+        // Nobody maintains the file of a node with etcd's flags.
+        if crate::is_from_etcd_flags(file) {
+            return None;
+        }
         // Another command may have updated it.
         if let Ok(config) = ClusterConfig::load(file)
             && Some(config.cluster_id) == self.listed.cluster_id

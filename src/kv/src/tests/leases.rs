@@ -93,7 +93,8 @@ fn the_number_of_leases_follows_from_the_quota() {
         assert_eq!(store.max_leases(), leases);
     }
     store.maintain(NodeId(1), &Maintenance::Quota(1 << 20)).unwrap();
-    let granted = (1..).take_while(|id| execute(&mut store, LeaseOp::Grant { id: *id, ttl: 10 }).is_ok());
+    let granted =
+        (1..20_000).take_while(|id| execute(&mut store, LeaseOp::Grant { id: *id, ttl: 10 }).is_ok());
     assert_eq!(granted.count(), 10_000);
 }
 

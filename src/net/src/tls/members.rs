@@ -45,12 +45,12 @@ impl AllowedNames {
 }
 
 impl MemberProof {
-    /// The server name with which `caller` calls the member `callee`.
-    pub(super) fn server_name(&self, caller: Subject, callee: NodeId) -> String {
-        let callee = Subject::Node(callee).name();
+    /// The server name with which `caller` calls `member`.
+    pub(super) fn server_name(&self, caller: Subject, member: NodeId) -> String {
+        let name = Subject::Node(member).name();
         match (self, caller) {
-            (Self::OwnCertificate, _) | (_, Subject::Operator) => callee,
-            (_, Subject::Node(id)) => format!("{CLAIM_PREFIX}{id}.{callee}"),
+            (Self::OwnCertificate, _) | (_, Subject::Operator) => name,
+            (_, Subject::Node(id)) => format!("{CLAIM_PREFIX}{id}.{name}"),
         }
     }
 }

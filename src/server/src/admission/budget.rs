@@ -20,7 +20,7 @@ const ASSUMED_MEMORY: u64 = 2 << 30;
 /// The lowest limit for the memory of calls, in bytes: room for the largest request.
 pub const MIN_CALL_MEMORY: u64 = 16 << 20;
 
-/// The memory for calls from which on a larger budget adds less, in bytes.
+/// Calls get a quarter of the budget, up to this many bytes. They get more only if a sixteenth of the budget is more.
 const AMPLE_CALL_MEMORY: u64 = 1 << 30;
 
 /// The memory that each connection is granted for its buffers, in bytes. These buffers are not counted one by one.

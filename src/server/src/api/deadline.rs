@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use axum::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
@@ -37,6 +38,11 @@ impl Deadline {
 pub(crate) fn latest_response(metadata: &MetadataMap) -> Option<Duration> {
     let time = timeout(metadata)?;
     Some(time.saturating_sub((time / 20).min(MAX_MARGIN / 2)))
+}
+
+/// How long the sender of a request with these `headers` waits, if it says so.
+pub(crate) fn caller_timeout(headers: &HeaderMap) -> Option<Duration> {
+    duration(headers.get(TIMEOUT)?.to_str().ok()?)
 }
 
 /// How long a caller waits, if it says so.

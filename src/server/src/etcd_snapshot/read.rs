@@ -22,6 +22,10 @@ use crate::ApiSettings;
 /// The length of a database is a multiple of this size. That shows whether a checksum follows.
 const SECTOR_BYTES: u64 = 512;
 
+/// The note of a backup that was read from a database without a checksum.
+pub const UNCHECKED: &str = "the file has no checksum, so damage may go unnoticed; if it is a copy of member/snap/db, it also lacks \
+                             etcd's latest writes";
+
 /// How many users a warning names.
 const MAX_NAMED_USERS: usize = 10;
 
@@ -38,9 +42,11 @@ pub fn is_snapshot(file: &mut (impl Read + Seek)) -> io::Result<bool> {
 /// The backup's notes say what could not carry over. Fails if the file is damaged, or exceeds the limits of the store.
 pub fn read(mut file: impl Read + Seek, protocol: &str) -> io::Result<Backup<Store>> {
     let bytes = verify_checksum(&mut file)?;
+    let has_checksum = bytes < file.seek(SeekFrom::End(0))?;
+    let notes = (!has_checksum).then(|| UNCHECKED.to_owned()).into_iter().collect();
     let mut reader = Reader::open(file, bytes)?;
     let buckets = reader.buckets()?.into_iter().collect();
-    let mut database = Database { reader, buckets, notes: Vec::new() };
+    let mut database = Database { reader, buckets, notes };
 
     let mut builder = StoreBuilder::default();
     database.read_leases(&mut builder)?;

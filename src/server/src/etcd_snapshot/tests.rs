@@ -36,7 +36,7 @@ fn store(keys: usize) -> Store {
     let delete = DeleteRangeRequest { key: "key-1".into(), range_end: "key-2".into(), prev_kv: false };
     store.execute(&Op::DeleteRange(delete)).unwrap();
     let revision = store.revision() * 3 / 4;
-    store.execute(&Op::Compact(CompactionRequest { revision, ..CompactionRequest::default() })).unwrap();
+    store.execute(&Op::Compact(CompactionRequest { revision })).unwrap();
     store
 }
 

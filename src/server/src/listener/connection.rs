@@ -10,7 +10,7 @@ use consensusctl_net::tls::ServerStream;
 use consensusctl_net::transport::{CoalescingWriter, Gate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
-use tonic::transport::server::Connected;
+use tonic::transport::server::Connected as _;
 
 use super::h2_authority::AuthorityRewriter;
 use crate::admission::connection_info::ConnectionInfo;
@@ -250,10 +250,9 @@ impl AsyncWrite for Connection {
     }
 }
 
-impl Connected for Connection {
-    type ConnectInfo = ConnectionInfo;
-
-    fn connect_info(&self) -> ConnectionInfo {
+impl Connection {
+    /// What the services may know about this connection.
+    pub(crate) fn info(&self) -> ConnectionInfo {
         let caller = self.stream.get_ref().connect_info();
         let memory = self.slot.memory();
         let flow = self.slot.flow().clone();

@@ -4,11 +4,11 @@ mod connection;
 mod early_response;
 mod fast_path;
 pub(crate) mod h2_authority;
+mod http;
 pub(crate) mod middleware;
 mod router;
 mod streams;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::panic::resume_unwind;
@@ -24,6 +24,7 @@ use consensusctl_net::transport::{Acceptor, Gate, MAX_MEMBER_CALLS};
 use consensusctl_net::{Listener, Socket};
 use consensusctl_node::CLIENT_THREADS;
 use futures_util::future::{BoxFuture, select_all};
+use http::{KEEPALIVE_INTERVAL, Windows, serve_connections};
 use middleware::{Offers, PortPolicy};
 use router::PortRouter;
 use socket2::{SockRef, TcpKeepalive};
@@ -34,7 +35,6 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
-use tonic::transport::Server;
 
 use crate::admin::checks::ReplicaChecks;
 use crate::admin::health::HealthService;
@@ -53,14 +53,6 @@ const QUIET_PERIOD: Duration = Duration::from_millis(250);
 /// limit of 100 or 200 would queue their calls at the client, where they cannot be batched.
 const MAX_CALLS: u32 = 16_384;
 
-/// The HTTP/2 limits of a connection: the flow control windows in bytes, and the maximum number of concurrent calls.
-#[derive(Clone, Copy)]
-struct Windows {
-    stream: u32,
-    connection: u32,
-    calls: u32,
-}
-
 /// The HTTP/2 limits for connections from cluster members.
 ///
 /// The flow control windows are far above the default of 64 KiB, so that a batch of entries or a snapshot piece does
@@ -74,9 +66,6 @@ const FOR_OPERATOR: Windows = Windows { calls: MAX_CALLS, ..FOR_MEMBERS };
 /// The flow control windows are small because there can be thousands of clients, and their unread data takes memory
 /// that is not yet accounted for.
 const FOR_CLIENTS: Windows = Windows { stream: 256 << 10, connection: 1 << 20, calls: MAX_CALLS };
-
-/// How long a client may be silent before it is pinged, so that connections of vanished clients do not accumulate.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How many accepted connections may wait to be served.
 const ACCEPT_QUEUE: usize = 64;
@@ -92,11 +81,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The default of 128 is too small when hundreds of clients connect at once, because a client that finds the queue full
 /// retries only after a second.
 const BACKLOG: i32 = 4096;
-
-/// Why a port is no longer served.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot serve: {0}")]
-pub struct ServeError(#[from] tonic::transport::Error);
 
 /// The services and background tasks that all ports of a server share.
 pub(crate) struct ServerParts {
@@ -119,7 +103,7 @@ pub(crate) fn serve_ports(
     ports: Vec<Port>,
     shutdown: BoxFuture<'static, ()>,
     grace: Duration,
-) -> BoxFuture<'static, Result<(), ServeError>> {
+) -> BoxFuture<'static, ()> {
     let ServerParts { service, routes, replica, tasks, stop } = shared;
     Box::pin(async move {
         let cluster_id = service.upstream.cluster_id();
@@ -135,14 +119,12 @@ pub(crate) fn serve_ports(
             let gate = port.gate.clone();
             let disconnected = disconnected.clone();
             let incoming = ReceiverStream::new(connections)
-                .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()))
-                .map(Ok::<_, Infallible>);
-            let mut stop = stop.subscribe();
-            let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
-            builder(windows).serve_with_incoming_shutdown(
-                port_router.offering(port.offers, port.clients),
+                .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()));
+            serve_connections(
                 incoming,
-                stopped,
+                port_router.offering(port.offers, port.clients),
+                windows,
+                stop.subscribe(),
             )
         };
         let mut servers = JoinSet::new();
@@ -158,14 +140,11 @@ pub(crate) fn serve_ports(
         }
         let served = async {
             while let Some(end) = servers.join_next().await {
-                match end.map_err(JoinError::try_into_panic) {
-                    Ok(end) => end?,
-                    Err(Ok(panic)) => resume_unwind(panic),
-                    // The runtime is shutting down.
-                    Err(Err(_)) => {}
+                // Any other error means that the runtime is shutting down.
+                if let Err(Ok(panic)) = end.map_err(JoinError::try_into_panic) {
+                    resume_unwind(panic);
                 }
             }
-            Ok::<_, tonic::transport::Error>(())
         };
         let accepting = async move {
             tokio::select! {
@@ -182,23 +161,12 @@ pub(crate) fn serve_ports(
                 }
             }
         };
-        let end = tokio::select! {
-            end = served => end,
-            () = accepting => Ok(()),
-        };
+        tokio::select! {
+            () = served => {}
+            () = accepting => {}
+        }
         drop((disconnect, tasks));
-        Ok(end?)
     })
-}
-
-fn builder(windows: Windows) -> Server {
-    Server::builder()
-        // For calls over plain HTTP.
-        .accept_http1(true)
-        .max_concurrent_streams(windows.calls)
-        .initial_stream_window_size(windows.stream)
-        .initial_connection_window_size(windows.connection)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
 }
 
 /// The queues that pass accepted connections to their servers. Members and the operator have servers of their own.

@@ -80,7 +80,7 @@ impl PortRouter {
     /// A copy of this router for a port that serves what `offers` says, to the callers that `clients` admits.
     pub(crate) fn offering(&self, offers: Offers, clients: ClientPolicy) -> Self {
         Self(Arc::new(Services {
-            policy: PortPolicy { offers, clients, ..self.0.policy },
+            policy: PortPolicy { clients, offers, ..self.0.policy },
             ..Services::clone(&self.0)
         }))
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use consensusctl_cluster::{Cluster, ClusterDir};
+use consensusctl_cluster::{Cluster, ClusterDir, is_from_etcd_flags};
 use consensusctl_core::{CommandOption, SuggestedCommand};
 
 use super::fix::Fix;
@@ -52,6 +52,12 @@ impl Site {
         }
     }
 
+    /// Whether the nodes run with etcd's flags, in services that this program has not installed.
+    fn has_etcd_flags(&self) -> bool {
+        let Self::Hosts(options) = self else { return false };
+        options.iter().any(|(name, file)| *name == "--config" && is_from_etcd_flags(Path::new(file)))
+    }
+
     /// Builds a suggested command line that runs `subcommand` on the cluster being diagnosed.
     pub(super) fn command(&self, subcommand: &str) -> SuggestedCommand {
         match self {
@@ -89,6 +95,9 @@ impl Site {
         match self {
             Self::Supervised(dir) => dir.command("cluster restart").arg(id).into(),
             Self::Down(dir) => dir.command("cluster up").into(),
+            Self::Hosts(_) if self.has_etcd_flags() => {
+                Fix::advise(format!("restart member {id} on its host"))
+            }
             Self::Hosts(_) => Fix::advise(format!("on the host of node {id}"))
                 .then(SuggestedCommand::external("systemctl restart").arg(service(id))),
         }
@@ -101,6 +110,9 @@ impl Site {
     pub(super) fn start(&self, id: &str) -> Fix {
         match self.dir() {
             Some(_) => self.restart(id),
+            None if self.has_etcd_flags() => Fix::advise(format!(
+                "start member {id}, a new one with the variables from `etcdctl member add`; or remove it with `etcdctl member remove`"
+            )),
             None => {
                 Fix::advise("if it fails to start, `doctor --data-dir DIR` examines its files; to start it")
                     .then(self.restart(id))

@@ -1,0 +1,97 @@
+//! Speaks HTTP/1.1 and HTTP/2 on accepted connections.
+//!
+//! The gRPC library has a server of its own, but that server closes an HTTP/1.1 connection after 30 idle seconds.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use axum::http::Request;
+use futures_util::{Stream, StreamExt as _};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::codegen::Service as _;
+
+use super::connection::Connection;
+use super::fast_path::RequestBody;
+use super::router::PortRouter;
+use crate::api::deadline::caller_timeout;
+
+/// How long a client may be silent before it is pinged, so that connections of vanished clients do not accumulate.
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The HTTP/2 limits of a connection: the flow control windows in bytes, and the maximum number of concurrent calls.
+#[derive(Clone, Copy)]
+pub(super) struct Windows {
+    pub(super) stream: u32,
+    pub(super) connection: u32,
+    pub(super) calls: u32,
+}
+
+/// Serves each of `connections` in a task of its own, until `stop` turns true. Then waits until the connections have ended.
+pub(super) async fn serve_connections(
+    mut connections: impl Stream<Item = Connection> + Unpin,
+    router: PortRouter,
+    windows: Windows,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(windows.calls)
+        .initial_stream_window_size(windows.stream)
+        .initial_connection_window_size(windows.connection)
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
+        // Otherwise, a connection would end after a thousand calls that this side has reset. Floods are throttled instead.
+        .max_local_error_reset_streams(None);
+    // Each task holds a sender, so the channel closes when the last task has ended.
+    let (running, mut ended) = mpsc::channel::<()>(1);
+    loop {
+        let connection = tokio::select! {
+            Some(connection) = connections.next() => connection,
+            _ = stop.wait_for(|stop| *stop) => break,
+        };
+        tokio::spawn(serve(builder.clone(), connection, router.clone(), stop.clone(), running.clone()));
+    }
+    drop((connections, running));
+    ended.recv().await;
+}
+
+/// Serves one connection. Once `stop` is true, the connection takes no more calls.
+async fn serve(
+    builder: Builder<TokioExecutor>,
+    connection: Connection,
+    router: PortRouter,
+    mut stop: watch::Receiver<bool>,
+    _running: mpsc::Sender<()>,
+) {
+    let info = connection.info();
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(info.clone());
+        let limit = caller_timeout(request.headers());
+        let responding = router.clone().call(request.map(RequestBody::new));
+        async move {
+            let Some(limit) = limit else { return responding.await };
+            // The caller has given up by then, but may not be able to say so.
+            let expired = |_| Ok(Status::cancelled("Timeout expired").into_http());
+            timeout(limit, responding).await.unwrap_or_else(expired)
+        }
+    });
+    let mut serving = pin!(builder.serve_connection(TokioIo::new(connection), service));
+    let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
+    let result = tokio::select! {
+        result = &mut serving => result,
+        () = stopped => {
+            serving.as_mut().graceful_shutdown();
+            serving.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "a connection has failed");
+    }
+}
