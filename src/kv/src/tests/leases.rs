@@ -103,7 +103,7 @@ fn leases_with_colliding_ids_fit_into_a_piece_of_a_snapshot() {
     let mut store = Store::default();
     let mut grant = |id| execute(&mut store, LeaseOp::Grant { id, ttl: 10 }).map(drop);
     // All in one section, which a snapshot transfers as a whole.
-    let refusal = (1..).map(|number| grant(number * 64)).find(Result::is_err);
+    let refusal = (1..1_000_000).map(|number| grant(number * 64)).find(Result::is_err);
     assert_eq!(refusal, Some(Err(KvError::TooManyLeases)));
     assert_eq!(grant(1), Ok(()));
     let snapshot = store.snapshot();

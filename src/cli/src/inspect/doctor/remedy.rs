@@ -223,7 +223,8 @@ impl Remedy {
             )
             .then(site.list_evidence()),
             Self::ReadLog => {
-                Fix::advise("if it does not catch up by itself, read its log").then(site.log(id))
+                let advice = Fix::advise("if it does not catch up by itself, read its log");
+                if site.has_etcd_flags() { advice } else { advice.then(site.log(id)) }
             }
             Self::StabilizeLeader => Fix::advise(format!(
                 "look for busy processors, slow disks and slow links, or raise the timeouts in [{protocol}]; see"

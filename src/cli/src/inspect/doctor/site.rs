@@ -53,7 +53,7 @@ impl Site {
     }
 
     /// Whether the nodes run with etcd's flags, in services that this program has not installed.
-    fn has_etcd_flags(&self) -> bool {
+    pub(super) fn has_etcd_flags(&self) -> bool {
         let Self::Hosts(options) = self else { return false };
         options.iter().any(|(name, file)| *name == "--config" && is_from_etcd_flags(Path::new(file)))
     }
@@ -111,7 +111,8 @@ impl Site {
         match self.dir() {
             Some(_) => self.restart(id),
             None if self.has_etcd_flags() => Fix::advise(format!(
-                "start member {id}, a new one with the variables from `etcdctl member add`; or remove it with `etcdctl member remove`"
+                "start member {id} (if it is new, with the variables from `etcdctl member add`), or remove it with \
+                 `etcdctl member remove`"
             )),
             None => {
                 Fix::advise("if it fails to start, `doctor --data-dir DIR` examines its files; to start it")
