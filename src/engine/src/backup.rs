@@ -376,7 +376,7 @@ mod tests {
             let mut bytes = Vec::new();
             write_backup(&origin, &*State::<Store>::default().snapshot(), &mut bytes).unwrap();
             let warnings = Backup::read(&bytes[..], Store::new(), model).unwrap().warnings();
-            assert_eq!(warnings.first().map(|text| text.contains("may lack")), may_be_behind.then_some(true));
+            assert_eq!(warnings.len(), usize::from(may_be_behind));
         }
     }
 }

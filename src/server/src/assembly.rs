@@ -62,7 +62,7 @@ pub enum PortKind {
     /// The member's address. If clients have a port of their own, this port refuses clients. The exception is BFT, where
     /// clients take part in the protocol.
     Member,
-    /// The same, but whoever reaches the port counts as a member, as at an `http` peer URL of etcd.
+    /// A member's address at which every caller counts as a member, as at an `http` peer URL of etcd.
     OpenMember,
     /// Clients and the operator, subject to the node's [`ClientPolicy`].
     Clients,

@@ -31,7 +31,7 @@ const OPERATOR_FILE: &str = "keys/operator.pem";
 pub(super) struct Tls {
     /// The section `[pki]`, for the file from which the operator's commands learn how to reach the node.
     pub(super) section: Table,
-    /// The same settings for the node itself, with what the section cannot say.
+    /// The TLS settings that the node itself uses. They include flags for which `[pki]` has no setting.
     pub(super) pki: Pki,
     /// What the client URLs with TLS demand.
     pub(super) clients: ClientPolicy,

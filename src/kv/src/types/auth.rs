@@ -225,7 +225,8 @@ pub enum AuthResult {
     Permissions(Vec<Permission>),
     /// The data that a user needs to create a login token.
     Challenge(Challenge),
-    /// The same for a user whose [password is from etcd](StoredPassword::Bcrypt), with bcrypt's cost.
+    /// The data that a user needs to create a login token if the user's
+    /// [password is from etcd](StoredPassword::Bcrypt). The number is bcrypt's cost.
     BcryptChallenge(Challenge, u8),
 }
 

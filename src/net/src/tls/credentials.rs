@@ -83,7 +83,7 @@ pub struct ServerTls(watch::Sender<AcceptSettings>);
 
 struct AcceptSettings {
     config: Arc<ServerConfig>,
-    /// The same for ports that let callers with unknown certificates in.
+    /// The TLS configuration of ports that let callers with unknown certificates in.
     lenient_config: Arc<ServerConfig>,
     /// Decides whose certificates are accepted; `None` if callers have no certificates.
     trust: Option<Arc<Trust>>,
@@ -105,7 +105,7 @@ struct OwnFiles {
 }
 
 impl OwnFiles {
-    /// The same key and certificates for all connections.
+    /// Uses the key and the certificates in `text` for all connections.
     fn single(text: &str) -> Self {
         let text = Zeroizing::new(text.to_owned());
         Self { member: text.clone(), server: text.clone(), caller: text }
