@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
+/// After how many batches of `max_batch_bytes` a checkpoint is due.
+const FULL_BATCHES_PER_CHECKPOINT: usize = 8;
+
 /// The former minimum of the time that a primary may take for a proposal.
 pub(crate) const SLOW_PRIMARY: RemovedOption = RemovedOption {
     name: "slow_primary_ms",
@@ -195,6 +198,14 @@ impl Options {
             return Err(InvalidOption::new("max_pending_requests", why).beside("max_client_requests"));
         }
         Ok(())
+    }
+
+    /// How many bytes of commands since the last checkpoint make another checkpoint due.
+    ///
+    /// A replica keeps the batches since the second-to-last stable checkpoint in memory. With large commands, K slots
+    /// would take hundreds of MiB.
+    pub(crate) fn checkpoint_bytes(&self) -> usize {
+        FULL_BATCHES_PER_CHECKPOINT * self.max_batch_bytes
     }
 
     pub(crate) fn request_timer(&self) -> Duration {

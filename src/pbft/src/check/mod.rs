@@ -247,7 +247,7 @@ impl Checker {
     }
 
     fn check_batch(&self, batch: &Batch, members: &VerifiedConfiguration) -> Validated {
-        let bytes: usize = batch.0.iter().map(|request| request.body.command_bytes()).sum();
+        let bytes = batch.command_bytes();
         let fits =
             batch.commands() <= self.options.max_batch_requests && bytes <= self.options.max_batch_bytes;
         require(batch.0.len() <= 1 || fits, "a batch is too large")?;

@@ -23,6 +23,13 @@ impl Request {
     }
 }
 
+impl Batch {
+    /// The total size of the commands of all requests in the batch, in bytes.
+    pub(crate) fn command_bytes(&self) -> usize {
+        self.0.iter().map(|request| request.body.command_bytes()).sum()
+    }
+}
+
 /// The size above which a request is large. Three copies of this size take half of the default retry interval on a
 /// narrow link.
 const LARGE_REQUEST_BYTES: usize = 32 * 1024;

@@ -1,8 +1,9 @@
 //! Checkpoints, and the garbage collection that they allow (TOCS §4.4).
 //!
-//! A checkpoint is a digest of the state, taken every K slots and after each null request. The state itself is kept in
-//! memory. The checkpoint is *stable* when Q replicas have signed the same digest: then the messages about the slots up
-//! to it are no longer needed.
+//! A checkpoint is a digest of the state. It is taken every K slots, after each null request, and once the commands
+//! since the last checkpoint have reached a certain size. The state itself is kept in memory. The checkpoint is
+//! *stable* when Q replicas have signed the same digest: then the messages about the slots up to it are no longer
+//! needed.
 //!
 //! A stable state is written to disk only from time to time, depending on the bytes written since the last one.
 //! Until then, the executed batches stay in the log, and a restarted replica executes them again.

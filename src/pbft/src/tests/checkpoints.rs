@@ -26,6 +26,23 @@ fn a_stable_checkpoint_moves_the_window_and_truncates_the_log() {
 }
 
 #[test]
+fn large_commands_make_a_checkpoint_due_early_at_the_same_slots_whoever_restarts() {
+    let mut cluster = Cluster::with_options(4, |options| {
+        options.checkpoint_interval = 64;
+        options.window = 128;
+        options.max_batch_bytes = 3;
+    });
+    // Three commands of eight bytes are as large as eight full batches.
+    for counter in 1..=20 {
+        cluster.put(counter, "12345678");
+        cluster.restart(counter % 3 + 2);
+        cluster.settle();
+        assert!((1..=4).all(|id| cluster.detail(id, "low_water_mark") == counter / 3 * 3), "after {counter}");
+    }
+    assert!(cluster.replica(1).slots().len() <= 5);
+}
+
+#[test]
 fn a_replica_that_missed_the_checkpoints_receives_the_proof() {
     let mut cluster = Cluster::new(4);
     // Replica 4 receives everything except CHECKPOINTs.

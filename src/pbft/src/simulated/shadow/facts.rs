@@ -6,7 +6,8 @@ use std::time::Duration;
 use consensusctl_core::simulation::CheckResult;
 use consensusctl_core::transport::{Lane, LinkEvent, Paths};
 use consensusctl_core::{
-    Digest, Encode as _, Input, InstallProgress, Lsn, NodeId, Pressure, SnapshotMeta, Time, VecMap, probe,
+    Committed, Digest, Encode as _, Input, InstallProgress, Lsn, NodeId, Pressure, SnapshotMeta, Time,
+    VecMap, probe,
 };
 
 use super::log::ShadowLog;
@@ -95,6 +96,8 @@ pub(super) struct Facts {
     pub(super) views_left: u32,
     /// The last executed slot that changes the membership.
     last_change: Sequence,
+    /// The size of the commands that the replica has executed since its last checkpoint or restart.
+    bytes_since_checkpoint: usize,
     /// The digests of the states that the replica keeps in memory.
     pub(super) states: BTreeMap<Sequence, Digest>,
     /// The slot of the newest snapshot that the replica knows to be durable.
@@ -279,6 +282,7 @@ impl Facts {
             self.current.executed = sequence;
             self.current.diverged.take_if(|at| *at <= sequence);
             self.saved = sequence;
+            self.bytes_since_checkpoint = 0;
             self.states.clear();
         }
     }
@@ -314,16 +318,7 @@ impl Facts {
                 "former-orders-are-void",
                 "executes {at} before it has the next members"
             );
-            let is_checkpoint = slot.configuration.is_some()
-                || slot.proposals.is_empty()
-                || at.0.is_multiple_of(self.options.checkpoint_interval);
-            let is_due = is_checkpoint && at >= self.current.stable;
-            ensure!(
-                self,
-                !is_due || out.checkpoint == Some(slot.index),
-                "checkpoints-are-taken",
-                "takes no checkpoint at {at}"
-            );
+            self.check_checkpoint(slot, out)?;
             self.current.executed = at;
             if slot.configuration.is_some() {
                 self.last_change = self.last_change.max(at);
@@ -334,6 +329,28 @@ impl Facts {
         }
         self.follow_keys(replica);
         self.check_standing(replica)
+    }
+
+    /// Checks that the replica takes a checkpoint after the executed `slot` if one is due.
+    fn check_checkpoint(&mut self, slot: &Committed, out: &Out) -> CheckResult {
+        let at = Sequence::from(slot.index);
+        self.bytes_since_checkpoint += slot.proposals.iter().map(|it| it.command.len()).sum::<usize>();
+        let is_checkpoint = slot.configuration.is_some()
+            || slot.proposals.is_empty()
+            || at.0.is_multiple_of(self.options.checkpoint_interval)
+            || self.bytes_since_checkpoint >= self.options.checkpoint_bytes()
+            || at == self.current.stable;
+        if is_checkpoint {
+            self.bytes_since_checkpoint = 0;
+        }
+        let is_due = is_checkpoint && at >= self.current.stable;
+        ensure!(
+            self,
+            !is_due || out.checkpoint == Some(slot.index),
+            "checkpoints-are-taken",
+            "takes no checkpoint at {at}"
+        );
+        Ok(())
     }
 
     /// Checks the view, the stable checkpoint and the last executed slot that the replica has in memory.

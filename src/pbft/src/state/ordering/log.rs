@@ -22,6 +22,9 @@ pub(crate) struct Ordering {
     pub(super) proposed_at: Time,
     /// The last slot that was handed to the store.
     pub(super) executed: Sequence,
+    /// The size of the commands that were handed to the store since the last checkpoint, in bytes. After a restart, the
+    /// count is correct only from the low water mark on.
+    pub(super) bytes_since_checkpoint: usize,
     /// The last slot that the store has executed.
     applied: Sequence,
     /// Whether there may be decided slots that are ready but have not been executed yet.
@@ -99,6 +102,7 @@ impl Ordering {
     /// Continues after `sequence`, because a snapshot up to that slot has been installed.
     pub(crate) fn on_installed(&mut self, sequence: Sequence) {
         self.executed = sequence;
+        self.bytes_since_checkpoint = 0;
         self.applied = sequence;
         self.propose_above(sequence);
     }
@@ -212,6 +216,7 @@ impl Ordering {
             proposed: Sequence::ZERO,
             proposed_at: ctx.now,
             executed,
+            bytes_since_checkpoint: 0,
             applied: executed,
             more: true,
             fetches,

@@ -470,11 +470,17 @@ impl Ordering {
         let closes_turn = is_of_view && batch.is_null() && displaced.is_none() && sequence > self.proposed;
         let ends = configuration.as_ref().is_some_and(|next| next.index > ctx.configuration.index);
         ctx.successor = configuration.clone().filter(|_| ends);
+        self.bytes_since_checkpoint += batch.command_bytes();
         // New members start from this state, even if the slot is only executed again after a restart. A null request
         // closes a turn, and the next view starts from its state.
         let is_checkpoint = configuration.is_some()
             || batch.is_null()
-            || sequence.0.is_multiple_of(ctx.options.checkpoint_interval);
+            || sequence.0.is_multiple_of(ctx.options.checkpoint_interval)
+            || self.bytes_since_checkpoint >= ctx.options.checkpoint_bytes()
+            || sequence == at.low_water_mark;
+        if is_checkpoint {
+            self.bytes_since_checkpoint = 0;
+        }
         out.committed.push(Committed { configuration, ..committed(sequence, &batch) });
         if is_checkpoint && sequence >= at.low_water_mark {
             out.checkpoint = Some(Index(sequence.0));
