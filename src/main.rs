@@ -21,6 +21,16 @@ const PURGE_DELAY: Duration = Duration::from_secs(1);
 /// because an idle thread would keep such a page, even after the snapshot thread has freed all its other blocks.
 const RECLAIM_ON_FREE: c_int = 35;
 
+/// The id of the allocator option `mi_option_purge_delay` in `mimalloc.h`, which holds [`PURGE_DELAY`] in milliseconds.
+const PURGE_DELAY_MS: c_int = 15;
+
+/// With a memory budget below this size, the process saves memory at the cost of speed. Free memory and unused parts of
+/// huge pages would take a quarter of a budget of 128 MiB.
+const TIGHT_BUDGET_BYTES: usize = 512 << 20;
+
+/// The size of the part of the heap that gets no huge pages, unless the budget is tight. An idle node fits into it.
+const SMALL_HEAP_BYTES: usize = 32 << 20;
+
 #[expect(unsafe_code, reason = "the allocator's crate does not wrap these functions")]
 unsafe extern "C" {
     /// Returns memory to the system that has been free for [`PURGE_DELAY`]; with `force`, all that is free.
@@ -43,14 +53,12 @@ fn return_free_memory() {
     }
 }
 
-/// Asks the system not to use huge pages for the start of the heap.
+/// Asks the system not to use huge pages for the first `bytes` of the heap.
 ///
 /// The allocator asks for huge pages of 2 MiB, which make a large store faster. But a small process touches only parts
 /// of its pages, so huge pages would nearly double the size of its heap.
 #[cfg(target_os = "linux")]
-fn keep_small_heap_in_small_pages() {
-    /// The size of the part of the heap that gets no huge pages. An idle node fits into it.
-    const SMALL_HEAP_BYTES: usize = 32 << 20;
+fn keep_in_small_pages(bytes: usize) {
     const HUGE_PAGE_BYTES: usize = 2 << 20;
     const MADV_NOHUGEPAGE: c_int = 15;
 
@@ -64,22 +72,35 @@ fn keep_small_heap_in_small_pages() {
     #[expect(unsafe_code, reason = "other kinds of advice can discard memory")]
     // SAFETY: this advice changes no content, whatever the range. If the call fails, the process only takes more memory.
     unsafe {
-        madvise(start, SMALL_HEAP_BYTES, MADV_NOHUGEPAGE);
+        madvise(start, bytes, MADV_NOHUGEPAGE);
     }
 }
 
-fn main() -> ExitCode {
-    #[cfg(target_os = "linux")]
-    keep_small_heap_in_small_pages();
+/// Only Linux gives huge pages to the allocator.
+#[cfg(not(target_os = "linux"))]
+fn keep_in_small_pages(_bytes: usize) {}
+
+fn configure_allocator() {
+    keep_in_small_pages(SMALL_HEAP_BYTES);
     mi_option_set_default(RECLAIM_ON_FREE, -1);
+    if consensusctl_cli::memory_budget() < TIGHT_BUDGET_BYTES as u64 {
+        keep_in_small_pages(TIGHT_BUDGET_BYTES);
+        mi_option_set_default(PURGE_DELAY_MS, 0);
+    }
     // Without this thread, the program only takes more memory.
     let _ = thread::Builder::new().name("allocator".to_owned()).spawn(return_free_memory);
+}
+
+fn main() -> ExitCode {
+    configure_allocator();
     let protocols = &consensusctl_protocols::BUILT_IN;
     let commit = option_env!("CONSENSUSCTL_COMMIT");
     consensusctl_cli::run(consensusctl_cli::Program { protocols, commit })
 }
 
 #[test]
-fn the_option_is_between_its_neighbours_in_this_version_of_the_allocator() {
-    assert_eq!([-1, 0, 1].map(|offset| mi_option_get(RECLAIM_ON_FREE + offset)), [10_000, 0, 2]);
+fn the_options_are_between_their_neighbours_in_this_version_of_the_allocator() {
+    let defaults_around = |option: c_int| [-1, 0, 1].map(|offset| mi_option_get(option + offset));
+    assert_eq!(defaults_around(RECLAIM_ON_FREE), [10_000, 0, 2]);
+    assert_eq!(defaults_around(PURGE_DELAY_MS), [1, 1000, 0]);
 }

@@ -41,6 +41,7 @@ use clap::{CommandFactory, FromArgMatches};
 use cluster::migrate::{export, import};
 use cluster::{backup, gateway, member, node, supervisor, upgrade};
 use consensusctl_node::worker_threads;
+pub use consensusctl_server::memory_budget;
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
 use consensusctl_sim::Simulator;
