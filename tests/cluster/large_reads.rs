@@ -1,4 +1,4 @@
-//! Reads whose result is larger than any reply of the store.
+//! Reads whose result is larger than any reply of the store, or whose results together exceed the memory for calls.
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
@@ -7,9 +7,10 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
 use tonic::Code;
+use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 
-use crate::support::{Gateway, Lab, Mode};
+use crate::support::{Gateway, Lab, Mode, http};
 
 const KEYS: u8 = 100;
 const VALUE_BYTES: usize = 700_000;
@@ -95,4 +96,65 @@ fn raft_answers_reads_that_are_larger_than_a_reply() {
 #[test]
 fn pbft_answers_reads_that_are_larger_than_a_reply() {
     read_more_than_a_reply("pbft", 4);
+}
+
+/// The number of keys that a read of `request` returns, alone or as the only operation of a transaction.
+async fn count_keys(mut client: KvClient<Channel>, request: pb::RangeRequest, is_in_txn: bool) -> usize {
+    if !is_in_txn {
+        return client.range(request).await.unwrap().get_ref().kvs.len();
+    }
+    let success = vec![pb::RequestOp { request: Some(request_op::Request::RequestRange(request)) }];
+    let txn = client.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap().into_inner();
+    let Some(response_op::Response::ResponseRange(range)) = &txn.responses[0].response else {
+        panic!("no range")
+    };
+    range.kvs.len()
+}
+
+#[test]
+fn large_results_wait_for_memory_however_the_call_arrives() {
+    const STORED_KEYS: u8 = 7;
+    const CALLERS: usize = 16;
+
+    let lab = Lab::new(1, Mode::Processes);
+    let members = std::fs::read_to_string(lab.config()).unwrap();
+    // This is room for three results.
+    std::fs::write(lab.config(), format!("call_memory_bytes = 16777216\n{members}")).unwrap();
+    lab.start().ok();
+    let address = lab.address(1);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        for number in 0..STORED_KEYS {
+            let key = Bytes::from(vec![b'k', number]);
+            let value = vec![number; VALUE_BYTES].into();
+            connect(&address).await.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+        }
+        // Neither a long request nor a compressed one takes the fast path.
+        for (end_bytes, is_compressed) in [(1, false), (20_000, false), (1, true)] {
+            let range_end = vec![b'l'; end_bytes].into();
+            let request = pb::RangeRequest { key: "k".into(), range_end, ..Default::default() };
+            for is_in_txn in [false, true] {
+                let read = async || {
+                    let mut client = connect(&address).await;
+                    if is_compressed {
+                        client = client.send_compressed(CompressionEncoding::Gzip);
+                    }
+                    count_keys(client, request.clone(), is_in_txn).await
+                };
+                assert_eq!(join_all((0..CALLERS).map(|_| read())).await, [usize::from(STORED_KEYS); CALLERS]);
+            }
+        }
+    });
+    let range = r#"{"key": "aw==", "range_end": "bA=="}"#;
+    let txn = format!(r#"{{"success": [{{"request_range": {range}}}]}}"#);
+    for (call, body) in [("POST /v3/kv/range", range), ("POST /v3/kv/txn", &txn)] {
+        std::thread::scope(|scope| {
+            for _ in 0..CALLERS {
+                scope.spawn(|| {
+                    let (status, json) = http(&address, call, &[], body);
+                    assert_eq!((status, json.matches("create_revision").count()), (200, STORED_KEYS.into()));
+                });
+            }
+        });
+    }
+    assert!(!lab.log(1).contains("is reached"), "{}", lab.log(1));
 }

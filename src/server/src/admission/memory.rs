@@ -20,12 +20,13 @@ use consensusctl_net::read_ahead;
 use flate2::write::GzDecoder;
 use futures_util::stream::{self, StreamExt as _};
 use http_body::{Frame, SizeHint};
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::connection_info::ConnectionInfo;
 use super::connection_slots::{ConnectionMemory, HeldMemory};
+use super::result_queue::{Room, Transfer};
 use super::throttle::Throttle;
 
 /// The length of the prefix of a gRPC message: a flag and the length of the rest.
@@ -38,6 +39,9 @@ pub(crate) const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 /// The size in bytes from which a chunk of a response counts towards the memory limit. For smaller chunks, the
 /// bookkeeping would cost more than the chunk itself.
 const MIN_COUNTED_BYTES: usize = 1024;
+
+/// The size of the parts in which a large result is sent, in bytes.
+const PART_BYTES: usize = 64 << 10;
 
 /// The bytes of memory that a call takes until its response has been sent, apart from its headers and messages.
 const CALL_BYTES: usize = 3 << 10;
@@ -210,15 +214,54 @@ impl Drop for LinkPart {
 
 /// Wraps a response body so that each chunk counts towards the memory use of `connection` until it has been sent.
 ///
-/// `call` is a guard that is kept alive until the body ends.
+/// `room` is the memory of a large result, and is kept until the result has been sent. `call` is a guard that is kept
+/// alive until the body ends.
 pub(crate) fn count_response(
     body: impl HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
+    room: Option<Room>,
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Body {
     let memory = connection.memory.clone();
     let throttle = Arc::clone(&connection.throttle);
+    let Some(room) = room else {
+        return Body::new(CountedResponse { body, _call: call, memory, throttle, is_sending: false });
+    };
+    let body = in_parts(Body::new(body), room, memory.clone());
     Body::new(CountedResponse { body, _call: call, memory, throttle, is_sending: false })
+}
+
+/// Splits the chunks of a large result into parts. A part is dropped once it has been written, which shows how fast the
+/// client reads.
+fn in_parts(body: Body, room: Room, memory: ConnectionMemory) -> Body {
+    let transfer = Arc::new(room.begin_sending());
+    let split = move |data: Bytes| {
+        // The parts that are being sent count by themselves, and there is at least one.
+        let held = memory.hold(data.len().saturating_sub(PART_BYTES));
+        let data = holding(data, held);
+        let transfer = Arc::clone(&transfer);
+        (0..data.len()).step_by(PART_BYTES).map(move |start| {
+            let part = data.slice(start..data.len().min(start + PART_BYTES));
+            let progress = TransferProgress(Arc::clone(&transfer), part.len());
+            Ok(Frame::data(holding(part, progress)))
+        })
+    };
+    let parts = BodyStream::new(body).flat_map(move |frame| match frame.map(Frame::into_data) {
+        Ok(Ok(data)) => stream::iter(split(data)).boxed(),
+        Ok(Err(trailers)) => stream::iter([Ok(trailers)]).boxed(),
+        Err(error) => stream::iter([Err(error)]).boxed(),
+    });
+    Body::new(StreamBody::new(parts))
+}
+
+/// A guard for one part of a large result. Dropping the guard reports the part's size in bytes to the [`Transfer`] as
+/// sent.
+struct TransferProgress(Arc<Transfer>, usize);
+
+impl Drop for TransferProgress {
+    fn drop(&mut self) {
+        self.0.advance(self.1);
+    }
 }
 
 struct CountedResponse<B, C> {
@@ -267,7 +310,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B
 }
 
 /// Wraps a chunk of a response so that the guard `held` is dropped only when the whole chunk has been sent.
-pub(crate) fn holding(data: Bytes, held: impl Send + 'static) -> Bytes {
+fn holding(data: Bytes, held: impl Send + 'static) -> Bytes {
     Bytes::from_owner(UnsentData { data, _held: held })
 }
 

@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! 1. All [`Room`]s together have at most half of the memory for calls, or a quarter and one result if that is more.
+//!    Only a transaction that was read in pages can add more, because its result can exceed [`MAX_RESULT_BYTES`].
 //! 2. Results get room in the order of a [`FairQueue`], whatever their sizes.
 //! 3. One connection alone does not keep others waiting, as long as its share and one more result fit into the queue.
 //! 4. The queue closes a connection only while a result waits: one that has stopped reading, or the slowest if all

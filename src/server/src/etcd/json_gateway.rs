@@ -22,7 +22,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, StatusCode, request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -45,6 +45,7 @@ use tonic::{Code, Status};
 
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::fair_queue::FairQueue;
+use crate::admission::result_queue::Room;
 use crate::api::deadline::{TIMEOUT, latest_response};
 use crate::api::errors::{stopped, too_large};
 use crate::api::flow::Flow;
@@ -204,12 +205,21 @@ impl JsonMethod {
         let path = format!("/{service}/{}", self.descriptor.name());
         let path = path.parse().map_err(|_| Status::internal(format!("{path} is not a valid path")))?;
         let mut services = Grpc::new(self.services.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let mut responses = services.streaming(request, path, BytesCodec).await?.into_inner();
+        let (_, mut responses, mut extensions) =
+            services.streaming(request, path, BytesCodec).await?.into_parts();
         let output = self.descriptor.output();
         if !self.descriptor.is_server_streaming() {
             let message = responses.message().await?.unwrap_or_default();
             responses.trailers().await?;
-            return Ok(document(StatusCode::OK, translations.to_json(&output, message).await?));
+            drop(responses);
+            let json = translations.to_json(&output, message).await?;
+            // A large body is sent in parts, so the HTTP library would not know the length.
+            let length = [(CONTENT_LENGTH, json.len())];
+            let mut response = (length, document(StatusCode::OK, json)).into_response();
+            if let Some(room) = extensions.remove::<Arc<Room>>() {
+                response.extensions_mut().insert(room);
+            }
+            return Ok(response);
         }
         // This ends at the first error. The library would go on, and take the rest of an oversized message for messages.
         let responses = futures_util::stream::try_unfold(responses, |mut rest| async {

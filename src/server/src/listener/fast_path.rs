@@ -6,7 +6,6 @@
 //! only.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -20,11 +19,8 @@ use tonic::Status;
 
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::HeldMemory;
-use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response, holding};
-use crate::admission::result_queue::{Room, Transfer};
-
-/// The size of the parts in which a large result is sent, in bytes.
-const PART_BYTES: usize = 64 << 10;
+use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response};
+use crate::admission::result_queue::Room;
 
 /// The body of a request, as the gRPC library passes it on.
 pub(crate) type RequestBody = tonic::body::Body;
@@ -86,30 +82,7 @@ pub(crate) fn respond(
     let mut data = BytesMut::with_capacity(PREFIX + length);
     data.put_slice(&prefix(length));
     message.encode(&mut data).expect("the buffer has room for the message");
-    let Some(room) = room else {
-        return grpc_response(stream::iter([Frame::data(data.freeze()), success()]), call, connection);
-    };
-    // The parts that are being sent count by themselves, and there is at least one.
-    let held = connection.memory.hold(data.len().saturating_sub(PART_BYTES));
-    let transfer = Arc::new(room.begin_sending());
-    let data = holding(data.freeze(), (held, Arc::clone(&transfer)));
-    // A part is dropped once it has been written, which shows how fast the client reads.
-    let parts = (0..data.len()).step_by(PART_BYTES).map(move |start| {
-        let part = data.slice(start..data.len().min(start + PART_BYTES));
-        let progress = TransferProgress(Arc::clone(&transfer), part.len());
-        Frame::data(holding(part, progress))
-    });
-    grpc_response(stream::iter(parts.chain([success()])), call, connection)
-}
-
-/// A guard for one chunk of a large result. Dropping the guard reports the chunk's size in bytes to the [`Transfer`] as
-/// sent.
-struct TransferProgress(Arc<Transfer>, usize);
-
-impl Drop for TransferProgress {
-    fn drop(&mut self) {
-        self.0.advance(self.1);
-    }
+    grpc_response(stream::iter([Frame::data(data.freeze()), success()]), room, call, connection)
 }
 
 /// Builds a gRPC response that streams one message of `length` bytes in parts. If a part is an error, the response ends
@@ -121,17 +94,10 @@ pub(crate) fn respond_in_parts(
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Response {
-    let transfer = room.map(|room| Arc::new(room.begin_sending()));
-    let parts = parts.map(move |part| match part {
-        Ok(part) => {
-            let progress = transfer.clone().map(|transfer| TransferProgress(transfer, part.len()));
-            Frame::data(holding(part, progress))
-        }
-        Err(status) => failure(&status),
-    });
+    let parts = parts.map(|part| part.map_or_else(|status| failure(&status), Frame::data));
     let first = Frame::data(Bytes::copy_from_slice(&prefix(length)));
     // Nothing is read after the first trailers.
-    grpc_response(stream::iter([first]).chain(parts).chain(stream::iter([success()])), call, connection)
+    grpc_response(stream::iter([first]).chain(parts).chain(stream::iter([success()])), room, call, connection)
 }
 
 fn prefix(length: usize) -> [u8; PREFIX] {
@@ -155,10 +121,11 @@ fn success() -> Frame<Bytes> {
 
 fn grpc_response(
     frames: impl Stream<Item = Frame<Bytes>> + Send + Unpin + 'static,
+    room: Option<Room>,
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Response {
-    let body: Body = count_response(StreamBody::new(frames.map(Ok::<_, Infallible>)), call, connection);
+    let body: Body = count_response(StreamBody::new(frames.map(Ok::<_, Infallible>)), room, call, connection);
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response

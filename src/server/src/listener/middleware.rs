@@ -27,6 +27,7 @@ use super::fast_path::failure;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_backlog, count_link, count_request, count_response};
+use crate::admission::result_queue::Room;
 use crate::api::errors::{invalid_message, other_cluster};
 use crate::api::is_for_peers;
 use crate::etcd::json_gateway::{is_json, metadata_of};
@@ -145,12 +146,13 @@ where
     if is_compressed(&request) {
         connection.throttle.on_compressed_call();
     }
-    let response =
+    let mut response =
         if is_compressed(&request) { serve_offloaded(serve(request)).await } else { serve(request).await };
     if is_answer(&response) {
         connection.throttle.on_answer();
     }
-    response.map(|body| count_response(body, call, &connection))
+    let room = response.extensions_mut().remove::<Arc<Room>>().and_then(Arc::into_inner);
+    response.map(|body| count_response(body, room, call, &connection))
 }
 
 /// Whether a response shows that the call was legitimate, so that its connection need no longer be throttled.

@@ -11,9 +11,7 @@ use axum::body::Body;
 use axum::http::Request;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
-use consensusctl_client::proto::LARGE_RESULT;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_kv::{KvError, MAX_RESULT_BYTES};
 use consensusctl_net::tls::ClientPolicy;
 use futures_util::FutureExt as _;
 use prost::Message;
@@ -32,11 +30,9 @@ use crate::admin::health::HealthService;
 use crate::admin::reflection::MAX_QUERY_BYTES;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::memory::hold_for_call;
-use crate::admission::result_queue::Room;
-use crate::api::errors::store_error;
 use crate::etcd::json_gateway::with_json;
 use crate::etcd::kv::KvCall;
-use crate::etcd::large_reads::{LargeRead, needs_pages};
+use crate::etcd::large_reads::{Executed, LargeRead, execute_with_room, needs_pages};
 use crate::service::SharedService;
 use crate::service::availability::needs_of;
 
@@ -138,34 +134,9 @@ impl PortRouter {
         }
         let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
         let caller = service.caller_with(&metadata, Some(connection));
-        let again = call.as_range().is_some().then(|| call.clone());
-        let permit = if again.is_some() { connection.throttle.begin_range().await } else { None };
-        let mut answer = call.execute(service, &caller, &metadata).await;
-        let mut room = None::<Room>;
-        while let Some(again) = &again
-            && let Ok(bytes @ LARGE_RESULT..) = answer.as_ref().map(Message::encoded_len)
-            && room.as_ref().is_none_or(|room| room.bytes() < bytes)
-        {
-            let max_bytes = connection.memory.max_result_bytes();
-            if bytes > max_bytes && max_bytes < MAX_RESULT_BYTES {
-                answer = Err(store_error(KvError::ResultTooLarge));
-                break;
-            }
-            // It may grow while it waits. If it outgrows its room, it gets twice as much, so that this ends.
-            let ample = room.take().map_or(bytes + bytes / 16, |room| 2 * room.bytes());
-            let mut reserving = Box::pin(connection.memory.reserve(ample.min(max_bytes).max(bytes)));
-            let (reserved, _held) = if let Some(reserved) = (&mut reserving).now_or_never() {
-                reserved
-            } else {
-                // It would take memory while it waits.
-                drop(answer);
-                let reserved = reserving.await;
-                answer = Box::pin(again.clone().execute(service, &caller, &metadata)).await;
-                reserved
-            };
-            room = Some(reserved);
-        }
-        let response = match (answer, again.as_ref().and_then(KvCall::as_range)) {
+        let permit = if call.as_range().is_some() { connection.throttle.begin_range().await } else { None };
+        let Executed { answer, room, read } = execute_with_room(call, service, &caller, &metadata).await;
+        let response = match (answer, read.as_ref().and_then(KvCall::as_range)) {
             (Ok(response), _) => {
                 Ok((response.encoded_len(), respond(&response, room, (held, permit), connection)))
             }

@@ -74,6 +74,11 @@ impl Caller {
         self.hold(bytes)
     }
 
+    /// The memory of the caller's connection; `None` for a call from within this process.
+    pub(crate) const fn memory(&self) -> Option<&ConnectionMemory> {
+        self.memory.as_ref()
+    }
+
     /// Charges `bytes` of memory to the caller's connection until the returned guard is dropped.
     ///
     /// Returns `None` if memory is not tracked for this caller.
