@@ -208,6 +208,14 @@ impl Options {
         FULL_BATCHES_PER_CHECKPOINT * self.max_batch_bytes
     }
 
+    /// How many checkpoints the window may hold. Large commands make a checkpoint due early.
+    pub(crate) fn checkpoints_in_window(&self) -> usize {
+        let largest_batch = self.max_batch_bytes.max(self.max_request_bytes);
+        let shortest_interval =
+            self.checkpoint_interval.min(self.checkpoint_bytes().div_ceil(largest_batch) as u64);
+        self.window.div_ceil(shortest_interval) as usize
+    }
+
     pub(crate) fn request_timer(&self) -> Duration {
         Duration::from_millis(self.request_timer_ms)
     }

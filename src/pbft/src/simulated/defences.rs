@@ -169,7 +169,7 @@ impl Measurements {
 /// Checks that the replica keeps only a bounded number of CHECKPOINTs and VIEW-CHANGEs from each peer.
 fn votes_bounded(node: NodeId, replica: &Replica) -> CheckResult {
     let options = &replica.context().options;
-    let in_window = options.window.div_ceil(options.checkpoint_interval) as usize;
+    let in_window = options.checkpoints_in_window();
     let (checkpoints, view_changes) = replica.votes_kept();
     let kept = [
         ("CHECKPOINTs", checkpoints, in_window + MOST_CHECKPOINTS_AHEAD),

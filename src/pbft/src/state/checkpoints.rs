@@ -107,7 +107,7 @@ impl Checkpoints {
     }
 
     fn keep(&mut self, checkpoint: Signed<Checkpoint>, ctx: &ReplicaContext) {
-        let in_window = ctx.options.window.div_ceil(ctx.options.checkpoint_interval) as usize;
+        let in_window = ctx.options.checkpoints_in_window();
         let of = self.votes.entry(checkpoint.body.replica).or_default();
         of.entry(checkpoint.body.sequence).or_insert(checkpoint);
         while of.len() > in_window + KEPT_PER_REPLICA {

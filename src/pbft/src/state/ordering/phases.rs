@@ -472,7 +472,8 @@ impl Ordering {
         ctx.successor = configuration.clone().filter(|_| ends);
         self.bytes_since_checkpoint += batch.command_bytes();
         // New members start from this state, even if the slot is only executed again after a restart. A null request
-        // closes a turn, and the next view starts from its state.
+        // closes a turn, and the next view starts from its state. After a restart, the count of bytes may be too low up
+        // to the low water mark, which is known to be a checkpoint.
         let is_checkpoint = configuration.is_some()
             || batch.is_null()
             || sequence.0.is_multiple_of(ctx.options.checkpoint_interval)

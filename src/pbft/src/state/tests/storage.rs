@@ -80,11 +80,16 @@ fn checkpoints_are_kept_for_a_window_and_resent_only_to_peers_that_lack_them() {
         checkpoints.help(&Status { stable: Sequence(stable), ..status(1, 8) }, &ctx, &mut out);
         assert_eq!(receivers(&mut out).len(), messages);
     }
-    ctx.options.window = 3 * ctx.options.checkpoint_interval;
-    for slot in 10..20 {
-        checkpoints.on_checkpoint(signers.checkpoint(1, Sequence(slot), Digest::default()), &ctx);
+    ctx.options.checkpoint_interval = 4;
+    ctx.options.window = 12;
+    // If one request can be as large as four batches, every second slot can have a checkpoint.
+    for (batches_per_request, kept) in [(4, 8), (1, 5)] {
+        ctx.options.max_request_bytes = batches_per_request * ctx.options.max_batch_bytes;
+        for slot in 10..20 {
+            checkpoints.on_checkpoint(signers.checkpoint(1, Sequence(slot), Digest::default()), &ctx);
+        }
+        assert_eq!(checkpoints.most_kept(), kept);
     }
-    assert_eq!(checkpoints.most_kept(), 5);
     let stable = signers.stable(Sequence(16), DIGEST);
     assert_eq!(checkpoints.become_stable(stable, &[].into(), &mut ctx, &mut out), [NodeId(1)]);
     checkpoints.reconfigure(Sequence(17));
