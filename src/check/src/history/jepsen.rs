@@ -44,7 +44,10 @@ struct JepsenEvent<'a> {
     /// Jepsen's `:f`, without its colon.
     function: &'a str,
     value: &'a Edn<'a>,
-    has_error: bool,
+    /// Whether a `:fail` of a `:cas` in this event would mean that the register held another value. In general, `:fail`
+    /// means only that the operation did not happen. The text logs of Jepsen's test of etcd are the exception, unless the
+    /// line shows an error.
+    can_report_mismatch: bool,
     /// Nanoseconds since the start, if the file has times.
     time: Option<u64>,
 }
@@ -191,8 +194,15 @@ impl Pairing {
         match (number("process"), field("process")) {
             (Some(process), _) => {
                 let value = field("value").unwrap_or(&nil);
-                let has_error = field("error").is_some_and(|error| *error != nil);
-                self.add(&JepsenEvent { line, process, kind, function, value, has_error, time })
+                self.add(&JepsenEvent {
+                    line,
+                    process,
+                    kind,
+                    function,
+                    value,
+                    can_report_mismatch: false,
+                    time,
+                })
             }
             (None, Some(Edn::Key(_))) => {
                 self.add_nemesis(line, time, function);
@@ -228,8 +238,17 @@ impl Pairing {
             return Err(invalid(line, "the event has no value"));
         }
         let (value, error) = parse(line, rest)?;
-        let has_error = !error.trim().is_empty();
-        self.add(&JepsenEvent { line, process, kind, function, value: &value, has_error, time: None })
+        // A failure may also show its error in place of its value.
+        let can_report_mismatch = error.trim().is_empty() && !matches!(value, Edn::Key(_) | Edn::Str(_));
+        self.add(&JepsenEvent {
+            line,
+            process,
+            kind,
+            function,
+            value: &value,
+            can_report_mismatch,
+            time: None,
+        })
     }
 
     /// Returns the timestamp for the next event of a Jepsen history, in microseconds.
@@ -335,11 +354,9 @@ fn request(event: &JepsenEvent<'_>) -> Result<Op, String> {
 /// without an error has found another value.
 fn outcome(op: &Op, event: &JepsenEvent<'_>) -> Result<CallOutcome, String> {
     let swapped = |succeeded| Response::Txn(TxnResponse { succeeded, ..TxnResponse::default() });
-    // A failure may also show its error in place of its value.
-    let has_error = event.has_error || matches!(event.value, Edn::Key(_) | Edn::Str(_));
     Ok(CallOutcome::Ok(match (event.kind, event.function, op) {
         ("info", ..) => return Ok(CallOutcome::Unknown("Jepsen's :info".to_owned())),
-        ("fail", "cas", Op::Txn(_)) if !has_error => swapped(false),
+        ("fail", "cas", Op::Txn(_)) if event.can_report_mismatch => swapped(false),
         ("fail", ..) => return Ok(CallOutcome::Refused("Jepsen's :fail".to_owned())),
         ("ok", "cas", Op::Txn(_)) => swapped(true),
         ("ok", "write", Op::Put(_)) => Response::Put(PutResponse::default()),

@@ -31,6 +31,7 @@ fn each_outcome_of_a_compare_and_set_has_its_meaning() {
         ("1 :invoke :cas [3 2]; 1 :ok :cas [3 2]", &[3, 1]),
         ("1 :invoke :cas [3 2]; 1 :fail :cas [3 2]", &[]),
         ("1 :invoke :cas [1 2]; 1 :fail :cas [1 2]", &[3, 1]),
+        ("1 :invoke :cas [1 2]; 1 :fail :cas :timed-out", &[]),
         ("1 :invoke :cas [1 2]; 1 :fail :cas [1 2] :refused; 2 :invoke :read nil; 2 :ok :read 1", &[]),
         ("1 :invoke :cas [1 2]; 1 :info :cas :timed-out; 2 :invoke :read nil; 2 :ok :read 1", &[]),
         ("1 :invoke :cas [1 2]; 1 :info :cas :timed-out; 2 :invoke :read nil; 2 :ok :read 2", &[]),
@@ -63,13 +64,12 @@ fn maps_are_read_alone_in_vectors_and_as_records_and_their_registers_are_indepen
 }
 
 #[test]
-fn a_map_may_have_its_error_in_place_of_its_value() {
-    let failed = |value| {
+fn a_failed_compare_and_set_in_a_map_says_nothing_about_the_register() {
+    for value in [":timed-out", "[nil 1]"] {
         let events = ["invoke :value [nil 1]".to_owned(), format!("fail :value {value}")];
-        conflict(&events.map(|event| format!("{{:process 0 :f :cas :type :{event}}}\n")).concat())
-    };
-    assert!(failed(":timed-out").is_empty());
-    assert_eq!(failed("[nil 1]"), [1]);
+        let maps = events.map(|event| format!("{{:process 0 :f :cas :type :{event}}}\n"));
+        assert!(conflict(&maps.concat()).is_empty(), "{value}");
+    }
 }
 
 #[test]
