@@ -84,6 +84,7 @@ fn configure_allocator() {
     keep_in_small_pages(SMALL_HEAP_BYTES);
     mi_option_set_default(RECLAIM_ON_FREE, -1);
     if consensusctl_cli::memory_budget() < TIGHT_BUDGET_BYTES as u64 {
+        // The whole heap is smaller than that.
         keep_in_small_pages(TIGHT_BUDGET_BYTES);
         mi_option_set_default(PURGE_DELAY_MS, 0);
     }

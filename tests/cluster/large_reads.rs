@@ -146,7 +146,11 @@ fn large_results_wait_for_memory_however_the_call_arrives() {
     });
     let range = r#"{"key": "aw==", "range_end": "bA=="}"#;
     let txn = format!(r#"{{"success": [{{"request_range": {range}}}]}}"#);
-    for (call, body) in [("POST /v3/kv/range", range), ("POST /v3/kv/txn", &txn)] {
+    let put = r#"{"request_put": {"key": "YQ=="}}"#;
+    let writing_txn = format!(r#"{{"success": [{put}, {{"request_range": {range}}}]}}"#);
+    for (call, body) in
+        [("POST /v3/kv/range", range), ("POST /v3/kv/txn", &txn), ("POST /v3/kv/txn", &writing_txn)]
+    {
         std::thread::scope(|scope| {
             for _ in 0..CALLERS {
                 scope.spawn(|| {

@@ -71,7 +71,7 @@ impl Response {
     }
 
     /// The maximum size of the answer in any encoding, in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         match self {
             Self::Range(range) => bytes_of(&range.kvs),
             Self::Put(put) => bytes_of(put.prev_kv.as_slice()),

@@ -342,7 +342,7 @@ impl ConnectionMemory {
     }
 
     /// Waits in the queue of large results.
-    async fn take_turn(&self, bytes: usize) -> Room {
+    pub(crate) async fn take_turn(&self, bytes: usize) -> Room {
         let Self { state, slots } = self;
         let all = slots.0.results.get_or_init(|| ResultQueue::new(slots.limit()));
         let results = state.results.get_or_init(|| all.join(state.flow.clone(), Arc::clone(&state.evicted)));

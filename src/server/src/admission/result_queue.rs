@@ -1,9 +1,8 @@
-//! [`ResultQueue`]: makes large results of reads wait for memory, so that they do not cost anyone a connection.
+//! [`ResultQueue`]: makes large results wait for memory, so that they do not cost anyone a connection.
 //!
 //! # Invariants
 //!
 //! 1. All [`Room`]s together have at most half of the memory for calls, or a quarter and one result if that is more.
-//!    Only a transaction that was read in pages can add more, because its result can exceed [`MAX_RESULT_BYTES`].
 //! 2. Results get room in the order of a [`FairQueue`], whatever their sizes.
 //! 3. One connection alone does not keep others waiting, as long as its share and one more result fit into the queue.
 //! 4. The queue closes a connection only while a result waits: one that has stopped reading, or the slowest if all
@@ -94,13 +93,27 @@ pub(super) struct ConnectionResults {
     evicted: Arc<Notify>,
 }
 
-/// A permit to keep a large read result in memory until the result has been sent.
+/// A permit to keep a large result in memory until the result has been sent.
 pub(crate) struct Room {
     _permits: [Permit; 2],
-    bytes: usize,
     all: Arc<ResultQueue>,
     evicted: Arc<Notify>,
     flow: Flow,
+}
+
+/// Carries the [`Room`] of a call's result from the code that executes the call to the code that sends the response. Clones
+/// share the room.
+#[derive(Clone, Default)]
+pub(crate) struct RoomSlot(Arc<Mutex<Option<Room>>>);
+
+impl RoomSlot {
+    pub(crate) fn put(&self, room: Room) {
+        *self.0.lock().expect("no panic while the lock is held") = Some(room);
+    }
+
+    pub(crate) fn take(&self) -> Option<Room> {
+        self.0.lock().expect("no panic while the lock is held").take()
+    }
 }
 
 /// The memory permit of a large result that is being sent. Tracks how fast the client receives the result.
@@ -155,7 +168,7 @@ impl ConnectionResults {
             if let Ok(shared) = timeout(POLL, &mut shared).await {
                 let all = Arc::clone(&self.all);
                 let evicted = Arc::clone(&self.evicted);
-                return Room { _permits: [shared, own], bytes, all, evicted, flow: self.flow.clone() };
+                return Room { _permits: [shared, own], all, evicted, flow: self.flow.clone() };
             }
             self.all.evict_overdue();
         }
@@ -163,10 +176,6 @@ impl ConnectionResults {
 }
 
 impl Room {
-    pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
     pub(crate) fn begin_sending(self) -> Transfer {
         let new = ResultReceiver {
             results: 0,

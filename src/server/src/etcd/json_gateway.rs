@@ -45,7 +45,6 @@ use tonic::{Code, Status};
 
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::fair_queue::FairQueue;
-use crate::admission::result_queue::Room;
 use crate::api::deadline::{TIMEOUT, latest_response};
 use crate::api::errors::{stopped, too_large};
 use crate::api::flow::Flow;
@@ -205,8 +204,7 @@ impl JsonMethod {
         let path = format!("/{service}/{}", self.descriptor.name());
         let path = path.parse().map_err(|_| Status::internal(format!("{path} is not a valid path")))?;
         let mut services = Grpc::new(self.services.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let (_, mut responses, mut extensions) =
-            services.streaming(request, path, BytesCodec).await?.into_parts();
+        let mut responses = services.streaming(request, path, BytesCodec).await?.into_inner();
         let output = self.descriptor.output();
         if !self.descriptor.is_server_streaming() {
             let message = responses.message().await?.unwrap_or_default();
@@ -215,11 +213,7 @@ impl JsonMethod {
             let json = translations.to_json(&output, message).await?;
             // A large body is sent in parts, so the HTTP library would not know the length.
             let length = [(CONTENT_LENGTH, json.len())];
-            let mut response = (length, document(StatusCode::OK, json)).into_response();
-            if let Some(room) = extensions.remove::<Arc<Room>>() {
-                response.extensions_mut().insert(room);
-            }
-            return Ok(response);
+            return Ok((length, document(StatusCode::OK, json)).into_response());
         }
         // This ends at the first error. The library would go on, and take the rest of an oversized message for messages.
         let responses = futures_util::stream::try_unfold(responses, |mut rest| async {

@@ -24,8 +24,7 @@ use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::large_reads::{Executed, LargeRead, execute_with_room, needs_pages, read_txn};
-use crate::admission::result_queue::Room;
+use super::large_reads::{LargeRead, needs_pages, read_txn};
 use crate::api::errors::{CallKind, ExecuteResult, deadline_exceeded, malformed, mismatch};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
@@ -48,14 +47,10 @@ pub(crate) trait KvCall: Message + Clone + Default + 'static {
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
-    /// Whether the request only reads, so that it is safe to execute again.
-    fn is_read(&self) -> bool {
-        false
-    }
-
     /// Returns this request as a `RangeRequest`, or `None` if it is of another type.
     ///
-    /// The result of a range request may be [too large](super::large_reads) for `execute`.
+    /// Range requests get special treatment, because they are safe to retry and their results may be [too
+    /// large](super::large_reads) for `execute`.
     fn as_range(&self) -> Option<&pb::RangeRequest> {
         None
     }
@@ -77,10 +72,6 @@ impl KvCall for pb::RangeRequest {
             (kv::Response::Range(range), header) => Ok(header.range(range)),
             (other, _) => Err(mismatch(&other)),
         }
-    }
-
-    fn is_read(&self) -> bool {
-        true
     }
 
     fn as_range(&self) -> Option<&Self> {
@@ -150,14 +141,6 @@ impl KvCall for pb::TxnRequest {
             (other, _) => Err(mismatch(&other)),
         }
     }
-
-    fn is_read(&self) -> bool {
-        self.success.iter().chain(&self.failure).all(|op| match &op.request {
-            Some(request_op::Request::RequestRange(_)) => true,
-            Some(request_op::Request::RequestTxn(nested)) => nested.is_read(),
-            _ => false,
-        })
-    }
 }
 
 #[tonic::async_trait]
@@ -165,15 +148,13 @@ impl Kv for KvService {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
         let caller = self.service.caller_of(&request);
         let (metadata, _, range) = request.into_parts();
-        let Executed { answer, room, read } =
-            execute_with_room(range, &self.service, &caller, &metadata).await;
-        match (answer, read) {
-            (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
-                drop(room);
-                LargeRead::new(range, &self.service, &caller, &metadata)?.whole().await.map(Response::new)
+        let response = match range.clone().execute(&self.service, &caller, &metadata).await {
+            Err(status) if needs_pages(&status, &metadata) => {
+                LargeRead::new(range, &self.service, &caller, &metadata)?.whole().await
             }
-            (answer, _) => Ok(response_in(room, answer?)),
-        }
+            response => response,
+        };
+        response.map(Response::new)
     }
 
     type RangeStreamStream = BoxStream<'static, Result<pb::RangeStreamResponse, Status>>;
@@ -226,18 +207,8 @@ impl KvService {
     async fn serve<C: KvCall>(&self, request: Request<C>) -> Result<Response<C::Response>, Status> {
         let caller = self.service.caller_of(&request);
         let (metadata, _, call) = request.into_parts();
-        let Executed { answer, room, .. } = execute_with_room(call, &self.service, &caller, &metadata).await;
-        Ok(response_in(room, answer?))
+        call.execute(&self.service, &caller, &metadata).await.map(Response::new)
     }
-}
-
-/// A response that carries its `room` through the gRPC library, to the middleware that sends the response.
-fn response_in<T>(room: Option<Room>, message: T) -> Response<T> {
-    let mut response = Response::new(message);
-    if let Some(room) = room {
-        response.extensions_mut().insert(Arc::new(room));
-    }
-    response
 }
 
 /// Sends `ContinueCompaction` commands until the compaction that returned `answer` has finished, and returns the final

@@ -1,9 +1,5 @@
-//! Reads with large results.
-//!
-//! A large result waits for memory before it is encoded, however the call has arrived: see [`execute_with_room`].
-//!
-//! Some results are too large for one reply of the store. A [`PagedRead`] reads them at one revision, and each page is
-//! admitted and authorized like any other read.
+//! Reads whose result is too large for one reply of the store. A [`PagedRead`] reads them at one revision, and each
+//! page is admitted and authorized like any other read.
 //!
 //! | call | memory |
 //! |---|---|
@@ -15,86 +11,24 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_client::proto::{Header, LARGE_RESULT, ONE_PAGE};
+use consensusctl_client::proto::{Header, ONE_PAGE};
 use consensusctl_coordination::{AfterPageError, PagedRead};
 use consensusctl_kv::{
-    self as kv, KeyValue, KvError, MAX_RESULT_BYTES, Op, RangeRequest, RangeResponse, TxnOp, TxnOpResponse,
-    TxnRequest, TxnResponse,
+    self as kv, KeyValue, KvError, Op, RangeRequest, RangeResponse, TxnOp, TxnOpResponse, TxnRequest,
+    TxnResponse,
 };
-use futures_util::FutureExt as _;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
-use prost::Message;
+use prost::Message as _;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::kv::KvCall;
 use crate::admission::connection_slots::HeldMemory;
-use crate::admission::result_queue::Room;
 use crate::api::errors::{ExecuteResult, malformed, mismatch, store_error, store_error_of};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 
 /// The largest message that gRPC libraries and etcd accept, in bytes.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
-
-/// A call that was executed.
-pub(crate) struct Executed<C: KvCall> {
-    pub(crate) answer: Result<C::Response, Status>,
-    /// The memory for a large result. It must be kept until the result has been sent.
-    pub(crate) room: Option<Room>,
-    /// The call itself, if it only reads and can therefore be repeated.
-    pub(crate) read: Option<C>,
-}
-
-/// Executes a call. If the call only reads and its result is large, also waits for memory in which to encode the result.
-pub(crate) async fn execute_with_room<C: KvCall>(
-    call: C,
-    service: &Arc<SharedService>,
-    caller: &Caller,
-    metadata: &MetadataMap,
-) -> Executed<C> {
-    let read = call.is_read().then(|| call.clone());
-    let mut answer = call.execute(service, caller, metadata).await;
-    let mut room = None::<Room>;
-    while let Some(read) = &read
-        && let Ok(bytes @ LARGE_RESULT..) = answer.as_ref().map(Message::encoded_len)
-        && let Some(memory) = caller.memory()
-        && room.as_ref().is_none_or(|room| room.bytes() < bytes)
-    {
-        let max_bytes = memory.max_result_bytes();
-        if bytes > max_bytes && max_bytes < MAX_RESULT_BYTES {
-            let can_be_paged = read.as_range().is_some() || metadata.contains_key(ONE_PAGE);
-            answer = Err(if can_be_paged {
-                store_error(KvError::ResultTooLarge)
-            } else {
-                too_large_to_hold(max_bytes)
-            });
-            break;
-        }
-        // The result may grow while it waits. If it outgrows its room, it gets twice as much, so that this loop ends.
-        let ample = room.take().map_or(bytes + bytes / 16, |room| 2 * room.bytes());
-        let mut reserving = Box::pin(memory.reserve(ample.min(max_bytes).max(bytes)));
-        let (reserved, _held) = if let Some(reserved) = (&mut reserving).now_or_never() {
-            reserved
-        } else {
-            // The result would take memory while it waits.
-            drop(answer);
-            let reserved = reserving.await;
-            answer = Box::pin(read.clone().execute(service, caller, metadata)).await;
-            reserved
-        };
-        room = Some(reserved);
-    }
-    Executed { answer, room, read }
-}
-
-fn too_large_to_hold(max_bytes: usize) -> Status {
-    Status::resource_exhausted(format!(
-        "the result exceeds {} MiB, and would have to be held in memory as a whole: read less at once, or raise \
-         call_memory_bytes",
-        max_bytes >> 20
-    ))
-}
 
 fn is_too_large(status: &Status) -> bool {
     matches!(store_error_of(status), Some(KvError::ResultTooLarge | KvError::SlotResultsTooLarge))
@@ -130,7 +64,7 @@ impl LargeRead {
 
     fn of(paging: PagedRead, service: &Arc<SharedService>, caller: &Caller, metadata: &MetadataMap) -> Self {
         let service = Arc::clone(service);
-        let caller = caller.clone();
+        let caller = caller.clone().with_room_slot(None);
         let metadata = metadata.clone();
         Self { service, caller, metadata, paging, header: None }
     }
@@ -172,7 +106,11 @@ impl LargeRead {
         while self.advance().await? {
             let bytes = before + self.paging.pages.bytes();
             if bytes > most {
-                return Err(too_large_to_hold(most));
+                return Err(Status::resource_exhausted(format!(
+                    "the result exceeds {} MiB, and would have to be held in memory as a whole: read less at once, or \
+                     raise call_memory_bytes",
+                    most >> 20
+                )));
             }
             held.set(bytes);
         }

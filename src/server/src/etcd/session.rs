@@ -65,6 +65,9 @@ impl SessionService for SessionHandler {
     ) -> Result<Response<SummarizeResponse>, Status> {
         let caller = self.service.caller_of(&request);
         let (metadata, _, SummarizeRequest { range, limit, nonce }) = request.into_parts();
+        // Of a large result, a small limit leaves only the digest.
+        let is_small = limit <= ReadSummary::MAX_WHOLE_BYTES as u64;
+        let caller = if is_small { caller.with_room_slot(None) } else { caller };
         let signer = self.service.upstream.summary_signer()?;
         let flow = self.service.flow(&caller).await?;
         let request = RangeRequest::from_bytes(range.clone()).map_err(|_| store_error(KvError::Malformed))?;
@@ -87,13 +90,13 @@ impl SessionService for SessionHandler {
         } else {
             summarize.await
         };
-        let is_small = limit <= ReadSummary::MAX_WHOLE_BYTES as u64;
         let signature = if is_small { signer.sign(nonce, &range, &summary) } else { None };
         Ok(Response::new(SummarizeResponse { summary, signature: signature.unwrap_or_default() }))
     }
 
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        let caller = self.service.caller_of(&request);
+        // The commands run at the same time, so they cannot share one room. `MAX_REPLY_BYTES` bounds their results.
+        let caller = self.service.caller_of(&request).with_room_slot(None);
         let (metadata, extensions, BatchRequest { commands }) = request.into_parts();
         if commands.len() > MAX_BATCH_COMMANDS {
             return Err(too_large());

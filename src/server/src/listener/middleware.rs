@@ -27,7 +27,7 @@ use super::fast_path::failure;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_backlog, count_link, count_request, count_response};
-use crate::admission::result_queue::Room;
+use crate::admission::result_queue::RoomSlot;
 use crate::api::errors::{invalid_message, other_cluster};
 use crate::api::is_for_peers;
 use crate::etcd::json_gateway::{is_json, metadata_of};
@@ -142,17 +142,18 @@ where
     let is_known = is_for_peers || connection.caller.is(Subject::Operator);
     let authenticated =
         async move { if is_known { Ok(()) } else { service.identify(&caller).await.map(drop) } };
+    let room_slot = RoomSlot::default();
+    request.extensions_mut().insert(room_slot.clone());
     let (request, call) = count_request(request, !is_json, max_bytes, &connection.memory, authenticated);
     if is_compressed(&request) {
         connection.throttle.on_compressed_call();
     }
-    let mut response =
+    let response =
         if is_compressed(&request) { serve_offloaded(serve(request)).await } else { serve(request).await };
     if is_answer(&response) {
         connection.throttle.on_answer();
     }
-    let room = response.extensions_mut().remove::<Arc<Room>>().and_then(Arc::into_inner);
-    response.map(|body| count_response(body, room, call, &connection))
+    response.map(|body| count_response(body, room_slot.take(), call, &connection))
 }
 
 /// Whether a response shows that the call was legitimate, so that its connection need no longer be throttled.
@@ -200,10 +201,15 @@ pub(crate) async fn supervise<F: Future<Output = Response>>(
     let Some(call) = call else { return serve(request).await };
     let monitor = &service.availability;
     let needs = needs_of(request.uri().path(), request.headers());
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     if let Err(refusal) = monitor.admit(needs, &parts.headers).await {
         call.end(refusal.code());
         return refusal.into_http();
+    }
+    let is_stream = call.method.kind != UNARY;
+    if is_stream || needs.kind.is_open_ended() {
+        // Such a call would keep the room of an early result for as long as the call lasts.
+        parts.extensions.remove::<RoomSlot>();
     }
     let method = Arc::clone(&call.method);
     let count = move |frame: Frame<Bytes>| {
@@ -216,7 +222,6 @@ pub(crate) async fn supervise<F: Future<Output = Response>>(
         response = serve(Request::from_parts(parts, Body::new(body.map_frame(count)))) => response,
         error = &mut end => error.into_http(),
     };
-    let is_stream = call.method.kind != UNARY;
     if let Some(code) = code_in(response.headers()) {
         call.end(code);
         return response;

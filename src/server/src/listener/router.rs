@@ -30,9 +30,10 @@ use crate::admin::health::HealthService;
 use crate::admin::reflection::MAX_QUERY_BYTES;
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::memory::hold_for_call;
+use crate::admission::result_queue::RoomSlot;
 use crate::etcd::json_gateway::with_json;
 use crate::etcd::kv::KvCall;
-use crate::etcd::large_reads::{Executed, LargeRead, execute_with_room, needs_pages};
+use crate::etcd::large_reads::{LargeRead, needs_pages};
 use crate::service::SharedService;
 use crate::service::availability::needs_of;
 
@@ -133,20 +134,22 @@ impl PortRouter {
             return Ok(refuse(refusal, connection));
         }
         let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
-        let caller = service.caller_with(&metadata, Some(connection));
-        let permit = if call.as_range().is_some() { connection.throttle.begin_range().await } else { None };
-        let Executed { answer, room, read } = execute_with_room(call, service, &caller, &metadata).await;
-        let response = match (answer, read.as_ref().and_then(KvCall::as_range)) {
+        let room_slot = RoomSlot::default();
+        let caller = service.caller_with(&metadata, Some(connection)).with_room_slot(Some(room_slot.clone()));
+        let range = call.as_range().cloned();
+        let permit = if range.is_some() { connection.throttle.begin_range().await } else { None };
+        let answer = call.execute(service, &caller, &metadata).await;
+        let room = room_slot.take();
+        let response = match (answer, range) {
             (Ok(response), _) => {
                 Ok((response.encoded_len(), respond(&response, room, (held, permit), connection)))
             }
             (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
                 drop(room);
                 let room = Box::pin(connection.memory.reserve_for_pages()).await;
-                let encoded = Box::pin(async {
-                    LargeRead::new(range.clone(), service, &caller, &metadata)?.encode().await
-                })
-                .await;
+                let encoded =
+                    Box::pin(async { LargeRead::new(range, service, &caller, &metadata)?.encode().await })
+                        .await;
                 encoded.map(|(length, parts)| {
                     (length, respond_in_parts(length, parts, room, (held, permit), connection))
                 })

@@ -11,6 +11,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::admission::connection_info::ConnectionInfo;
 use crate::admission::connection_slots::{ConnectionMemory, HeldMemory};
+use crate::admission::result_queue::RoomSlot;
 use crate::api::claim::UserClaim;
 use crate::api::errors::store_error;
 use crate::api::flow::Flow;
@@ -29,6 +30,7 @@ pub(crate) struct Caller {
     pub(super) flow: Option<Flow>,
     /// The memory that the requests of the caller's connection take.
     memory: Option<ConnectionMemory>,
+    room_slot: Option<RoomSlot>,
 }
 
 impl Caller {
@@ -43,6 +45,7 @@ impl Caller {
             host: peer.and_then(|peer| peer.addresses.remote_addr()).map(|address| address.ip()),
             flow: connection.and_then(ConnectionInfo::client_flow),
             memory: connection.map(|connection| connection.memory.clone()),
+            room_slot: None,
         }
     }
 
@@ -59,7 +62,7 @@ impl Caller {
     ///
     /// This is for a command that combines many calls, which must not wait behind one caller's backlog.
     pub(crate) fn without_flow(&self) -> Self {
-        Self { flow: None, ..self.clone() }
+        Self { flow: None, room_slot: None, ..self.clone() }
     }
 
     /// Charges the caller for the memory of the lists in the decoded request `op`.
@@ -74,9 +77,15 @@ impl Caller {
         self.hold(bytes)
     }
 
-    /// The memory of the caller's connection; `None` for a call from within this process.
-    pub(crate) const fn memory(&self) -> Option<&ConnectionMemory> {
-        self.memory.as_ref()
+    /// Sets where the room for the call's result goes. Without a slot, results do not wait for memory: the call must then
+    /// bound their memory in another way.
+    pub(crate) fn with_room_slot(self, room_slot: Option<RoomSlot>) -> Self {
+        Self { room_slot, ..self }
+    }
+
+    /// The memory of the caller's connection and the call's slot, if large results are to wait for that memory.
+    pub(super) fn room_slot(&self) -> Option<(&ConnectionMemory, &RoomSlot)> {
+        self.memory.as_ref().zip(self.room_slot.as_ref())
     }
 
     /// Charges `bytes` of memory to the caller's connection until the returned guard is dropped.

@@ -14,6 +14,7 @@ use tonic::metadata::MetadataMap;
 
 use super::SharedService;
 use super::caller::Caller;
+use super::large_results::{is_large, room_for_read};
 use crate::api::deadline::Deadline;
 use crate::api::errors::{CallKind, ExecuteResult, deadline_exceeded, malformed, store_error, too_large};
 use crate::observe::operation_name;
@@ -50,7 +51,10 @@ impl SharedService {
         let _call = CallInProgress::begin(self, caller, &command.op);
         let span = self.span(&command.op, metadata);
         // Passing pinned references keeps this future small: a future passed by value would be stored twice.
-        let answer = pin!(self.execute(caller, command, bytes));
+        let answer = pin!(async {
+            let answer = self.execute(caller, command, bytes).await?;
+            if is_large(&answer) { Box::pin(self.room_for_write(caller, answer)).await } else { Ok(answer) }
+        });
         within(span, pin!(self.until_deadline(metadata, CallKind::Write, answer))).await
     }
 
@@ -65,21 +69,24 @@ impl SharedService {
     ) -> ExecuteResult {
         let _call = CallInProgress::begin(self, caller, &op);
         let span = self.span(&op, metadata);
-        let answer = pin!(async {
+        let read = || async {
             if serializable {
-                self.read_serializable(caller, op, bytes).await
+                self.read_serializable(caller, op.clone(), bytes).await
             } else {
-                self.read(caller, op, bytes).await
+                self.read(caller, op.clone(), bytes).await
             }
+        };
+        let answer = pin!(async {
+            let answer = read().await?;
+            if let (Response::Range(range), _) = &answer
+                && range.kvs.iter().map(kv::KeyValue::bytes).sum::<usize>() >= LARGE_RESULT
+                && metadata.contains_key(ONLY_SMALL)
+            {
+                return Err(store_error(KvError::ResultTooLarge));
+            }
+            if is_large(&answer) { Box::pin(room_for_read(caller, answer, read)).await } else { Ok(answer) }
         });
-        let answer = within(span, pin!(self.until_deadline(metadata, CallKind::Read, answer))).await?;
-        if let (Response::Range(range), _) = &answer
-            && range.kvs.iter().map(kv::KeyValue::bytes).sum::<usize>() >= LARGE_RESULT
-            && metadata.contains_key(ONLY_SMALL)
-        {
-            return Err(store_error(KvError::ResultTooLarge));
-        }
-        Ok(answer)
+        within(span, pin!(self.until_deadline(metadata, CallKind::Read, answer))).await
     }
 
     /// Awaits `answer`, but fails if the caller's deadline in `metadata` passes first.

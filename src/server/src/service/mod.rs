@@ -12,6 +12,7 @@ mod authenticator;
 pub(crate) mod availability;
 pub(crate) mod caller;
 mod calls;
+mod large_results;
 mod requests;
 pub(crate) mod subscription;
 
@@ -54,7 +55,8 @@ impl SharedService {
 
     /// The caller of a gRPC request.
     pub(crate) fn caller_of<T>(&self, request: &Request<T>) -> Caller {
-        self.caller_with(request.metadata(), request.extensions().get())
+        let caller = self.caller_with(request.metadata(), request.extensions().get());
+        caller.with_room_slot(request.extensions().get().cloned())
     }
 
     /// The caller who has sent this metadata on this connection.

@@ -175,6 +175,9 @@ pub(crate) trait Upstream: Send + Sync {
     /// started.
     fn is_fresh_since_start(&self) -> bool;
 
+    /// Whether the keys and values in a result share their memory with a store in this process.
+    fn shares_values(&self) -> bool;
+
     // Users and certificates.
 
     /// Whether the cluster trusts this server to report what a caller's certificate says.

@@ -200,6 +200,10 @@ impl Upstream for GatewayUpstream {
         true
     }
 
+    fn shares_values(&self) -> bool {
+        false
+    }
+
     fn vouches_for_certificates(&self) -> bool {
         self.forwarder.config.certified.is_some()
     }

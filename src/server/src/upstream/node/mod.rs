@@ -175,6 +175,10 @@ impl Upstream for NodeUpstream {
         self.node.etcd_mode().is_some()
     }
 
+    fn shares_values(&self) -> bool {
+        true
+    }
+
     fn vouches_for_certificates(&self) -> bool {
         self.trusts_members()
     }

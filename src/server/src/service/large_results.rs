@@ -1,0 +1,100 @@
+//! Makes a large result of the store wait for memory before the result is encoded.
+//!
+//! Every call gets its results through [`SharedService::query`] or [`SharedService::propose_command`], so the wait is
+//! the same for every method and encoding. The [`Room`](crate::admission::result_queue::Room) goes into the call's
+//! [`RoomSlot`](crate::admission::result_queue::RoomSlot), from which the code that sends the response takes it.
+
+use consensusctl_client::proto::{Header, LARGE_RESULT};
+use consensusctl_kv::{KeyValue, KvError, MAX_RESULT_BYTES, Response, TxnOpResponse, TxnResponse};
+use futures_util::FutureExt as _;
+use tonic::Status;
+
+use super::SharedService;
+use super::caller::Caller;
+use crate::admission::connection_slots::ConnectionMemory;
+use crate::api::errors::{ExecuteResult, store_error};
+
+type Answer = (Response, Header);
+
+pub(super) fn is_large((response, _): &Answer) -> bool {
+    response.bytes() >= LARGE_RESULT
+}
+
+/// Whether a result would never find room. Only a process with little memory has a lower limit than the store.
+fn is_too_large(bytes: usize, memory: &ConnectionMemory) -> bool {
+    memory.max_result_bytes() < MAX_RESULT_BYTES && bytes > memory.max_result_bytes()
+}
+
+/// Waits for room for the `answer` to a read. An answer would take memory while it waits, so it is dropped, and
+/// `read_again` produces another.
+pub(super) async fn room_for_read<F: Future<Output = ExecuteResult>>(
+    caller: &Caller,
+    mut answer: Answer,
+    read_again: impl Fn() -> F,
+) -> ExecuteResult {
+    let Some((memory, slot)) = caller.room_slot() else { return Ok(answer) };
+    let mut reserved_bytes = 0;
+    loop {
+        let bytes = answer.0.bytes();
+        if bytes <= reserved_bytes {
+            return Ok(answer);
+        }
+        drop(slot.take());
+        if is_too_large(bytes, memory) {
+            return Err(store_error(KvError::ResultTooLarge));
+        }
+        // The result may grow while it waits. If it outgrows its room, it gets twice as much, so that this loop ends.
+        let ample = (bytes + bytes / 16).max(2 * reserved_bytes);
+        reserved_bytes = ample.min(memory.max_result_bytes()).max(bytes);
+        let mut reserving = Box::pin(memory.reserve(reserved_bytes));
+        let (room, _held) = if let Some(reserved) = (&mut reserving).now_or_never() {
+            reserved
+        } else {
+            drop(answer);
+            let reserved = reserving.await;
+            answer = read_again().await?;
+            reserved
+        };
+        slot.put(room);
+    }
+}
+
+impl SharedService {
+    /// Waits for room for the `answer` to a write. A write cannot be repeated, so the answer is kept while it waits.
+    pub(super) async fn room_for_write(&self, caller: &Caller, answer: Answer) -> ExecuteResult {
+        let Some((memory, slot)) = caller.room_slot() else { return Ok(answer) };
+        let bytes = answer.0.bytes();
+        drop(slot.take());
+        if is_too_large(bytes, memory) {
+            return Err(Status::unknown(format!(
+                "the write was executed, but its result exceeds {} MiB: request fewer keys, or raise call_memory_bytes",
+                memory.max_result_bytes() >> 20
+            )));
+        }
+        let own_bytes =
+            if self.upstream.shares_values() { count_keys(&answer.0) * size_of::<KeyValue>() } else { bytes };
+        let _waiting = memory.hold(own_bytes);
+        // Other waiting writes hold memory that they free only after this turn, so the turn must not wait for memory.
+        slot.put(memory.take_turn(bytes).await);
+        Ok(answer)
+    }
+}
+
+/// The number of key-value pairs in the response to a write.
+fn count_keys(response: &Response) -> usize {
+    match response {
+        Response::DeleteRange(delete) => delete.prev_kvs.len(),
+        Response::Txn(txn) => count_keys_in(txn),
+        _ => 1,
+    }
+}
+
+fn count_keys_in(txn: &TxnResponse) -> usize {
+    let of = |response: &TxnOpResponse| match response {
+        TxnOpResponse::Range(range) => range.kvs.len(),
+        TxnOpResponse::Put(_) => 1,
+        TxnOpResponse::DeleteRange(delete) => delete.prev_kvs.len(),
+        TxnOpResponse::Txn(nested) => count_keys_in(nested),
+    };
+    txn.responses.iter().map(of).sum()
+}
