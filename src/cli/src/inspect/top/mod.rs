@@ -28,7 +28,7 @@ const KEYBOARD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) const HELP: &str = "\
 Keys:
   up, down     choose a node
-  k, r, p      kill it, restart it, pause or resume it
+  k, r, p      kill it (asks first), restart it, pause or resume it
   c            cut it off from all others
   l            make it Byzantine, or honest again (PBFT)
   h            heal everything: partitions, links, disks, attacks, nodes that are down
@@ -108,12 +108,29 @@ fn read_keys() -> mpsc::UnboundedReceiver<Input> {
 
 /// Does what a key stands for. Returns whether to quit.
 async fn press(cluster: &mut Cluster, screen: &mut Screen, key: KeyEvent) -> bool {
+    if let Some(id) = screen.awaiting_kill.take() {
+        let answer = if key.code == KeyCode::Char('y') {
+            let kill = Fault::Kill { ids: [id].into(), signal: KillSignal::Kill };
+            carry_out(cluster, Some(kill)).await.unwrap_or_else(|error| error.to_string())
+        } else {
+            format!("node {id} was not killed")
+        };
+        screen.say(&answer);
+        return false;
+    }
     match key.code {
         KeyCode::Char('q') | KeyCode::Esc => return true,
         KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return true,
         KeyCode::Up => screen.choose(-1),
         KeyCode::Down => screen.choose(1),
         KeyCode::Char('f') => screen.next_filter(),
+        // In many programs, this key only moves the cursor.
+        KeyCode::Char('k') => {
+            screen.awaiting_kill = screen.chosen().map(|node| node.id);
+            if let Some(id) = screen.awaiting_kill {
+                screen.say(&format!("kill node {id}? [y/N]"));
+            }
+        }
         KeyCode::Char(key) => match fault_for(screen, key) {
             None => {}
             Some(Ok(fault)) => {
@@ -134,7 +151,6 @@ fn fault_for(screen: &Screen, key: char) -> Option<Result<Option<Fault>, Error>>
     let ids = [node.id].into();
     let fault = match key {
         'h' => return Some(Ok(None)),
-        'k' => Fault::Kill { ids, signal: KillSignal::Kill },
         'r' => Fault::Restart { ids, rolling: false },
         'p' if node.state == NodeState::Paused => Fault::Resume { ids },
         'p' => Fault::Pause { ids },

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_cluster::status::Health;
 use consensusctl_cluster::{ClusterStatus, NodeState, ObservedNode};
+use consensusctl_core::NodeId;
 use consensusctl_core::text::one_line;
 use consensusctl_telemetry::{ActivityReport, Event, EventKind};
 use ratatui::Frame;
@@ -42,6 +43,8 @@ pub(super) struct Screen {
     filter: usize,
     /// The message that reports the result of the last key press.
     message: String,
+    /// The node that the user has been asked about, and that the key `y` kills.
+    pub(super) awaiting_kill: Option<NodeId>,
     /// The highest number of commands that any node had executed, and when.
     executed: Option<(u64, Instant)>,
     /// The recent throughput samples to chart, in commands per second.
@@ -59,6 +62,7 @@ impl Screen {
             events: Default::default(),
             filter: 0,
             message: String::new(),
+            awaiting_kill: None,
             executed: None,
             rates: VecDeque::new(),
             syncs: VecDeque::new(),
