@@ -5,6 +5,7 @@
 mod bench;
 mod check;
 mod first_steps;
+mod goals;
 mod hints;
 mod layers;
 mod learn;

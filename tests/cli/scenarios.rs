@@ -55,7 +55,7 @@ fn the_list_names_every_scenario() {
     run(temp.path(), &["test", "chaos/weather"]).fails(
         2,
         "error: unknown suite or scenario `chaos/weather`\n\
-         hint: the suites are election, replication, members, watch, lease, lock, chaos, pbft, byzantine, random; list all scenarios \
+         hint: the suites are classic, election, replication, members, watch, lease, lock, chaos, pbft, byzantine, random; list all scenarios \
          with: consensusctl test list",
     );
     run(temp.path(), &["test", "all", "--protocol", "paxos"])
@@ -79,8 +79,8 @@ fn a_scenario_passes_and_leaves_only_its_report_and_the_requested_history() {
     ];
     let passed = run(temp.path(), &[&args[..], &[histories]].concat()).ok();
     let lines: Vec<&str> = passed.stdout.lines().collect();
-    assert!(lines[0].starts_with("passed   raft election/leader-election"), "{passed:#?}");
-    assert_eq!(lines[1..], ["1 passed, 0 failed"]);
+    assert!(lines[1].starts_with("passed   raft     election/leader-election"), "{passed:#?}");
+    assert_eq!(lines[2..], ["1 passed, 0 failed"]);
     let history = format!("{histories}/raft-election-leader-election.jsonl");
     run(temp.path(), &["check", &history]).ok();
     assert!(fs::read_to_string(&history).unwrap().contains("--seed 5"));
@@ -89,10 +89,10 @@ fn a_scenario_passes_and_leaves_only_its_report_and_the_requested_history() {
 }
 
 #[test]
-fn ctrl_c_stops_all_processes() {
+fn ctrl_c_stops_all_processes_and_prints_the_tally() {
     let temp = tempfile::tempdir().unwrap();
     let mut command = command(temp.path(), &["test", "replication", "--protocol", "raft"]);
-    let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut child = Running(child);
     eventually("nodes run", || {
         let nodes = processes(temp.path()).iter().filter(|line| line.contains(" supervised-node ")).count();
@@ -100,6 +100,8 @@ fn ctrl_c_stops_all_processes() {
     });
     signal(child.0.id(), "INT");
     assert_eq!(child.0.wait().unwrap().code(), Some(1));
+    let printed = std::io::read_to_string(child.0.stdout.take().unwrap()).unwrap();
+    assert!(printed.contains(" passed, 0 failed, ") && printed.ends_with(" not run\n"), "{printed}");
     assert_nothing_is_left(temp.path());
 }
 

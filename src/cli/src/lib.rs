@@ -47,7 +47,7 @@ use consensusctl_server::registry::Entry;
 use consensusctl_sim::Simulator;
 use fault::{byzantine, link};
 pub use grammar::args::Cli;
-use grammar::args::Command;
+use grammar::args::{Command, TOUR};
 use grammar::{help, usage};
 use inspect::{doctor, evidence, logs, status, top, trace, ui, wal};
 use lab::{bench, check, learn, sim, test};
@@ -76,15 +76,20 @@ pub struct Program {
 pub fn run(program: Program) -> ExitCode {
     registry::register(program.protocols.iter().map(|(entry, _)| *entry));
     complete::answer_shell(Cli::command);
+    let arguments = node::etcd::arguments();
+    if arguments.len() == 1 {
+        let mut output = Output::new(Format::default());
+        return finish(output.line(TOUR), &mut output).into();
+    }
     let cli = match help::grouped()
-        .try_get_matches_from(node::etcd::arguments())
+        .try_get_matches_from(arguments)
         .and_then(|matches| Cli::from_arg_matches(&matches))
     {
         Ok(cli) => cli,
         // Help and usage errors; clap knows which stream they belong to.
         Err(error) => {
             if error.use_stderr() {
-                return usage::refuse(error, env::args_os()).into();
+                return usage::refuse(error, &env::args_os().collect::<Vec<_>>()).into();
             }
             // Help that could not be written is a failure.
             return match error.print().and_then(|()| io::stdout().flush()) {

@@ -20,7 +20,7 @@ use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::{
     Adversaries, AdversaryChoice, Boot, ClusterDir, ClusterStatus, Fault, Info, LaunchOptions, Lock,
-    NodeState, ObservedNode, Request, SupervisedCluster, UpOutcome, remove,
+    NodeState, ObservedNode, Request, SupervisedCluster, UpOutcome, remove, this_program,
 };
 use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
@@ -34,7 +34,6 @@ use serde::Serialize;
 use upgrade::UpgradeArgs;
 
 use crate::inspect::{status, ui};
-use crate::shell::select::Selection;
 use crate::shell::{logging, parse};
 use crate::{CliContext, CliError, CliResult, Exit, interrupted};
 
@@ -43,7 +42,7 @@ Examples:
   consensusctl cluster up                five Raft nodes, as processes, on ports 5001-5005
   consensusctl cluster up --nodes 3 --port 7001 --name small
   consensusctl cluster up --in-process   the nodes as tasks of one process
-  consensusctl cluster up --config FILE  with settings; the project's cluster.toml documents all of them
+  consensusctl cluster up --config FILE  with settings, as in the project's cluster.toml
   consensusctl cluster up --fresh        discard the old data and keys
   consensusctl cluster up --foreground   stay attached; Ctrl-C stops the cluster
   consensusctl cluster up --protocol pbft --malicious 4
@@ -69,7 +68,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         wipe: bool,
     },
-    /// Restart nodes; nodes that are down are started
+    /// Restart nodes; nodes that are down are started, and so is a cluster that is down
     #[command(after_help = RESTART_EXAMPLES)]
     Restart(RestartArgs),
     /// Upgrade or downgrade the nodes of a running cluster to another version of consensusctl
@@ -253,7 +252,7 @@ fn show_up(context: &mut CliContext<'_>, status: &ClusterStatus) -> CliResult {
         return context.out.document(status);
     }
     let vocabulary = status.entry().vocabulary;
-    let header = ["id", "address", "pid", "state", "role", "log"];
+    let header = ["id", "address", "pid", "state", "role"];
     let rows = status.nodes.iter().map(|node| {
         vec![
             node.id.to_string(),
@@ -261,10 +260,12 @@ fn show_up(context: &mut CliContext<'_>, status: &ClusterStatus) -> CliResult {
             status::or_dash(node.pid.as_ref()),
             node.state.name().to_owned(),
             status::or_dash(node.role().map(|role| vocabulary.role(role)).as_ref()),
-            status::or_dash(node.log.as_ref().map(|log| log.display()).as_ref()),
         ]
     });
     context.out.table(&header, rows.collect())?;
+    if let Some(dir) = status.nodes.iter().find_map(|node| node.log.as_ref()?.parent()) {
+        context.out.line(&format!("data and logs: {}", dir.display()))?;
+    }
     note_faults(context, status);
     Ok(())
 }
@@ -346,15 +347,23 @@ async fn has_last_copy_in_memory(dir: &ClusterDir) -> bool {
 
 async fn down(context: &mut CliContext<'_>, wipe: bool) -> CliResult {
     // Ctrl-C ends only this command; the supervisor finishes what it has begun.
-    let is_any = context.selection()? == Selection::Local(None);
-    let dir = match context.dir() {
-        Ok(dir) => dir,
-        Err(error) if is_any && context.state()?.own_clusters()?.is_empty() => {
-            context.out.note(&format!("nothing to stop: {}", error.message));
-            return Ok(());
+    let candidates = context.local_candidates()?;
+    let is_down = |dir: &ClusterDir| !dir.lock().exists();
+    let is_done =
+        |dirs: &Vec<ClusterDir>| dirs.is_empty() || dirs.len() > 1 && !wipe && dirs.iter().all(is_down);
+    if let Some(dirs) = candidates.filter(is_done) {
+        let reason = if dirs.is_empty() {
+            context.absence()?
+        } else {
+            format!("the clusters {} are already down", joined(dirs.iter().map(ClusterDir::name)))
+        };
+        context.out.note(&format!("nothing to stop: {reason}"));
+        if context.out.is_json() {
+            return context.out.document(&serde_json::json!({"was_up": false, "wiped": false}));
         }
-        Err(error) => return Err(error),
-    };
+        return Ok(());
+    }
+    let dir = context.dir()?;
     if wipe {
         confirm_wipe(context, &dir)?;
     } else if !context.is_confirmed && has_last_copy_in_memory(&dir).await {
@@ -389,12 +398,29 @@ async fn down(context: &mut CliContext<'_>, wipe: bool) -> CliResult {
 }
 
 async fn restart(context: &mut CliContext<'_>, args: RestartArgs) -> CliResult {
-    let mut cluster = context.supervised().await?;
+    let mut cluster = match context.supervised().await {
+        Ok(cluster) => cluster,
+        Err(error) => {
+            let dir = context.dir()?;
+            return if dir.is_running() { Err(error) } else { start_again(context, dir).await };
+        }
+    };
     let ids = cluster.resolve(&args.targets.concat()).await?;
     upgrade::keep_last_copy(&mut cluster, &ids).await?;
     let nodes = ids.len();
     let restart = Fault::Restart { ids, rolling: args.rolling };
     upgrade::restart(context, cluster, nodes, Request::Fault(restart)).await
+}
+
+/// Starts a cluster that is down, with the settings and the data in its directory.
+async fn start_again(context: &mut CliContext<'_>, dir: ClusterDir) -> CliResult {
+    let boot = Boot { log: context.log.clone(), ..Boot::new(dir, LaunchOptions::default(), this_program()?) };
+    let (UpOutcome::Started(mut cluster) | UpOutcome::AlreadyRunning(mut cluster)) =
+        start(context, &boot).await?;
+    context.out.note(&format!("the cluster {} was down, and is up again", boot.dir.name()));
+    let status = cluster.status(true).await?;
+    status::show(context, &status)?;
+    incomplete(&status, cluster.dir()).map_or(Ok(()), Err)
 }
 
 /// A cluster in the output of `list`.
@@ -430,7 +456,7 @@ async fn list(context: &mut CliContext<'_>) -> CliResult {
     for error in clusters.iter().filter_map(|cluster| cluster.error.as_ref()) {
         context.out.warn(error);
     }
-    let header = ["name", "state", "protocol", "nodes", "tolerates", "malicious", "supervisor", "directory"];
+    let header = ["name", "state", "protocol", "nodes", "tolerates", "malicious", "supervisor"];
     let rows = clusters.into_iter().map(|cluster| {
         // In the form that `--malicious` takes.
         let attacks = joined(cluster.malicious.iter().map(|(id, name)| format!("{id}={name}")));
@@ -442,10 +468,11 @@ async fn list(context: &mut CliContext<'_>) -> CliResult {
             status::or_dash(cluster.error.is_none().then_some(&cluster.tolerates)),
             if attacks.is_empty() { "-".to_owned() } else { attacks },
             status::or_dash(cluster.supervisor.as_ref()),
-            cluster.directory.display().to_string(),
         ]
     });
-    context.out.table(&header, rows.collect())
+    context.out.table(&header, rows.collect())?;
+    context.out.note(&format!("their directories are in {}", context.state()?.path().display()));
+    Ok(())
 }
 
 async fn describe(dir: ClusterDir) -> ClusterRow {

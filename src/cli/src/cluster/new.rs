@@ -28,7 +28,7 @@ Examples:
   consensusctl cluster new cluster.toml --member 10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001
   consensusctl cluster new cluster.toml --protocol pbft --nodes 4   with keys, but no addresses yet
   consensusctl cluster new cluster.toml                             add an id to an existing file
-  consensusctl cluster new cluster.toml --replace-id                to start over: see docs/how-to/hosts.md
+  consensusctl cluster new cluster.toml --replace-id                to start over with a new id
 
 The id distinguishes this cluster from all others, even from one with the same members: nodes refuse data, links and \
 signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with which the nodes authenticate each other; the folder hosts/node-N has links to them. For a cluster on a \

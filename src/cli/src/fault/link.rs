@@ -21,7 +21,7 @@ kills and restarts, until `link heal` or `cluster down`.";
 #[derive(Debug, Subcommand)]
 pub(crate) enum LinkCommand {
     /// Make the links from some nodes to others lose, delay, duplicate, reorder or throttle messages
-    #[command(after_help = SET_EXAMPLES)]
+    #[command(after_help = SET_EXAMPLES, override_usage = "consensusctl link set [OPTIONS] <FAULT> <FROM> <TO>")]
     Set(LinkArgs),
     /// Show the faults on links
     Show,

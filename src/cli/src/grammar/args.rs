@@ -16,18 +16,21 @@ use crate::shell::refusal::Refusal;
 use crate::shell::{candidates, complete, parse};
 use crate::{cluster, fault, kv};
 
-const TOUR: &str = "\
-A quick tour:
-  consensusctl cluster up                   start five Raft nodes on ports 5001-5005
-  consensusctl status                       which node leads, which are behind, and why
-  consensusctl kv put colour blue           write a key; `kv get colour` reads it
-  consensusctl kill leader                  crash the leader
-  consensusctl partition --isolate leader   cut the leader off; `partition heal` undoes it
-  consensusctl cluster restart              bring all nodes back
-  consensusctl wait --until converged       wait until all nodes hold the same data
-  consensusctl cluster down                 stop everything; the data is kept
-  consensusctl cluster up --protocol pbft --malicious 4
-                                            four PBFT replicas; one lies, harmlessly
+/// What the program prints without arguments.
+pub(crate) const TOUR: &str = "\
+consensusctl runs Raft and PBFT clusters, breaks them on purpose, and shows why they behave so.
+  consensusctl cluster up                 start five Raft nodes on ports 5001-5005
+  consensusctl kv put colour blue         write a key; `kv get colour` reads it
+  consensusctl status                     see which node leads; `ui` shows the cluster in a browser
+  consensusctl kill leader                crash the leader; `cluster restart` brings it back
+  consensusctl partition 1,2 3,4,5        split the network; `partition heal` joins it again
+  consensusctl cluster down               stop everything; `wal clean` then removes the data
+  consensusctl cluster up --protocol pbft --malicious 4      four PBFT replicas, of which one lies
+  consensusctl test classic               run ten scenarios; `learn` explains consensus in lessons
+All commands: consensusctl --help";
+
+const EXIT_CODES: &str = "\
+Run `consensusctl` without arguments for a tour.
 
 Exit codes: 0 done, 1 failed, 2 wrong usage, 3 a check found a violation, 4 outcome or verdict unknown, 5 cluster \
 not reachable, 6 partly done: some nodes could not be started, 7 this node was removed from its cluster.";
@@ -35,7 +38,7 @@ not reachable, 6 partly done: some nodes could not be started, 7 this node was r
 /// Run Raft and PBFT clusters of a replicated key-value store, break them on purpose, and see why they behave as they
 /// do.
 #[derive(Debug, Parser)]
-#[command(name = "consensusctl", version, after_help = TOUR, max_term_width = 110)]
+#[command(name = "consensusctl", version, after_help = EXIT_CODES, max_term_width = 100)]
 pub struct Cli {
     #[command(flatten)]
     pub(crate) global: GlobalArgs,
@@ -129,7 +132,7 @@ pub(crate) enum Command {
     /// Make replicas Byzantine, or honest again
     #[command(subcommand)]
     Byzantine(byzantine::ByzantineCommand),
-    /// Undo all injected faults and attacks; under a supervisor, also resume and restart nodes
+    /// Undo all injected faults and attacks; under a supervisor, also bring nodes back
     Heal,
     /// Inspect, verify, repair and remove the write-ahead logs on disk
     #[command(subcommand)]

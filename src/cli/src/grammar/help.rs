@@ -39,6 +39,7 @@ pub(crate) fn grouped() -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::grammar::args::TOUR;
 
     #[test]
     fn every_subcommand_is_in_one_group() {
@@ -51,5 +52,25 @@ mod tests {
         listed.sort_unstable();
         assert_eq!(listed, all);
         cli.debug_assert();
+    }
+
+    /// Checks the help of `command` and of all commands below it. clap would wrap an example that is too long, and so
+    /// make it unfit for pasting.
+    fn assert_help_fits(command: &mut Command) {
+        let help = command.render_long_help().to_string();
+        let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let examples = after_help.lines().filter(|line| line.starts_with("  "));
+        let too_long: Vec<&str> =
+            help.lines().chain(examples).filter(|line| line.chars().count() > 100).collect();
+        assert!(too_long.is_empty(), "{too_long:#?}");
+        command.get_subcommands_mut().for_each(assert_help_fits);
+    }
+
+    #[test]
+    fn all_help_fits_a_hundred_columns() {
+        consensusctl_protocols::register();
+        assert_help_fits(&mut grouped());
+        assert_help_fits(&mut Command::new("tour").after_help(TOUR));
+        assert_eq!(TOUR.lines().count(), 10);
     }
 }

@@ -2,17 +2,33 @@
 
 use std::ffi::OsString;
 
-use clap::CommandFactory as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Command, CommandFactory as _};
 
 use crate::{Cli, CliError, Exit, Format, Output};
 
 /// Pairs of a word that other tools use and the matching subcommand of this program, for suggestions.
-const SYNONYMS: [(&str, &str); 4] = [("start", "up"), ("stop", "down"), ("delete", "del"), ("rm", "del")];
+const SYNONYMS: [(&str, &str); 15] = [
+    ("start", "up"),
+    ("create", "up"),
+    ("stop", "down"),
+    ("set", "put"),
+    ("write", "put"),
+    ("read", "get"),
+    ("delete", "del"),
+    ("remove", "del"),
+    ("rm", "del"),
+    ("ls", "list"),
+    ("clear", "clean"),
+    ("wipe", "clean"),
+    ("state", "status"),
+    ("info", "status"),
+    ("health", "status"),
+];
 
 /// Reports what is wrong with the command line `words`: as clap prints it, or as an object with `--output json`.
-pub(crate) fn refuse(mut error: clap::Error, words: impl IntoIterator<Item = OsString>) -> Exit {
-    suggest(&mut error);
+pub(crate) fn refuse(mut error: clap::Error, words: &[OsString]) -> Exit {
+    suggest(&mut error, words);
     if wants_json(words) {
         Output::new(Format::Json).error(&explain(&error));
     } else {
@@ -22,22 +38,39 @@ pub(crate) fn refuse(mut error: clap::Error, words: impl IntoIterator<Item = OsS
     Exit::Usage
 }
 
+/// The commands that the user may have meant by the unknown subcommand `word` in the command line `words`.
+///
+/// A command must have `word` or its synonym as its name. The nearest commands win: those of the group that the user has
+/// named, then those of the top level, then those of other groups.
+fn meant_commands(cli: &Command, word: &str, words: &[OsString]) -> Vec<String> {
+    let synonym = SYNONYMS.iter().find(|(other, _)| *other == word).map(|(_, name)| *name);
+    let below = |group: &Command, prefix: &str| -> Vec<String> {
+        let names = group.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name);
+        let meant = names.filter(|name| *name == word || Some(*name) == synonym);
+        meant.map(|name| format!("{prefix} {name}")).collect()
+    };
+    let in_group = |group: &Command| below(group, &format!("{} {}", cli.get_name(), group.get_name()));
+    let named_group =
+        words.iter().skip(1).take_while(|it| *it != word).find_map(|it| cli.find_subcommand(it));
+    let candidates = [
+        named_group.map(in_group).unwrap_or_default(),
+        below(cli, cli.get_name()),
+        cli.get_subcommands().flat_map(in_group).collect(),
+    ];
+    candidates.into_iter().find(|commands| !commands.is_empty()).unwrap_or_default()
+}
+
 /// Improves the suggestions in clap's error for an unknown subcommand, for example by suggesting `kv get` for `get`.
 ///
 /// This is needed because clap looks for similar names only on the same level, and also suggests hidden subcommands.
-fn suggest(error: &mut clap::Error) {
+fn suggest(error: &mut clap::Error, words: &[OsString]) {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return };
     let cli = Cli::command();
-    let name = SYNONYMS.iter().find(|(other, _)| other == word).map_or(word.as_str(), |(_, name)| name);
-    let mut suggestions = Vec::new();
-    for group in cli.get_subcommands() {
-        let found = group.get_subcommands().filter(|command| command.get_name() == name);
-        suggestions.extend(found.map(|command| format!("{} {}", group.get_name(), command.get_name())));
-    }
+    let mut suggestions = meant_commands(&cli, word, words);
     if suggestions.is_empty()
         && let Some(ContextValue::Strings(similar)) = error.get(ContextKind::SuggestedSubcommand)
     {
-        let is_hidden = |name: &String| cli.find_subcommand(name).is_some_and(clap::Command::is_hide_set);
+        let is_hidden = |name: &String| cli.find_subcommand(name).is_some_and(Command::is_hide_set);
         // By clap's measure, a short name is similar to almost any word.
         let is_meant = |name: &&String| !is_hidden(name) && 2 * name.len() >= word.len();
         suggestions.extend(similar.iter().filter(is_meant).cloned());
@@ -50,8 +83,8 @@ fn suggest(error: &mut clap::Error) {
 }
 
 /// Whether `--output json` was given, as far as that can be told from a command line that does not parse.
-fn wants_json(words: impl IntoIterator<Item = OsString>) -> bool {
-    let words: Vec<OsString> = words.into_iter().take_while(|word| word != "--").collect();
+fn wants_json(words: &[OsString]) -> bool {
+    let words = words.split(|word| word == "--").next().unwrap_or_default();
     words.iter().any(|word| word == "--output=json")
         || words.windows(2).any(|pair| pair[0] == "--output" && pair[1] == "json")
 }
@@ -81,10 +114,14 @@ mod tests {
     use super::*;
     use crate::Cli;
 
+    fn words_of(line: &str) -> Vec<OsString> {
+        line.split(' ').map(OsString::from).collect()
+    }
+
     fn explained(line: &str) -> (String, Option<String>) {
         consensusctl_protocols::register();
         let mut error = Cli::try_parse_from(line.split(' ')).unwrap_err();
-        suggest(&mut error);
+        suggest(&mut error, &words_of(line));
         let error = explain(&error);
         assert_eq!(error.exit, Exit::Usage);
         (error.message, error.hint)
@@ -108,15 +145,24 @@ mod tests {
         let hint = |line| explained(line).1.unwrap();
         let some = "tip: some similar subcommands exist: ";
         let one = "tip: a similar subcommand exists: ";
-        assert!(hint("consensusctl get a").starts_with(&format!("{some}'kv get', 'bench get'")));
-        assert!(hint("consensusctl up").starts_with(&format!("{one}'cluster up'")));
-        assert!(hint("consensusctl cluster start").starts_with(&format!("{one}'cluster up'")));
+        let both = "'consensusctl kv get', 'consensusctl bench get'";
+        assert!(hint("consensusctl get a").starts_with(&format!("{some}{both}")));
+        for (line, meant) in [
+            ("consensusctl up", "cluster up"),
+            ("consensusctl cluster start", "cluster up"),
+            ("consensusctl cluster status", "status"),
+            ("consensusctl cluster clean", "wal clean"),
+            ("consensusctl kv set a b", "kv put"),
+            ("consensusctl --output json member ls", "member list"),
+        ] {
+            assert!(hint(line).starts_with(&format!("{one}'consensusctl {meant}';")), "{}", hint(line));
+        }
         assert!(!hint("consensusctl supervised-nod").contains("supervis"));
     }
 
     #[test]
     fn output_json_is_recognized_anywhere_before_a_double_dash() {
-        let wanted = |line: &str| wants_json(line.split(' ').map(OsString::from));
+        let wanted = |line: &str| wants_json(&words_of(line));
         assert!(wanted("kill --output json") && wanted("--output=json kill"));
         assert!(!wanted("kill --output table") && !wanted("kv put --output -- --output json"));
     }

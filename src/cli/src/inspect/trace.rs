@@ -32,7 +32,7 @@ pub(crate) enum TraceCommand {
     #[command(after_help = "\
 Examples:
   consensusctl trace record run.html               a page with a diagram, for any browser
-  consensusctl trace record run.jsonl --time 10s   one JSON object for each event, for `trace export` and jq
+  consensusctl trace record run.jsonl --time 10s   an object for each event, for `trace export`
   consensusctl trace record run.json               for https://ui.perfetto.dev")]
     Record(RecordArgs),
     /// Convert a recorded run to a diagram, or to another program's format
@@ -40,7 +40,8 @@ Examples:
 Examples:
   consensusctl trace export run.jsonl run.html
   consensusctl trace export run.jsonl part.mmd --from 1.2s --to 1.25s
-  consensusctl sim --seed 42 --trace --output json > run.jsonl; consensusctl trace export run.jsonl run.html")]
+  consensusctl sim --seed 42 --trace --output json > run.jsonl
+  consensusctl trace export run.jsonl run.html")]
     Export(ExportArgs),
 }
 

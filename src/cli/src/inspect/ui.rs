@@ -13,7 +13,7 @@ use crate::{CliContext, CliResult, interrupted};
 #[command(after_help = "\
 Examples:
   consensusctl ui
-  consensusctl ui --no-open --port 8080    for a browser on another machine: ssh -L 8080:127.0.0.1:8080 HOST
+  consensusctl ui --no-open --port 8080    on another machine: ssh -L 8080:127.0.0.1:8080 HOST
 
 The web UI shows the nodes, every message between them, the log, and the reasons for their state. It can also \
 inject and heal faults. The cluster's supervisor serves it on a loopback port until the cluster is taken down; \

@@ -21,7 +21,7 @@ Examples:
   consensusctl learn                       list the lessons
   consensusctl learn leader-election
   consensusctl learn split-vote --ui       watch the messages in the browser
-  consensusctl learn my-lesson.toml        one of your own; docs/tutorials/lessons.md describes the format
+  consensusctl learn my-lesson.toml        one of your own; see docs/tutorials/lessons.md
 
 Each lesson has a cluster of its own, which is removed at the end. Your other clusters are not affected.")]
 pub(crate) struct LearnArgs {

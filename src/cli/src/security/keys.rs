@@ -43,7 +43,8 @@ For a cluster on a single machine, `cluster up` generates the keys.")]
 Examples:
   consensusctl keys certify --config cluster.toml
   consensusctl keys certify --config cluster.toml --client alice
-  consensusctl keys certify --config cluster.toml --client shop --host shop.example.org   for a gateway that serves other hosts
+  consensusctl keys certify --config cluster.toml --client shop --host shop.example.org
+      for a gateway that serves other hosts
 
 The certificates are written to the directory `keys` next to the configuration. Run this on the host that has the CA's \
 key, `keys/authority.key`; if there are no certificates yet, a new CA is created. Then copy each file \
@@ -91,7 +92,7 @@ The old key is revoked at the same point in the log on all replicas, without a r
     /// Revoke the certificates of a client, or the signing key of a PBFT client
     #[command(after_help = "\
 Examples:
-  consensusctl keys revoke --client alice   all certificates that alice has got so far; her connections end
+  consensusctl keys revoke --client alice   all her certificates so far; her connections end
   consensusctl keys revoke 1002             a signing key")]
     #[group(required = true, multiple = false)]
     Revoke {

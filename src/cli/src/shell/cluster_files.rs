@@ -3,15 +3,28 @@
 //! A cluster of `cluster up` has one directory with the files of all nodes. Any other cluster has a configuration file,
 //! and only some of its data directories may be on this machine.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{ClusterDir, Lock};
+use consensusctl_core::text::joined;
 use consensusctl_core::{NodeId, SuggestedCommand};
 use consensusctl_wal::{RealDisk, directory_owner, holds_data};
 
 use super::select::default_data_dir;
 use crate::{CliContext, CliError, CliResult};
+
+/// The configuration of a node that runs as a service.
+pub(crate) const INSTALLED_CONFIG: &str = "/etc/consensusctl/cluster.toml";
+
+/// The parent of the data directories of nodes that run as services.
+pub(crate) const INSTALLED_DATA: &str = "/var/lib/consensusctl";
+
+/// The data directory of a node that runs as a service.
+pub(crate) fn installed_data_dir(id: NodeId) -> PathBuf {
+    Path::new(INSTALLED_DATA).join(format!("node-{id}"))
+}
 
 /// The files that a cluster has on this machine.
 #[derive(Debug)]
@@ -27,6 +40,11 @@ impl ClusterFiles {
     /// Locates the files of the cluster that the user has selected for this command.
     pub(crate) fn chosen(context: &mut CliContext<'_>) -> CliResult<Self> {
         Ok(Self { dir: context.local_dir()? })
+    }
+
+    /// The files of a cluster of `cluster up`.
+    pub(crate) const fn of(dir: ClusterDir) -> Self {
+        Self { dir: Some(dir) }
     }
 
     /// The directory with the files of all nodes, if the cluster has such a directory.
@@ -61,8 +79,21 @@ impl ClusterFiles {
         default_data_dir(context, &config, id)
     }
 
-    /// The cluster's data directories that exist on this machine.
+    /// The cluster's data directories that exist on this machine. Fails if the cluster has all its data elsewhere.
     pub(crate) fn data_dirs(&self, context: &mut CliContext<'_>) -> CliResult<Vec<PathBuf>> {
+        let here = self.data_dirs_if_any(context)?;
+        if !here.is_empty() || self.are_all_here() {
+            return Ok(here);
+        }
+        let config = ClusterConfig::load(&context.config_file()?)?;
+        let looked = default_data_dirs(context, &config)?;
+        let looked = joined(looked.iter().map(|dir| dir.display()));
+        Err(CliError::failed(format!("no node of {} has its data on this machine", config.name))
+            .hint(format!("looked for {looked}; to use other directories, pass them instead of --config")))
+    }
+
+    /// The cluster's data directories that exist on this machine, which may be none.
+    pub(crate) fn data_dirs_if_any(&self, context: &mut CliContext<'_>) -> CliResult<Vec<PathBuf>> {
         if let Some(dir) = &self.dir {
             return data_dirs_in(dir);
         }
@@ -89,11 +120,17 @@ impl ClusterFiles {
         Ok(())
     }
 
-    /// Lets a supervisor start the nodes with empty data directories again.
-    pub(crate) fn allow_empty_start(&self) {
-        if let Some(dir) = &self.dir {
-            let _ = std::fs::remove_file(dir.served());
+    /// Makes a supervisor treat the cluster as new: its nodes may start with empty data directories, and are honest.
+    pub(crate) fn forget_earlier_runs(&self) -> CliResult {
+        for file in self.dir.iter().flat_map(|dir| [dir.served(), dir.malicious()]) {
+            match std::fs::remove_file(&file) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(CliError::cannot("remove", &file, error));
+                }
+                _ => {}
+            }
         }
+        Ok(())
     }
 
     /// Returns instructions for restarting node `id` without its data, for when its log cannot be repaired.
@@ -131,20 +168,15 @@ fn data_dirs_in(dir: &ClusterDir) -> CliResult<Vec<PathBuf>> {
     Ok(nodes.into_iter().map(|(_, path)| path).collect())
 }
 
+fn default_data_dirs(context: &CliContext<'_>, config: &ClusterConfig) -> CliResult<Vec<PathBuf>> {
+    config.members.iter().map(|member| default_data_dir(context, config, member.id)).collect()
+}
+
 /// The default data directories of the members in a configuration `file`, as far as they exist on this machine.
 fn data_dirs_of_config(context: &CliContext<'_>, file: &Path) -> CliResult<Vec<PathBuf>> {
     let config = ClusterConfig::load(file)?;
-    let all = config.members.iter().map(|member| default_data_dir(context, &config, member.id));
-    let all: Vec<PathBuf> = all.collect::<CliResult<_>>()?;
-    let here: Vec<PathBuf> = all.iter().filter(|dir| dir.is_dir()).cloned().collect();
-    if here.is_empty() {
-        let looked: Vec<String> = all.iter().map(|dir| dir.display().to_string()).collect();
-        return Err(CliError::failed(format!("no node of {} has its data on this machine", config.name))
-            .hint(format!(
-                "looked for {}; to use other directories, pass them instead of --config",
-                looked.join(", ")
-            )));
-    }
+    let mut here = default_data_dirs(context, &config)?;
+    here.retain(|dir| dir.is_dir());
     for dir in &here {
         let identity = directory_owner(&RealDisk, dir).ok().flatten();
         if let Some(other) =

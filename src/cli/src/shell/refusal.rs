@@ -13,6 +13,7 @@ pub(crate) enum Refusal {
     NeedsConfiguration,
 
     // Refusals that depend on other arguments.
+    AllClusters,
     NoNodeAsked,
     NamedDirectories,
     SecondConfiguration,
@@ -25,7 +26,7 @@ impl Refusal {
     /// Whether the option with this name, such as `--cert`, is refused.
     pub(crate) fn covers(self, option: &str) -> bool {
         let options: &[&str] = match self {
-            Self::EtcdFlags | Self::TemporaryBenchmark => {
+            Self::EtcdFlags | Self::TemporaryBenchmark | Self::AllClusters => {
                 &["--cluster", "--config", "--endpoints", "--cacert", "--cert"]
             }
             Self::NoCluster => &["--config", "--endpoints", "--cacert", "--cert"],
@@ -48,6 +49,7 @@ impl Refusal {
             Self::NewCluster => "the data goes to a new cluster",
             Self::OwnKeys => "this command uses the keys next to the configuration",
             Self::NeedsConfiguration => "this needs the configuration of the cluster",
+            Self::AllClusters => "--all chooses all stopped clusters",
             Self::NoNodeAsked => "no node is asked",
             Self::NamedDirectories => "the directories are named",
             Self::SecondConfiguration => "another configuration is named, too",

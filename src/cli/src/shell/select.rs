@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
 use consensusctl_cluster::{Access, Cluster, ClusterDir, SupervisedCluster, needs_supervisor, operator_file};
+use consensusctl_core::text::joined;
 use consensusctl_core::{CommandOption, NodeId};
 
 use super::candidates;
@@ -136,6 +137,11 @@ impl SelectArgs {
         }
     }
 
+    /// Whether the user has named a certificate or a CA, with an option or in the environment.
+    pub(crate) fn names_tls_files(&self) -> bool {
+        self.tls_files() != [None, None]
+    }
+
     /// Builds connection settings from the TLS files that the user has given, for use without a cluster configuration.
     pub(crate) fn access(&self) -> CliResult<Access> {
         let [ca, own] = self.tls_files();
@@ -157,7 +163,7 @@ impl SelectArgs {
         if let Some(access) = self.given_access()? {
             return Ok(access.with_revocations_of(config, dir)?);
         }
-        if self.tls_files() == [None, None]
+        if !self.names_tls_files()
             || config.pki.as_ref().map_or_else(|| operator_file(dir).exists(), |pki| pki.has_operator())
         {
             Ok(Access::of(config, dir)?)
@@ -277,6 +283,36 @@ impl CliContext<'_> {
             Selection::Local(name) => Some(self.state()?.choose(name.as_deref())?),
             Selection::File(file) => ClusterConfig::load(&file).map(|_| self.local_twin(&file))?,
             Selection::Endpoints(_) => None,
+        })
+    }
+
+    /// The clusters of `cluster up` that the user may mean: the cluster that is named if it exists, or else all. Returns
+    /// `None` if a configuration file or endpoints are chosen.
+    ///
+    /// A command uses this to see whether its goal already holds, so that it need not insist on a single cluster.
+    pub(crate) fn local_candidates(&mut self) -> CliResult<Option<Vec<ClusterDir>>> {
+        let Selection::Local(name) = self.selection()? else { return Ok(None) };
+        let state = self.state()?;
+        let Some(name) = name else { return Ok(Some(state.own_clusters()?)) };
+        let named = state.cluster(&name)?;
+        Ok(Some(state.clusters()?.into_iter().filter(|dir| *dir == named).collect()))
+    }
+
+    /// Says why there are no [candidates](Self::local_candidates). A name may have been mistyped, so the text lists the
+    /// clusters that exist. Fails if a named cluster may be one that this user cannot read.
+    pub(crate) fn absence(&mut self) -> CliResult<String> {
+        if let Some(error) = self.state()?.inaccessible_cluster()? {
+            let is_named = self.selection()? != Selection::Local(None);
+            return if is_named { Err(error.into()) } else { Ok(error.message) };
+        }
+        let place = self.state()?.path().display().to_string();
+        let others = joined(self.local_clusters().iter().map(ClusterDir::name));
+        Ok(match self.selection()? {
+            Selection::Local(Some(name)) if others.is_empty() => {
+                format!("there is no cluster {name} in {place}")
+            }
+            Selection::Local(Some(name)) => format!("there is no cluster {name} in {place}, only {others}"),
+            _ => format!("there is no cluster in {place}"),
         })
     }
 

@@ -20,7 +20,7 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ("listen-metrics-urls", "", "Where it serves metrics and health checks without TLS"),
     ("initial-cluster", "", "All members, as NAME=URL,... [default: only this one]"),
     ("initial-cluster-state", "new", "`existing` to join a running cluster"),
-    ("initial-cluster-token", "etcd-cluster", "Distinguishes clusters with the same members"),
+    ("initial-cluster-token", "etcd-cluster", "Tells equal clusters apart"),
     ("force-new-cluster", "false", "Continue alone, after the other members are lost for good"),
     ("strict-reconfig-check", "true", "Add a member only while all voters are connected"),
     ("max-learners", "1", "The most learners in the cluster"),
@@ -49,7 +49,7 @@ const HONOURED_FLAGS: &[(&str, &str, &str)] = &[
     ),
     ("tls-min-version", "TLS1.2", "Or `TLS1.3`"),
     ("cipher-suites", "", "The cipher suites for TLS 1.2"),
-    ("quota-backend-bytes", "0", "The quota; 0 for an eighth of the memory, -1 for none"),
+    ("quota-backend-bytes", "0", "The quota; 0: an eighth of the memory, -1: none"),
     ("auto-compaction-mode", "periodic", "Or `revision`"),
     ("auto-compaction-retention", "0", "The history to keep: a time, hours, or revisions"),
     ("heartbeat-interval", "", "In milliseconds"),
@@ -126,6 +126,10 @@ impl EtcdFlags {
         let mut flags = Self::default();
         let mut args = args.iter();
         while let Some(arg) = args.next() {
+            if ["grpc-proxy", "gateway"].contains(&arg.as_str()) {
+                return Err(Error::usage(format!("etcd's subcommand {arg} is not supported"))
+                    .hint("run it with etcd's own program, or use `consensusctl gateway`"));
+            }
             let unknown = || Error::usage(format!("{arg} is not a flag of etcd"));
             let flag = arg.strip_prefix("--").or(arg.strip_prefix('-')).ok_or_else(unknown)?;
             let (name, value) =

@@ -409,5 +409,6 @@ fn nothing_running(state: &StateDir, dirs: &[ClusterDir]) -> Error {
 
 fn ambiguous(what: &str, dirs: &[&ClusterDir]) -> Error {
     let names: Vec<&str> = dirs.iter().map(|dir| dir.name()).collect();
-    Error::usage(format!("{what}: {}", names.join(", "))).hint("choose one with --cluster NAME")
+    Error::usage(format!("{what}: {}", names.join(", ")))
+        .hint(format!("choose one with --cluster {}", names.join(" or --cluster ")))
 }

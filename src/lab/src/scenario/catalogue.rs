@@ -70,6 +70,23 @@ const EACH_ATTACK: &str = include_str!("../../scenarios/byzantine/each-attack.to
 /// The suite that `all` leaves out, because its scenarios run for a fixed time and differ from seed to seed.
 const RANDOM: &str = "random";
 
+/// The name that selects the ten basic scenarios.
+pub const CLASSIC: &str = "classic";
+
+/// The ten scenarios of the Python scripts that this program has replaced.
+const CLASSIC_SCENARIOS: [&str; 10] = [
+    "election/leader-election",
+    "election/failover",
+    "election/rejoin",
+    "election/split-vote",
+    "replication/log-replication",
+    "replication/wal-persistence",
+    "chaos/leader-failure",
+    "chaos/network-partition",
+    "pbft/normal-operation",
+    "pbft/byzantine-tolerance",
+];
+
 /// All built-in scenarios, suite by suite. Their names, `SUITE/NAME`, are stable.
 pub static SCENARIOS: LazyLock<Vec<Scenario>> = LazyLock::new(|| {
     let parse =
@@ -117,10 +134,13 @@ pub fn suites() -> Vec<&'static str> {
     suites
 }
 
-/// The scenarios that `all`, a suite's name or `SUITE/NAME` selects.
+/// The scenarios that `all`, [`CLASSIC`], a suite's name or `SUITE/NAME` selects.
 pub fn select(what: &str) -> Vec<&'static Scenario> {
-    let matches =
-        |it: &&Scenario| what == "all" && suite_of(it) != RANDOM || what == suite_of(it) || what == it.name;
+    let matches = |scenario: &&Scenario| match what {
+        "all" => suite_of(scenario) != RANDOM,
+        CLASSIC => CLASSIC_SCENARIOS.contains(&scenario.name.as_str()),
+        _ => what == suite_of(scenario) || what == scenario.name,
+    };
     SCENARIOS.iter().filter(matches).collect()
 }
 
@@ -138,6 +158,12 @@ mod tests {
         let suites = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios").read_dir().unwrap();
         let files = suites.flat_map(|suite| suite.unwrap().path().read_dir().unwrap()).count();
         assert_eq!(files, FILES.len() + 1);
+    }
+
+    #[test]
+    fn all_classic_scenarios_exist() {
+        consensusctl_protocols::register();
+        assert_eq!(select(CLASSIC).len(), CLASSIC_SCENARIOS.len());
     }
 
     /// Checks which protocols accept each built-in scenario, because `test all` would skip an invalid scenario instead

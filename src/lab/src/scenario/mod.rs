@@ -31,7 +31,7 @@ mod run;
 
 use std::time::Duration;
 
-pub use catalogue::{SCENARIOS, select, suites};
+pub use catalogue::{CLASSIC, SCENARIOS, select, suites};
 use consensusctl_scenario::{Action, Engine, Failure, Invalid, Mistake, STEP_TIMEOUT, Scenario, View};
 use consensusctl_server::registry::Entry;
 use diagnostics::Diagnostics;

@@ -129,6 +129,11 @@ impl Serialize for ScenarioReport {
     }
 }
 
+/// Aligns the cells of a row. The widths are fixed, because each row is printed as soon as its scenario has ended.
+fn table_row([result, protocol, scenario, time, operations]: [&str; 5]) -> String {
+    format!("{result:<8} {protocol:<8} {scenario:<40} {time:>7}  {operations:>10}")
+}
+
 impl ScenarioReport {
     /// The scenario's outcome.
     pub fn outcome(&self) -> TestResult {
@@ -147,25 +152,28 @@ impl ScenarioReport {
         }
     }
 
+    /// The header of a table whose rows are [lines](Self::line).
+    pub fn table_header() -> String {
+        table_row(["RESULT", "PROTOCOL", "SCENARIO", "TIME", "OPERATIONS"])
+    }
+
     /// A summary in one line.
     pub fn line(&self) -> String {
-        format!(
-            "{:<8} {:<4} {:<36} {:>5.1} s {:>6} operations  {}{}",
+        let time = format!("{:.1} s", self.took.as_secs_f64());
+        table_row([
             self.outcome().name(),
-            self.protocol,
-            self.scenario,
-            self.took.as_secs_f64(),
-            self.operations,
-            self.shows,
-            self.label().map_or_else(String::new, |label| format!(" [{label}]"))
-        )
+            &self.protocol,
+            &self.scenario,
+            &time,
+            &self.operations.to_string(),
+        ])
     }
 
     /// Returns a note that the scenario exceeds the protocol's fault model, or `None` if it does not.
     ///
     /// The note includes the history checker's verdict, for information only: the verdict does not decide whether such
     /// a scenario passes.
-    pub(super) fn label(&self) -> Option<String> {
+    pub fn label(&self) -> Option<String> {
         let outside = self.outside_the_fault_model.as_ref()?;
         let verdict = match &self.verdict {
             Verdict::Passed(_) => "the history is correct anyway",
@@ -259,8 +267,8 @@ mod tests {
     fn a_passed_scenario_is_reported_in_one_line() {
         let report = report(None, Verdict::Passed(Summary::default()));
         assert_eq!(report.outcome(), TestResult::Passed);
-        assert!(report.line().starts_with("passed   raft chaos/pause "), "{}", report.line());
-        assert!(report.line().ends_with("1.5 s     42 operations  nothing stale"), "{}", report.line());
+        assert!(report.line().starts_with("passed   raft     chaos/pause "), "{}", report.line());
+        assert!(report.line().ends_with("1.5 s          42"), "{}", report.line());
         assert_eq!(report.failure_details(), "");
     }
 
@@ -285,9 +293,9 @@ mod tests {
         let outside = Some("2 of 4 replicas lie: outside the fault model, which tolerates 1".to_owned());
         let lied = ScenarioReport { outside_the_fault_model: outside.clone(), ..report(None, violated()) };
         assert_eq!((lied.outcome(), lied.failure_details()), (TestResult::Passed, String::new()));
-        let label = "[2 of 4 replicas lie: outside the fault model, which tolerates 1; the history is violated, \
-                     which is allowed there]";
-        assert!(lied.line().ends_with(label), "{}", lied.line());
+        let label = "2 of 4 replicas lie: outside the fault model, which tolerates 1; the history is violated, \
+                     which is allowed there";
+        assert_eq!(lied.label().unwrap(), label);
         let failure = Some(Failure::new("the status warns", "it does not"));
         let failed = ScenarioReport { outside_the_fault_model: outside, ..report(failure, violated()) };
         assert_eq!(failed.outcome(), TestResult::Failed);

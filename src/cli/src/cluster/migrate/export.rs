@@ -17,7 +17,7 @@ use crate::{CliContext, CliError, CliResult};
 const EXAMPLES: &str = "\
 Examples:
   consensusctl export --to-etcd 10.0.0.1:2379
-  consensusctl export --to-etcd 10.0.0.1:2379 --to-cacert ca.crt --to-cert client.crt --to-key client.key
+  consensusctl export --to-etcd 10.0.0.1:2379 --to-cacert ca.crt --to-cert c.crt --to-key c.key
 
 etcd must have no keys. It gets the current values and the leases, but no history, users or roles. It numbers its own \
 revisions, so stop all clients first, and start them afresh: see docs/how-to/etcd.md.";

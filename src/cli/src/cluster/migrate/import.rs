@@ -21,7 +21,7 @@ const EXAMPLES: &str = "\
 Examples:
   consensusctl import --from-etcd 10.0.0.1:2379,10.0.0.2:2379 --name moved
   consensusctl import --from-etcd 10.0.0.1:2379 --cacert ca.crt --user root:secret
-  consensusctl import --from-etcd snapshot.db                       with the history and all passwords
+  consensusctl import --from-etcd snapshot.db                       with history and passwords
   consensusctl import --from-etcd 10.0.0.1:2379 --out etcd.backup   for a cluster on several hosts
 
 --cacert, --cert and --key are for etcd. From a running etcd, the new cluster gets all keys with their revisions and leases, but not their older \

@@ -23,6 +23,7 @@ use nix::unistd::{User, geteuid};
 use serde_json::json;
 
 use super::init::Origin;
+use crate::shell::cluster_files::{INSTALLED_CONFIG, INSTALLED_DATA, installed_data_dir};
 use crate::shell::files;
 use crate::{CliContext, CliError, CliResult};
 
@@ -40,8 +41,6 @@ const TMPFILES: &str = include_str!("../../../../../deploy/systemd/consensusctl.
 
 const PACKAGED: &str = "/usr/bin/consensusctl";
 const PROGRAM: &str = "/usr/local/bin/consensusctl";
-const CONFIG: &str = "/etc/consensusctl/cluster.toml";
-const DATA: &str = "/var/lib/consensusctl";
 const LOGS: &str = "/var/log/consensusctl";
 const MARKERS: &str = "/var/lib/consensusctl-markers";
 const VOLATILE_MARKERS: &str = "/run/consensusctl";
@@ -53,10 +52,10 @@ pub(super) fn run(
     id: NodeId,
     origin: &Origin,
 ) -> CliResult {
-    let data_dir = Path::new(DATA).join(format!("node-{id}"));
+    let data_dir = installed_data_dir(id);
     check(config, file, id)?;
-    let record =
-        Path::new(CONFIG).with_file_name(format!("node-{id}-of-{:016x}.initialised", config.cluster_id));
+    let record = Path::new(INSTALLED_CONFIG)
+        .with_file_name(format!("node-{id}-of-{:016x}.initialised", config.cluster_id));
     let markers = [MARKERS, VOLATILE_MARKERS].map(|dir| Path::new(dir).join(format!("node-{id}")));
     let creates =
         origin.restore.is_some() || !super::init::has_data(&data_dir) && (origin.join || !record.exists());
@@ -79,8 +78,13 @@ pub(super) fn run(
     let digests = install_files(context, config, file, id, (uid, gid), &record)?;
     if creates {
         let mut init = Command::new(program);
-        init.args(["node", "init", "--id", &id.to_string(), "--config", CONFIG, "--data-dir"]).arg(&data_dir);
-        init.args(origin.join.then_some("--join")).uid(uid).gid(gid).current_dir("/").env("TMPDIR", DATA);
+        init.args(["node", "init", "--id", &id.to_string(), "--config", INSTALLED_CONFIG, "--data-dir"])
+            .arg(&data_dir);
+        init.args(origin.join.then_some("--join"))
+            .uid(uid)
+            .gid(gid)
+            .current_dir("/")
+            .env("TMPDIR", INSTALLED_DATA);
         // The first start is recorded there. The service's user may not write next to the configuration.
         init.env("CONSENSUSCTL_STATE_DIR", MARKERS);
         if let Some(backup) = backup {
@@ -99,7 +103,8 @@ pub(super) fn run(
     write(&record, digests.as_bytes(), PRIVATE)?;
 
     let unit = format!("consensusctl@{id}");
-    let device = |dir: &Path| dir.metadata().or_else(|_| fs::metadata(DATA)).map(|it| it.dev()).ok();
+    let device =
+        |dir: &Path| dir.metadata().or_else(|_| fs::metadata(INSTALLED_DATA)).map(|it| it.dev()).ok();
     if device(&data_dir) != device(Path::new(MARKERS)) {
         let text = format!("# The data has a volume of its own.\n[Service]\nEnvironment=MARKERS={MARKERS}\n");
         write(
@@ -138,12 +143,12 @@ fn install_files(
         let is_own = config.pki.is_none() && name == certificate_file(Path::new(""), id);
         (
             file.with_file_name(&name),
-            Path::new(CONFIG).with_file_name(name),
+            Path::new(INSTALLED_CONFIG).with_file_name(name),
             if is_own { (uid, gid, 0o600) } else { (0, gid, 0o640) },
         )
     });
     for (from, to, access) in
-        keys.filter(|(from, ..)| from.exists()).chain([(file.into(), CONFIG.into(), PUBLIC)])
+        keys.filter(|(from, ..)| from.exists()).chain([(file.into(), INSTALLED_CONFIG.into(), PUBLIC)])
     {
         let new = String::from_utf8_lossy(&read(&from)?).into_owned();
         let old = read_regular(&to);
@@ -204,12 +209,12 @@ fn check(config: &ClusterConfig, file: &Path, id: NodeId) -> CliResult {
     if !geteuid().is_root() {
         return Err(CliError::usage("only root can install a service").hint("repeat the command with sudo"));
     }
-    if config.data_dir.as_ref().is_some_and(|dir| dir != Path::new(DATA)) {
+    if config.data_dir.as_ref().is_some_and(|dir| dir != Path::new(INSTALLED_DATA)) {
         return Err(CliError::usage(format!(
-            "the service keeps its data in {DATA}, but {} has another `data_dir`",
+            "the service keeps its data in {INSTALLED_DATA}, but {} has another `data_dir`",
             file.display()
         ))
-        .hint(format!("remove the setting, and mount the volume at {DATA}")));
+        .hint(format!("remove the setting, and mount the volume at {INSTALLED_DATA}")));
     }
     if config.log.file.as_ref().is_some_and(|file| !file.starts_with(LOGS)) {
         return Err(CliError::usage(format!("the service can write a `log_file` only in {LOGS}")));
@@ -217,7 +222,7 @@ fn check(config: &ClusterConfig, file: &Path, id: NodeId) -> CliResult {
     CredentialSource::new(config, id, &certificate_file(file.parent().unwrap_or(Path::new("")), id))
         .load()?;
     // All nodes on a host share the configuration.
-    for entry in fs::read_dir(DATA).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(INSTALLED_DATA).into_iter().flatten().flatten() {
         if let Ok(Some(owner)) = directory_owner(&RealDisk, &entry.path())
             && owner.cluster_id != config.cluster_id
             && entry.file_name() == *format!("node-{}", owner.node)

@@ -13,7 +13,7 @@ use consensusctl_cluster::{
     AttackSpec, CredentialSource, FirstStarts, NodeStart, RestoreTarget, certificate_file, is_loopback,
 };
 use consensusctl_core::text::joined;
-use consensusctl_core::{Attack, NodeId};
+use consensusctl_core::{Attack, NodeId, SuggestedCommand};
 use init::Origin;
 pub(crate) use serve::serve;
 
@@ -163,8 +163,23 @@ impl NodeFiles {
     }
 }
 
+/// The error for a node whose configuration `file` does not exist.
+fn no_configuration(file: &Path) -> CliError {
+    let up = SuggestedCommand::new("cluster up");
+    let members = "127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003";
+    let new = SuggestedCommand::new("cluster new").arg(file.display()).option("--member", members);
+    CliError::usage(format!(
+        "a node needs the configuration of its cluster, but there is no {}",
+        file.display()
+    ))
+    .hint(format!("to run all nodes on this machine: {up}; to start each node yourself, begin with: {new}"))
+}
+
 pub(crate) async fn run(context: &mut CliContext<'_>, args: NodeArgs) -> CliResult {
     let file = context.select.node_file();
+    if matches!(file.try_exists(), Ok(false)) {
+        return Err(no_configuration(&file));
+    }
     let config = ClusterConfig::load(&file)?;
     match &args.command {
         Some(NodeCommand::Init { files, origin }) => {

@@ -7,8 +7,7 @@ use consensusctl_cluster as cluster;
 use consensusctl_core::text::counted;
 use consensusctl_core::{Lsn, SuggestedCommand};
 use consensusctl_wal::{
-    BatchState, DataDirContents, DirectoryReport, InspectOptions, InspectedEntry, RealDisk, clean,
-    directory_owner, file_owners, in_use, inspect, list_data_dir, verify,
+    BatchState, DirectoryReport, InspectOptions, InspectedEntry, RealDisk, inspect, list_data_dir, verify,
 };
 use serde::Serialize;
 
@@ -16,9 +15,11 @@ use crate::shell::cluster_files::ClusterFiles;
 use crate::shell::refusal::Refusal;
 use crate::{CliContext, CliError, CliResult, Output};
 
+mod clean;
 mod render;
 mod repair;
 
+use clean::CleanArgs;
 use render::{count_bytes, renderer};
 use repair::RepairArgs;
 
@@ -45,7 +46,10 @@ A repair must not lose an acknowledged write, so it is refused unless the other 
     #[command(after_help = "\
 Examples:
   consensusctl wal clean --dry-run   show what would be removed
-  consensusctl wal clean --cluster old")]
+  consensusctl wal clean --cluster old
+  consensusctl wal clean --all       remove every stopped cluster, also its settings and keys
+
+A cleaned cluster keeps its settings and keys, and starts again empty and without Byzantine nodes.")]
     Clean(CleanArgs),
 }
 
@@ -69,21 +73,12 @@ pub(crate) struct InspectArgs {
     from: u64,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct CleanArgs {
-    #[command(flatten)]
-    dirs: DirArgs,
-    /// Only print what would be removed
-    #[arg(long)]
-    dry_run: bool,
-}
-
 pub(crate) async fn run(context: &mut CliContext<'_>, command: WalCommand) -> CliResult {
     match command {
         WalCommand::Inspect(args) => inspect_all(context, &args),
         WalCommand::Verify(args) => verify_all(context, &args),
         WalCommand::Repair(args) => repair::run(context, &args).await,
-        WalCommand::Clean(args) => clean_all(context, &args),
+        WalCommand::Clean(args) => clean::run(context, &args).await,
     }
 }
 
@@ -149,7 +144,7 @@ fn show_entry(out: &mut Output, dir: &Path, entry: &InspectedEntry) -> CliResult
             format!(
                 "  segment {} ({} of {} used, {}{recycled}){problem}",
                 segment.id,
-                segment.used,
+                count_bytes(segment.used),
                 count_bytes(segment.bytes),
                 counted(segment.batches, "batch", "batches")
             )
@@ -215,65 +210,4 @@ pub(super) fn describe(report: &DirectoryReport) -> String {
         text.push_str(&problem.to_string());
     }
     text
-}
-
-fn clean_all(context: &mut CliContext<'_>, args: &CleanArgs) -> CliResult {
-    if args.dirs.dirs.is_empty() {
-        context.refuse_ambiguity()?;
-    }
-    let dirs = directories(context, &args.dirs)?;
-    let files =
-        if args.dirs.dirs.is_empty() { ClusterFiles::chosen(context)? } else { ClusterFiles::UNMANAGED };
-    files.refuse_running("stop it first")?;
-    // Check all directories before touching the first.
-    files.refuse_foreign_files()?;
-    let mut held = Vec::new();
-    for dir in &dirs {
-        if in_use(&RealDisk, dir)? {
-            return Err(CliError::failed(format!("{} is in use by a running node", dir.display()))
-                .hint("stop the node first; nothing was removed"));
-        }
-        refuse_mixed_clusters(dir)?;
-        held.push(list_data_dir(&RealDisk, dir)?);
-    }
-    if !args.dry_run {
-        context.out.confirm(&held.iter().map(summary).collect::<Vec<_>>())?;
-        for dir in &dirs {
-            clean(&RealDisk, dir)?;
-        }
-        files.allow_empty_start();
-    }
-    show_cleaned(context.out, &held, args.dry_run)
-}
-
-/// Fails if `dir` contains files that belong to different clusters.
-fn refuse_mixed_clusters(dir: &Path) -> CliResult {
-    let owners = file_owners(&RealDisk, dir);
-    let named = directory_owner(&RealDisk, dir).ok().flatten();
-    let cluster_id = named.as_ref().or(owners.values().next()).map(|owner| owner.cluster_id);
-    match owners.iter().find(|(_, owner)| Some(owner.cluster_id) != cluster_id) {
-        Some((file, owner)) => Err(cluster::foreign_file(file, owner)
-            .hint("the directory has files of several clusters: move that file away first")
-            .into()),
-        None => Ok(()),
-    }
-}
-
-fn show_cleaned(out: &mut Output, held: &[DataDirContents], dry_run: bool) -> CliResult {
-    if out.is_json() {
-        return out.document(&serde_json::json!({"dry_run": dry_run, "removed": held}));
-    }
-    let verb = if dry_run { "would remove" } else { "removed" };
-    for contents in held {
-        out.line(&format!("{verb} {}", summary(contents)))?;
-    }
-    if held.is_empty() {
-        out.note("there is no data");
-    }
-    Ok(())
-}
-
-fn summary(contents: &DataDirContents) -> String {
-    let files = counted(contents.files.len() as u64, "file", "files");
-    format!("{}: {files}, {}", contents.dir.display(), count_bytes(contents.bytes))
 }

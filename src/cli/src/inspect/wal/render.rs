@@ -2,6 +2,7 @@
 
 use consensusctl_core::text::counted;
 use consensusctl_server::registry;
+use indicatif::HumanBytes;
 
 /// Formats the records of a protocol for people.
 pub(super) fn renderer(protocol: &str) -> impl Fn(&[u8]) -> String + use<> {
@@ -12,6 +13,7 @@ pub(super) fn renderer(protocol: &str) -> impl Fn(&[u8]) -> String + use<> {
     }
 }
 
+/// A size with its unit: exact below 1 KiB, and rounded from there on.
 pub(super) fn count_bytes(count: u64) -> String {
-    counted(count, "byte", "bytes")
+    if count < 1024 { counted(count, "byte", "bytes") } else { HumanBytes(count).to_string() }
 }

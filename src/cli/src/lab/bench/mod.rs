@@ -34,16 +34,16 @@ Examples:
   consensusctl bench put --protocol raft,pbft                    compare protocols on new clusters
   consensusctl bench put --protocol raft,pbft --fault none,one   the same, then with one node down
   consensusctl bench put --compare etcd,echo --concurrency 1,64,256 --plot put.svg
-                                                                 compare Raft with etcd, if it is installed
-  consensusctl bench mixed --rate 2000                           2000 calls per second, half of them writes
-  consensusctl bench put --watchers 100                          also measure how quickly changes arrive
-  consensusctl bench growth --compare etcd --mib 64,512,2048     what a write costs as the store grows
+                                                                 compare with etcd, if installed
+  consensusctl bench mixed --rate 2000                           2000 calls a second, half writes
+  consensusctl bench put --watchers 100                          also how quickly changes arrive
+  consensusctl bench growth --compare etcd --mib 64,512,2048     a write's cost as the store grows
   consensusctl bench kubernetes --compare etcd                   the load of a Kubernetes API server
   consensusctl bench attacks                                     what each attack of one liar costs
   consensusctl bench put --api client --batch 128                many commands in each message
   consensusctl bench get --serializable                          measure the running cluster
   consensusctl bench get --endpoints 10.0.0.1:5001,10.0.0.2:5001
-  consensusctl bench mixed --history run.jsonl                   record the calls for `consensusctl check`
+  consensusctl bench mixed --history run.jsonl                   record the calls for `check`
   consensusctl bench put --protocol pbft --api client            with signed requests and replies
 
 Each caller waits for the answer to a call before it makes the next one, unless there is a --rate. The costs of a \

@@ -38,7 +38,7 @@ Examples:
   consensusctl sim --seed 42 --html run.html      the messages of the run as a diagram
   consensusctl sim --scenario my.toml             the steps of a scenario, instead of random faults
   consensusctl sim --link 'seed=1&until=2000000'  a run of the playground, from its address
-  consensusctl sim --exhaustive 2                 all runs of a few small cases, instead of random ones
+  consensusctl sim --exhaustive 2                 all runs of a few small cases, not random ones
 
 Each seed determines one run of a whole cluster, in one thread and on a virtual clock. First, faults occur, which also \
 depend on the seed: crashes between any two effects, torn and lost writes, failing disks, partitions, bad clocks. All \

@@ -2,6 +2,7 @@
 
 mod junit;
 
+use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -11,8 +12,8 @@ use consensusctl_cluster::this_program;
 use consensusctl_core::text::{counted, joined};
 use consensusctl_lab::scenario;
 use consensusctl_lab::scenario::{
-    Hooks, RunError, RunningCluster, SCENARIOS, ScenarioReport, Subject, System, TestResult, TestSetup,
-    select, suites,
+    CLASSIC, Hooks, RunError, RunningCluster, SCENARIOS, ScenarioReport, Subject, System, TestResult,
+    TestSetup, select, suites,
 };
 use consensusctl_scenario::{Mistake, Scenario};
 use consensusctl_server::registry;
@@ -29,7 +30,8 @@ const REPORTS: &str = "_reports";
 
 const EXAMPLES: &str = "\
 Examples:
-  consensusctl test all                         the built-in scenarios, with every protocol that supports them
+  consensusctl test classic                     ten basic scenarios: eight on Raft, two on PBFT
+  consensusctl test all                         all built-in scenarios, on both protocols
   consensusctl test chaos --protocol pbft       one suite, with one protocol
   consensusctl test chaos/pause --keep          one scenario; keep its cluster's directory
   consensusctl test list
@@ -48,7 +50,7 @@ Exit codes: 0 all passed, 1 a scenario failed, 2 wrong usage or a mistake in a f
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct TestArgs {
-    /// What to run: `all`, a suite, a scenario as SUITE/SCENARIO, or a file; or `list`; or `show` and a scenario or system
+    /// What to run: `classic`, `all`, a suite, a scenario as SUITE/SCENARIO, or a file; or `list`; or `show` and a scenario or system
     #[arg(value_name = "WHAT", required = true)]
     what: Vec<String>,
     /// Use only this protocol [default: all protocols]
@@ -96,6 +98,8 @@ struct TestTotals {
     failed: usize,
     violated: usize,
     unknown: usize,
+    /// How many scenarios were not run to their end, because the command was interrupted.
+    not_run: usize,
     seconds: f64,
 }
 
@@ -133,8 +137,14 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: TestArgs) -> CliResu
         }
     }
     let mut cases = Vec::new();
-    for scenarios in &selections {
-        cases.extend(applicable(context, scenarios, &subjects)?);
+    for (what, scenarios) in args.what.iter().zip(&selections) {
+        let mut applicable = applicable(context, scenarios, &subjects)?;
+        if what == CLASSIC {
+            // Each of these scenarios runs once, on the first subject that supports it.
+            let mut seen = BTreeSet::new();
+            applicable.retain(|(scenario, _)| seen.insert(&scenario.name));
+        }
+        cases.extend(applicable);
     }
     cases.sort_by_key(|(_, subject)| subjects.iter().position(|other| other.name() == subject.name()));
     let junit = args.junit.clone();
@@ -174,8 +184,9 @@ fn scenarios(what: &str) -> CliResult<Vec<Scenario>> {
         || suites().iter().any(|it| what.starts_with(&format!("{it}/")) && !what.contains('.'))
     {
         let suites = joined(suites());
-        return Err(CliError::usage(format!("unknown suite or scenario `{what}`"))
-            .hint(format!("the suites are {suites}; list all scenarios with: consensusctl test list")));
+        return Err(CliError::usage(format!("unknown suite or scenario `{what}`")).hint(format!(
+            "the suites are {CLASSIC}, {suites}; list all scenarios with: consensusctl test list"
+        )));
     }
     let text = read(what)?;
     Scenario::parse(what, &text).map(|scenario| vec![scenario]).map_err(|found| mistake(what, &text, found))
@@ -338,9 +349,9 @@ async fn run_all(
         let tell = move |what: &str| line.set_message(format!("{path}: {what}"));
         let ended = Box::pin(scenario::run(scenario, subject, setup, interrupt.subscribe(), tell)).await;
         let ended = match ended {
-            Err(RunError::Interrupted) => Err(CliError::failed("interrupted; nothing is left running")),
+            Err(RunError::Interrupted) => break,
             Err(RunError::Failed(error)) => Err(error.into()),
-            Ok(report) => bar.suspend(|| show(context, &report)).map(|()| report),
+            Ok(report) => bar.suspend(|| show(context, &report, reports.is_empty())).map(|()| report),
         };
         if ended.is_err() {
             bar.finish_and_clear();
@@ -356,41 +367,49 @@ async fn run_all(
         ([ScenarioReport { page: Some(page), .. }], _) => {
             context.out.note(&format!("the report is {}", page.display()));
         }
-        (_, Some(dir)) => context.out.note(&format!("the reports are in {}", dir.display())),
+        ([_, ..], Some(dir)) => context.out.note(&format!("the reports are in {}", dir.display())),
         _ => {}
     }
     let outcomes: Vec<TestResult> = reports.iter().map(ScenarioReport::outcome).collect();
-    sum_up(context, &outcomes, begun.elapsed().as_secs_f64())
+    sum_up(context, &outcomes, cases.len() - reports.len(), begun.elapsed().as_secs_f64())
 }
 
-fn show(context: &mut CliContext<'_>, report: &ScenarioReport) -> CliResult {
+fn show(context: &mut CliContext<'_>, report: &ScenarioReport, is_first: bool) -> CliResult {
     if context.out.is_json() {
         return context.out.object(report);
     }
+    if is_first {
+        context.out.line(&ScenarioReport::table_header())?;
+    }
     context.out.line(&report.line())?;
-    for line in report.failure_details().lines() {
+    for line in report.label().into_iter().chain(report.failure_details().lines().map(str::to_owned)) {
         context.out.line(format!("         {line}").trim_end())?;
     }
     Ok(())
 }
 
 /// Prints the totals; the exit code is that of the worst outcome.
-fn sum_up(context: &mut CliContext<'_>, outcomes: &[TestResult], seconds: f64) -> CliResult {
+fn sum_up(context: &mut CliContext<'_>, outcomes: &[TestResult], not_run: usize, seconds: f64) -> CliResult {
     let count = |which: TestResult| outcomes.iter().filter(|outcome| **outcome == which).count();
     let totals = TestTotals {
         passed: count(TestResult::Passed),
         failed: count(TestResult::Failed),
         violated: count(TestResult::Violated),
         unknown: count(TestResult::Unknown),
+        not_run,
         seconds,
     };
     let failed = outcomes.len() - totals.passed;
     if context.out.is_json() {
         context.out.object(&totals)?;
     } else {
-        context.out.line(&format!("{} passed, {failed} failed", totals.passed))?;
+        let rest = if not_run > 0 { format!(", {not_run} not run") } else { String::new() };
+        context.out.line(&format!("{} passed, {failed} failed{rest}", totals.passed))?;
     }
     let exit = match outcomes.iter().max() {
+        None | Some(TestResult::Passed) if not_run > 0 => {
+            return Err(CliError::failed("interrupted; nothing is left running"));
+        }
         None | Some(TestResult::Passed) => return Ok(()),
         Some(TestResult::Unknown) => Exit::Unknown,
         Some(TestResult::Failed) => Exit::Failed,
