@@ -1,11 +1,11 @@
 //! `status`, `doctor`, the probes and the logs tell the same story, and the fixes that `doctor` names work.
 
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::support::{Lab, Mode, eventually, http, signal};
+use crate::support::{Lab, Mode, Running, eventually, http, signal};
 
 fn up(protocol: &'static str, settings: &str) -> Lab {
     let lab = Lab::of(protocol, if protocol == "pbft" { 4 } else { 3 }, Mode::Processes);
@@ -76,6 +76,63 @@ fn each_fault_is_found_logged_and_fixed() {
     }
     logged(&lab, 1, &["node 2 is back"]);
     logged(&lab, 2, &["over after", "its disk is full"]);
+}
+
+/// The kind and the nodes of each fault that `doctor` reports.
+fn faults(lab: &Lab) -> Vec<Value> {
+    let found = lab.run(&["doctor", "--output", "json"]).json();
+    let faults = found["findings"].as_array().unwrap().iter().filter(|it| it["severity"] == "fault");
+    faults.map(|it| json!([it["kind"], it["nodes"]])).collect()
+}
+
+#[test]
+fn a_crash_loop_is_found_but_kills_on_request_are_no_crashes() {
+    let lab = up("raft", "");
+    for _ in 0..3 {
+        ok(&lab, "kill 2");
+        ok(&lab, "cluster restart 2");
+    }
+    assert_eq!(lab.status()["nodes"][1]["restarts"], 3);
+    assert_eq!(finding(&lab, "crashed"), None);
+    eventually("the crash loop is found", || {
+        signal(lab.pids()[1], "KILL");
+        eventually("the node is down", || (lab.status()["nodes"][1]["state"] != "running").then_some(()));
+        ok(&lab, "cluster restart 2");
+        (faults(&lab) == [json!(["crash-loop", [2]])]).then_some(())
+    });
+    fix(&lab, &finding(&lab, "crash-loop").unwrap());
+    lab.wait_until("healthy");
+    assert_eq!(finding(&lab, "crashed").unwrap()["nodes"], json!([2]));
+}
+
+#[test]
+fn a_starved_process_is_the_only_fault_and_its_end_is_noticed() {
+    for protocol in ["raft", "pbft"] {
+        let lab = up(protocol, "");
+        let pid = lab.pids()[2];
+        // The process runs for a tenth of the time.
+        let script = format!("while kill -STOP {pid}; do sleep 0.45; kill -CONT {pid}; sleep 0.05; done");
+        let starver = Running(Command::new("sh").args(["-c", &script]).spawn().unwrap());
+        eventually("starvation is found", || (faults(&lab) == [json!(["starved", [3]])]).then_some(()));
+        drop(starver);
+        signal(pid, "CONT");
+        lab.wait_until("healthy");
+    }
+}
+
+#[test]
+fn a_watcher_that_stops_reading_is_found_until_it_ends() {
+    let lab = up("raft", "");
+    let mut watch = lab.command(&["kv", "watch", "large", "--endpoints", &lab.address(2)]);
+    // The watcher stops reading once nobody takes its output.
+    let watcher = Running(watch.stdout(Stdio::piped()).spawn().unwrap());
+    let found = eventually("the watcher is found", || {
+        (0..20).for_each(|_| lab.put("large", &"x".repeat(100_000)));
+        finding(&lab, "stalled-streams")
+    });
+    assert_eq!(found["nodes"], json!([2]));
+    drop(watcher);
+    fix(&lab, &found);
 }
 
 #[test]

@@ -201,3 +201,30 @@ fn logs_can_be_filtered_for_messages_storage_or_links_and_contain_no_frames() {
         assert!(!text.contains(" h2::") && !text.contains(" hyper"), "{filter}: frames are logged");
     }
 }
+
+#[test]
+fn doctor_examines_the_node_of_its_host_without_the_operators_key() {
+    let mut hosts = Hosts::start(3, &[]);
+    hosts.lab.run(&["wait", "--until", "healthy", "--config", &hosts.config(), "--timeout", "60s"]).ok();
+    let own_dir = hosts.lab.dir.path().join("own-host");
+    let own_config = own_dir.join("cluster.toml");
+    std::fs::create_dir_all(own_dir.join("keys")).unwrap();
+    std::fs::copy(hosts.config(), &own_config).unwrap();
+    std::fs::copy(hosts.key("node-1.pem"), own_dir.join("keys/node-1.pem")).unwrap();
+    let kinds = |lab: &Lab| {
+        let output =
+            lab.run(&["doctor", "--config", own_config.to_str().unwrap(), "--output", "json"]).json();
+        let faults = output["findings"].as_array().unwrap().iter().filter(|it| it["severity"] == "fault");
+        faults.map(|it| it["kind"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    eventually("the node is well", || kinds(&hosts.lab).is_empty().then_some(()));
+    // The key of a node opens no other node's status.
+    let status = ["status", "--endpoints", &hosts.lab.address(2), "--cert", &hosts.key("node-1.pem")];
+    assert_ne!(hosts.lab.run(&status).code, 0);
+    hosts.nodes.pop();
+    eventually("the lost peer is found", || (kinds(&hosts.lab) == ["link-cut"]).then_some(()));
+    hosts.nodes.clear();
+    assert_eq!(kinds(&hosts.lab), ["node-down"]);
+    std::fs::write(hosts.data(1).join("identity"), "damaged").unwrap();
+    assert_eq!(kinds(&hosts.lab), ["storage"]);
+}

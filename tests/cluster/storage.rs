@@ -97,7 +97,8 @@ fn damage_files(protocol: &'static str, stride: usize) {
     let intact = lab.dir.path().join("intact");
     copy(&cluster_dir, &intact);
     let mut cases = Vec::new();
-    for file in files(&lab.node_dir(1)) {
+    // Nothing depends on the record of the runs.
+    for file in files(&lab.node_dir(1)).into_iter().filter(|file| !file.ends_with("runs")) {
         let owner = file_owners(&RealDisk, &lab.node_dir(1)).remove(&file);
         assert!(
             owner.or_else(|| small_file_owner(&RealDisk, &file)).is_some(),

@@ -121,8 +121,19 @@ impl ControlClient {
 
     /// Returns the node's [status](Self::status), or else the cause of the failure.
     pub async fn diagnosed_status(&self, brief: bool) -> Result<NodeStatus, ControlFailure> {
+        self.get_status(pb::GetStatusRequest { brief, confirm_quorum: false }).await
+    }
+
+    /// Returns the node's status after the node has tried for up to a second to [confirm a
+    /// quorum](NodeStatus::has_confirmed_quorum).
+    pub async fn confirmed_status(&self) -> Result<NodeStatus, Error> {
+        let request = pb::GetStatusRequest { brief: true, confirm_quorum: true };
+        self.get_status(request).await.map_err(|failure| failure.error)
+    }
+
+    async fn get_status(&self, request: pb::GetStatusRequest) -> Result<NodeStatus, ControlFailure> {
         let mut client = self.client().max_decoding_message_size(MAX_STATUS_BYTES);
-        let status = self.diagnosed_call(client.get_status(pb::GetStatusRequest { brief })).await?;
+        let status = self.diagnosed_call(client.get_status(request)).await?;
         status_of(&status)
             .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) }.into())
     }

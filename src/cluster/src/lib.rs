@@ -84,6 +84,7 @@ mod observe;
 mod os;
 mod pki;
 mod roster;
+mod run_log;
 mod supervisor;
 
 pub use backup::attestation::{check_attestation, collect_attestation};

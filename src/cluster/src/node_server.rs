@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
 use consensusctl_core::{Attack, DataId, Keys, NodeId};
@@ -11,7 +12,7 @@ use consensusctl_node::{Member, NodeConfig, NodeFailure, StartError};
 use consensusctl_server as api;
 use consensusctl_server::registry::Entry;
 use consensusctl_server::{Handle, Listeners, LocalSettings, Node, PortKind};
-use consensusctl_telemetry::Advertised;
+use consensusctl_telemetry::{Advertised, RunEnd};
 use consensusctl_wal::{WalError, WalOptions};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
@@ -23,6 +24,7 @@ use crate::faults::links::rules_of;
 use crate::pki::certificates::CredentialSource;
 use crate::pki::keys;
 use crate::pki::renewal::follow_files;
+use crate::run_log::RunLog;
 use crate::{DiskFault, Error, ErrorKind, LinkFault, Result};
 
 /// The part of a node's configuration that is specific to the node.
@@ -82,6 +84,13 @@ pub struct ServerConfig {
     call_memory: Option<u64>,
 }
 
+impl ServerConfig {
+    /// Whether the node listens at `port` on all interfaces.
+    pub fn listens_everywhere(&self, port: &str) -> bool {
+        self.ports.0.iter().any(|(_, address)| *address == ListenAddress::tcp(&format!("0.0.0.0:{port}")))
+    }
+}
+
 fn local_settings(config: &ClusterConfig, id: NodeId) -> LocalSettings {
     LocalSettings {
         limits: config.store_limits(),
@@ -139,17 +148,42 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         node,
         local: local_settings(config, start.id),
         source,
-        ports: etcd.map_or_else(|| ports_of(own), |etcd| etcd.ports.clone()),
+        ports: etcd.map_or_else(|| ports_of(own, &config.members), |etcd| etcd.ports.clone()),
         advertised_file: etcd.map(|etcd| etcd.advertised_file.clone()),
         call_memory: config.call_memory_bytes,
     })
 }
 
+/// Where to listen so that others reach this host at `address`.
+///
+/// Many systems resolve a host's own name to a loopback address, such as Debian's `127.0.1.1`, at which no other host can
+/// connect. A member with such a name listens on all interfaces, unless the `members` are all on this host.
+fn reachable_at(address: &str, members: &[MemberConfig]) -> String {
+    let resolve = |address: &str| address.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+    let is_loopback = |socket: &SocketAddr| socket.ip().is_loopback();
+    if address.parse::<SocketAddr>().is_ok() || address.starts_with("localhost:") {
+        return address.to_owned();
+    }
+    let own = resolve(address);
+    let Some(first) = own.first().filter(|_| own.iter().all(is_loopback)) else { return address.to_owned() };
+    if members.iter().all(|member| resolve(&member.address).iter().any(is_loopback)) {
+        return address.to_owned();
+    }
+    tracing::warn!(
+        "{address} is the loopback address {first} on this host, so the node listens on all interfaces"
+    );
+    format!("0.0.0.0:{}", first.port())
+}
+
 /// Where a member listens.
-fn ports_of(MemberConfig { address, endpoints, .. }: &MemberConfig) -> Listeners<ListenAddress> {
+fn ports_of(own: &MemberConfig, members: &[MemberConfig]) -> Listeners<ListenAddress> {
+    let MemberConfig { address, endpoints, .. } = own;
+    let for_peers = endpoints.listen.clone().unwrap_or_else(|| reachable_at(address, members));
+    let at_client_address = || Some(reachable_at(endpoints.client_address.as_ref()?, members));
+    let for_clients = endpoints.client_listen.clone().or_else(at_client_address);
     let lists = [
-        (PortKind::Member, endpoints.listen.as_ref().or(Some(address))),
-        (PortKind::Clients, endpoints.client_listen.as_ref().or(endpoints.client_address.as_ref())),
+        (PortKind::Member, Some(&for_peers)),
+        (PortKind::Clients, for_clients.as_ref()),
         (PortKind::PlainMetrics, endpoints.metrics_listen.as_ref()),
     ];
     let mut ports = Vec::new();
@@ -217,10 +251,13 @@ impl NodeServer {
         let listeners = bind(&config.ports).await?;
         let how = Box::new((entry, config.clone()));
         let limits = config.local.limits;
+        let data_dir = config.node.data_dir.clone();
         // Not on the runtime's own threads, as reading a long log takes time.
         let started = tokio::task::spawn_blocking(move || (entry.start)(config.node, limits)).await;
         let started = started.map_err(|panic| Error::failed(format!("a panic while starting: {panic}")))?;
         let node = started.map_err(|error| cannot_start(&error))?;
+        let runs = RunLog::begin(&data_dir);
+        node.handle.report_earlier_runs(runs.restarts, runs.ends());
         node.handle.reload(config.local);
         crate::os::memory::stop_using_huge_pages();
         let (shutdown, stopped) = oneshot::channel();
@@ -270,6 +307,7 @@ impl NodeServer {
         let config = ServerConfig { node: self.handle().with_current_faults(config.node), ..config };
         match failure {
             NodeFailure::Broken(why) => {
+                self.record_end(RunEnd::Failed(why.clone()));
                 self.kill().await;
                 Err(Error::failed(why))
             }
@@ -284,6 +322,10 @@ impl NodeServer {
                 Err(error.hint("delete its data and keys; to use this host again, add it under a new id with `member add`"))
             }
         }
+    }
+
+    fn record_end(&self, end: RunEnd) {
+        RunLog::end(&self.started.1.node.data_dir, end);
     }
 
     /// A handle for requests, and for the status.
@@ -303,6 +345,7 @@ impl NodeServer {
 
     /// Drains the node's calls, and shuts the node down cleanly. See also [`Handle::retire`].
     pub async fn stop(self) {
+        self.record_end(RunEnd::Stopped);
         let Self { node, server, shutdown, .. } = self;
         // An error means that the server has already stopped.
         let _ = shutdown.send(());
@@ -312,6 +355,7 @@ impl NodeServer {
 
     /// Kills the node, like SIGKILL: its connections break. The port is free when this returns.
     pub async fn kill(self) {
+        self.record_end(RunEnd::KilledOnRequest);
         let Self { node, server, .. } = self;
         // If it has ended, `failed` may have taken its result.
         if !server.is_finished() {

@@ -97,6 +97,14 @@ impl Listener {
         }
     }
 
+    /// The address that the listener has bound; `None` for a Unix socket.
+    pub fn tcp_address(&self) -> Option<SocketAddr> {
+        match &self.0 {
+            Either::Left(listener) => listener.local_addr().ok(),
+            Either::Right(_) => None,
+        }
+    }
+
     /// Waits for the next connection.
     pub async fn accept(&self) -> io::Result<Socket> {
         Ok(Socket(match &self.0 {

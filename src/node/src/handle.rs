@@ -14,7 +14,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{Attestation, ClientCall, ExecutorWork, RequestIds};
 use consensusctl_net::tls::{Credentials, is_due};
-use consensusctl_net::transport::{LinkFaults, Rule};
+use consensusctl_net::transport::{LinkFaults, Rule, SharedHandshake};
 use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{
     Advertised, DiskReport, Fact, FaultFact, HealFact, Histogram, Measurements, NodeStatus, Position,
@@ -78,6 +78,7 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) recorder: Recorder,
     pub(crate) links: LinkFaults,
+    pub(crate) handshake: Arc<SharedHandshake>,
     pub(crate) disk: DiskFaults,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) marker_fault: watch::Receiver<Option<StorageFault>>,
@@ -348,6 +349,13 @@ impl<M: StateMachine> Handle<M> {
             links,
             disk: DiskReport { free_bytes, lacks_space, ..disk },
             recent_leader_changes: parts.counters.recent_leader_changes(parts.clock.now()),
+        })
+    }
+
+    /// The latest incarnation of each peer that this node has ever met.
+    pub fn peer_incarnations(&self) -> BTreeMap<NodeId, u64> {
+        self.shared.parts.handshake.with(|handshake, _| {
+            handshake.remembered().of.iter().map(|(peer, last)| (*peer, last.marker.incarnation)).collect()
         })
     }
 

@@ -167,6 +167,7 @@ impl<M: StateMachine> Node<M> {
         let marker_fault = own_file.fault.subscribe();
         let write_markers = {
             let quarantine = quarantine.clone();
+            let handshake = handshake.clone();
             move || run_markers(markers, &own_file, &handshake, &shared, &quarantine, &for_markers)
         };
         threads.push(spawn(format!("markers-{}", config.id), failed.clone(), write_markers)?);
@@ -222,6 +223,7 @@ impl<M: StateMachine> Node<M> {
             counters,
             recorder,
             links: faults,
+            handshake,
             disk: disk.clone(),
             quarantine,
             marker_fault,

@@ -20,6 +20,7 @@ use consensusctl_core::FaultModel;
 use consensusctl_net::Listener;
 use consensusctl_net::tls::{ClientPolicy, Roles, ServerTls};
 use consensusctl_net::transport::{Acceptor, Gate};
+use consensusctl_telemetry::Sockets;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -55,6 +56,20 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The ports of a node. `L` is a listener, or its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listeners<L = Listener>(pub Vec<(PortKind, L)>);
+
+fn sockets_of(listeners: &[(PortKind, Listener)]) -> Sockets {
+    let of = |kinds: [PortKind; 2]| {
+        listeners
+            .iter()
+            .filter(|(kind, _)| kinds.contains(kind))
+            .filter_map(|(_, it)| it.tcp_address())
+            .collect()
+    };
+    Sockets {
+        peers: of([PortKind::Member, PortKind::OpenMember]),
+        clients: of([PortKind::Clients, PortKind::PlainClients]),
+    }
+}
 
 /// Whom a port of a node serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,6 +108,7 @@ pub fn serve(
 ) -> BoxFuture<'static, ()> {
     let handle = node.handle.clone();
     let Listeners(listeners) = listeners.into();
+    handle.report_sockets(sockets_of(&listeners));
     let is_bft = handle.fault_model() == FaultModel::Byzantine;
     let has_client_port =
         listeners.iter().any(|(kind, _)| matches!(kind, PortKind::Clients | PortKind::PlainClients));

@@ -4,6 +4,7 @@
 //! some heartbeats and syncs, but not all of them. So a link or a disk counts as slow only if its *fastest* recent
 //! sample is slow.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
@@ -46,7 +47,7 @@ pub struct Measurements {
     pub links: Vec<LinkReport>,
     /// The disk with the node's log.
     pub disk: DiskReport,
-    /// How many new leaders the node has seen within [`Self::LEADER_CHANGE_WINDOW`]. Planned turns do not count.
+    /// How many new leaders the node has seen within [`Recent::WINDOW`](crate::Recent::WINDOW). Planned turns do not count.
     pub recent_leader_changes: u64,
 }
 
@@ -77,9 +78,6 @@ impl std::fmt::Display for Slowness {
 }
 
 impl Measurements {
-    /// For how long a change of the leader counts as recent.
-    pub const LEADER_CHANGE_WINDOW: Duration = Duration::from_mins(1);
-
     /// Whether even the fastest sample of `latency` takes a noticeable part of the protocol's timeout.
     pub fn is_noticeable(&self, latency: Latency) -> bool {
         latency.min_us > self.timeout_ms.saturating_mul(1000 / TIMEOUT_FACTOR)
@@ -282,6 +280,12 @@ pub enum ProblemKind {
     OutdatedFile,
     OutdatedAddress,
     NearLimit(Limit),
+    CrashLoop,
+    Crashed,
+    Starved,
+    SchedulingGaps,
+    StalledStreams,
+    LoopbackOnly,
 }
 
 impl NodeStatus {
@@ -394,8 +398,27 @@ impl NodeStatus {
         problems.extend(self.outdated_settings());
         problems.extend(self.outdated_address());
         problems.extend(self.storage_problems());
+        problems.extend(self.loopback_only());
+        problems.extend(self.recent.problems(Duration::from_millis(self.measurements.uptime_ms)));
         problems.extend(Limit::ALL.into_iter().filter_map(|limit| self.near(limit)));
         problems
+    }
+
+    /// Returns a problem if peers cannot reach the node because it listens only on its own host.
+    ///
+    /// That is on purpose if the member's address is a loopback address, too, or if a proxy lets peers through.
+    fn loopback_only(&self) -> Option<Problem> {
+        let sockets = &self.sockets.peers;
+        let address = &self.configuration.get(self.id)?.address;
+        let is_meant = address.starts_with("localhost:")
+            || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
+        let is_local = !sockets.is_empty() && sockets.iter().all(|socket| socket.ip().is_loopback());
+        let links = &self.measurements.links;
+        let is_cut_off = !links.is_empty() && links.iter().all(|link| !link.is_heard() || link.is_deaf);
+        (is_local && !is_meant && is_cut_off).then(|| Problem {
+            kind: ProblemKind::LoopbackOnly,
+            text: format!("listens only on {}, so other hosts cannot reach it at {address}", joined(sockets)),
+        })
     }
 
     /// Returns a problem if the node has used up most of `limit`.

@@ -35,6 +35,7 @@ mod health;
 mod histogram;
 mod limits;
 mod raw_event;
+mod recent;
 mod recorder;
 pub mod scene;
 mod status;
@@ -55,6 +56,7 @@ pub use health::{
 pub use histogram::Histogram;
 pub use limits::{Limit, LimitRow, Usage};
 pub use raw_event::{MessageRecord, RawEvent, Terms};
+pub use recent::{Gaps, Journal, Recent, RunEnd, StalledStreams};
 pub use recorder::{Position, Recorded, Recorder};
-pub use status::{ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Standing, Totals};
+pub use status::{ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Sockets, Standing, Totals};
 pub use version::{Version, WireVersions};

@@ -4,6 +4,7 @@
 //! instead of as a protobuf message, so that a new field needs no conversions. Readers ignore unknown fields.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use consensusctl_core::{
     Attack, AttackKind, Configuration, Conviction, Member, MemberRole, NodeId, Role, Status,
@@ -11,6 +12,7 @@ use consensusctl_core::{
 use serde::{Deserialize, Serialize};
 
 use super::health::{ActivityReport, Advertised, AlarmReport, Measurements, StorageFault};
+use super::recent::Recent;
 use super::version::Version;
 
 /// How a node sees itself and the cluster.
@@ -71,9 +73,17 @@ pub struct NodeStatus {
     /// The node's name, and its address for clients.
     #[serde(flatten)]
     pub advertised: Advertised,
-    /// Whether the program that asked for this status cannot connect to the node's address for clients.
+    /// The node's addresses for clients, if the program that asked for this status can connect to none of them.
     #[serde(skip)]
-    pub client_port_is_closed: bool,
+    pub closed_client_addresses: Vec<String>,
+    /// The TCP sockets at which the node listens.
+    pub sockets: Sockets,
+    /// Whether a quorum has just confirmed a linearizable read at the node. The node tries this only on request.
+    pub has_confirmed_quorum: bool,
+    /// How often the node has been started again with its data directory.
+    pub restarts: u64,
+    /// What the node remembers of the last ten minutes.
+    pub recent: Recent,
     /// The measurements of the node's links and disk.
     pub measurements: Measurements,
     /// What is wrong with the files of the node's certificates and revocation lists.
@@ -149,6 +159,16 @@ impl NodeStatus {
             .collect();
         self
     }
+}
+
+/// The TCP sockets that a node has bound.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sockets {
+    /// The sockets at which peers are served.
+    pub peers: Vec<SocketAddr>,
+    /// The sockets that serve only clients.
+    pub clients: Vec<SocketAddr>,
 }
 
 /// What a node has done since it started.

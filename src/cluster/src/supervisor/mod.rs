@@ -309,6 +309,7 @@ impl Supervisor {
             return Ok(node_handle::spawn_task(config.entry(), node_config(config, start)?));
         }
         let log_file = self.log_of(start.id);
+        let data_dir = start.data_dir.clone();
         let node = SupervisedNode {
             config: dir.config(),
             log: log.clone(),
@@ -317,7 +318,7 @@ impl Supervisor {
         };
         let node = serde_json::to_string(&node)
             .map_err(|error| Error::failed(format!("cannot pass its options to the node: {error}")))?;
-        node_handle::spawn_process(program, &["supervised-node".to_owned(), node], &log_file)
+        node_handle::spawn_process(program, &["supervised-node".to_owned(), node], &log_file, data_dir)
     }
 
     /// Waits until a member has exited, then clears its handle and records why.

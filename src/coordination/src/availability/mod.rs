@@ -154,6 +154,12 @@ impl Obstacle {
             | ProblemKind::UnwritableMarker
             | ProblemKind::OutdatedFile
             | ProblemKind::OutdatedAddress
+            | ProblemKind::CrashLoop
+            | ProblemKind::Crashed
+            | ProblemKind::Starved
+            | ProblemKind::SchedulingGaps
+            | ProblemKind::StalledStreams
+            | ProblemKind::LoopbackOnly
             | ProblemKind::NearLimit(_) => None,
         }
     }

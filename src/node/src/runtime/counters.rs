@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensusctl_core::{Keys, Time};
-use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, Measurements, Totals};
+use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, Recent, Totals};
 use consensusctl_wal as wal;
 
 /// The counters of a node, shared by the node's tasks and threads. Each counter has only one writer.
@@ -95,7 +95,7 @@ impl NodeCounters {
 
     fn recent_leader_change_times(&self, now: Time) -> MutexGuard<'_, Vec<Time>> {
         let mut times = self.leader_change_times.lock().unwrap_or_else(PoisonError::into_inner);
-        times.retain(|time| now.since(*time) < Measurements::LEADER_CHANGE_WINDOW);
+        times.retain(|time| now.since(*time) < Recent::WINDOW);
         times
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::control as pb;
@@ -13,17 +14,21 @@ use consensusctl_core::{
 };
 use consensusctl_net::tls::{CredentialFiles, Credentials, ListProblem, PeerIdentity, keeping_revocations};
 use consensusctl_net::transport::Rule;
-use consensusctl_telemetry::{ConfigurationReport, Position, Recorded};
+use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use consensusctl_wal::{RealDisk, replace_file};
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
 use crate::api::errors::node_error;
 use crate::node::Handle;
-use crate::node::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
+use crate::node::leadership::{TRANSFER_TIMEOUT, TransferError, reaches_a_quorum, transfer};
 use crate::node::lease_time::measure_leases;
 use crate::node::membership::change_members;
 use crate::observe::audit;
+
+/// How long a node tries to confirm a quorum for a status request. Callers wait twice as long.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of events in one response. A full response fits into a message of the default size.
 const MAX_EVENTS: usize = 4096;
@@ -119,9 +124,20 @@ impl ControlService for Control {
         &self,
         request: Request<pb::GetStatusRequest>,
     ) -> Result<Response<pb::GetStatusResponse>, Status> {
-        admit_operator(&request)?;
-        let status = self.node.full_status(!request.into_inner().brief).await.map_err(node_error)?;
-        Ok(Response::new((&status).into()))
+        // With etcd's flags, a caller can be taken for a member without having that member's key.
+        let has_own_key = self.node.etcd_mode().is_none()
+            && request
+                .extensions()
+                .get::<PeerIdentity>()
+                .is_some_and(|it| it.is(Subject::Node(self.node.id())));
+        if !has_own_key {
+            admit_operator(&request)?;
+        }
+        let pb::GetStatusRequest { brief, confirm_quorum } = request.into_inner();
+        let has_confirmed_quorum =
+            confirm_quorum && timeout(CONFIRM_TIMEOUT, reaches_a_quorum(&self.node)).await == Ok(true);
+        let status = self.node.full_status(!brief).await.map_err(node_error)?;
+        Ok(Response::new((&NodeStatus { has_confirmed_quorum, ..status }).into()))
     }
 
     async fn get_lease_time(

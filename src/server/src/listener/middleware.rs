@@ -211,6 +211,11 @@ pub(crate) async fn supervise<F: Future<Output = Response>>(
         // Such a call would keep the room of an early result for as long as the call lasts.
         parts.extensions.remove::<RoomSlot>();
     }
+    let tracked = is_stream.then(|| {
+        let connection = parts.extensions.get::<ConnectionInfo>();
+        let name = parts.uri.path().rsplit('/').next().unwrap_or_default();
+        service.activity.backlog.track(name, connection.and_then(|it| it.caller.addresses.remote_addr()))
+    });
     let method = Arc::clone(&call.method);
     let count = move |frame: Frame<Bytes>| {
         method.received_bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Relaxed);
@@ -230,12 +235,18 @@ pub(crate) async fn supervise<F: Future<Output = Response>>(
     response.map(|mut body| {
         Body::new(StreamBody::new(poll_fn(move |context| {
             let Some(method) = call.as_ref().map(|call| &call.method) else { return Poll::Ready(None) };
+            if let Some(stream) = &tracked {
+                stream.on_polled();
+            }
             // The library's frames hold whole messages, so the stream can end between any two.
             let frame = match is_stream.then(|| end.as_mut().poll(context)) {
                 Some(Poll::Ready(error)) => Some(Ok(failure(&error))),
                 _ => ready!(Pin::new(&mut body).poll_frame(context)),
             };
             if let Some(Ok(frame)) = &frame {
+                if let Some(stream) = tracked.as_ref().filter(|_| frame.is_data()) {
+                    stream.on_response();
+                }
                 method.sent_bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Relaxed);
                 if let Some(code) = frame.trailers_ref().and_then(code_in)
                     && let Some(call) = call.take()

@@ -97,6 +97,11 @@ pub(crate) async fn hand_over_if_unreachable(node: Handle) -> Result<(), NodeErr
 }
 
 async fn leads_a_quorum(node: &Handle) -> Result<bool, NodeError> {
+    Ok(node.status(false).await?.replica.role == Role::Leader && reaches_a_quorum(node).await)
+}
+
+/// Whether a quorum confirms a linearizable read at this node.
+pub(crate) async fn reaches_a_quorum(node: &Handle) -> bool {
     let read = Read { credential: Credential::default(), op: Op::Auth(AuthOp::Status) };
-    Ok(node.status(false).await?.replica.role == Role::Leader && node.read(read).await.is_ok())
+    node.read(read).await.is_ok()
 }

@@ -18,8 +18,8 @@ mod problem_log;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use changes::{Publisher, ToHub};
@@ -33,7 +33,9 @@ use consensusctl_kv::{
     Store,
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
-use consensusctl_telemetry::{AlarmReport, Limit, NodeStatus, Usage, Version};
+use consensusctl_telemetry::{
+    AlarmReport, Journal, Limit, NodeStatus, Recent, RunEnd, Sockets, Usage, Version,
+};
 use lease_time::LeaseClocks;
 use leases::RemainingTime;
 use maintenance::LogGrowth;
@@ -126,6 +128,9 @@ impl Node {
             activity,
             leads,
             is_stopping: AtomicBool::default(),
+            journal: Mutex::default(),
+            restarts: AtomicU64::default(),
+            sockets: watch::Sender::default(),
         });
         let handle = Handle { node: replica.handle(), shared };
         // Next to the streams that it wakes.
@@ -257,6 +262,9 @@ struct Shared {
     /// Whether the node was the leader at its last status.
     leads: Arc<AtomicBool>,
     is_stopping: AtomicBool,
+    journal: Mutex<Journal>,
+    restarts: AtomicU64,
+    sockets: watch::Sender<Sockets>,
 }
 
 impl Deref for Handle {
@@ -380,14 +388,37 @@ impl Handle {
         let settings = settings.borrow().reported.clone();
         let unusable_files = unusable_files.borrow().clone();
         let limits = self.usage();
+        let stalled_streams = activity.backlog.stalled();
+        let recent = Recent { stalled_streams, ..self.journal().summary(self.now()) };
+        let sockets = self.shared.sockets.borrow().clone();
         Ok(NodeStatus {
             measurements,
             limits,
             unusable_files,
             settings,
             activity: activity.report(),
+            recent,
+            sockets,
+            restarts: self.shared.restarts.load(Ordering::Relaxed),
             ..status
         })
+    }
+
+    /// Tells the node what to report about its earlier runs: their number, and how long ago and how the latest of them
+    /// have ended, the oldest first.
+    pub fn report_earlier_runs(&self, restarts: u64, ends: Vec<(Duration, RunEnd)>) {
+        self.shared.restarts.store(restarts, Ordering::Relaxed);
+        for (age, end) in ends {
+            self.journal().on_earlier_run(self.now(), age, end);
+        }
+    }
+
+    pub(crate) fn report_sockets(&self, sockets: Sockets) {
+        self.shared.sockets.send_replace(sockets);
+    }
+
+    fn journal(&self) -> MutexGuard<'_, Journal> {
+        self.shared.journal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Uses these settings from now on.

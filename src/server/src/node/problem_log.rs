@@ -1,4 +1,4 @@
-//! Logs when the [problems](NodeStatus::problems) of a node begin and end.
+//! Logs when the [problems](NodeStatus::problems) of a node begin and end. The same timer feeds the node's journal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +46,11 @@ pub(crate) async fn log_problems(node: Handle) -> Result<(), NodeError> {
         }
         before.inspect(|before| log_changes(before, &status));
         last = Some((now, status));
+        let due = node.now() + INTERVAL;
         tokio::time::sleep(INTERVAL).await;
+        let woken = node.now();
+        let incarnations = node.peer_incarnations();
+        node.journal().on_tick(woken, woken.since(due), incarnations);
     }
 }
 

@@ -11,6 +11,7 @@ use consensusctl_net::log_throttle::LogBudget;
 use consensusctl_telemetry::ActivityReport;
 use tokio::time::Instant;
 
+use super::backlog::Backlog;
 use super::calls::CallCounters;
 use super::{REQUESTS, printable};
 
@@ -36,6 +37,7 @@ pub(crate) struct Activity {
     /// Counts the open watches: each watch holds a clone of this `Arc`.
     pub(crate) watches: Arc<()>,
     pub(crate) calls: CallCounters,
+    pub(crate) backlog: Arc<Backlog>,
     /// The number of requests in the current period.
     requests: AtomicU64,
     /// The duration above which a request is listed among the slowest recent requests, in microseconds.
@@ -73,6 +75,7 @@ impl Default for Activity {
             slow_us,
             watches: Arc::default(),
             calls: CallCounters::default(),
+            backlog: Arc::default(),
             requests: AtomicU64::default(),
             notable_us: AtomicU64::default(),
             periods,

@@ -5,6 +5,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod audit;
+pub(crate) mod backlog;
 pub(crate) mod calls;
 pub(crate) mod exposition;
 pub(crate) mod sampler;

@@ -33,6 +33,9 @@ pub(crate) const PEERS: &str = "peers";
 pub(crate) const SPENT_KEY: &str = "spent-key";
 pub(crate) const RESTORING: &str = "restoring";
 pub(crate) const RESTORED: &str = "restored";
+/// The name of the file in which a program may note when the node has run. The file serves only for diagnosis: it names no
+/// owner, is not checked, and does not count as data.
+pub const RUNS: &str = "runs";
 pub(crate) const LOG: &str = "wal";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 
@@ -298,7 +301,7 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 /// Whether a data directory may have an entry of this name.
 pub(crate) fn is_known(name: &str) -> bool {
     let small_file = name.strip_suffix(UNFINISHED).unwrap_or(name);
-    [LOCK, LOG, SNAPSHOTS].contains(&name) || SMALL_FILES.contains(&small_file)
+    [LOCK, LOG, SNAPSHOTS].contains(&name) || SMALL_FILES.contains(&small_file) || small_file == RUNS
 }
 
 pub(crate) fn write_boots(
@@ -351,7 +354,7 @@ pub fn holds_data(disk: &dyn Disk, dir: &Path) -> bool {
         Ok(names) => names.iter().any(|name| is(name)),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     };
-    has(dir, |name| is_known(name) && ![LOCK, LOG, SNAPSHOTS].contains(&name))
+    has(dir, |name| is_known(name) && ![LOCK, LOG, SNAPSHOTS].contains(&name) && !name.starts_with(RUNS))
         || [LOG, SNAPSHOTS].iter().any(|part| has(&dir.join(part), is_data))
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
-use consensusctl_cluster::{NodeServer, NodeStart, node_config};
+use consensusctl_cluster::{NodeServer, NodeStart, is_loopback, node_config};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::{joined, one_line};
 use consensusctl_net::tls::ClientPolicy;
@@ -43,7 +43,11 @@ pub(crate) async fn serve(
     if config.client_tls != ClientPolicy::Certificate
         && let Some(address) = config.member(id).and_then(MemberConfig::exposed_address)
     {
-        warn_beyond_loopback(context, address, "anyone who can reach it can read and write the store");
+        // A name that resolves to a loopback address does not keep the node from listening everywhere.
+        let (_, port) = address.rsplit_once(':').unwrap_or_default();
+        let is_widened = is_loopback(address) && node.listens_everywhere(port);
+        let address = if is_widened { format!("0.0.0.0:{port}") } else { address.to_owned() };
+        warn_beyond_loopback(context, &address, "anyone who can reach it can read and write the store");
     }
     let mut host = NodeServer::start(config.entry(), node).await?;
     tracing::info!(node = id.0, %address, "listening");

@@ -41,6 +41,25 @@ impl Diagnosis {
         } else {
             for_injected_fault(finding, roster).unwrap_or_else(|| for_real_fault(finding, status))
         };
+        Self::with_status(finding, remedy, status, site)
+    }
+
+    /// The diagnosis for a finding about the node of this host, whose files were not found to be damaged. Nothing is known
+    /// about the other nodes.
+    pub(super) fn on_own_host(finding: &Finding, status: &ClusterStatus, site: &Site) -> Self {
+        let remedy = match finding.file().filter(|_| finding.is_fault_of_data()) {
+            Some(file) => for_data_file(file),
+            None => for_real_fault(finding, status),
+        };
+        let remedy = match remedy {
+            Remedy::Recover => Remedy::RecoverIfQuorum,
+            Remedy::Start => Remedy::Restart,
+            other => other,
+        };
+        Self::with_status(finding, remedy, status, site)
+    }
+
+    fn with_status(finding: &Finding, remedy: Remedy, status: &ClusterStatus, site: &Site) -> Self {
         let nodes = finding.nodes();
         let first_address = status.nodes.first().map_or("", |node| &node.address);
         let particulars = Particulars {
@@ -101,7 +120,16 @@ fn for_real_fault(finding: &Finding, status: &ClusterStatus) -> Remedy {
         Finding::TooFewReports { cause, .. } => for_no_answer(cause, status),
         Finding::NoLeader { .. } | Finding::TooFewWriters { .. } => {
             let is_empty = |node: &ObservedNode| node.replica().is_some_and(|it| it.abstains && it.last == 0);
-            if status.nodes.iter().all(is_empty) { Remedy::Initialize } else { Remedy::RegainQuorum }
+            let is_gone = |other: &Finding| {
+                matches!(other, Finding::Absent { absence: Absence::HostSilent { .. }, .. })
+            };
+            if status.nodes.iter().all(is_empty) {
+                Remedy::Initialize
+            } else if status.findings.iter().any(is_gone) {
+                Remedy::RegainQuorumOrSalvage
+            } else {
+                Remedy::RegainQuorum
+            }
         }
         Finding::Absent { absence, .. } => for_absence(absence, status),
         Finding::Reported { problem, file, .. } => for_problem(problem.kind, file.as_ref(), status),
@@ -141,6 +169,7 @@ fn for_real_fault(finding: &Finding, status: &ClusterStatus) -> Remedy {
 fn for_absence(absence: &Absence, status: &ClusterStatus) -> Remedy {
     match absence {
         Absence::Exited { .. } | Absence::PortClosed { .. } => Remedy::Start,
+        Absence::CrashLoop { .. } => Remedy::FindCauseAndStart,
         Absence::Paused | Absence::Frozen => Remedy::Restart,
         Absence::OnlyHeartbeatsArrive { .. } | Absence::OnlyPacketsArrive | Absence::HostSilent { .. } => {
             Remedy::CheckFirewalls
@@ -173,6 +202,10 @@ fn for_problem(problem: ProblemKind, file: Option<&StorageFault>, status: &Clust
         ProblemKind::OutdatedFile => Remedy::CorrectSetting,
         ProblemKind::NearLimit(limit) => Remedy::RaiseLimit(limit.row().remedy),
         ProblemKind::OutdatedAddress => Remedy::MoveMember,
+        ProblemKind::CrashLoop | ProblemKind::Crashed => Remedy::FindCauseOfCrash,
+        ProblemKind::Starved | ProblemKind::SchedulingGaps => Remedy::GiveProcessorTime,
+        ProblemKind::StalledStreams => Remedy::CheckClient,
+        ProblemKind::LoopbackOnly => Remedy::ListenEverywhere,
     }
 }
 

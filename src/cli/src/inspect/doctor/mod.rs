@@ -7,6 +7,7 @@ mod bundle;
 mod diagnosis;
 mod directory;
 mod fix;
+mod own_host;
 mod remedy;
 mod site;
 mod storage;
@@ -18,6 +19,7 @@ use clap::Args;
 use consensusctl_cluster::status::{Finding, FindingKind, Severity};
 use consensusctl_cluster::{Access, Cluster, ClusterStatus};
 use diagnosis::Diagnosis;
+use own_host::OwnHost;
 use serde_json::json;
 use site::Site;
 
@@ -66,6 +68,10 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliRe
     } else if let Some(found) = damage_of_stopped_cluster(context) {
         page.line(Span::plain("the cluster is down"));
         (None, found, json!({}))
+    } else if let Some(host) = OwnHost::find(context)? {
+        let (found, status) = host.examine(context).await?;
+        page.wrapped(&host.headline(), Tone::Plain, width);
+        (None, found, without_activity(status))
     } else {
         let mut cluster = context.cluster().await?;
         let mut status = settled_status(&mut cluster).await?;
@@ -79,13 +85,10 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliRe
         headline(&mut page, &status, width);
         let diagnose = |finding: &Finding| Diagnosis::in_cluster(finding, &status, &roster, &site);
         let found = status.findings.iter().map(diagnose).collect();
-        for node in &mut status.nodes {
+        for node in &status.nodes {
             logs.extend(node.log.clone().filter(|log| log.exists() && !logs.contains(log)));
-            node.report
-                .iter_mut()
-                .for_each(|report| report.activity = consensusctl_telemetry::ActivityReport::default());
         }
-        (Some(status.health), found, json!(status))
+        (Some(status.health), found, without_activity(status))
     };
     let result = json!({ "health": health, "findings": found });
     if let Some(archive) = archive {
@@ -112,6 +115,14 @@ pub(crate) async fn run(context: &mut CliContext<'_>, args: DoctorArgs) -> CliRe
     worst.map_or(Ok(()), |it| {
         Err(CliError::new(if it.kind() == FindingKind::Unknown { Exit::Unknown } else { Exit::Failed }, ""))
     })
+}
+
+/// The status as JSON for a bug report, which must not name keys or users.
+fn without_activity(mut status: ClusterStatus) -> serde_json::Value {
+    for report in status.nodes.iter_mut().filter_map(|node| node.report.as_mut()) {
+        report.activity = consensusctl_telemetry::ActivityReport::default();
+    }
+    json!(status)
 }
 
 /// Examines the files of the selected cluster while it is stopped, and returns the damage found.

@@ -23,6 +23,7 @@ pub(super) enum Remedy {
     UseOperatorCertificate,
     UseClusterCa,
     OpenClientPort,
+    CheckClient,
 
     // Certificates.
     RenewCertificates,
@@ -39,6 +40,7 @@ pub(super) enum Remedy {
     // A lost quorum.
     Initialize,
     RegainQuorum,
+    RegainQuorumOrSalvage,
     SaveMemoryAndRepairDisks,
     RescueMemory,
     RescueDisks,
@@ -61,6 +63,9 @@ pub(super) enum Remedy {
     Replace,
     LookForEvidence,
     ReadLog,
+    FindCauseOfCrash,
+    FindCauseAndStart,
+    GiveProcessorTime,
     StabilizeLeader,
     SynchronizeClock,
     MoveMember,
@@ -80,6 +85,7 @@ pub(super) enum Remedy {
 
     // Links.
     CheckAddresses,
+    ListenEverywhere,
     ResolveRefusal,
     CheckFirewalls,
     TracePath,
@@ -143,19 +149,20 @@ impl Remedy {
             )
             .then(site.command("config show")),
 
+            Self::CheckClient => Fix::advise(
+                "resume or restart the client at that address; its watches continue where they have stopped",
+            ),
+
             Self::RenewCertificates => site.renew_keys().into(),
             Self::RenewOwnCertificate => {
                 Fix::advise("get a new one from your CA; with the cluster's own").then(site.renew_keys())
             }
-            Self::RenewExpiredCertificates => Fix::advise(
-                "check the clocks; or issue new certificates, and copy them to the hosts. With the \
-                 cluster's own CA",
-            )
-            .then(site.renew_keys()),
-            Self::ReissueCertificates => {
-                Fix::advise("issue new certificates, and copy them to the hosts. With the cluster's own CA")
-                    .then(site.renew_keys())
+            Self::RenewExpiredCertificates => {
+                Fix::advise("check the clocks; or issue new certificates. With the cluster's own CA")
+                    .then(site.reissue(particulars.node, address))
             }
+            Self::ReissueCertificates => Fix::advise("issue new certificates. With the cluster's own CA")
+                .then(site.reissue(particulars.node, address)),
             Self::ReplacePkiFiles => Fix::advise(format!(
                 "replace the files in [pki] on the host of node {id}, which reads them by itself"
             )),
@@ -171,7 +178,8 @@ impl Remedy {
                  for a new cluster, run on each host",
             )
             .then(SuggestedCommand::new("node init")),
-            Self::RegainQuorum => {
+            Self::RegainQuorum => Fix::advise("fix the other findings, and the cluster serves again by itself"),
+            Self::RegainQuorumOrSalvage => {
                 let best = longest_log
                     .map(|id| format!(" (of those that answer, node {id} has the most data)"))
                     .unwrap_or_default();
@@ -226,6 +234,27 @@ impl Remedy {
                 let advice = Fix::advise("if it does not catch up by itself, read its log");
                 if site.has_etcd_flags() { advice } else { advice.then(site.log(id)) }
             }
+            Self::FindCauseOfCrash => {
+                let advice = Fix::advise(format!(
+                    "look for what kills node {id}, such as a memory limit or a liveness probe, and read its log"
+                ));
+                if site.has_etcd_flags() { advice } else { advice.then(site.log(id)) }
+            }
+            Self::FindCauseAndStart => {
+                Fix::advise("unless it was stopped on purpose, look for a memory limit or a liveness probe that kills it")
+                    .then(site.start(id))
+            }
+            Self::GiveProcessorTime => Fix::advise(format!(
+                "raise the processor limit or the priority of node {id}, or stop what pauses it; on its host, see"
+            ))
+            .then(SuggestedCommand::external("top -b -n 1")),
+            Self::ListenEverywhere if site.has_etcd_flags() => {
+                Fix::advise("name an address that peers can reach in --listen-peer-urls").then(site.restart(id))
+            }
+            Self::ListenEverywhere => Fix::advise(format!(
+                "set `listen` in the section of member {id}, or `node --listen`, to 0.0.0.0 and the member's port; then"
+            ))
+            .then(site.restart(id)),
             Self::StabilizeLeader => Fix::advise(format!(
                 "look for busy processors, slow disks and slow links, or raise the timeouts in [{protocol}]; see"
             ))

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use consensusctl_cluster::{Cluster, ClusterDir, is_from_etcd_flags};
-use consensusctl_core::{CommandOption, SuggestedCommand};
+use consensusctl_cluster::{Cluster, ClusterDir, certificate_file, is_from_etcd_flags};
+use consensusctl_core::{CommandOption, NodeId, SuggestedCommand};
 
 use super::fix::Fix;
+use crate::shell::cluster_files::INSTALLED_CONFIG;
 use crate::shell::refusal::Refusal;
 
 /// The name of the backup file that `doctor` suggests for saving a node's in-memory state.
@@ -85,6 +86,23 @@ impl Site {
         self.command_avoiding("keys renew", &[Refusal::OwnKeys, Refusal::NeedsConfiguration])
     }
 
+    /// How to give a new certificate to a `node` at `address` whose present certificate is refused.
+    ///
+    /// `keys renew` writes the certificate, but cannot send it to such a node, and then fails. The node reads a new file by
+    /// itself.
+    pub(super) fn reissue(&self, node: Option<NodeId>, address: &str) -> Fix {
+        let Some(node) = node.filter(|_| self.dir().is_none()) else { return self.renew_keys().into() };
+        // Without a configuration file, the address is the word of a node, which must not choose where a key goes.
+        let has_file =
+            matches!(self, Self::Hosts(options) if options.iter().any(|(name, _)| *name == "--config"));
+        let host = address.rsplit_once(':').filter(|_| has_file).map_or("HOST", |(host, _)| host);
+        let installed = certificate_file(Path::new(INSTALLED_CONFIG).parent().unwrap_or(Path::new("")), node);
+        let copy = SuggestedCommand::external("scp")
+            .arg(certificate_file(self.config_dir(), node).display())
+            .arg(format!("root@{host}:{}", installed.display()));
+        Fix::ignoring_failures().then(self.renew_keys()).then(copy)
+    }
+
     /// The command that lists the evidence against Byzantine replicas.
     pub(super) fn list_evidence(&self) -> SuggestedCommand {
         self.command_avoiding("evidence list", &[Refusal::NeedsConfiguration])
@@ -105,8 +123,8 @@ impl Site {
 
     /// Returns the suggested fix for starting node `id`, which is down.
     ///
-    /// If the node's files are not on this machine, `doctor` could not examine them, so the fix also explains how to do
-    /// that.
+    /// If the node's files are not on this machine, `doctor` could not examine them. A start with damaged files must
+    /// fail, so the fix is then to run `doctor` where the files are.
     pub(super) fn start(&self, id: &str) -> Fix {
         match self.dir() {
             Some(_) => self.restart(id),
@@ -114,10 +132,11 @@ impl Site {
                 "start member {id} (if it is new, with the variables from `etcdctl member add`), or remove it with \
                  `etcdctl member remove`"
             )),
-            None => {
-                Fix::advise("if it fails to start, `doctor --data-dir DIR` examines its files; to start it")
-                    .then(self.restart(id))
-            }
+            None => Fix::advise(format!(
+                "on the host of node {id}, check its files, and then follow that fix, or start the service {}",
+                service(id)
+            ))
+                .then(SuggestedCommand::new("doctor").option("--config", INSTALLED_CONFIG)),
         }
     }
 

@@ -148,14 +148,27 @@ pub(crate) fn headline(page: &mut Page, status: &ClusterStatus, width: Option<us
     page.wrapped(&format!("{} ({}): {}", status.name, status.protocol, status.headline), tone, width);
 }
 
-/// Renders the cluster's status, followed by a table of each node's worst link measurements, fsync time and free disk
-/// space.
+/// A time in milliseconds, in its largest sensible unit.
+fn uptime(ms: u64) -> String {
+    match ms / 1000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Renders the cluster's status, followed by a table of each node's uptime, restarts, worst link measurements, fsync
+/// time and free disk space.
 fn detailed(status: &ClusterStatus, widths: &Widths) -> Page {
     let row = |node: &ObservedNode| {
-        let measured = &node.report.as_ref()?.measurements;
+        let report = node.report.as_ref()?;
+        let measured = &report.measurements;
         let heard = || measured.links.iter().filter(|link| link.is_heard());
         let cells = [
             format!("node {}", node.id),
+            uptime(measured.uptime_ms),
+            report.restarts.to_string(),
             or_dash(Some(joined(heard().map(|link| link.peer))).filter(|ids| !ids.is_empty()).as_ref()),
             or_dash(heard().filter_map(|link| link.round_trip).max_by_key(|it| it.median_us).as_ref()),
             or_dash(heard().map(|link| link.loss_per_mille / 10).max().map(|it| format!("{it} %")).as_ref()),
@@ -168,7 +181,11 @@ fn detailed(status: &ClusterStatus, widths: &Widths) -> Page {
     let rows = status.nodes.iter().filter_map(row).collect::<Vec<_>>();
     if !rows.is_empty() {
         page.gap();
-        page.table(&["at", "hears", "round trip", "loss", "fsync", "free disk"], rows, None);
+        page.table(
+            &["at", "up", "restarts", "hears", "round trip", "loss", "fsync", "free disk"],
+            rows,
+            None,
+        );
     }
     page
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::SocketAddr;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::text::{counted, joined};
@@ -57,11 +58,12 @@ pub enum Finding {
     Partition { groups: Vec<BTreeSet<NodeId>> },
     /// The `first` link and all `others` have the same kind of fault.
     FaultyLinks { first: FaultyLink, others: Vec<FaultyLink> },
-    /// This host cannot connect to a node's `address` for clients.
-    ClientPortClosed { node: NodeId, address: String },
+    /// This host can connect to none of the `addresses` that a node advertises to clients. The node has bound `sockets`
+    /// for clients.
+    ClientPortClosed { node: NodeId, addresses: Vec<String>, sockets: Vec<SocketAddr> },
     /// A node is not ready, for `reasons` that no other finding explains.
     Unwell { node: NodeId, reasons: Vec<String> },
-    /// The leader has changed this often within the last minute, apart from planned turns.
+    /// The leader has changed this often within the last ten minutes, apart from planned turns.
     UnstableLeader { changes: u64 },
     /// These nodes lack a revocation that other nodes have.
     MissedRevocation { nodes: Vec<NodeId> },
@@ -95,6 +97,8 @@ pub enum Absence {
     Exited { reason: String },
     #[error("is down: nothing listens on {address}")]
     PortClosed { address: String },
+    #[error("is down again, after {starts} restarts within ten minutes")]
+    CrashLoop { starts: u64 },
     #[error("is paused")]
     Paused,
     #[error("is frozen, or still starting: its host accepts connections, but the process does not answer")]
@@ -166,6 +170,7 @@ pub enum FindingKind {
     Corrupt,
     Storage,
     Byzantine,
+    CrashLoop,
     NodeDown,
     NodeFrozen,
     NodeIsolated,
@@ -173,16 +178,21 @@ pub enum FindingKind {
     NodeUnobserved,
     FullDisk,
     StalledDisk,
+    LoopbackOnly,
     Partition,
     LinkCut,
     OneWayCut,
     ClientPort,
+    Starved,
     LossyLink,
     SlowDisk,
     SlowLink,
     NodeUnwell,
 
     Suspected,
+    Crashed,
+    SchedulingGaps,
+    StalledStreams,
     SaturatedLink,
     UnstableLeader,
     LimitNear,
@@ -212,7 +222,7 @@ impl FindingKind {
 
     /// Whether a warning of this kind can explain slow or failed calls in a cluster that has no fault.
     pub fn shows_strain(self) -> bool {
-        matches!(self, Self::SaturatedLink | Self::UnstableLeader | Self::LimitNear)
+        (Self::Crashed..=Self::LimitNear).contains(&self)
     }
 
     /// Returns whether a finding of this kind prevents the affected nodes from counting towards a quorum.
@@ -225,7 +235,10 @@ impl FindingKind {
     /// Such a problem may be missing from the explanations that the nodes give for their own state.
     pub fn is_measured(self) -> bool {
         (Self::FullDisk..=Self::SlowLink).contains(&self)
-            || matches!(self, Self::NodeIsolated | Self::NodeUntrusted | Self::Corrupt | Self::Storage)
+            || matches!(
+                self,
+                Self::NodeIsolated | Self::NodeUntrusted | Self::Corrupt | Self::Storage | Self::CrashLoop
+            )
     }
 }
 
@@ -309,6 +322,17 @@ impl Finding {
         }
     }
 
+    /// Whether the finding can be a mere symptom of a `node` whose process often does not run, or cannot be reached.
+    pub(super) fn is_symptom_at(&self, node: NodeId) -> bool {
+        match self {
+            Self::FaultyLinks { first, others } => {
+                others.iter().chain([first]).all(|link| [link.from, link.to].contains(&node))
+            }
+            Self::Isolated { refusal: None, .. } | Self::Unwell { .. } => self.nodes() == [node],
+            _ => self.kind() == FindingKind::SlowDisk && self.nodes() == [node],
+        }
+    }
+
     /// Whether the finding says that a node cannot rely on its data directory.
     pub fn is_fault_of_data(&self) -> bool {
         self.kind() == FindingKind::Storage && !matches!(self, Self::UnusableMarker { .. })
@@ -324,6 +348,7 @@ impl Absence {
     fn kind(&self) -> FindingKind {
         match self {
             Self::Exited { .. } | Self::PortClosed { .. } => FindingKind::NodeDown,
+            Self::CrashLoop { .. } => FindingKind::CrashLoop,
             Self::Paused | Self::Frozen => FindingKind::NodeFrozen,
             Self::OnlyHeartbeatsArrive { .. } | Self::OnlyPacketsArrive | Self::HostSilent { .. } => {
                 FindingKind::NodeIsolated
@@ -349,6 +374,12 @@ impl LinkSymptom {
 fn kind_of_problem(problem: ProblemKind) -> FindingKind {
     match problem {
         ProblemKind::NearLimit(_) => FindingKind::LimitNear,
+        ProblemKind::CrashLoop => FindingKind::CrashLoop,
+        ProblemKind::Crashed => FindingKind::Crashed,
+        ProblemKind::Starved => FindingKind::Starved,
+        ProblemKind::SchedulingGaps => FindingKind::SchedulingGaps,
+        ProblemKind::StalledStreams => FindingKind::StalledStreams,
+        ProblemKind::LoopbackOnly => FindingKind::LoopbackOnly,
         ProblemKind::PeerLost(_) => FindingKind::LinkCut,
         ProblemKind::SlowLink(_) => FindingKind::SlowLink,
         ProblemKind::LossyLink(_) => FindingKind::LossyLink,
@@ -424,12 +455,13 @@ impl fmt::Display for Finding {
                 }
                 Ok(())
             }
-            Self::ClientPortClosed { node, address } => {
-                write!(f, "node {node}: its client port cannot be reached from here: {address}")
+            Self::ClientPortClosed { node, addresses, sockets } => {
+                write!(f, "node {node}: its client port cannot be reached from here: {}", joined(addresses))?;
+                if sockets.is_empty() { Ok(()) } else { write!(f, "; it listens on {}", joined(sockets)) }
             }
             Self::Unwell { node, reasons } => write!(f, "node {node}: {}", reasons.join("; ")),
             Self::UnstableLeader { changes } => {
-                write!(f, "the leader has changed {changes} times within the last minute")
+                write!(f, "the leader has changed {changes} times within ten minutes")
             }
             Self::MissedRevocation { nodes } => {
                 write!(f, "revoked certificates are still accepted by {}", node_list(nodes))

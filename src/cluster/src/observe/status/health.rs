@@ -85,6 +85,9 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
             || status.is_only_unobserved(node)
     };
     let unobserved: Vec<_> = voters().filter(may_be_well).collect();
+    // A quorum that has confirmed a read includes nodes that did not answer.
+    let silent = voters().filter(|node| node.silence().is_some_and(|it| it != Silence::Closed)).count();
+    let writing = if status.has_confirmed_quorum() { writing + silent } else { writing };
     if writing < quorum
         && writing + unobserved.len() >= quorum
         && let Some(cause) = unobserved[0].no_answer.clone()
@@ -106,6 +109,7 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
             found.push(Finding::Unwell { node: node.id, reasons: node.why.clone() });
         }
     }
+    node_findings::prefer_causes_at_nodes(status, &mut found);
     Finding::sort(&mut found);
     status.health = match found.first() {
         Some(Finding::TooFewReports { .. }) => Health::Unknown,

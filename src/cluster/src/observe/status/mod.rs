@@ -42,12 +42,14 @@ use consensusctl_coordination::vouched;
 use consensusctl_core::text::counted;
 use consensusctl_core::{NodeId, Role};
 use consensusctl_server::registry::Entry;
-use consensusctl_telemetry::{ConfigurationReport, Latency, NodeStatus, Standing};
+use consensusctl_telemetry::{Advertised, ConfigurationReport, Latency, NodeStatus, Standing};
 pub use finding::{Absence, FaultyLink, Finding, FindingKind, LinkSymptom, Severity};
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 pub use health::Health;
 pub use no_answer::NoAnswer;
 use no_answer::Silence;
+pub use node_findings::findings_of_one_node;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 pub(crate) use types::ConvictedNode;
@@ -126,7 +128,41 @@ impl StatusCollector {
             answers.extend(again.filter(|(_, answer)| answer.is_ok()));
             patience = patience.saturating_sub(RETRY_INTERVAL);
         }
+        let status = assess(entry_of(&info.protocol), info, &answers, goal);
+        if !with_digest || !self.confirm_quorum(&status, &mut answers).await {
+            return status;
+        }
         assess(entry_of(&info.protocol), info, &answers, goal)
+    }
+
+    /// Lets the nodes try a linearizable read if `status` shows no leader, but a quorum may be running. Updates the
+    /// `answers`, and returns whether the nodes were asked.
+    ///
+    /// The answers come from different instants, and a slow node may not answer at all. So a cluster can seem to have no
+    /// leader while it serves its clients.
+    async fn confirm_quorum(&mut self, status: &ClusterStatus, answers: &mut StatusReplies) -> bool {
+        let voters = || status.nodes.iter().filter(|node| node.votes());
+        let may_run =
+            |node: &&ObservedNode| node.reachable || node.silence().is_some_and(|it| it != Silence::Closed);
+        let may_have_quorum =
+            voters().filter(may_run).count() as u64 >= status.entry().quorum(voters().count() as u64);
+        if !may_have_quorum || !matches!(status.findings.first(), Some(Finding::NoLeader { .. })) {
+            return false;
+        }
+        let reachable = status.nodes.iter().filter(|node| node.reachable);
+        let clients: Vec<_> =
+            reachable.filter_map(|node| Some((node.id, self.client(&node.address)?))).collect();
+        let ask = |(id, client): (NodeId, ControlClient)| async move {
+            client.confirmed_status().await.ok().filter(|report| report.id == id)
+        };
+        for later in join_all(clients.into_iter().map(ask)).await.into_iter().flatten() {
+            if let Some(Ok(report)) = answers.get_mut(&later.id) {
+                // The read may have waited for an election.
+                report.replica = later.replica;
+                report.has_confirmed_quorum = later.has_confirmed_quorum;
+            }
+        }
+        true
     }
 
     async fn ask(&mut self, nodes: impl Iterator<Item = &NodeInfo>, with_digest: bool) -> StatusReplies {
@@ -180,11 +216,9 @@ async fn ask_node(client: ControlClient, limit: Duration, with_digest: bool) -> 
     };
     let failure = match answer {
         Ok(mut report) => {
-            if let Some(address) = report.advertised.client_address.as_ref().filter(|_| with_digest) {
-                report.client_port_is_closed = !matches!(
-                    tokio::time::timeout(limit * 3 / 4, TcpStream::connect(address)).await,
-                    Ok(Ok(_))
-                );
+            if with_digest {
+                report.closed_client_addresses =
+                    closed_client_addresses(&report.advertised, limit * 3 / 4).await;
             }
             return Ok(report);
         }
@@ -199,6 +233,21 @@ async fn ask_node(client: ControlClient, limit: Duration, with_digest: bool) -> 
         _ => Silence::Unreachable,
     };
     Err(NoAnswer { silence, tls: failure.tls, is_wrong_node: false, message: failure.error.of_one_node() })
+}
+
+/// The TCP addresses that a node advertises to clients, if this host can connect to none of them within `limit`.
+async fn closed_client_addresses(advertised: &Advertised, limit: Duration) -> Vec<String> {
+    /// How many addresses are tried. The node chooses them, and may be Byzantine.
+    const MAX_ADDRESSES: usize = 8;
+    let of_urls =
+        advertised.client_urls.iter().map(|url| url.strip_prefix("http://").or(url.strip_prefix("https://")));
+    // Nobody can tell from here whether a Unix socket works.
+    let Some(of_urls) = of_urls.collect::<Option<Vec<&str>>>() else { return Vec::new() };
+    let all: BTreeSet<&str> = of_urls.into_iter().chain(advertised.client_address.as_deref()).collect();
+    let addresses: Vec<String> = all.into_iter().take(MAX_ADDRESSES).map(str::to_owned).collect();
+    let connect = |address: &String| tokio::time::timeout(limit, TcpStream::connect(address.clone()));
+    let attempts = join_all(addresses.iter().map(connect)).await;
+    if attempts.iter().any(|attempt| matches!(attempt, Ok(Ok(_)))) { Vec::new() } else { addresses }
 }
 
 /// Discards a report unless the report is from node `id` of this cluster.
@@ -350,7 +399,11 @@ fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> C
     name_convicted(&mut status);
     // Without a leader, the first cause says so.
     let leader = status.leader.or(health::absent_leader(&status).inspect(|_| drop(causes.remove(0))));
-    health::judge(&mut status, causes.first().filter(|_| leader.is_none()));
+    let serves = leader.is_some() || status.has_confirmed_quorum();
+    if serves && leader.is_none() {
+        "the reports disagree, but a quorum serves".clone_into(&mut causes[0]);
+    }
+    health::judge(&mut status, causes.first().filter(|_| !serves));
     let is_warning =
         |it: &&Finding| it.severity() == Severity::Warning && it.kind() != FindingKind::Suspected;
     status.warnings.extend(status.findings.iter().filter(is_warning).map(ToString::to_string));

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{NodeId, Suspicion};
-use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, TlsProblem};
+use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, Recent, TlsProblem};
 
-use super::finding::{Absence, Finding, FindingKind};
+use super::finding::{Absence, Finding, FindingKind, Severity};
 use super::no_answer::Silence;
 use super::types::{ClusterStatus, ObservedNode};
 use crate::NodeState;
@@ -44,6 +44,45 @@ pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
     findings
 }
 
+/// The findings about node `id`, for a caller whom no other node tells its status. They include the problems of the node's
+/// links as the node itself sees them.
+pub fn findings_of_one_node(status: &ClusterStatus, id: NodeId) -> Vec<Finding> {
+    let Some(node) = status.node(id) else { return Vec::new() };
+    let Some(report) = &node.report else {
+        return vec![Finding::Absent { node: id, absence: absence_of(node, status) }];
+    };
+    let mut findings = of_report(report);
+    if findings.iter().all(|finding| finding.kind() != FindingKind::LoopbackOnly) {
+        let of_links = report.problems().into_iter().filter(|problem| is_about_link(problem.kind));
+        findings.extend(of_links.map(|problem| Finding::Reported { node: Some(id), problem, file: None }));
+    }
+    if !report.replica.why.is_empty() && findings.iter().all(|finding| finding.severity() > Severity::Fault) {
+        findings.push(Finding::Unwell { node: id, reasons: report.replica.why.clone() });
+    }
+    Finding::sort(&mut findings);
+    findings
+}
+
+/// Removes the findings that a cause at one node explains. A lack of processor time becomes a fault if it explains one.
+pub(super) fn prefer_causes_at_nodes(status: &ClusterStatus, findings: &mut Vec<Finding>) {
+    for report in status.reports().filter(|report| report.recent.is_short_of_processor()) {
+        let does_harm =
+            findings.iter().any(|it| it.severity() == Severity::Fault && it.is_symptom_at(report.id));
+        for finding in findings.iter_mut().filter(|_| does_harm) {
+            if let Finding::Reported { node, problem, .. } = finding
+                && (*node, problem.kind) == (Some(report.id), ProblemKind::SchedulingGaps)
+            {
+                problem.kind = ProblemKind::Starved;
+            }
+        }
+    }
+    let is_cause = |finding: &&Finding| {
+        matches!(finding.kind(), FindingKind::CrashLoop | FindingKind::Starved | FindingKind::LoopbackOnly)
+    };
+    let nodes: Vec<NodeId> = findings.iter().filter(is_cause).flat_map(Finding::nodes).collect();
+    findings.retain(|finding| !nodes.iter().any(|node| finding.is_symptom_at(*node)));
+}
+
 /// Determines why `node` did not answer a status request, using what the other nodes report about it.
 fn absence_of(node: &ObservedNode, status: &ClusterStatus) -> Absence {
     let address = node.address.clone();
@@ -73,7 +112,14 @@ fn absence_of(node: &ObservedNode, status: &ClusterStatus) -> Absence {
     }
     match node.silence() {
         Some(Silence::Closed | Silence::Unreachable) if is_deaf => Absence::OnlyHeartbeatsArrive { address },
-        Some(Silence::Closed) if !status.is_only_unobserved(node) => Absence::PortClosed { address },
+        Some(Silence::Closed) if !status.is_only_unobserved(node) => {
+            let seen =
+                status.reports().filter_map(|report| report.recent.peer_restarts.get(&node.id).copied());
+            match super::vouched(status.adversaries(), seen) {
+                Some(starts @ Recent::CRASH_LOOP..) => Absence::CrashLoop { starts },
+                _ => Absence::PortClosed { address },
+            }
+        }
         _ if is_heard => Absence::OnlyPeersReach { address },
         Some(Silence::Frozen) => Absence::Frozen,
         _ if packets_arrive => Absence::OnlyPacketsArrive,
@@ -81,14 +127,21 @@ fn absence_of(node: &ObservedNode, status: &ClusterStatus) -> Absence {
     }
 }
 
+const fn is_about_link(problem: ProblemKind) -> bool {
+    matches!(
+        problem,
+        ProblemKind::PeerLost(_)
+            | ProblemKind::SlowLink(_)
+            | ProblemKind::LossyLink(_)
+            | ProblemKind::ClockSkew(_)
+    )
+}
+
 /// Converts a problem in a node's report to a finding. Returns `None` for link problems, which are judged from the
 /// reports of both ends.
 fn of_problem(problem: Problem, report: &NodeStatus) -> Option<Finding> {
     let node = match problem.kind {
-        ProblemKind::PeerLost(_)
-        | ProblemKind::SlowLink(_)
-        | ProblemKind::LossyLink(_)
-        | ProblemKind::ClockSkew(_) => return None,
+        kind if is_about_link(kind) => return None,
         ProblemKind::QuotaReached | ProblemKind::DataDiffers => None,
         ProblemKind::NearLimit(limit) if limit.is_of_store() => None,
         _ => Some(report.id),
@@ -106,10 +159,9 @@ fn of_report(report: &NodeStatus) -> Vec<Finding> {
     let node = report.id;
     let mut findings: Vec<_> =
         report.problems().into_iter().filter_map(|problem| of_problem(problem, report)).collect();
-    if report.client_port_is_closed
-        && let Some(address) = report.advertised.client_address.clone()
-    {
-        findings.push(Finding::ClientPortClosed { node, address });
+    if !report.closed_client_addresses.is_empty() {
+        let addresses = report.closed_client_addresses.clone();
+        findings.push(Finding::ClientPortClosed { node, addresses, sockets: report.sockets.clients.clone() });
     }
     if report.peer_port_is_open {
         findings.push(Finding::OpenPeerPort { node });

@@ -520,7 +520,7 @@ fn a_saturated_link_and_repeated_elections_are_named() {
     report(&mut nodes[0]).measurements.recent_leader_changes = 99;
     assert_eq!(warnings(&nodes), ["the link from node 1 to node 2 is saturated"], "one witness may lie");
     report(&mut nodes[1]).measurements.recent_leader_changes = 20;
-    assert_eq!(warnings(&nodes)[1], "the leader has changed 20 times within the last minute");
+    assert_eq!(warnings(&nodes)[1], "the leader has changed 20 times within ten minutes");
 }
 
 #[test]
@@ -553,4 +553,37 @@ async fn only_a_node_that_has_used_up_its_time_gets_less_time() {
     let starting = NodeInfo { address: "127.0.0.1:1".to_owned(), ..NodeInfo::default() };
     collector.ask(std::iter::once(&starting), false).await;
     assert_eq!(collector.timeout_for(&starting.address), ANSWER_TIMEOUT);
+}
+
+fn kinds_of(status: &ClusterStatus) -> Vec<FindingKind> {
+    status.findings.iter().filter(|it| it.severity() <= Severity::Warning).map(Finding::kind).collect()
+}
+
+#[test]
+fn a_lack_of_processor_time_is_a_warning_until_it_explains_slow_links() {
+    let gaps = consensusctl_telemetry::Gaps { count: 20, total_ms: 2000, longest_ms: 100 };
+    let mut fast = linked(|_, _| 1);
+    let mut slow = linked(|_, higher| if higher == 4 { 200 } else { 1 });
+    assert_eq!(kinds_of(&status_of(slow.clone())), [FindingKind::SlowLink]);
+    for nodes in [&mut fast, &mut slow] {
+        report(&mut nodes[3]).recent.present_gaps = gaps;
+    }
+    assert_eq!(kinds_of(&status_of(fast)), [FindingKind::SchedulingGaps]);
+    assert_eq!(kinds_of(&status_of(slow)), [FindingKind::Starved]);
+}
+
+#[test]
+fn a_cluster_without_a_visible_leader_is_not_unavailable_if_a_quorum_confirms_a_read() {
+    for (entry, confirmations, health) in [
+        (raft(), 0, Health::Unavailable),
+        (raft(), 1, Health::Degraded),
+        (pbft(), 1, Health::Unavailable),
+        (pbft(), 2, Health::Degraded),
+    ] {
+        let mut nodes: Vec<_> = (1..=4).map(|id| node(id, None)).collect();
+        for node in &mut nodes[..confirmations] {
+            report(node).has_confirmed_quorum = true;
+        }
+        assert_eq!(assessed(entry, nodes, Partition::default()).health, health, "{confirmations}");
+    }
 }

@@ -177,6 +177,11 @@ impl ClusterStatus {
         self.links_show(id, LinkReport::is_heard)
     }
 
+    /// Whether a quorum has just confirmed a linearizable read, according to more nodes than can lie.
+    pub(super) fn has_confirmed_quorum(&self) -> bool {
+        self.reports().filter(|report| report.has_confirmed_quorum).count() > self.adversaries()
+    }
+
     /// Whether a node has failed to answer, but runs and is connected to the members that have answered.
     pub(super) fn is_only_unobserved(&self, node: &ObservedNode) -> bool {
         // A process that has just ended was heard a moment ago, but its connections are closed.

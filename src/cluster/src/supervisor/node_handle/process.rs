@@ -9,6 +9,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use consensusctl_core::text::error_message;
+use consensusctl_telemetry::RunEnd;
 use nix::sys::signal::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -17,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use super::{ExitReason, NodeHandle, Order, RunState};
 use crate::os::files::open_log;
 use crate::os::process::wait_until;
+use crate::run_log::RunLog;
 use crate::{Error, ErrorKind, KillSignal, ProcessId, Result};
 
 /// How long a node may take to shut down cleanly before it is killed.
@@ -28,7 +30,7 @@ const LOG_TAIL_BYTES: u64 = 64 << 10;
 
 /// Starts a node: `program` with `args`, with its standard error appended to `log`. The node counts as running once it
 /// has printed a line to standard output. Its standard input stays open as long as this supervisor runs.
-pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Result<NodeHandle> {
+pub(crate) fn spawn(program: &Path, args: &[String], log: &Path, data_dir: PathBuf) -> Result<NodeHandle> {
     let file = open_log(log)?;
     let log_start = file.metadata().map_or(0, |meta| meta.len());
 
@@ -48,7 +50,8 @@ pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Result<NodeH
 
     let (orders, inbox) = mpsc::unbounded_channel();
     let (report, state) = watch::channel(RunState::Starting);
-    let watcher = ProcessMonitor { process: process.clone(), log: log.to_owned(), log_start, report };
+    let watcher =
+        ProcessMonitor { process: process.clone(), log: log.to_owned(), data_dir, log_start, report };
     let stdout = child.stdout.take();
     tokio::spawn(watcher.watch_over(child, stdout, inbox));
     Ok(NodeHandle { process, orders, state })
@@ -57,6 +60,7 @@ pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Result<NodeH
 struct ProcessMonitor {
     process: ProcessId,
     log: PathBuf,
+    data_dir: PathBuf,
     /// Where the log of this incarnation of the node begins.
     log_start: u64,
     report: watch::Sender<RunState>,
@@ -105,6 +109,7 @@ impl ProcessMonitor {
                         grace.set(tokio::time::sleep(SHUTDOWN_TIMEOUT));
                     }
                     Some(Order::End(KillSignal::Kill)) => {
+                        RunLog::end(&self.data_dir, RunEnd::KilledOnRequest);
                         let _ = child.start_kill();
                     }
                     None => {
@@ -175,7 +180,8 @@ mod tests {
     use crate::supervisor::node_handle::wait;
 
     fn shell(script: &str, log: &Path) -> NodeHandle {
-        spawn(Path::new("/bin/sh"), &["-c".to_owned(), script.to_owned()], log).unwrap()
+        spawn(Path::new("/bin/sh"), &["-c".to_owned(), script.to_owned()], log, log.with_extension("data"))
+            .unwrap()
     }
 
     #[tokio::test]

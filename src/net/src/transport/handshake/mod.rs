@@ -43,6 +43,12 @@ pub struct SharedHandshake {
     on_outdated: Box<dyn Fn(NodeId) + Send + Sync>,
 }
 
+impl std::fmt::Debug for SharedHandshake {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SharedHandshake").finish_non_exhaustive()
+    }
+}
+
 impl SharedHandshake {
     /// Wraps `handshake` so that it can be shared.
     ///
