@@ -56,7 +56,6 @@ def metadata(cluster, caller, receiver):
         ("instance", random.getrandbits(63)),
         ("process-id", 1),
         ("signature-bin", "A" * 86),
-        ("wire-version", 1),
     )
 
 

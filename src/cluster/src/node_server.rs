@@ -40,7 +40,6 @@ pub struct NodeStart {
     pub create: Option<u64>,
     /// The node's rollback marker: a file outside the data directory that reveals if the directory was replaced with an
     /// older copy.
-    #[serde(rename = "anchor")]
     pub marker: Option<PathBuf>,
     /// Whether faults can be injected.
     pub laboratory: bool,

@@ -179,6 +179,5 @@ pub struct NodeInfo {
     /// The name of the node's attack, if it is an injected adversary.
     pub malicious: Option<String>,
     /// All settings of the node's attack.
-    #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
 }

@@ -20,9 +20,10 @@ use crate::{Attestation, KeptState};
 /// The first bytes of every backup file.
 const MAGIC: &[u8; 8] = b"CCTLCOPY";
 /// The version of the backup format.
-const FORMAT_VERSION: u32 = 1;
-/// The flag in the header's format version that encodes [`BackupOrigin::may_be_behind`]. Older programs, which could
-/// not warn about such a backup, see an unknown format and refuse it.
+const FORMAT_VERSION: u32 = 2;
+/// The format of the backups of version 0.2. Only their pieces differ.
+const FORMAT_OF_0_2: u32 = 1;
+/// The flag next to the header's format version that encodes [`BackupOrigin::may_be_behind`].
 const MAY_BE_BEHIND: u32 = 1 << 16;
 
 /// The alignment of a backup, in bytes: the length of everything before the checksum is a multiple of this size. etcd's
@@ -39,6 +40,13 @@ const MAX_RESERVED_BYTES: u64 = 1 << 20;
 /// The maximum size in bytes of the signatures and membership proofs after a backup: enough for thousands of membership
 /// changes.
 const MAX_ATTESTATION_BYTES: u64 = 64 << 20;
+
+/// What an operator should know about a backup of version 0.2.
+const CONVERTED: &str = "the backup is from version 0.2, and only its checksum was verified: `backup verify` of that \
+                         version also checks its digests and signatures";
+
+/// Builds a state machine from all pieces of a backup of version 0.2, or says what is wrong with them.
+pub type Convert<M> = fn(Vec<Bytes>, FaultModel) -> Result<M, String>;
 
 /// The state of a replica, read from a backup and checked.
 #[derive(Debug)]
@@ -174,6 +182,19 @@ impl<M: StateMachine> Backup<M> {
         empty: M,
         fault_model: impl FnOnce(&str) -> Option<FaultModel>,
     ) -> Result<Self, BackupError> {
+        Self::read_or_convert(input, empty, fault_model, None)
+    }
+
+    /// Like [`read`](Self::read), but with `convert` also accepts a backup of version 0.2.
+    ///
+    /// Only the checksum of such a backup is verified. The result has no attestation, because the replicas have signed
+    /// a digest that this version does not compute.
+    pub fn read_or_convert(
+        input: impl Read,
+        empty: M,
+        fault_model: impl FnOnce(&str) -> Option<FaultModel>,
+        convert: Option<Convert<M>>,
+    ) -> Result<Self, BackupError> {
         let mut input = BackupReader { file: input, checksum: Sha256::new(), bytes: 0 };
         let mut head = Reader::new(input.take(FIXED_BYTES).map_err(|error| match error {
             BackupError::Incomplete => BackupError::NotABackup,
@@ -184,8 +205,10 @@ impl<M: StateMachine> Backup<M> {
             return Err(BackupError::NotABackup);
         }
         let found = head.u32().map_err(damaged)?;
-        if found & !MAY_BE_BEHIND != FORMAT_VERSION {
-            return Err(BackupError::OtherFormat { found });
+        let format = found & !MAY_BE_BEHIND;
+        let convert = convert.filter(|_| format == FORMAT_OF_0_2);
+        if format != FORMAT_VERSION && convert.is_none() {
+            return Err(BackupError::OtherFormat { found: format });
         }
         let cluster_id = head.u64().map_err(damaged)?;
         let index = Index::decode(&mut head).map_err(damaged)?;
@@ -195,19 +218,23 @@ impl<M: StateMachine> Backup<M> {
         let Some(fault_model) = fault_model(&protocol) else {
             return Err(BackupError::UnknownProtocol(protocol));
         };
+        let origin = BackupOrigin { cluster_id, protocol, may_be_behind: found & MAY_BE_BEHIND != 0 };
+        if let Some(convert) = convert {
+            let pieces = (0..pieces).map(|_| input.take_with_length()).collect::<Result<_, _>>()?;
+            input.finish()?;
+            let machine = convert(pieces, fault_model).map_err(BackupError::Damaged)?;
+            let mut state = State::new(machine, &Configuration::default(), fault_model);
+            state.applied = index;
+            let notes = vec![CONVERTED.to_owned()];
+            return Ok(Self { origin, digest: state.digest(), state, attestation: None, notes });
+        }
         let mut restore =
             M::restore(State::new(empty, &Configuration::default(), fault_model), index, digest);
         for number in 0..pieces {
             restore.add(number, input.take_with_length()?)?;
         }
         let attestation = input.finish()?;
-        Ok(Self {
-            origin: BackupOrigin { cluster_id, protocol, may_be_behind: found & MAY_BE_BEHIND != 0 },
-            digest,
-            state: restore.finish()?,
-            attestation,
-            notes: Vec::new(),
-        })
+        Ok(Self { origin, digest, state: restore.finish()?, attestation, notes: Vec::new() })
     }
 
     /// Restores this backup into a new data directory for `member`, and returns the metadata of the snapshot written

@@ -93,7 +93,7 @@ mod snapshot_store;
 mod unknown_commands;
 
 pub use attestation::Attestation;
-pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_attestation, write_backup};
+pub use backup::{Backup, BackupError, BackupOrigin, Convert, backup_parts, write_attestation, write_backup};
 pub use dedup::{ApplyResult, apply_slot};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
 pub use logger::{LogWork, Logged, Logger, RecordReader};

@@ -211,7 +211,7 @@ pub fn open<P: FullProtocol, M: StateMachine>(
     let records = Box::new(records.map_while(|record| record.map_err(|error| unreadable = Some(error)).ok()));
     let mut replayed = Ok(());
     let execute = Box::new(|slot| {
-        replayed = replayed.and_then(|()| check_slot::<M>(&slot, P::FAULT_MODEL));
+        replayed = replayed.and_then(|()| check_slot(&executor.state().machine, &slot, P::FAULT_MODEL));
         if replayed.is_ok() {
             executor.replay(&slot);
         }

@@ -1,6 +1,6 @@
 //! Keeps a replica from skipping a command that other replicas apply; see [`StateMachine::check_command`].
 
-use consensusctl_core::{Committed, FaultModel, Index, StateMachine};
+use consensusctl_core::{Committed, FaultModel, Index, Proposal, StateMachine};
 
 /// The error for a committed slot with a command that this version cannot decode. The replica must stop, because
 /// skipping the command would make its state diverge.
@@ -10,11 +10,15 @@ use consensusctl_core::{Committed, FaultModel, Index, StateMachine};
 )]
 pub struct UndecodableSlot(pub Index);
 
-/// Checks that the state machine can decode all commands in a committed slot. Always succeeds under BFT.
-pub fn check_slot<M: StateMachine>(slot: &Committed, fault_model: FaultModel) -> Result<(), UndecodableSlot> {
-    if fault_model == FaultModel::Byzantine {
-        return Ok(());
-    }
-    let checked = slot.proposals.iter().try_for_each(|proposal| M::check_command(&proposal.command));
-    checked.map_err(|_| UndecodableSlot(slot.index))
+/// Checks that `machine` can apply all commands in a committed slot. Under BFT, it need not be able to decode them.
+pub fn check_slot<M: StateMachine>(
+    machine: &M,
+    slot: &Committed,
+    fault_model: FaultModel,
+) -> Result<(), UndecodableSlot> {
+    let is_unknown = |proposal: &Proposal| {
+        machine.needs_newer_program(proposal)
+            || (fault_model == FaultModel::Crash && M::check_command(&proposal.command).is_err())
+    };
+    if slot.proposals.iter().any(is_unknown) { Err(UndecodableSlot(slot.index)) } else { Ok(()) }
 }

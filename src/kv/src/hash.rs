@@ -1,7 +1,5 @@
 //! SHA-256 with a separate domain for each kind of node, so that no node has the same hash as a node of another kind.
 
-use std::collections::BTreeMap;
-
 use consensusctl_core::Digest;
 pub(crate) use consensusctl_core::machine::Hasher;
 
@@ -27,26 +25,14 @@ pub(crate) enum Domain {
     Session,
     /// The hash of one section (subset) of the client sessions.
     SessionSection,
-    /// The hash of all client sessions, which combines the `SessionSection` hashes.
-    Sessions,
     /// The hash of the store's entire state.
     State = 10,
-    /// The tag for the combined hash of all snapshot sections that record executed requests.
-    RequestSections = 13,
     /// The tag for hashing the leases in one section of a snapshot.
     LeaseSection = 16,
-    /// The hash over all leases, which combines the sections of the lease table.
-    Leases,
     /// The keys and values at a revision, in the order of keys.
-    KeyValues,
-    /// The tag for hashing the store's alarms.
-    Alarms,
-    /// Users, roles and permissions.
-    Auth,
-    /// The hash domain for the members' maintenance votes, token validity, the quota and the store's settings.
-    Votes = 22,
+    KeyValues = 18,
     /// The hash that derives the next epoch number of auth tokens from the current one.
-    TokenEpoch,
+    TokenEpoch = 23,
     /// The hash of a `Delegation` and its user's key, under which the result of a verification is cached.
     Delegation,
     /// The hash domain for the owner of a client session.
@@ -59,15 +45,4 @@ impl From<Domain> for u8 {
     fn from(domain: Domain) -> Self {
         domain as Self
     }
-}
-
-/// The digest of all sections of one kind, given their numbers and digests.
-///
-/// A section is a group of entries that is hashed and transferred as a unit.
-pub(crate) fn digest_of_sections<N: Copy + Into<u64>>(
-    domain: Domain,
-    sections: &BTreeMap<N, Digest>,
-) -> Digest {
-    let add = |hasher: Hasher, (number, digest): (&N, &Digest)| hasher.u64((*number).into()).digest(digest);
-    sections.iter().fold(Hasher::new(domain), add).finish()
 }

@@ -177,15 +177,12 @@ impl Sessions {
     ///
     /// Also returns the section's digest, as [`Self::section_digests`] computes it. `has_owners` is `false` for the
     /// previous snapshot format, which did not record who owns a session.
-    pub(crate) fn decode_section(
-        reader: &mut Reader,
-        has_owners: bool,
-    ) -> Result<(SessionSection, Digest), DecodeError> {
+    pub(crate) fn decode_section(reader: &mut Reader) -> Result<(SessionSection, Digest), DecodeError> {
         let mut sessions = Vec::new();
         let mut hasher = Hasher::new(Domain::SessionSection);
         for _ in 0..reader.u32()? {
             let id = reader.u64()?;
-            let owner = if has_owners { Owner::decode(reader)? } else { None };
+            let owner = Owner::decode(reader)?;
             let (last_use, replies) = Decode::decode(reader)?;
             let mut session = Session { owner, last_use, replies, digest: None };
             let digest = session.compute_digest(id);

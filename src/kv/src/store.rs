@@ -10,7 +10,7 @@ use crate::apply;
 use crate::apply::txn;
 use crate::auth::Auth;
 use crate::auth::authorize::authorize;
-use crate::hash::{Domain, Hasher, digest_of_sections};
+use crate::hash::{Domain, Hasher};
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::quota::{Quota, exceeds};
 use crate::maintenance::votes::{Vote, Votes};
@@ -618,33 +618,6 @@ pub(crate) struct StateSummary {
 impl StateSummary {
     /// Computes the digest of the store's whole state. `tree` is the root digest of the Merkle tree of its keys.
     pub(crate) fn digest(&self, tree: &Digest) -> Digest {
-        let alarms = self.alarms.0.iter().fold(Hasher::new(Domain::Alarms), |hasher, alarm| {
-            hasher.u64(alarm.kind as u64).u64(alarm.member.0)
-        });
-        let alarms = if self.is_space_alarm_manual { alarms.u64(1) } else { alarms };
-        let hasher = Hasher::new(Domain::State)
-            .u64(self.applied.0)
-            .u64(self.revision as u64)
-            .u64(self.compacted as u64)
-            .u64(self.sweep.next.into())
-            .u64(self.sweep.left.into())
-            .digest(&alarms.finish())
-            .digest(&self.auth.digest())
-            .u64(self.sessions_opened)
-            .u64(self.session_uses)
-            .u64(self.lease_renewals)
-            .digest(&digest_of_sections(Domain::RequestSections, &self.requests))
-            .digest(&digest_of_sections(Domain::Sessions, &self.sessions))
-            .digest(&digest_of_sections(Domain::Leases, &self.leases))
-            .digest(tree);
-        // States of earlier formats, which lack these, keep their digests: replicas have signed them in backups.
-        let has_quota = self.quota != Quota::default() || !self.settings.is_empty();
-        if self.validity == Validity::default() && self.votes.0.is_empty() && !has_quota {
-            return hasher.finish();
-        }
-        let votes = Hasher::new(Domain::Votes).bytes(&self.validity.to_bytes()).bytes(&self.votes.to_bytes());
-        let votes = if has_quota { votes.bytes(&self.quota.to_bytes()) } else { votes };
-        let votes = if self.settings.is_empty() { votes } else { votes.bytes(&self.settings.to_bytes()) };
-        hasher.digest(&votes.finish()).finish()
+        Hasher::new(Domain::State).bytes(&self.to_bytes()).digest(tree).finish()
     }
 }

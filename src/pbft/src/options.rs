@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES, RemovedOption};
+use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES};
 use serde::{Deserialize, Serialize};
 
 const KIB: usize = 1024;
@@ -10,13 +10,6 @@ const MIB: usize = 1024 * KIB;
 
 /// After how many batches of `max_batch_bytes` a checkpoint is due.
 const FULL_BATCHES_PER_CHECKPOINT: usize = 8;
-
-/// The former minimum of the time that a primary may take for a proposal.
-pub(crate) const SLOW_PRIMARY: RemovedOption = RemovedOption {
-    name: "slow_primary_ms",
-    harmless_values: &["250"],
-    remedy: "the replicas now measure how fast a primary should be; delete the line",
-};
 
 /// The settings of PBFT. Each limit bounds something that would otherwise grow without end. `checkpoint_interval`,
 /// `window` and the limits of batches and requests must be the same on all replicas, because they determine which
@@ -62,12 +55,12 @@ pub struct Options {
     /// deleted.
     ///
     /// The effective value is at least two thirds of the last snapshot's size.
-    pub snapshot_bytes: usize,
+    pub snapshot_log_bytes: usize,
     /// How many bytes of log records stay on disk although a saved snapshot covers them.
     ///
     /// They let replicas that are slightly behind catch up. The effective value is at least an eighth of the snapshot's
     /// size.
-    pub keep_bytes: usize,
+    pub keep_log_bytes: usize,
     /// The maximum size of the records that wait to become durable, in bytes. Above this, a replica does nothing that
     /// would need another record until its disk has caught up.
     pub max_undurable_bytes: usize,
@@ -91,8 +84,8 @@ impl Default for Options {
             max_pending_requests: 16_384,
             max_pending_bytes: 64 * MIB,
             max_client_requests: 1024,
-            snapshot_bytes: 16 * MIB,
-            keep_bytes: 8 * MIB,
+            snapshot_log_bytes: 16 * MIB,
+            keep_log_bytes: 8 * MIB,
             // As much as the engine allows before it refuses clients.
             max_undurable_bytes: 32 * MIB,
         }
@@ -113,7 +106,7 @@ impl Options {
             ("max_request_bytes", self.max_request_bytes as u64),
             ("max_pending_requests", self.max_pending_requests as u64),
             ("max_client_requests", self.max_client_requests as u64),
-            ("snapshot_bytes", self.snapshot_bytes as u64),
+            ("snapshot_log_bytes", self.snapshot_log_bytes as u64),
             ("max_undurable_bytes", self.max_undurable_bytes as u64),
         ];
         if let Some((name, _)) = positive.iter().find(|(_, value)| *value == 0) {
@@ -266,7 +259,7 @@ mod tests {
             ("max_request_bytes", |o| o.max_request_bytes = MAX_PAYLOAD_BYTES + 1),
             ("checkpoint_interval", |o| o.checkpoint_interval = 0),
             ("max_batch_requests", |o| o.max_batch_requests = 65_537),
-            ("snapshot_bytes", |o| o.snapshot_bytes = 0),
+            ("snapshot_log_bytes", |o| o.snapshot_log_bytes = 0),
             ("window", |o| o.window = 255),
             ("window", |o| o.window = MAX_WINDOW + 1),
             ("max_in_flight", |o| o.max_in_flight = 257),

@@ -9,8 +9,8 @@ use consensusctl_core::{
     Attack, AttackKind, BootstrapMember, ByzantineFaults, Configuration, Digest, DisasterRecovery, Encode,
     FailureDetection, FaultModel, Input, Inspection, InvalidOption, IsHousekeeping, Judgement, NodeId,
     OptionRules, Output, Presentation, Proofs, Protocol, ProvenMembers, Reconfiguration, RecoverError,
-    Recovered, Refused, Remains, RemovedOption, Role, Salvaged, Setup, SnapshotMeta, Status, Time,
-    TraceEvent, TrustedCluster, Vocabulary,
+    Recovered, Refused, Remains, Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent,
+    TrustedCluster, Vocabulary,
 };
 
 use crate::adversary;
@@ -19,7 +19,7 @@ use crate::check::Checker;
 use crate::describe;
 use crate::evidence::judge_bytes;
 use crate::message::{Checkpoint, Message, Sequence, Stable, View, largest_record};
-use crate::options::{Options, SLOW_PRIMARY};
+use crate::options::Options;
 use crate::proof::{ConfigurationChain, Quorum, Signer, encode_chain};
 use crate::replica::Replica;
 use crate::state::context::ReplicaContext;
@@ -115,8 +115,6 @@ impl Protocol for Pbft {
 }
 
 impl OptionRules for Pbft {
-    const REMOVED_OPTIONS: &'static [RemovedOption] = &[SLOW_PRIMARY];
-
     fn check_options(options: &Options) -> Result<(), InvalidOption> {
         options.validate()
     }

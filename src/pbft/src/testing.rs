@@ -104,7 +104,20 @@ impl Signers {
         next: &[u64],
         sequence: Sequence,
     ) -> ConfigurationCertificate {
-        self.config_certificate_of(&Configuration::default(), by, next, sequence)
+        self.config_certificate_after(0, by, next, sequence)
+    }
+
+    /// Like [`config_certificate`](Self::config_certificate), for a change to the configuration with the index `previous`.
+    pub(crate) fn config_certificate_after<const N: usize>(
+        &self,
+        previous: u64,
+        by: [u64; N],
+        next: &[u64],
+        sequence: Sequence,
+    ) -> ConfigurationCertificate {
+        let mut configuration = Configuration::default();
+        configuration.index = Index(previous);
+        self.config_certificate_of(&configuration, by, next, sequence)
     }
 
     /// Creates a certificate for a change from the configuration `previous` to the members `next`, after slot

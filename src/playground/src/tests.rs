@@ -122,8 +122,7 @@ fn a_lie_leaves_the_past_as_it_was_and_ends_in_a_conviction() {
     let mut tab = Tab::open("protocol=pbft&until=1000000&do=500000:kv+put+a+1+--node+1");
     let before = tab.frame.clone();
     tab.wait(1);
-    let lie =
-        json!({"behaviour": "equivocate", "aim": null, "per_mille": 1000, "from_epoch": 0, "seed": null});
+    let lie = json!({"kind": "equivocate", "aim": null, "per_mille": 1000, "from_epoch": 0, "seed": null});
     tab.act(&json!({"do": "lie", "ids": [1], "lie": lie}));
     tab.act(&json!({"do": "put", "node": 2, "key": "a", "value": "2"}));
     let frame = tab.wait(3000);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES, RemovedOption};
+use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES};
 use serde::{Deserialize, Serialize};
 
 const KIB: usize = 1024;
@@ -11,15 +11,6 @@ const MIB: usize = 1024 * KIB;
 /// The maximum number of entries, proposals or ids in one message, whatever the settings of its sender and its
 /// receiver.
 pub(crate) const MAX_MESSAGE_ITEMS: usize = 4096;
-
-/// A removed setting. Earlier versions used it to choose how to guard against a server that restarts with an outdated
-/// copy of its data.
-pub(crate) const ROLLBACK_PROTECTION: RemovedOption = RemovedOption {
-    name: "rollback_protection",
-    harmless_values: &["marker", "anchor"],
-    remedy: "delete the setting on all nodes, and give each node a rollback marker (`node --marker`) in place of \
-             strict protection; see docs/explanation/fault-model.md#older-copies-of-data",
-};
 
 /// Raft's settings. Each limit bounds something that could otherwise grow without end. No setting limits what a server
 /// accepts from its leader, so the servers of a cluster may have different settings.
@@ -64,7 +55,7 @@ pub struct Options {
     pub keep_log_bytes: usize,
     /// The maximum size of the entries in memory. Above this size, a leader refuses proposals until entries are
     /// committed.
-    pub max_log_bytes: usize,
+    pub max_memory_log_bytes: usize,
     /// How many bytes of entries a leader keeps on disk at most for a follower that is catching up from a snapshot.
     ///
     /// The effective limit is at least four times the snapshot's size.
@@ -90,7 +81,7 @@ impl Default for Options {
             max_pending_bytes: 64 * MIB,
             snapshot_log_bytes: 16 * MIB,
             keep_log_bytes: 8 * MIB,
-            max_log_bytes: 128 * MIB,
+            max_memory_log_bytes: 128 * MIB,
             catch_up_log_bytes: 1024 * MIB,
             max_inflight_pieces: 4,
         }
@@ -141,12 +132,12 @@ impl Options {
             );
             return Err(InvalidOption::new("max_pending_bytes", why).beside("max_request_bytes"));
         }
-        if self.max_log_bytes <= self.keep_log_bytes.saturating_mul(2) {
+        if self.max_memory_log_bytes <= self.keep_log_bytes.saturating_mul(2) {
             let why = format!(
                 "({}) must be greater than twice keep_log_bytes ({}): new entries need room in memory, too",
-                self.max_log_bytes, self.keep_log_bytes
+                self.max_memory_log_bytes, self.keep_log_bytes
             );
-            return Err(InvalidOption::new("max_log_bytes", why).beside("keep_log_bytes"));
+            return Err(InvalidOption::new("max_memory_log_bytes", why).beside("keep_log_bytes"));
         }
         Ok(())
     }
@@ -214,7 +205,7 @@ mod tests {
             ("election_timeout_min_ms", |o| o.election_timeout_min_ms = 149),
             ("election_timeout_max_ms", |o| o.election_timeout_max_ms = 300),
             ("max_pending_bytes", |o| o.max_pending_bytes = 1),
-            ("max_log_bytes", |o| o.max_log_bytes = 16 * MIB),
+            ("max_memory_log_bytes", |o| o.max_memory_log_bytes = 16 * MIB),
         ];
         for (name, change) in cases {
             let mut options = Options::default();

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use consensusctl_core::{
     ByzantineFaults, CommitPoint, Configuration, DisasterRecovery, FailureDetection, Input, Inspection,
     InvalidOption, Lsn, Message as _, NodeId, OptionRules, Presentation, Pressure, Protocol, Reconfiguration,
-    RecoverError, Recovered, Refused, Release, Remains, RemovedOption, Salvaged, Setup, Shortage, Status,
-    Time, TrustedCluster, Vocabulary,
+    RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
+    TrustedCluster, Vocabulary,
 };
 
 use crate::describe;
 use crate::message::check::Checker;
 use crate::message::{Body, Message};
-use crate::options::{Options, ROLLBACK_PROTECTION};
+use crate::options::Options;
 use crate::server::invariants::Before;
 use crate::server::leader::StepDown;
 use crate::server::snapshot::IncomingSnapshot;
@@ -121,8 +121,6 @@ impl Protocol for Raft {
 }
 
 impl OptionRules for Raft {
-    const REMOVED_OPTIONS: &'static [RemovedOption] = &[ROLLBACK_PROTECTION];
-
     fn check_options(options: &Options) -> Result<(), InvalidOption> {
         options.validate()
     }

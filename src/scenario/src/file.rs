@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::text::joined;
-use consensusctl_core::{FaultModel, NodeId, RemovedOption};
+use consensusctl_core::{FaultModel, NodeId};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use toml::Spanned;
@@ -397,14 +397,5 @@ impl Scenario {
             keys.any(|before| before.trim_end().rsplit([' ', '\t', '{', ',', '.']).next() == Some(key))
         };
         why.at(self.text.lines().position(sets).map_or(1, |index| index + 1))
-    }
-
-    /// Returns the scenario without the settings that its protocol no longer has. Fails if such a setting asks for
-    /// something that the protocol no longer does.
-    pub fn without_removed_settings(&self, removed: &[RemovedOption]) -> Result<Self, Mistake> {
-        let mut current = self.clone();
-        RemovedOption::drop_all(removed, |name| current.cluster.settings.remove(name))
-            .map_err(|refusal| self.at(&refusal.name, Invalid::new(refusal.to_string())))?;
-        Ok(current)
     }
 }

@@ -182,21 +182,6 @@ fn a_leader_that_reports_nothing_does_not_make_a_step_wait_for_ever() {
 }
 
 #[test]
-fn a_removed_setting_is_dropped_only_if_its_value_is_harmless() {
-    let removed = consensusctl_core::RemovedOption {
-        name: "old",
-        harmless_values: &["250", "on"],
-        remedy: "delete it",
-    };
-    for (value, is_harmless) in [("250", true), ("'on'", true), ("251", false), ("'off'", false)] {
-        let mut outdated = scenario("heal", "").unwrap();
-        outdated.cluster.settings = toml::from_str(&format!("old = {value}\nkept = 1")).unwrap();
-        let remaining = outdated.without_removed_settings(&[removed]).map(|it| it.cluster.settings.len());
-        assert_eq!(remaining.ok(), is_harmless.then_some(1), "{value}");
-    }
-}
-
-#[test]
 fn a_ratio_needs_a_control_before_a_judged_window() {
     for (steps, is_refused) in [
         ("measure  control\nend\nmeasure\nend", false),

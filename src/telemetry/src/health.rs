@@ -137,7 +137,6 @@ pub struct LinkReport {
     /// Whether the peer's last heartbeat says that it does not hear this node.
     pub is_deaf: bool,
     /// Why this node has no connection to the peer.
-    // Earlier versions expect a text under the name `dial_error`.
     #[serde(rename = "connection_error")]
     pub dial_error: Option<DialError>,
     /// How many of this node's connections to the peer have failed or ended.

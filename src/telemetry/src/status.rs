@@ -113,7 +113,6 @@ pub struct NodeStatus {
     /// The peers that a partition cuts the node off from.
     pub blocked: Vec<NodeId>,
     /// The attack that the node performs; `None` if it is honest.
-    #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
 }
 
@@ -260,7 +259,6 @@ pub struct MemberReport {
     /// The member's address, as `host:port`.
     pub address: String,
     /// The member's role.
-    #[serde(rename = "standing")]
     pub member_role: MemberRole,
 }
 

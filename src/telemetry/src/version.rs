@@ -27,7 +27,7 @@ pub struct WireVersions {
 
 impl WireVersions {
     /// The versions that this program supports.
-    pub const OURS: Self = Self { oldest: 8, newest: 8 };
+    pub const OURS: Self = Self { oldest: 9, newest: 9 };
 
     /// The newest version that both ranges include, if there is one.
     pub fn agree(self, other: Self) -> Option<u32> {

@@ -60,7 +60,7 @@
 //!   outside the fault model; telling the two apart would take a second sync for each batch.
 //! - Encryption and compression.
 //!
-#![doc = include_str!("../../../docs/reference/wal-format.md")]
+#![doc = include_str!("../FORMAT.md")]
 
 mod defect;
 mod directory;

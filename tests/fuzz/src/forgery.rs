@@ -28,8 +28,8 @@ impl Fuzzed for Pbft {
         Options {
             checkpoint_interval: 2,
             window: 4,
-            snapshot_bytes: 256,
-            keep_bytes: 0,
+            snapshot_log_bytes: 256,
+            keep_log_bytes: 0,
             ..Options::default()
         }
     }

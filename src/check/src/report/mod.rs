@@ -35,6 +35,8 @@ pub struct Page<'a> {
     /// A sentence about a failed expectation of the test, if any. The report is then headed "failed", unless the
     /// verdict is a violation, which takes precedence.
     pub failure: Option<&'a str>,
+    /// Further figures as HTML, which follow the charts of latency and throughput.
+    pub figures: &'a str,
 }
 
 /// Renders a report as a self-contained HTML page.
@@ -65,6 +67,7 @@ pub fn html(page: &Page<'_>) -> String {
     facts.truncate(MAX_FACTS);
     let clock = Clock::of(history);
     charts::draw(&mut out, history, &facts, clock);
+    out.push_str(page.figures);
     for (number, finding) in (1..).zip(findings) {
         let title = capitalized(finding.rule.title());
         let story = sentence(&finding.story);

@@ -6,7 +6,7 @@ use crate::report::{Page, html};
 use crate::{Fact, History, Verdict};
 
 fn page(history: &History, failure: Option<&str>) -> String {
-    html(&Page { title: "<a run>", history, verdict: &verdict(history), further: &[], failure })
+    html(&Page { title: "<a run>", history, verdict: &verdict(history), further: &[], failure, figures: "" })
 }
 
 #[test]

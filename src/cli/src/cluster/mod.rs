@@ -442,7 +442,7 @@ struct ClusterRow {
     protocol: String,
     nodes: usize,
     tolerates: u64,
-    malicious: BTreeMap<NodeId, String>,
+    adversaries: BTreeMap<NodeId, String>,
     supervisor: Option<u32>,
     directory: PathBuf,
     /// Why the cluster's configuration cannot be loaded.
@@ -467,10 +467,10 @@ async fn list(context: &mut CliContext<'_>) -> CliResult {
     for error in clusters.iter().filter_map(|cluster| cluster.error.as_ref()) {
         context.out.warn(error);
     }
-    let header = ["name", "state", "protocol", "nodes", "tolerates", "malicious", "supervisor"];
+    let header = ["name", "state", "protocol", "nodes", "tolerates", "adversaries", "supervisor"];
     let rows = clusters.into_iter().map(|cluster| {
         // In the form that `--malicious` takes.
-        let attacks = joined(cluster.malicious.iter().map(|(id, name)| format!("{id}={name}")));
+        let attacks = joined(cluster.adversaries.iter().map(|(id, name)| format!("{id}={name}")));
         vec![
             cluster.name,
             cluster.state.to_owned(),
@@ -506,7 +506,7 @@ async fn describe(dir: ClusterDir) -> ClusterRow {
         protocol: config.as_ref().map_or_else(String::new, |config| config.protocol.to_owned()),
         tolerates: config.as_ref().map_or(0, |config| config.entry().max_faults(config.members.len() as u64)),
         nodes: config.map_or(0, |config| config.members.len()),
-        malicious: Adversaries::load(&dir).unwrap_or_default().attacks(),
+        adversaries: Adversaries::load(&dir).unwrap_or_default().attacks(),
         supervisor: holder.map(|holder| holder.pid),
         directory: dir.path().to_owned(),
         error,

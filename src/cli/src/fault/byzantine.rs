@@ -51,7 +51,7 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: ByzantineCommand)
 #[derive(Debug, Serialize)]
 struct AttackRow {
     protocol: &'static str,
-    #[serde(rename = "behaviour")]
+    #[serde(rename = "kind")]
     attack_kind: &'static str,
     default: bool,
     proof: Proof,
@@ -118,11 +118,7 @@ async fn apply(context: &mut CliContext<'_>, targets: Vec<Target>, attack: Optio
         context.out.note("nothing was changed");
     }
     if context.out.is_json() {
-        let object = |node: &&ObservedNode| {
-            serde_json::json!({
-                "id": node.id, "malicious": node.malicious, "misbehaviour": node.attack,
-            })
-        };
+        let object = |node: &&ObservedNode| serde_json::json!({"id": node.id, "attack": node.attack});
         return context.out.document(&nodes.iter().map(object).collect::<Vec<_>>());
     }
     nodes.into_iter().try_for_each(|node| context.out.line(&status::honesty(node)))

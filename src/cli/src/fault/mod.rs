@@ -121,7 +121,8 @@ async fn change(
         context.out.note(&format!("node {id} {unchanged}"));
     }
     if context.out.is_json() {
-        return context.out.document(&nodes);
+        let object = |NodeInfo { id, state, pid, disk, .. }: &NodeInfo| serde_json::json!({"id": id, "state": state, "pid": pid, "disk": disk});
+        return context.out.document(&nodes.iter().map(object).collect::<Vec<_>>());
     }
     nodes.iter().try_for_each(|NodeInfo { id, state, disk, .. }| {
         context.out.line(&match (state, disk) {

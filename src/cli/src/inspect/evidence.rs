@@ -67,9 +67,6 @@ pub(crate) struct ShowArgs {
     /// Also write it to this file
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// An older name of --config
-    #[arg(long, hide = true)]
-    keys: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -77,9 +74,6 @@ pub(crate) struct VerifyArgs {
     /// The file to verify
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// An older name of --config
-    #[arg(long, hide = true)]
-    keys: Option<PathBuf>,
 }
 
 /// A conviction in the output of `list`.
@@ -105,7 +99,6 @@ struct List<'a> {
 #[derive(Serialize)]
 struct UndetectedAdversary<'a> {
     id: NodeId,
-    #[serde(rename = "misbehaviour")]
     attack: &'a Attack,
 }
 
@@ -114,7 +107,6 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: EvidenceCommand) 
         EvidenceCommand::List(args) => list(context, &args).await,
         EvidenceCommand::Show(args) => show(context, &args).await,
         EvidenceCommand::Verify(args) => {
-            context.adopt_config(args.keys.as_deref())?;
             let (config, evidence) = verify(context, &args.file)?;
             print(context, &config, &evidence)
         }
@@ -237,7 +229,6 @@ fn save(
 }
 
 async fn show(context: &mut CliContext<'_>, args: &ShowArgs) -> CliResult {
-    context.adopt_config(args.keys.as_deref())?;
     context.out.yield_to(&args.out)?;
     let file = Path::new(&args.which);
     let (config, evidence) = if file.is_file() || files::is_standard(file) {

@@ -108,7 +108,7 @@ enum KvCommand {
         #[arg(long, requires = "prefix")]
         keys_only: bool,
         /// Print only the number of keys
-        #[arg(long, alias = "count", requires = "prefix", conflicts_with_all = ["limit", "keys_only"])]
+        #[arg(long, requires = "prefix", conflicts_with_all = ["limit", "keys_only"])]
         count_only: bool,
     },
     /// Delete a key, or all keys with a prefix, and print how many were deleted

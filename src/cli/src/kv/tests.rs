@@ -161,9 +161,7 @@ async fn keys_are_written_read_and_deleted() {
     assert_eq!(table(&["get", "--prefix", "none"]).await.unwrap(), "");
     assert_eq!(table(&["get", "--prefix", "u/", "--keys-only"]).await.unwrap(), "u/1\nu/2\n");
     assert_eq!(table(&["get", "--prefix", "u/", "--limit", "1"]).await.unwrap(), "u/1 ann\n");
-    for count in ["--count-only", "--count"] {
-        assert_eq!(table(&["get", "--prefix", "", count]).await.unwrap(), "3\n");
-    }
+    assert_eq!(table(&["get", "--prefix", "", "--count-only"]).await.unwrap(), "3\n");
     assert_eq!(table(&["del", "--prefix", "u/"]).await.unwrap(), "2\n");
     let missing = table(&["get", "u/1"]).await.unwrap_err();
     assert_eq!((missing.exit, &*missing.message), (Exit::Failed, "key not found: \"u/1\""));

@@ -83,7 +83,14 @@ pub(crate) fn run(args: &CheckArgs, out: &mut Output) -> CliResult {
         print(out, file, &history, &verdict, &further)?;
         if let Some(html) = &args.html {
             let title = &file.display().to_string();
-            let page = Page { title, history: &history, verdict: &verdict, further: &further, failure: None };
+            let page = Page {
+                title,
+                history: &history,
+                verdict: &verdict,
+                further: &further,
+                failure: None,
+                figures: "",
+            };
             files::write(html, &report::html(&page))?;
         }
     }

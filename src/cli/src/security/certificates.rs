@@ -20,9 +20,6 @@ use crate::{CliContext, CliError, CliResult, Exit};
 /// Arguments of all commands that issue certificates.
 #[derive(Debug, Default, Args)]
 pub(crate) struct IssueArgs {
-    /// An older form of --config
-    #[arg(hide = true)]
-    file: Option<PathBuf>,
     /// An additional host name or address for the certificates of all members, or with --client for that of a gateway
     #[arg(long, value_name = "HOST")]
     host: Vec<String>,
@@ -59,8 +56,7 @@ pub(super) fn client_name(text: &str) -> Result<String, String> {
 
 impl IssueArgs {
     /// The configuration, and its file.
-    fn load(&self, context: &mut CliContext<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
-        context.adopt_config(self.file.as_deref())?;
+    fn load(context: &mut CliContext<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
         let file = context.config_file()?;
         let config = Draft::load(&file, None)?.into_new();
         if config.pki.is_some() {
@@ -82,7 +78,7 @@ impl IssueArgs {
         context: &mut CliContext<'_>,
         needs_majority: bool,
     ) -> CliResult<(ClusterConfig, PathBuf)> {
-        let (mut config, file) = self.load(context)?;
+        let (mut config, file) = Self::load(context)?;
         for warning in cluster::follow_live_members(&mut config, &file, needs_majority).await? {
             context.out.warn(&warning);
         }
@@ -102,7 +98,7 @@ pub(crate) fn certify(
     context: &mut CliContext<'_>,
     CertifyArgs { issue, client }: &CertifyArgs,
 ) -> CliResult {
-    let (config, file) = issue.load(context)?;
+    let (config, file) = IssueArgs::load(context)?;
     let dir = dir_of(&file);
     let terms = issue.terms(false);
     if let Some(name) = client {

@@ -16,7 +16,6 @@ pub(crate) enum Refusal {
     AllClusters,
     NoNodeAsked,
     NamedDirectories,
-    SecondConfiguration,
     TemporaryBenchmark,
     LocalBenchmark,
     TemporaryTest,
@@ -33,7 +32,7 @@ impl Refusal {
             Self::NoClient | Self::NoNodeAsked => &["--endpoints", "--cacert", "--cert"],
             Self::OwnKeys | Self::LocalBenchmark | Self::TemporaryTest => &["--cacert", "--cert"],
             Self::NamedDirectories => &["--config", "--endpoints"],
-            Self::OnlyEndpoints | Self::SecondConfiguration => &["--config"],
+            Self::OnlyEndpoints => &["--config"],
             Self::NewCluster | Self::NeedsConfiguration => &["--endpoints"],
         };
         options.contains(&option)
@@ -52,7 +51,6 @@ impl Refusal {
             Self::AllClusters => "--all chooses all stopped clusters",
             Self::NoNodeAsked => "no node is asked",
             Self::NamedDirectories => "the directories are named",
-            Self::SecondConfiguration => "another configuration is named, too",
             Self::TemporaryBenchmark => "this benchmark runs on temporary clusters",
             Self::LocalBenchmark => "a cluster on this machine is measured as its operator",
             Self::TemporaryTest => "without --endpoints, this command uses no existing cluster",

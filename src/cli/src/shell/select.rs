@@ -329,15 +329,6 @@ impl CliContext<'_> {
             Selection::Endpoints(_) => Err(needs_configuration()),
         }
     }
-
-    /// Treats `file`, the value of a legacy argument such as `--keys`, as if it had been given with `--config`.
-    pub(crate) fn adopt_config(&mut self, file: Option<&Path>) -> CliResult {
-        if let Some(file) = file {
-            self.select.refuse(Refusal::SecondConfiguration)?;
-            self.select.config = Some(file.to_owned());
-        }
-        Ok(())
-    }
 }
 
 /// The default data directory of a node of this configuration.

@@ -70,7 +70,7 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
         backup.attestation.as_ref().filter(|_| backup.origin.protocol == config.protocol).ok_or_else(
             || {
                 Error::failed("the backup is not signed").hint(
-                    "a backup from a single node never is; without --config, only its checksums are verified",
+                    "a backup from a single node or of version 0.2 never counts as signed; without --config, only its checksums are verified",
                 )
             },
         )?;

@@ -35,7 +35,8 @@ pub fn read_backup<R: Read + Seek>(file: &Path, observe: impl FnOnce(File) -> R)
         if input.metadata()?.is_file() && etcd_snapshot::is_snapshot(&mut input)? {
             return Ok(etcd_snapshot::read(observe(input), registry::default_protocol().name)?);
         }
-        Backup::read(BufReader::new(observe(input)), Store::new(), fault_model)
+        let input = BufReader::new(observe(input));
+        Backup::read_or_convert(input, Store::new(), fault_model, Some(Store::from_version_0_2))
     };
     read().map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
 }

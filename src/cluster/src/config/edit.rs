@@ -43,7 +43,7 @@ impl ClusterConfig {
         set(document, "operator_key", self.operator_key.map(|key| key.to_string()));
         set_sections(document, "member", self.members.iter().map(member));
         set_sections(document, "client", clients);
-        set_sections(document, "founder", self.bootstrap_members.iter().map(member));
+        set_sections(document, "bootstrap_member", self.bootstrap_members.iter().map(member));
         if self.first_keys.is_empty() {
             document.remove("first_keys");
         } else {

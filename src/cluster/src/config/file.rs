@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use consensusctl_core::text::counted;
-use consensusctl_core::{InvalidOption, NodeId, RemovedOption};
+use consensusctl_core::{InvalidOption, NodeId};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_net::transport::is_wildcard;
 use consensusctl_server::registry::{self, Entry, protocols};
@@ -40,7 +40,7 @@ const NUMERIC_SETTINGS: [&str; 11] = [
     "quota_bytes",
     "keep_revisions",
     "keep_minutes",
-    "log_max_bytes",
+    "log_file_max_bytes",
     "slow_request_ms",
 ];
 
@@ -65,19 +65,16 @@ struct ConfigFile {
     log: Option<String>,
     log_format: Option<LogFormat>,
     log_file: Option<PathBuf>,
-    log_max_bytes: Option<Spanned<u64>>,
+    log_file_max_bytes: Option<Spanned<u64>>,
     slow_request_ms: Option<Spanned<u64>>,
     record_events: Option<bool>,
     #[serde(default)]
     client_tls: FileClientTls,
-    /// A setting in files of earlier versions. It has no effect, since only the operator can inject faults.
-    #[serde(default, rename = "faults_over_network")]
-    _faults_over_network: bool,
     operator_key: Option<Spanned<String>>,
     #[serde(default)]
     member: Vec<FileMember>,
     #[serde(default)]
-    founder: Vec<FileMember>,
+    bootstrap_member: Vec<FileMember>,
     #[serde(default)]
     client: Vec<FileClient>,
     #[serde(default)]
@@ -150,7 +147,7 @@ impl ClusterConfig {
         }
         let members = self.members.iter().map(|member| ("member", member));
         for (section, member) in
-            members.chain(self.bootstrap_members.iter().map(|founder| ("founder", founder)))
+            members.chain(self.bootstrap_members.iter().map(|member| ("bootstrap_member", member)))
         {
             let address = quoted(&member.address);
             let _ = writeln!(text, "\n[[{section}]]\nid = {}\naddress = {address}", member.id);
@@ -219,7 +216,7 @@ pub(super) fn parse(
     config.clients = keys.clients(&file.client)?;
     config.operator_key = keys.key("the operator", file.operator_key.as_ref(), None)?.0;
     // Most bootstrap members are still members, with the same keys.
-    config.bootstrap_members = listed(&file.founder, &mut KeyReader::new(entry))?;
+    config.bootstrap_members = listed(&file.bootstrap_member, &mut KeyReader::new(entry))?;
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
     config.client_tls = client_policy(&file.client_tls, &config.members)?;
@@ -252,7 +249,8 @@ pub(super) fn parse(
         filter: file.log.unwrap_or(config.log.filter),
         format: file.log_format.unwrap_or(config.log.format),
         file: file.log_file,
-        max_bytes: at_least("log_max_bytes", file.log_max_bytes, 4096)?.unwrap_or(config.log.max_bytes),
+        max_bytes: at_least("log_file_max_bytes", file.log_file_max_bytes, 4096)?
+            .unwrap_or(config.log.max_bytes),
     };
     config.slow_request = at_least("slow_request_ms", file.slow_request_ms, 1)?
         .map_or(config.slow_request, Duration::from_millis);
@@ -329,14 +327,13 @@ fn take_sections(
     let mut sections = BTreeMap::new();
     for entry in protocols() {
         let Some(section) = document.get_mut().remove(entry.name) else { continue };
-        let mut table = toml::Table::deserialize(ValueDeserializer::from(section.clone()))
+        let table = toml::Table::deserialize(ValueDeserializer::from(section.clone()))
             .map_err(|error| not_valid(text, &error))?;
         let invalid = |why: InvalidOption| ParseError {
             at: Some(position_of(&why, &section)),
             message: format!("[{}]: {why}", entry.name),
             hint: None,
         };
-        RemovedOption::drop_all(entry.removed_options, |name| table.remove(name)).map_err(invalid)?;
         (entry.check_options)(&table).map_err(invalid)?;
         sections.insert(entry.name, table);
     }

@@ -93,7 +93,7 @@ pub struct LogConfig {
     #[serde(rename = "log_file")]
     pub file: Option<PathBuf>,
     /// The size at which the log file is rotated, in bytes.
-    #[serde(rename = "log_max_bytes")]
+    #[serde(rename = "log_file_max_bytes")]
     pub max_bytes: u64,
 }
 
@@ -120,8 +120,16 @@ impl ClusterConfig {
         let mut table: toml::Table =
             Self { cluster_id: 1, created_ms: None, ..self.clone() }.to_toml().parse().unwrap_or_default();
         table.retain(|name, _| {
-            !["cluster_id", "operator_key", "member", "founder", "client", "first_keys", "checkpoint"]
-                .contains(&name)
+            ![
+                "cluster_id",
+                "operator_key",
+                "member",
+                "bootstrap_member",
+                "client",
+                "first_keys",
+                "checkpoint",
+            ]
+            .contains(&name)
         });
         table.extend(
             self.member(id)

@@ -45,7 +45,7 @@ fn an_empty_file_means_the_defaults() {
 
 #[test]
 fn the_documented_example_equals_the_defaults() {
-    let text = include_str!("../../../../cluster.toml");
+    let text = include_str!("../../cluster.toml");
     let config = parse(text).unwrap();
     assert_eq!(config, defaults(config.cluster_id));
     // The example shows every option of every protocol.
@@ -60,21 +60,6 @@ fn a_written_configuration_is_read_back_unchanged() {
     let mut config = parse("name = \"a\"\nnodes = 3\nbase_port = 7001\nlog = \"debug\"").unwrap();
     config.data_dir = Some("/var/lib/a \"b\"".into());
     assert_eq!(parse(&config.to_toml()).unwrap(), config);
-}
-
-#[test]
-fn strict_rollback_protection_is_refused_with_a_remedy() {
-    let refusal = refused("[raft]\nrollback_protection = \"strict\"");
-    let expected = "cluster.toml:2: [raft]: rollback_protection was removed: delete the setting";
-    assert!(refusal.starts_with(expected), "{refusal}");
-}
-
-#[test]
-fn a_file_with_the_former_default_of_a_removed_setting_stays_valid() {
-    for value in ["marker", "anchor"] {
-        let config = parse(&format!("[raft]\nrollback_protection = \"{value}\"")).unwrap();
-        assert_eq!(config, defaults(config.cluster_id));
-    }
 }
 
 #[test]
@@ -101,7 +86,7 @@ fn invalid_files_are_refused_with_line_and_reason() {
         ("nodes = \"5\" # five", "cluster.toml:1: \"5\" is text here: write 5, without quotes"),
         ("name = lab", "cluster.toml:1: text needs quotes: \"lab\""),
         ("nodes = 3\nhost = 10.0.0.5", "cluster.toml:2: text needs quotes: \"10.0.0.5\""),
-        ("faults_over_network = yes", "cluster.toml:1: write `true` instead of `yes`"),
+        ("record_events = yes", "cluster.toml:1: write `true` instead of `yes`"),
         ("port = \"5\"", "cluster.toml:1: unknown field `port`"),
         ("nodes = 3\ncluster_id = 0", "cluster.toml:2: cluster_id must not be 0"),
         ("cluster_id = -1", "cluster.toml:1: cluster_id must not be negative"),

@@ -14,11 +14,10 @@ use consensusctl_node::wall_time;
 use consensusctl_server::Handle;
 use consensusctl_server::etcd_snapshot::RestoredCluster;
 use consensusctl_telemetry::Advertised;
-use consensusctl_wal::{RealDisk, holds_data, read_identity};
+use consensusctl_wal::{RealDisk, holds_data};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::config::ClusterConfig;
 use crate::os::files::{create_private, replace};
 use crate::{Error, Result};
 
@@ -84,7 +83,6 @@ impl EtcdDir {
         if dir.path.join(STAGED).join(IDENTITY).exists() {
             dir.install()?;
         }
-        dir.adopt_earlier_layout()?;
         Ok(dir)
     }
 
@@ -195,29 +193,6 @@ impl EtcdDir {
     /// The names and URLs of the members, as the node last knew them.
     pub(super) fn advertised(&self) -> BTreeMap<NodeId, Advertised> {
         read_json(&self.advertised_file()).unwrap_or_default()
-    }
-
-    /// Moves the data of version 0.2, which is in `node` and is described by `cluster.toml`, below `member`.
-    fn adopt_earlier_layout(&self) -> Result<()> {
-        let earlier = self.path.join(NODE);
-        let Some(owner) = read_identity(&RealDisk, &earlier)? else { return Ok(()) };
-        let config = ClusterConfig::load(&self.config_file())?;
-        if config.cluster_id != owner.cluster_id || holds_data(&RealDisk, &self.node()) {
-            return Err(Error::usage(format!(
-                "{} does not belong to the rest of the directory",
-                earlier.display()
-            )));
-        }
-        let identity = Identity {
-            cluster_id: owner.cluster_id,
-            id: owner.node,
-            members: config.members.into_iter().map(|member| (member.id, member.address)).collect(),
-            created_ms: config.created_ms,
-            replaced_cluster: None,
-            is_still_forced: false,
-        };
-        self.begin(&identity, &BTreeMap::new(), |_| Ok(()))?;
-        rename(&earlier, &self.node())
     }
 }
 

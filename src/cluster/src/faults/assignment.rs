@@ -26,7 +26,7 @@ pub enum AdversaryChoice {
     /// The node `id` runs an attack: `attack_kind`, or the protocol's default if that is `None`.
     Node {
         id: NodeId,
-        #[serde(rename = "behaviour")]
+        #[serde(rename = "kind")]
         attack_kind: Option<String>,
     },
 }

@@ -23,7 +23,7 @@ pub(crate) async fn hand_faults(
             client.set_partition(&partition.blocked(node.id).into_iter().collect::<Vec<_>>()).await?;
         }
         client.set_link_faults(&rules_of(links, node.id)).await?;
-        client.set_misbehaviour(node.attack.as_ref()).await?;
+        client.set_attack(node.attack.as_ref()).await?;
         client.set_disk_fault(node.disk.into()).await
     };
     hand.await.map_err(|error| Error::failed(format!("cannot apply the faults to node {}: {error}", node.id)))

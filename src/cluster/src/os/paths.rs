@@ -163,7 +163,7 @@ impl ClusterDir {
 
     /// The file in which a node records its durable position; see [`RollbackMarker`](consensusctl_wal::RollbackMarker).
     pub fn node_marker(&self, id: NodeId) -> PathBuf {
-        self.path.join(format!("node-{id}.anchor"))
+        self.path.join(format!("node-{id}.marker"))
     }
 
     /// The log of a node.

@@ -68,7 +68,7 @@ fn add_cluster(metrics: &mut Metrics, info: &Info, status: &ClusterStatus) {
         ("partition", u64::from(!info.partition.is_healed())),
         ("link", info.links.len() as u64),
         ("disk", nodes(&|node| node.disk != DiskFault::Ok)),
-        ("lie", nodes(&|node| node.malicious.is_some())),
+        ("attack", nodes(&|node| node.malicious.is_some())),
     ];
     metrics.gauges("consensusctl_cluster_faults", "Injected faults", "kind", &faults);
 }

@@ -102,7 +102,7 @@ impl AttackKind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Attack {
     /// The name of the [`AttackKind`].
-    #[serde(rename = "behaviour")]
+    #[serde(rename = "kind")]
     pub attack_kind: String,
     /// What the attack is aimed at, if anything: see [`AttackKind::aim`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn missing_fields_mean_always() {
-        let kept: Attack = serde_json::from_str(r#"{"behaviour":"silent","seed":7}"#).unwrap();
+        let kept: Attack = serde_json::from_str(r#"{"kind":"silent","seed":7}"#).unwrap();
         assert_eq!(kept, Attack::new("silent", 7));
     }
 }

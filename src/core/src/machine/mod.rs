@@ -76,6 +76,12 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Whether a committed proposal is authentic, but only a newer version of the program can apply it. The node then
+    /// stops, even under BFT. So the result must be `false` for whatever a Byzantine client or replica can propose.
+    fn needs_newer_program(&self, _proposal: &Proposal) -> bool {
+        false
+    }
+
     /// Applies the command in a committed proposal, and returns the reply.
     ///
     /// This must have a defined effect for arbitrary bytes, and must never panic, because a proposal need not hold a

@@ -43,7 +43,6 @@ pub enum OperationPurpose {
     #[default]
     Application,
     /// No user has asked for the operation. It is a probe, for example, or opens a session, or is a vote on a lease.
-    #[serde(alias = "probe")]
     Housekeeping,
     /// The operation reads or changes users and their permissions.
     AccessControl,

@@ -479,48 +479,6 @@ impl InvalidOption {
     }
 }
 
-/// A setting that only earlier versions of a protocol had, and that existing files may still contain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RemovedOption {
-    /// The setting's key in the protocol's section of `cluster.toml`.
-    pub name: &'static str,
-    /// The values of the removed option that are still accepted, because they match the protocol's current behaviour.
-    ///
-    /// Accepting them keeps old configuration files valid, since earlier versions wrote the option's default into every
-    /// generated file.
-    pub harmless_values: &'static [&'static str],
-    /// The advice shown to an operator whose configuration sets the removed option to a value outside
-    /// `harmless_values`.
-    pub remedy: &'static str,
-}
-
-impl RemovedOption {
-    /// Whether the setting may still have `value`, which is written as in TOML or JSON.
-    pub fn is_harmless(&self, value: &str) -> bool {
-        self.harmless_values.contains(&value.trim_matches('"'))
-    }
-
-    /// Deletes the `removed` options from a protocol's settings. `take` deletes one setting, and returns its value.
-    ///
-    /// Fails if such a setting asks for something that the protocol no longer does.
-    pub fn drop_all<V: ToString>(
-        removed: &[Self],
-        mut take: impl FnMut(&str) -> Option<V>,
-    ) -> Result<(), InvalidOption> {
-        for option in removed {
-            if take(option.name).is_some_and(|value| !option.is_harmless(&value.to_string())) {
-                return Err(option.refusal());
-            }
-        }
-        Ok(())
-    }
-
-    /// The error that tells an operator what to do about the setting.
-    pub fn refusal(&self) -> InvalidOption {
-        InvalidOption::new(self.name, format!("was removed: {}", self.remedy))
-    }
-}
-
 /// Why a proposal or read was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RejectReason {

@@ -10,7 +10,7 @@ use super::salvage::Remains;
 use super::snapshot::SnapshotMeta;
 use super::status::TraceEvent;
 use super::vocabulary::Vocabulary;
-use super::{BootstrapMember, InvalidOption, Protocol, RecoverError, RemovedOption, Salvaged};
+use super::{BootstrapMember, InvalidOption, Protocol, RecoverError, Salvaged};
 use crate::{
     Attack, AttackKind, CommitPoint, Configuration, Epoch, IsHousekeeping, Judgement, NodeId, Proofs,
     ProvenMembers, Time, TrustedCluster,
@@ -42,9 +42,6 @@ impl<P> FullProtocol for P where
 /// The rules for a protocol's settings, and the limits that follow from the settings. By default, all settings are
 /// valid.
 pub trait OptionRules: Protocol {
-    /// The settings that only earlier versions of the protocol had.
-    const REMOVED_OPTIONS: &'static [RemovedOption] = &[];
-
     /// Refuses settings that cannot work.
     fn check_options(_options: &Self::Options) -> Result<(), InvalidOption> {
         Ok(())

@@ -77,7 +77,7 @@ impl<P: Protocol, C: ReplyChannel> ApplyLoop<P, C> {
         done: &mut Executed<M>,
     ) -> Result<(), UndecodableSlot> {
         if let ExecutorWork::Commit(slots) = &work {
-            slots.iter().try_for_each(|slot| check_slot::<M>(slot, P::FAULT_MODEL))?;
+            slots.iter().try_for_each(|slot| check_slot(&executor.state().machine, slot, P::FAULT_MODEL))?;
         }
         executor.handle(work, observer, done);
         Ok(())

@@ -238,9 +238,4 @@ impl Auth {
             _ => AuthResult::Done,
         })
     }
-
-    /// The digest of the users, roles and permissions.
-    pub(crate) fn digest(&self) -> Digest {
-        Hasher::new(Domain::Auth).bytes(&self.to_bytes()).finish()
-    }
 }

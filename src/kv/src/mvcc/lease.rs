@@ -339,10 +339,7 @@ impl Leases {
     }
 
     /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
-    pub(crate) fn decode_section(
-        reader: &mut Reader,
-        has_owners: bool,
-    ) -> Result<(LeaseSection, Digest), DecodeError> {
+    pub(crate) fn decode_section(reader: &mut Reader) -> Result<(LeaseSection, Digest), DecodeError> {
         let mut leases = Vec::new();
         let mut hasher = Hasher::new(Domain::LeaseSection);
         for _ in 0..reader.u32()? {
@@ -354,7 +351,7 @@ impl Leases {
                 ttl: i64::decode(reader)?,
                 renewal: reader.u64()?,
                 voters: reader.u64()?,
-                owner: if has_owners { Decode::decode(reader)? } else { None },
+                owner: Decode::decode(reader)?,
             };
             hasher = terms.hash(id, hasher);
             leases.push((id, terms));
@@ -392,14 +389,10 @@ fn place_of(id: i64) -> (u64, i64) {
 
 impl LeaseState {
     /// Adds the lease to `hasher`.
-    ///
-    /// If the lease has an owner, a 0 and the owner are hashed first. This is unambiguous, because 0 is never a lease
-    /// id. A lease without an owner keeps the hash that it had in earlier formats.
-    fn hash(&self, id: i64, mut hasher: Hasher) -> Hasher {
-        if let Some(owner) = self.owner {
-            hasher = hasher.u64(0).u64(owner);
-        }
-        hasher.u64(id as u64).u64(self.ttl as u64).u64(self.renewal).u64(self.voters)
+    fn hash(&self, id: i64, hasher: Hasher) -> Hasher {
+        let Self { ttl, renewal, voters, owner } = *self;
+        let hasher = hasher.u64(id as u64).u64(ttl as u64).u64(renewal).u64(voters);
+        hasher.u64(owner.is_some().into()).u64(owner.unwrap_or_default())
     }
 }
 

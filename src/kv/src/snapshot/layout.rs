@@ -17,14 +17,12 @@ use crate::store::Store;
 
 /// The tags that identify each part of a snapshot piece. Tags 0 and 1 belong to the client table.
 pub(crate) mod kind {
-    pub(crate) const SESSIONS_WITHOUT_OWNERS: u8 = 2;
+    pub(crate) const SESSIONS: u8 = 2;
     pub(crate) const BLOCK: u8 = 3;
     pub(crate) const OUTLINE: u8 = 4;
     pub(crate) const FIRST_RUN: u8 = 5;
     pub(crate) const RUN: u8 = 6;
-    pub(crate) const LEASES_WITHOUT_OWNERS: u8 = 7;
-    pub(crate) const SESSIONS: u8 = 8;
-    pub(crate) const LEASES: u8 = 9;
+    pub(crate) const LEASES: u8 = 7;
 }
 
 /// A part of a snapshot that is transferred and verified as a unit.

@@ -22,14 +22,12 @@
 //!
 //! kind 0     an origin, whole or with the digest of each of its incarnations
 //!      1     the next incarnation of that origin
-//!      2     a section of sessions without owners, in format 7
+//!      2     a section of sessions
 //!      3     a block of a bucket: digest of the blocks before | list of histories
 //!      4     the same, if it is split: digest of the blocks before | list of chains
 //!      5     the oldest versions of a key in such a block: key | list of versions
 //!      6     later versions of such a key: chain of the versions before | list of versions
-//!      7     a section of leases without owners, up to format 10
-//!      8     a section of sessions
-//!      9     a section of leases
+//!      7     a section of leases
 //! ```
 //!
 //! On its way to a replica that has some of the buckets, a piece may be *abridged*: `u32 0 | list of fragments`, each of
@@ -41,9 +39,9 @@ mod bootstrap;
 mod layout;
 pub(crate) mod portable;
 pub(crate) mod restore;
+mod version_0_2;
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
@@ -63,14 +61,7 @@ use crate::store::{StateSummary, Store};
 use crate::{Alarm, Settings, Validity};
 
 /// The version of the piece format.
-pub(crate) const FORMAT: u32 = 12;
-
-/// The snapshot format versions that can be read. Older versions are supported because backups use them.
-///
-/// Version 8 added the validity of tokens, the votes, and the owners of sessions. Version 9 added the quota, version 10
-/// the settings, and version 11 the owners of leases. Version 12 added imported passwords, and who has raised `NOSPACE`. A
-/// state without these parts has the same digest in all versions.
-pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
+pub(crate) const FORMAT: u32 = 13;
 
 const _: () = assert!(BUCKETS / 8 <= MAX_SHARED_BYTES);
 
@@ -183,7 +174,7 @@ impl Encode for Manifest {
 impl Decode for Manifest {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let format = reader.u32()?;
-        if !READABLE_FORMATS.contains(&format) {
+        if format != FORMAT {
             return Err(invalid("the format of a snapshot", format));
         }
         let summary = StateSummary {
@@ -196,11 +187,11 @@ impl Decode for Manifest {
             sessions_opened: reader.u64()?,
             session_uses: reader.u64()?,
             lease_renewals: reader.u64()?,
-            validity: if format >= 8 { Validity::decode(reader)? } else { Validity::default() },
-            votes: if format >= 8 { Votes::decode(reader)? } else { Votes::default() },
-            quota: if format >= 9 { Quota::decode(reader)? } else { Quota::default() },
-            settings: if format >= 10 { Settings::decode(reader)? } else { Settings::new() },
-            is_space_alarm_manual: format >= 12 && bool::decode(reader)?,
+            validity: Validity::decode(reader)?,
+            votes: Votes::decode(reader)?,
+            quota: Quota::decode(reader)?,
+            settings: Settings::decode(reader)?,
+            is_space_alarm_manual: bool::decode(reader)?,
             requests: numbered(reader)?,
             sessions: numbered(reader)?,
             leases: numbered(reader)?,

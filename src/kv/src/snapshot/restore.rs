@@ -5,7 +5,7 @@ use consensusctl_core::machine::{self, ClientTable, RestoreError, TablePart, Tab
 use consensusctl_core::{Decode, DecodeError, Digest, Index, Reader, State};
 
 use super::layout::kind;
-use super::{FORMAT, Manifest, READABLE_FORMATS};
+use super::{FORMAT, Manifest};
 use crate::codec::invalid;
 use crate::hash::EMPTY;
 use crate::mvcc::bucket::{BucketSlot, HashPrefix, Hashing, block_digest};
@@ -151,9 +151,7 @@ impl Restore {
     }
 
     fn add_manifest(&mut self, piece: Bytes) -> Result<(), RestoreError> {
-        if let Some(found) =
-            Reader::new(piece.clone()).u32().ok().filter(|found| !READABLE_FORMATS.contains(found))
-        {
+        if let Some(found) = Reader::new(piece.clone()).u32().ok().filter(|found| *found != FORMAT) {
             return Err(RestoreError::OtherFormat { found, expected: FORMAT });
         }
         let manifest =
@@ -293,12 +291,12 @@ fn decode_part(
     hashing: Hashing,
 ) -> Result<HashedPart, DecodeError> {
     match reader.u8()? {
-        kind @ (kind::SESSIONS | kind::SESSIONS_WITHOUT_OWNERS) => {
-            let (section, digest) = Sessions::decode_section(reader, kind == kind::SESSIONS)?;
+        kind::SESSIONS => {
+            let (section, digest) = Sessions::decode_section(reader)?;
             Ok((Part::Sessions(section), Some(digest)))
         }
-        kind @ (kind::LEASES | kind::LEASES_WITHOUT_OWNERS) => {
-            let (section, digest) = Leases::decode_section(reader, kind == kind::LEASES)?;
+        kind::LEASES => {
+            let (section, digest) = Leases::decode_section(reader)?;
             Ok((Part::Leases(section), Some(digest)))
         }
         kind::BLOCK => {

@@ -210,7 +210,7 @@ fn the_encoding_is_pinned() {
         digests,
         [
             "b3bcc47218bc1b0f",
-            "33fad2644c5286db",
+            "67b562d741c8a12f",
             "4c04882cdd9bab9e",
             "b4f3d63193b1b216",
             "d3aeee951c5a052b",

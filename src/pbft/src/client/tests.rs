@@ -107,7 +107,7 @@ fn shrunk_and_grown() -> [ConfigurationCertificate; 2] {
     let signers = Signers::new(6);
     [
         signers.config_certificate([1, 2, 3], &[1, 2, 3], Sequence(8)),
-        signers.config_certificate([1, 2], &[1, 2, 3, 5], Sequence(20)),
+        signers.config_certificate_after(8, [1, 2], &[1, 2, 3, 5], Sequence(20)),
     ]
 }
 
@@ -173,7 +173,7 @@ fn a_new_incarnation_trusts_what_the_last_one_trusted_and_goes_on_learning() {
     assert!(
         !process.believes(&[1, 6], 8) && !process.believes(&BOOTSTRAP, 0) && process.believes(&[2, 5], 8)
     );
-    process.show(&[process.signers.config_certificate([2, 3, 5], &[3, 4, 5, 6], Sequence(20))]);
+    process.show(&[process.signers.config_certificate_after(8, [2, 3, 5], &[3, 4, 5, 6], Sequence(20))]);
     assert!(process.believes(&[5, 6], 20));
     assert_eq!(process.client.checkpoint().index, Index(20));
 }
@@ -269,6 +269,6 @@ fn an_older_checkpoint_changes_only_the_number_of_faults_to_tolerate() {
 fn a_fork_by_weaker_members_does_not_stop_the_client() {
     let mut process = Process::new(TrustedCheckpoint::default());
     process.show(&shrunk_and_grown());
-    process.show(&[process.signers.config_certificate([1, 2], &[1, 2, 3, 6], Sequence(20))]);
+    process.show(&[process.signers.config_certificate_after(8, [1, 2], &[1, 2, 3, 6], Sequence(20))]);
     assert_eq!(process.client.distrust(), None);
 }

@@ -140,5 +140,5 @@ fn the_encoding_is_pinned() {
         Record::Members(config_certificate),
     ];
     let digests = [encoding_digest(&statements), encoding_digest(&messages), encoding_digest(&records)];
-    assert_eq!(digests, ["154e643ab838e113", "a59ab9a78ce46f27", "c38d9af57de4bc3b"]);
+    assert_eq!(digests, ["154e643ab838e113", "7f46fa2cf8fe30ad", "48e7afb6e6686d58"]);
 }

@@ -111,10 +111,10 @@ impl Replica {
     }
 
     /// The last slot that may be deleted from the log. The snapshot on disk must cover the slot, no peer may still need
-    /// it, and at least `keep_bytes` of log before the snapshot are retained.
+    /// it, and at least `keep_log_bytes` of log before the snapshot are retained.
     fn last_unneeded(&self) -> Sequence {
         let disk = &self.ctx.disk;
-        let tail = self.ctx.options.keep_bytes.max(disk.snapshot_size.tail());
+        let tail = self.ctx.options.keep_log_bytes.max(disk.snapshot_size.tail());
         let last = disk.archive.before_tail(self.checkpoints.saved(), tail);
         self.peers.oldest_needed(&self.ctx).map_or(last, |needed| needed.min(last))
     }

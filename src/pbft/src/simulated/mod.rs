@@ -160,7 +160,7 @@ impl Simulated for Pbft {
     /// those that are written a second time.
     fn most_logged(options: &Options, nodes: usize) -> Option<usize> {
         // Another part is written while a snapshot is made.
-        Some(3 * (options.snapshot_bytes + largest_record(options, nodes)) + options.keep_bytes)
+        Some(3 * (options.snapshot_log_bytes + largest_record(options, nodes)) + options.keep_log_bytes)
     }
 
     /// An upper bound on the messages sent for `calls` client calls within `time_us`. Each replica may send each peer
@@ -206,8 +206,8 @@ impl Simulated for Pbft {
             max_pending_requests: *rng.pick(&[16, 1000]),
             max_pending_bytes: 64 * KIB,
             max_client_requests: *rng.pick(&[4, 100]),
-            snapshot_bytes: *rng.pick(&[2, 8, 32, 128]) * KIB,
-            keep_bytes: *rng.pick(&[0, 0, 16, 128]) * KIB,
+            snapshot_log_bytes: *rng.pick(&[2, 8, 32, 128]) * KIB,
+            keep_log_bytes: *rng.pick(&[0, 0, 16, 128]) * KIB,
             // Well below the time within which all clients must be served. With longer timers, a crashed primary, a
             // Byzantine replica, and two honest replicas whose timers differ would look like a failure, although they
             // are only slow.

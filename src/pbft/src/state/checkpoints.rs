@@ -245,7 +245,7 @@ impl Checkpoints {
     /// Starts saving the stable checkpoint at `sequence` as a snapshot, if the log has grown enough since the last one
     /// and no save is in progress.
     fn save(&mut self, sequence: Sequence, ctx: &mut ReplicaContext, out: &mut Out) {
-        let enough = ctx.options.snapshot_bytes.max(ctx.disk.snapshot_size.next_snapshot_after());
+        let enough = ctx.options.snapshot_log_bytes.max(ctx.disk.snapshot_size.next_snapshot_after());
         let due = ctx.disk.bytes() >= enough && sequence > self.saved();
         if due && self.saving.is_none() {
             self.saving = Some(sequence);
@@ -270,12 +270,13 @@ impl Checkpoints {
             ctx.disk.count_since(self.saved());
         }
         // A state that has halved may have grown by two thirds since its snapshot, which leaves five sixths of that.
-        let has_shrunk = before.0 >= ctx.options.snapshot_bytes && (1..=before.0 / 8 * 7).contains(&size.0);
+        let has_shrunk =
+            before.0 >= ctx.options.snapshot_log_bytes && (1..=before.0 / 8 * 7).contains(&size.0);
         if has_shrunk || is_replaced {
             self.outdated_until = Sequence(executed.0 + ctx.options.checkpoint_interval);
         }
         // Only the next checkpoint can free the disk, and clients that are refused do not lead there.
-        let is_save_due = self.saving.is_none() && ctx.disk.bytes() >= ctx.options.snapshot_bytes;
+        let is_save_due = self.saving.is_none() && ctx.disk.bytes() >= ctx.options.snapshot_log_bytes;
         if size == SnapshotSize::NO_ROOM && is_save_due {
             self.outdated_until = self.outdated_until.max(executed);
         }

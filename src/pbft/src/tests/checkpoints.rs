@@ -125,7 +125,7 @@ fn after_a_late_repair_of_the_state_later_slots_are_executed_again() {
 
 #[test]
 fn a_state_is_saved_after_enough_bytes_and_not_at_every_checkpoint() {
-    let mut cluster = Cluster::with_options(4, |options| options.snapshot_bytes = 1 << 20);
+    let mut cluster = Cluster::with_options(4, |options| options.snapshot_log_bytes = 1 << 20);
     fill(&mut cluster, 1..=12);
     assert_eq!(cluster.node(1).saved_index(), 0);
     let word: &'static str = Box::leak("y".repeat(400_000).into_boxed_str());

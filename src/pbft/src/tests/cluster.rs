@@ -160,8 +160,8 @@ pub(super) fn small(options: &mut Options) {
     options.checkpoint_interval = 4;
     options.window = 8;
     options.max_in_flight = 4;
-    options.snapshot_bytes = 1;
-    options.keep_bytes = 0;
+    options.snapshot_log_bytes = 1;
+    options.keep_log_bytes = 0;
 }
 
 impl Cluster {

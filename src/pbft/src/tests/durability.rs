@@ -135,7 +135,7 @@ fn all_replicas_are_killed_during_a_view_change() {
 #[test]
 fn all_replicas_are_killed_right_after_a_stable_checkpoint() {
     for save in [1, usize::MAX] {
-        let mut cluster = Cluster::with_options(4, |options| options.snapshot_bytes = save);
+        let mut cluster = Cluster::with_options(4, |options| options.snapshot_log_bytes = save);
         (1..=4).for_each(|counter| cluster.put(counter, "x"));
         assert!((1..=4).all(|id| cluster.detail(id, "stable_checkpoint") == 4));
         assert_eq!(cluster.node(1).saved_index(), if save == 1 { 4 } else { 0 });

@@ -112,7 +112,7 @@ fn a_replica_fetches_the_state_only_if_it_has_missed_more() {
 
 #[test]
 fn a_replica_that_went_away_while_the_cluster_was_idle_needs_no_state() {
-    let mut cluster = Cluster::with_options(4, |options| options.snapshot_bytes = 1 << 20);
+    let mut cluster = Cluster::with_options(4, |options| options.snapshot_log_bytes = 1 << 20);
     fill(&mut cluster, 1..=1);
     cluster.advance(5000);
     cluster.isolate(4);
@@ -172,7 +172,7 @@ fn an_idle_cluster_reaches_one_checkpoint_for_a_disk_without_room() {
 
 #[test]
 fn the_log_of_a_single_replica_is_enough_even_after_its_restart() {
-    let mut cluster = Cluster::with_options(4, |options| options.snapshot_bytes = 1 << 20);
+    let mut cluster = Cluster::with_options(4, |options| options.snapshot_log_bytes = 1 << 20);
     cluster.isolate(4);
     fill(&mut cluster, 1..=30);
     cluster.restart(2);
@@ -403,7 +403,8 @@ fn whoever_lacks_many_changes_of_the_members_is_sent_all_of_them_at_once() {
     const CHANGES: u64 = 300;
     let mut cluster = Cluster::new(4);
     let signers = Signers::new(4);
-    let change = |number| signers.config_certificate([1, 2, 3], &[1, 2, 3, 4], Sequence(number));
+    let change =
+        |number| signers.config_certificate_after(number - 1, [1, 2, 3], &[1, 2, 3, 4], Sequence(number));
     for number in 1..=CHANGES {
         cluster.inject(2, 1, Message::Successors(vec![change(number)]));
         cluster.sync(1);
@@ -500,7 +501,7 @@ fn a_replica_on_a_narrow_link_receives_at_most_twice_what_it_has_missed() {
         let mut cluster = Cluster::with_options(4, |options| {
             options.checkpoint_interval = 16;
             options.window = 256;
-            options.snapshot_bytes = 16 << 20;
+            options.snapshot_log_bytes = 16 << 20;
         });
         cluster.isolate(4);
         (1..=slots).for_each(|counter| cluster.put(counter, &"x".repeat(bytes)));

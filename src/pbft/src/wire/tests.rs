@@ -96,7 +96,7 @@ fn responses_are_sent_on_the_receivers_stream() {
 /// Checks that `Pbft::SERVICE` and `Pbft::LANES` match the service and the RPCs in `pbft.proto`.
 #[test]
 fn the_lanes_are_the_rpcs_of_the_proto_file() {
-    let proto = include_str!("../../../../protos/pbft.proto");
+    let proto = include_str!("../../protos/pbft.proto");
     let rpc = |line: &'static str| line.trim_start().strip_prefix("rpc ")?.split_once('(');
     let (rpcs, streams): (Vec<_>, Vec<_>) = proto.lines().filter_map(rpc).unzip();
     assert_eq!(rpcs, Pbft::LANES);

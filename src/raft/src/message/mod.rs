@@ -81,9 +81,8 @@ pub(crate) struct RequestVoteResponse {
     /// Whether the request was for a pre-vote.
     pub(crate) pre_vote: bool,
     pub(crate) granted: bool,
-    /// The id of the voter's data directory, which shows whether the voter has lost its data. `None` if the voter runs
-    /// an older version.
-    pub(crate) data: Option<DataId>,
+    /// The id of the voter's data directory, which shows whether the voter has lost its data.
+    pub(crate) data: DataId,
 }
 
 /// Replicates entries (§5.3).
@@ -196,8 +195,8 @@ pub(crate) struct Attempt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadIndex {
     pub(crate) attempt: Attempt,
-    /// The id of the sender's data directory, which holds the term; `None` from earlier versions.
-    pub(crate) data: Option<DataId>,
+    /// The id of the sender's data directory, which holds the term.
+    pub(crate) data: DataId,
 }
 
 /// The response to a [`ReadIndex`].

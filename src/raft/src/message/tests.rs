@@ -38,7 +38,12 @@ fn each_message_with_a_payload_is_described_and_measured() {
         (Body::InstallSnapshot(piece), "9 piece 2", Some((0, 9)), 1072),
         (Body::Forward(forward), "1.2.3 1.2.3", None, 2128),
         (Body::ForwardRejected(rejected), reason.as_str(), None, 72),
-        (Body::ReadIndex(ReadIndex { attempt, data: None }), "attempt 4 of incarnation 2", None, 0),
+        (
+            Body::ReadIndex(ReadIndex { attempt, data: DataId::BOOTSTRAP }),
+            "attempt 4 of incarnation 2",
+            None,
+            0,
+        ),
     ] {
         let message = Message { term: Epoch(5), body };
         let line = describe::message(&message);

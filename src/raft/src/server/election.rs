@@ -87,7 +87,7 @@ impl Campaigning<'_> {
     /// matches the configuration (invariant 10). The candidate cannot leave this check to the voter, because the
     /// voter's configuration may come from a deposed leader.
     fn count_vote(&mut self, from: NodeId, response: &RequestVoteResponse) -> Option<Won> {
-        let is_trusted = response.data.is_none_or(|data| self.server.configuration().trusts(from, data));
+        let is_trusted = self.server.configuration().trusts(from, response.data);
         if response.granted && is_trusted {
             self.campaign.refused.remove(&from);
             self.campaign.granted.insert(from);
@@ -307,8 +307,7 @@ impl Raft {
         if !granted && let Some(index) = self.server.has_removed(from) {
             return self.server.send(from, Body::Removed(index), Lsn::ZERO, out);
         }
-        let response =
-            RequestVoteResponse { pre_vote: request.pre_vote, granted, data: Some(self.server.data) };
+        let response = RequestVoteResponse { pre_vote: request.pre_vote, granted, data: self.server.data };
         // The vote is in the newest record of term and vote, which every message waits for.
         let vote = self.server.disk.hard_state();
         self.server.send(from, Body::RequestVoteResponse(response), vote, out);

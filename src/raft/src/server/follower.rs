@@ -81,7 +81,7 @@ impl Server {
     /// down, so that unapplied entries do not fill the follower's memory.
     fn acknowledged(&self, matched: Index) -> Index {
         let is_behind =
-            self.log.bytes_between(self.applied, self.commit_index) > self.options.max_log_bytes / 2;
+            self.log.bytes_between(self.applied, self.commit_index) > self.options.max_memory_log_bytes / 2;
         probe!(Rare, "a follower withholds acknowledgements", if is_behind);
         if is_behind { matched.min(self.applied) } else { matched }
     }

@@ -209,7 +209,7 @@ impl Server {
             return Err(RejectReason::TooLarge);
         }
         match self.disk.pressure {
-            Pressure::Ok if self.log.bytes() >= self.options.max_log_bytes && self.is_leader() => {
+            Pressure::Ok if self.log.bytes() >= self.options.max_memory_log_bytes && self.is_leader() => {
                 Err(RejectReason::TooManyRequests)
             }
             Pressure::Ok if self.would_overload(proposal) => Err(RejectReason::TooManyRequests),

@@ -125,7 +125,7 @@ impl Leading<'_> {
     /// Handles a follower's request for the index at which it may serve linearizable reads (Diss. §6.4).
     pub(crate) fn on_read_index(&mut self, from: NodeId, request: ReadIndex, out: &mut Out) {
         let attempt = request.attempt;
-        let is_confirmed = request.data.is_some_and(|data| self.is_quorum_with(from, data));
+        let is_confirmed = self.is_quorum_with(from, request.data);
         if is_confirmed && self.server.commit_index >= self.leader.term_start {
             probe!("a follower's request confirms its own read");
             let response = ReadIndexResponse { attempt, index: self.server.commit_index };
@@ -208,7 +208,7 @@ impl Server {
         if let Some(leader) = self.election.leader
             && let Some(attempt) = self.new_read_attempt()
         {
-            self.send(leader, Body::ReadIndex(ReadIndex { attempt, data: Some(self.data) }), Lsn::ZERO, out);
+            self.send(leader, Body::ReadIndex(ReadIndex { attempt, data: self.data }), Lsn::ZERO, out);
         }
     }
 

@@ -186,7 +186,7 @@ impl Server {
         if self.commit_index < leader.term_start {
             why.push("the term's first entry is not committed yet".to_owned());
         }
-        if self.log.bytes() >= self.options.max_log_bytes {
+        if self.log.bytes() >= self.options.max_memory_log_bytes {
             why.push(
                 "the log in memory is full: new writes are refused until entries are committed".to_owned(),
             );

@@ -92,7 +92,7 @@ pub(super) struct NodeView {
     pub(super) last: Index,
     /// Whether the replica was the leader after the last step.
     pub(super) leads: bool,
-    /// The last log index, if the replica is a leader whose entries in memory exceed `max_log_bytes`.
+    /// The last log index, if the replica is a leader whose entries in memory exceed `max_memory_log_bytes`.
     pub(super) full_at: Option<Index>,
 }
 

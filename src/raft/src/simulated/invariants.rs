@@ -159,10 +159,10 @@ impl RaftInvariants {
     /// Checks that a server's log stays within its memory limits.
     ///
     /// No server may keep more than `keep_log_bytes` of committed, durable entries in memory. A leader whose log has
-    /// reached `max_log_bytes` must not append further commands, although the append that reaches the limit may
+    /// reached `max_memory_log_bytes` must not append further commands, although the append that reaches the limit may
     /// overshoot it.
     pub(super) fn full_log_stays(&mut self, node: NodeId, replica: &Raft, led: bool) -> CheckResult {
-        let most = replica.server.options.max_log_bytes;
+        let most = replica.server.options.max_memory_log_bytes;
         let tail = replica.server.options.keep_log_bytes;
         let log = &replica.server.log;
         let last = replica.last_index();

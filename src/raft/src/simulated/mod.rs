@@ -102,7 +102,7 @@ impl Simulated for Raft {
             max_pending_bytes: 64 * KIB,
             snapshot_log_bytes,
             keep_log_bytes,
-            max_log_bytes: 2 * keep_log_bytes + *rng.pick(&[8, 64]) * KIB,
+            max_memory_log_bytes: 2 * keep_log_bytes + *rng.pick(&[8, 64]) * KIB,
             max_inflight_pieces: *rng.pick(&[1, 2, 4]),
             ..Options::default()
         }

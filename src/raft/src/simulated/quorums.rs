@@ -62,7 +62,7 @@ struct ObservedServer {
     /// When each read of the server's clients arrived.
     reads: VecMap<ReadId, Moment>,
     /// The arrival time and the data directory of each `ReadIndex` request, keyed by term, sender and attempt.
-    requests: BTreeMap<(Term, NodeId, Attempt), (Moment, Option<DataId>)>,
+    requests: BTreeMap<(Term, NodeId, Attempt), (Moment, DataId)>,
     /// When the server first sent each of its `ReadIndex` requests.
     attempts: VecMap<Attempt, Moment>,
     /// The send time of the server's newest read index request that has been answered.
@@ -143,9 +143,7 @@ impl Quorums {
             Body::ReadIndex(request) => _ = server.attempts.entry(request.attempt).or_insert(now),
             Body::ReadIndexResponse(response) => {
                 let asked = server.requests.get(&(message.term, to, response.attempt));
-                if asked
-                    .is_none_or(|(at, data)| !server.has_led_since(node, *at, data.map(|data| (to, data))))
-                {
+                if asked.is_none_or(|(at, data)| !server.has_led_since(node, *at, Some((to, *data)))) {
                     let detail = format!(
                         "node {node} gives node {to} a read point, but no quorum has confirmed a round since the request"
                     );

@@ -30,7 +30,7 @@ fn a_vote_counts_only_from_the_data_directory_that_the_candidates_configuration_
     let mut cluster = Cluster::new(3);
     cluster.campaign(1);
     let grant = |cluster: &mut Cluster, pre_vote, data| {
-        let response = RequestVoteResponse { pre_vote, granted: true, data: Some(data) };
+        let response = RequestVoteResponse { pre_vote, granted: true, data };
         cluster.inject(2, 1, cluster.raft(1).term().0, Body::RequestVoteResponse(response));
         cluster.role(1)
     };
@@ -187,8 +187,9 @@ fn a_bridge_does_not_keep_a_leader_that_cannot_commit() {
 fn votes_of_another_election_do_not_count() {
     let mut cluster = Cluster::new(3);
     cluster.campaign(1);
-    let granted =
-        |pre_vote| Body::RequestVoteResponse(RequestVoteResponse { pre_vote, granted: true, data: None });
+    let granted = |pre_vote| {
+        Body::RequestVoteResponse(RequestVoteResponse { pre_vote, granted: true, data: DataId::BOOTSTRAP })
+    };
     cluster.inject(2, 1, 0, granted(false));
     assert_eq!(cluster.role(1), Role::PreCandidate);
     cluster.inject(2, 1, 0, granted(true));
@@ -283,7 +284,7 @@ fn a_refused_pre_vote_is_requested_again() {
     cluster.campaign(2);
     assert_eq!(cluster.role(2), Role::PreCandidate);
     cluster.network.clear();
-    let refusal = RequestVoteResponse { pre_vote: true, granted: false, data: None };
+    let refusal = RequestVoteResponse { pre_vote: true, granted: false, data: DataId::BOOTSTRAP };
     cluster.inject(3, 2, 1, Body::RequestVoteResponse(refusal));
     cluster.timeout(2);
     assert_eq!(cluster.sent(2, 3).len(), 1);

@@ -128,7 +128,7 @@ fn a_leader_with_a_full_disk_refuses_proposals_and_transfers_leadership() {
 #[test]
 fn a_leader_refuses_proposals_when_its_log_in_memory_is_full() {
     let mut cluster =
-        Cluster::led_with(3, |options| (options.max_log_bytes, options.keep_log_bytes) = (200, 0));
+        Cluster::led_with(3, |options| (options.max_memory_log_bytes, options.keep_log_bytes) = (200, 0));
     for _ in 0..5 {
         cluster.propose(1, "x");
     }
@@ -143,7 +143,7 @@ fn a_leader_refuses_proposals_when_its_log_in_memory_is_full() {
 #[test]
 fn a_follower_takes_no_more_entries_than_it_can_execute() {
     let mut cluster = Cluster::led_with(3, |options| {
-        options.max_log_bytes = 1000;
+        options.max_memory_log_bytes = 1000;
         options.keep_log_bytes = 0;
         options.max_append_entries = 1;
         options.max_inflight_messages = 2;

@@ -38,7 +38,7 @@ fn a_followers_request_needs_no_round_if_the_follower_and_the_leader_are_a_quoru
 #[test]
 fn a_request_from_another_data_directory_confirms_nothing() {
     // The follower may have forgotten a vote in a later term.
-    for (data, is_answered) in [(Some(DataId::BOOTSTRAP), true), (Some(DataId(7)), false), (None, false)] {
+    for (data, is_answered) in [(DataId::BOOTSTRAP, true), (DataId(7), false)] {
         let mut cluster = Cluster::led(3);
         cluster.inject(2, 1, 1, Body::ReadIndex(ReadIndex { attempt: Attempt::default(), data }));
         let is_response = matches!(cluster.take(1, 2).message.body, Body::ReadIndexResponse(_));
@@ -59,7 +59,7 @@ fn a_follower_gets_no_read_point_before_the_terms_noop_is_committed() {
         3,
         2,
         2,
-        Body::ReadIndex(ReadIndex { attempt: Attempt::default(), data: Some(DataId::BOOTSTRAP) }),
+        Body::ReadIndex(ReadIndex { attempt: Attempt::default(), data: DataId::BOOTSTRAP }),
     );
     cluster.settle();
     assert!(cluster.journal.contains("ReadIndexResponse attempt 0 at 2"), "{}", cluster.journal);

@@ -179,7 +179,7 @@ fn no_request_is_sent_again_while_a_copy_is_queued() {
         cluster.campaign(2);
     };
     let transfer: Begin = |cluster| cluster.handle(1, Input::TransferLeadership(Some(NodeId(2))));
-    for (rpc, name) in Raft::LANES.iter().enumerate().filter(|(_, name)| **name != "Recovery") {
+    for (rpc, name) in Raft::LANES.iter().enumerate() {
         let (from, to, millis, begin): (u64, u64, u64, Begin) = match rpc {
             REQUEST_VOTE => (2, 1, 130, campaign),
             APPEND_ENTRIES => (1, 2, 2_000, full_disk),

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Epoch, FailureDetection as _, Index, Input, Inspection, NodeId, Presentation as _, Pressure, Shortage,
+    DataId, Epoch, FailureDetection as _, Index, Input, Inspection, NodeId, Presentation as _, Pressure,
+    Shortage,
 };
 
 use super::cluster::Cluster;
@@ -46,7 +47,7 @@ fn a_candidate_counts_refusals_as_signs_of_life() {
     let mut cluster = Cluster::led(5);
     cluster.inject(1, 2, 1, Body::TimeoutNow);
     let mut answer = |from, granted| {
-        let response = RequestVoteResponse { pre_vote: false, granted, data: None };
+        let response = RequestVoteResponse { pre_vote: false, granted, data: DataId::BOOTSTRAP };
         cluster.inject(from, 2, 2, Body::RequestVoteResponse(response));
         cluster.node(2).status().why
     };

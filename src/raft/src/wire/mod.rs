@@ -23,10 +23,6 @@ use crate::message::{Body, Message, Rpc};
 use crate::options::MAX_MESSAGE_ITEMS;
 use crate::server::Raft;
 
-/// The number of an obsolete gRPC stream (lane) that carries no messages. It remains because earlier builds of wire
-/// version 7 drop the connection if they cannot open it.
-const RECOVERY: usize = 6;
-
 /// The maximum number of fields in an encoded message: enough for the longest list and all other fields.
 const MAX_FIELDS: usize = 2 * MAX_MESSAGE_ITEMS;
 
@@ -47,15 +43,8 @@ fn check_field_count(mut encoded: &[u8]) -> Result<(), Malformed> {
 
 impl Wire for Raft {
     const SERVICE: &'static str = "consensusctl.raft.v1.RaftService";
-    const LANES: &'static [&'static str] = &[
-        "RequestVote",
-        "AppendEntries",
-        "InstallSnapshot",
-        "TimeoutNow",
-        "Forward",
-        "ReadIndex",
-        "Recovery",
-    ];
+    const LANES: &'static [&'static str] =
+        &["RequestVote", "AppendEntries", "InstallSnapshot", "TimeoutNow", "Forward", "ReadIndex"];
 
     fn lane(message: &Message) -> Lane {
         match &message.body {
@@ -130,10 +119,6 @@ impl Wire for Raft {
             Lane::Response(FORWARD) => unpack::forward_rejected(&pb::ForwardResponse::decode(buf)?),
             Lane::Request(READ_INDEX) => unpack::read_index(&pb::ReadIndexRequest::decode(buf)?),
             Lane::Response(READ_INDEX) => unpack::read_index_response(&pb::ReadIndexResponse::decode(buf)?),
-            Lane::Request(RECOVERY) => Err(Malformed::Value {
-                field: "rpc",
-                why: "is no longer served: delete `rollback_protection` from the sender's settings",
-            }),
             Lane::Request(_) | Lane::Response(_) => {
                 Err(Malformed::Value { field: "rpc", why: "carries no messages in this direction" })
             }

@@ -26,7 +26,7 @@ pub(super) fn request_vote_response(term: u64, body: &RequestVoteResponse) -> pb
     pb::RequestVoteResponse {
         term,
         vote_granted: body.granted,
-        data_id: body.data.map(|data| data.0),
+        data_id: body.data.0,
         pre_vote: body.pre_vote,
         ..Default::default()
     }
@@ -61,9 +61,7 @@ pub(super) fn append_entries_response(term: u64, body: &AppendEntriesResponse) -
         AppendOutcome::Conflict { prev_index, index, term } => {
             PbAppendOutcome::Conflict(Conflict { prev_log_index: prev_index.0, index: index.0, term: term.0 })
         }
-        // All logs match at index 0, so no real conflict looks like this one. Earlier builds take it as a sign of life
-        // too, whereas they would refuse a new outcome as malformed.
-        AppendOutcome::Receiving => PbAppendOutcome::Conflict(Conflict::default()),
+        AppendOutcome::Receiving => PbAppendOutcome::Receiving(pb::append_entries_response::Receiving {}),
         AppendOutcome::Full => PbAppendOutcome::Refusal(Refusal::Full.into()),
     };
     pb::AppendEntriesResponse { term, round: body.round, outcome: Some(outcome), data_id: body.data.0 }
@@ -147,7 +145,7 @@ pub(super) fn reason(reason: RejectReason) -> pb::RejectReason {
 }
 
 pub(super) fn read_index(term: u64, body: ReadIndex) -> pb::ReadIndexRequest {
-    pb::ReadIndexRequest { term, attempt: Some(attempt(body.attempt)), data_id: body.data.map(|data| data.0) }
+    pb::ReadIndexRequest { term, attempt: Some(attempt(body.attempt)), data_id: body.data.0 }
 }
 
 pub(super) fn read_index_response(term: u64, body: ReadIndexResponse) -> pb::ReadIndexResponse {

@@ -129,8 +129,8 @@ const REASONS: [RejectReason; 7] = [
 fn body() -> impl Strategy<Value = Body> {
     prop_oneof![
         request_vote(),
-        any::<(bool, bool, Option<u64>)>().prop_map(|(pre_vote, granted, data)| Body::RequestVoteResponse(
-            RequestVoteResponse { pre_vote, granted, data: data.map(DataId) }
+        any::<(bool, bool, u64)>().prop_map(|(pre_vote, granted, data)| Body::RequestVoteResponse(
+            RequestVoteResponse { pre_vote, granted, data: DataId(data) }
         )),
         append_entries(),
         (any::<u64>(), append_outcome()).prop_map(|(round, outcome)| Body::AppendEntriesResponse(
@@ -149,8 +149,8 @@ fn body() -> impl Strategy<Value = Body> {
             .prop_map(|(attempt, proposals)| Body::Forward(Forward { attempt, proposals })),
         (vec(request_id(), 0..5), proptest::sample::select(&REASONS[..]))
             .prop_map(|(ids, reason)| Body::ForwardRejected(ForwardRejected { ids, reason })),
-        (attempt(), any::<Option<u64>>())
-            .prop_map(|(attempt, data)| Body::ReadIndex(ReadIndex { attempt, data: data.map(DataId) })),
+        (attempt(), any::<u64>())
+            .prop_map(|(attempt, data)| Body::ReadIndex(ReadIndex { attempt, data: DataId(data) })),
         (attempt(), index())
             .prop_map(|(attempt, index)| Body::ReadIndexResponse(ReadIndexResponse { attempt, index })),
     ]
@@ -209,7 +209,7 @@ fn refused(lane: Lane, message: &impl prost::Message) -> String {
 fn errors_name_the_missing_or_invalid_field() {
     let no_outcome = pb::AppendEntriesResponse { term: 1, round: 1, ..Default::default() };
     assert_eq!(refused(Lane::Response(APPEND_ENTRIES), &no_outcome), "field outcome is missing");
-    let no_attempt = pb::ReadIndexRequest { term: 1, attempt: None, data_id: None };
+    let no_attempt = pb::ReadIndexRequest { term: 1, attempt: None, data_id: 0 };
     assert_eq!(refused(Lane::Request(READ_INDEX), &no_attempt), "field attempt is missing");
     let no_reason = pb::ForwardResponse { term: 1, rejected: Vec::new(), reason: 99 };
     assert_eq!(refused(Lane::Response(FORWARD), &no_reason), "field reason has an unknown value");
@@ -227,12 +227,6 @@ fn errors_name_the_missing_or_invalid_field() {
 fn a_lane_without_responses_refuses_them() {
     let error = Raft::decode(Lane::Response(TIMEOUT_NOW), Bytes::new()).unwrap_err();
     assert_eq!(error.to_string(), "field rpc carries no messages in this direction");
-}
-
-#[test]
-fn a_peer_with_strict_rollback_protection_is_told_to_delete_the_setting() {
-    let refusal = refused(Lane::Request(RECOVERY), &pb::RecoveryRequest {});
-    assert!(refusal.contains("delete `rollback_protection`"), "{refusal}");
 }
 
 /// Disk and network share one encoding: the message contains the log's bytes unchanged, and decoding does not copy
@@ -261,18 +255,17 @@ fn entries_are_sent_in_their_on_disk_encoding_and_not_copied() {
     assert!(bytes.as_ptr_range().contains(&arrived.as_ptr()), "the command was copied");
 }
 
-/// `Raft::SERVICE` and `Raft::LANES` match the service and the streaming RPCs in `raft.proto`.
 /// A node drops a link that lacks one of its lanes. So a change of the lanes breaks rolling upgrades, and needs a new
 /// wire version.
 #[test]
 fn the_lanes_are_pinned() {
-    let pinned = "RequestVote AppendEntries InstallSnapshot TimeoutNow Forward ReadIndex Recovery";
+    let pinned = "RequestVote AppendEntries InstallSnapshot TimeoutNow Forward ReadIndex";
     assert_eq!(Raft::LANES.join(" "), pinned);
 }
 
 #[test]
 fn the_lanes_are_the_rpcs_of_the_proto_file() {
-    let proto = include_str!("../../../../protos/raft.proto");
+    let proto = include_str!("../../protos/raft.proto");
     let rpc = |line: &'static str| line.trim_start().strip_prefix("rpc ")?.split_once('(');
     let (rpcs, streams): (Vec<_>, Vec<_>) = proto.lines().filter_map(rpc).unzip();
     assert_eq!(rpcs, Raft::LANES);

@@ -47,7 +47,7 @@ pub(super) fn request_vote_response(response: &pb::RequestVoteResponse) -> Messa
     let body = RequestVoteResponse {
         pre_vote: response.pre_vote,
         granted: response.vote_granted,
-        data: response.data_id.map(DataId),
+        data: DataId(response.data_id),
     };
     message(response.term, Body::RequestVoteResponse(body))
 }
@@ -76,11 +76,7 @@ fn field<T: Decode>(field: &'static str, bytes: Bytes) -> Result<T, Malformed> {
 pub(super) fn append_entries_response(response: &pb::AppendEntriesResponse) -> Result<Message, Malformed> {
     let outcome = match response.outcome.as_ref().ok_or(value("outcome", MISSING))? {
         PbAppendOutcome::MatchIndex(index) => AppendOutcome::Matched(Index(*index)),
-        PbAppendOutcome::Conflict(conflict)
-            if (conflict.prev_log_index, conflict.index, conflict.term) == (0, 0, 0) =>
-        {
-            AppendOutcome::Receiving
-        }
+        PbAppendOutcome::Receiving(_) => AppendOutcome::Receiving,
         PbAppendOutcome::Conflict(conflict) => AppendOutcome::Conflict {
             prev_index: Index(conflict.prev_log_index),
             index: Index(conflict.index),
@@ -153,7 +149,7 @@ pub(super) fn forward_rejected(response: &pb::ForwardResponse) -> Result<Message
 }
 
 pub(super) fn read_index(request: &pb::ReadIndexRequest) -> Result<Message, Malformed> {
-    let body = ReadIndex { attempt: attempt(request.attempt.as_ref())?, data: request.data_id.map(DataId) };
+    let body = ReadIndex { attempt: attempt(request.attempt.as_ref())?, data: DataId(request.data_id) };
     Ok(message(request.term, Body::ReadIndex(body)))
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttackSpec {
     /// The [label](Attack::label) of the attack, or `None` for the protocol's default.
-    #[serde(rename = "behaviour")]
+    #[serde(rename = "kind")]
     pub attack_kind: Option<String>,
     /// The target, for attacks that have one.
     pub aim: Option<String>,

@@ -37,7 +37,6 @@ pub enum Fact {
     /// A checkpoint or a snapshot is taken, sent or installed.
     Snapshot(SnapshotFact),
     /// A node starts or stops.
-    #[serde(rename = "life")]
     Lifecycle(LifecycleFact),
     /// A fault begins.
     Fault(FaultFact),

@@ -42,7 +42,7 @@ kinds! {
     /// Checkpoints and snapshots.
     Snapshot = "snapshot",
     /// A node starts or stops.
-    Lifecycle = "life",
+    Lifecycle = "lifecycle",
     /// A fault begins.
     Fault = "fault",
     /// A fault ends.

@@ -23,23 +23,10 @@ pub fn read_jsonl(text: &str) -> Result<Vec<Event>, String> {
         match serde_json::from_str(line) {
             Ok(event) => events.push(event),
             Err(_) if number + 1 == lines.len() && !events.is_empty() => {}
-            Err(_) if is_untyped_event(line) => {
-                return Err(format!(
-                    "line {} was recorded by an earlier version of this program",
-                    number + 1
-                ));
-            }
             Err(error) => return Err(format!("line {} is not an event: {error}", number + 1)),
         }
     }
     Ok(events)
-}
-
-/// Returns whether a line of a trace is an event in the old format, which has a `text` field but no `type` or
-/// `summary`.
-fn is_untyped_event(line: &str) -> bool {
-    let Ok(json) = serde_json::from_str::<serde_json::Value>(line) else { return false };
-    json["text"].is_string() && json["type"].is_null() && json["summary"].is_null()
 }
 
 /// Returns the distinct sources of `events`. Nodes come first, sorted by id.
@@ -102,12 +89,6 @@ mod tests {
             Event::new(130, N1, Fact::Receive(message("RequestVoteResponse", N2, 1))),
             Event::new(140, Place::World, HealFact::FaultsEnd),
         ]
-    }
-
-    #[test]
-    fn a_recording_of_an_earlier_version_is_recognized() {
-        let line = r#"{"at_us":0,"place":"n1","node":1,"kind":"life","message":null,"text":"starts"}"#;
-        assert!(read_jsonl(line).unwrap_err().contains("an earlier version"));
     }
 
     #[test]

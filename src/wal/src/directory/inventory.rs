@@ -14,7 +14,7 @@
 use std::path::{Path, PathBuf};
 
 use super::small_file::ChecksummedFile;
-use super::{BOOTS, LOCK, SNAPSHOTS};
+use super::{LOCK, SNAPSHOTS};
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::snapshot::{snapshot_index, snapshot_indices};
@@ -46,17 +46,9 @@ pub(crate) fn clear(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     file.sync_data().map_err(cannot("sync", &path))
 }
 
-/// Whether the inventory may be stale, because an older program version, which does not update it, opened the directory
-/// last. Such a version is recognised by a `boots` file without an owner.
-pub(crate) fn is_outdated(disk: &dyn Disk, dir: &Path) -> bool {
-    matches!(ChecksummedFile::read(disk, &dir.join(BOOTS)), Ok(Some(boots)) if boots.owner().is_none())
-}
-
 fn listed_files(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
     match ChecksummedFile::read(disk, &dir.join(LOCK)) {
-        Ok(Some(inventory)) if !is_outdated(disk, dir) => {
-            inventory.all(FILE_KEY).map(|name| dir.join(name)).collect()
-        }
+        Ok(Some(inventory)) => inventory.all(FILE_KEY).map(|name| dir.join(name)).collect(),
         _ => Vec::new(),
     }
 }

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use consensusctl_core::{DataId, WallTime};
 use small_file::{ChecksummedFile, replace_checksummed};
 
-use crate::defect::Defect;
 use crate::disk::{Disk, DiskLock};
 use crate::error::{WalError, cannot};
 use crate::identity::Identity;
@@ -113,9 +112,6 @@ impl DataDir {
             },
         }
         check_files(&*disk, path, &identity)?;
-        if inventory::is_outdated(&*disk, path) {
-            inventory::clear(&*disk, path)?;
-        }
         make_private(&*disk, path)?;
         let (last_incarnation, incarnation, data_id) = count_boot(&*disk, path, &identity, now)?;
         let path = path.to_owned();
@@ -211,8 +207,7 @@ pub fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, Wa
     let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(None) };
     let found: u32 = file.get("format")?;
     check_format(&path, found)?;
-    let no_owner = || WalError::Damaged { path: path.clone(), defect: Defect::NoOwner };
-    file.owner().map(Some).ok_or_else(no_owner)
+    file.owner().map(Some)
 }
 
 /// Fails if a metadata file (see [`SMALL_FILES`]) is damaged or belongs to another node, or if any expected file is
@@ -244,8 +239,8 @@ fn create_dir(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     }
 }
 
-/// Restricts the whole data directory to its owner, because it holds what clients have stored. Earlier versions created
-/// directories that everyone could read.
+/// Restricts the whole data directory to its owner, because it holds what clients have stored. A directory that was
+/// copied or mounted may be readable by everyone.
 fn make_private(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for dir in [dir.to_owned(), dir.join(LOG), dir.join(SNAPSHOTS)] {
         disk.make_private(&dir).map_err(cannot("set the permissions of", &dir))?;

@@ -43,8 +43,9 @@ impl RollbackMarker {
 
     fn read_file(disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<Option<Self>, WalError> {
         let Some(file) = ChecksummedFile::read(disk, path)? else { return Ok(None) };
-        if let Some(other) = file.owner().filter(|found| found != owner) {
-            return Err(WalError::ForeignMarker { path: path.to_owned(), owner: other });
+        let found = file.owner()?;
+        if found != *owner {
+            return Err(WalError::ForeignMarker { path: path.to_owned(), owner: found });
         }
         Ok(Some(Self {
             data_id: DataId(file.get("directory")?),

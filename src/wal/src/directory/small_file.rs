@@ -99,19 +99,22 @@ impl<'a> ChecksummedFile<'a> {
         Ok(Some(Self { path, body }))
     }
 
-    /// Checks that the file at `path` is intact and names no owner other than `owner`. A missing file passes the check.
+    /// Checks that the file at `path` is intact and belongs to `owner`. A missing file passes the check.
     pub(crate) fn check(disk: &dyn Disk, path: &'a Path, owner: &Identity) -> Result<(), WalError> {
-        let found = Self::read(disk, path)?.and_then(|file| file.owner());
-        found.map_or(Ok(()), |found| owner.check(path, &found))
+        let Some(file) = Self::read(disk, path)? else { return Ok(()) };
+        owner.check(path, &file.owner()?)
     }
 
-    /// The node that the file belongs to. Earlier versions named the owner only in the identity file.
-    pub(crate) fn owner(&self) -> Option<Identity> {
-        Some(Identity {
-            cluster_id: u64::from_str_radix(self.all("cluster").next()?, 16).ok()?,
-            node: NodeId(self.get("node").ok()?),
-            protocol: self.get("protocol").ok()?,
-        })
+    /// The node that the file belongs to.
+    pub(crate) fn owner(&self) -> Result<Identity, WalError> {
+        let parse = || {
+            Some(Identity {
+                cluster_id: u64::from_str_radix(self.all("cluster").next()?, 16).ok()?,
+                node: NodeId(self.get("node").ok()?),
+                protocol: self.get("protocol").ok()?,
+            })
+        };
+        parse().ok_or_else(|| WalError::Damaged { path: self.path.to_owned(), defect: Defect::NoOwner })
     }
 
     /// The values of all lines with this key.

@@ -20,7 +20,7 @@ pub(crate) const BATCH_HEADER_BYTES: u64 = 40;
 pub(crate) const RECORD_HEADER_BYTES: u64 = 4;
 /// The version of the on-disk format of segments, snapshots and data directories. It must also change if replaying an
 /// existing log would produce a different state.
-pub const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 8;
 
 /// Checks that `found`, the format version of the file at `path`, is the version that this program uses.
 pub(crate) fn check_format(path: &Path, found: u32) -> Result<(), WalError> {

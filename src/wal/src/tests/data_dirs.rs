@@ -247,7 +247,7 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     let of_old_directory = RollbackMarker { last_lsn: Lsn(99), ..newer };
     assert!(!IncarnationStart::new(&dir, Lsn(1)).lacks(&of_old_directory), "the node has a new directory");
 
-    let path = Path::new("/anchor");
+    let path = Path::new("/marker");
     assert_eq!(RollbackMarker::read(&disk, path, &identity()), Ok(None));
     newer.write(&disk, path, &identity()).unwrap();
     assert_eq!(RollbackMarker::read(&disk, path, &identity()), Ok(Some(newer)));

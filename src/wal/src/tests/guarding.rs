@@ -170,19 +170,6 @@ fn what_a_node_does_to_its_own_files_is_no_fault() {
 }
 
 #[test]
-fn a_directory_that_an_earlier_version_has_used_is_accepted() {
-    let home = tempfile::tempdir().unwrap();
-    Running::create(home.path(), &identity());
-    // That version names no owner, and drops a segment without updating the inventory.
-    let boots = "boots = 5\ndirectory = 0\n";
-    let checksum = crate::log::segment::crc32c(&[boots.as_bytes()]);
-    fs::write(home.path().join("boots"), format!("{boots}crc32c = {checksum:08x}\n")).unwrap();
-    fs::remove_file(home.path().join("wal/0000000000000001.wal")).unwrap();
-    restart(home.path()).unwrap();
-    restart(home.path()).unwrap();
-}
-
-#[test]
 fn a_restore_does_not_remove_the_interrupted_restore_of_another_cluster() {
     let disk = FaultyDisk::new();
     let restore = |owner: &Identity| {

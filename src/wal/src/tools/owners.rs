@@ -36,7 +36,7 @@ pub fn file_owners(disk: &dyn Disk, dir: &Path) -> BTreeMap<PathBuf, Identity> {
 /// Reads which node a checksummed metadata file, such as a rollback marker, belongs to; `None` if the owner cannot be
 /// read.
 pub fn small_file_owner(disk: &dyn Disk, path: &Path) -> Option<Identity> {
-    ChecksummedFile::read(disk, path).ok()??.owner()
+    ChecksummedFile::read(disk, path).ok()??.owner().ok()
 }
 
 /// Returns the node that the majority of a directory's files name as their owner. Without a majority, falls back to

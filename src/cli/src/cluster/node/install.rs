@@ -35,9 +35,9 @@ to /var/lib/consensusctl.
 Run it again to install a new program, configuration or key. That restarts the node, and keeps its data, and \
 the files that have changed only in /etc/consensusctl.";
 
-const UNIT: &str = include_str!("../../../../../deploy/systemd/consensusctl@.service");
-const SYSUSERS: &str = include_str!("../../../../../deploy/systemd/consensusctl.sysusers");
-const TMPFILES: &str = include_str!("../../../../../deploy/systemd/consensusctl.tmpfiles");
+const UNIT: &str = include_str!("../../../systemd/consensusctl@.service");
+const SYSUSERS: &str = include_str!("../../../systemd/consensusctl.sysusers");
+const TMPFILES: &str = include_str!("../../../systemd/consensusctl.tmpfiles");
 
 const PACKAGED: &str = "/usr/bin/consensusctl";
 const PROGRAM: &str = "/usr/local/bin/consensusctl";

@@ -51,7 +51,7 @@ pub(crate) struct NodeArgs {
     metrics_listen: Option<String>,
     /// The rollback marker: a file outside the data directory in which the node records its durable position. If the
     /// directory is replaced with an older copy, the node detects this and catches up before it votes again
-    #[arg(long, alias = "anchor", value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     marker: Option<PathBuf>,
     /// Allow faults to be injected into the node
     #[arg(long)]

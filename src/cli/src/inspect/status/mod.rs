@@ -282,7 +282,7 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
     let may_have_attacks = status.reports().any(|report| report.laboratory)
         || status.nodes.iter().any(|node| node.attack.is_some());
     if may_have_attacks && !status.entry().attacks.is_empty() {
-        columns.push(column("malicious", 6, |node| or_dash(node.attack.as_ref())));
+        columns.push(column("attack", 6, |node| or_dash(node.attack.as_ref())));
     }
     if status.nodes.iter().all(|node| node.pid.is_none()) {
         columns.retain(|column| column.title != "pid");
@@ -303,7 +303,7 @@ fn fitting(columns: Vec<Column>, status: &ClusterStatus, room: Option<usize>) ->
             }
             "state" | "pid" | "last" => 7,
             "role" | "digest" => 8,
-            "malicious" => 10,
+            "attack" => 10,
             _ => 0,
         };
         cells.max(column.title.len()) + 2

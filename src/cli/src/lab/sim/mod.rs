@@ -124,7 +124,7 @@ pub(crate) struct SimArgs {
     /// Trace only these nodes, by id
     #[arg(long, value_name = "IDS", requires = "trace", value_delimiter = ',')]
     trace_nodes: Vec<NodeId>,
-    /// Trace only these kinds of events: send, receive, request, timer, link, protocol, disk, store, snapshot, life,
+    /// Trace only these kinds of events: send, receive, request, timer, link, protocol, disk, store, snapshot, lifecycle,
     /// fault, client, or types of messages, such as `AppendEntries`
     #[arg(long, value_name = "KINDS", requires = "trace", value_delimiter = ',')]
     trace_kinds: Vec<String>,

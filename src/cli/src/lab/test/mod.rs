@@ -19,8 +19,8 @@ use consensusctl_scenario::{Mistake, Scenario};
 use consensusctl_server::registry;
 use serde::Serialize;
 
-use crate::shell::files;
 use crate::shell::refusal::Refusal;
+use crate::shell::{files, parse};
 use crate::{CliContext, CliError, CliResult, Exit, Interrupt};
 
 /// The largest file that describes a scenario, a system or hooks.
@@ -34,6 +34,7 @@ Examples:
   consensusctl test all                         all built-in scenarios, on both protocols
   consensusctl test chaos --protocol pbft       one suite, with one protocol
   consensusctl test chaos/pause --keep          one scenario; keep its cluster's directory
+  consensusctl test soak --time 2h              faults for hours; the report plots memory and disk
   consensusctl test list
   consensusctl test show chaos/pause > my.toml  a scenario as a file, to start from
   consensusctl test my.toml --in-process        run the nodes as tasks of one process
@@ -83,6 +84,9 @@ pub(crate) struct TestArgs {
     /// The seed for random faults and the clients' requests; their timing still depends on the machine [default: random]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
+    /// Repeat each scenario's steps on its cluster for this long, and also check for hanging calls and for leaks
+    #[arg(long, value_name = "TIME", value_parser = parse::positive_duration)]
+    time: Option<std::time::Duration>,
 }
 
 fn parse_setting(text: &str) -> Result<(String, u64), &'static str> {
@@ -293,6 +297,7 @@ fn setup(context: &CliContext<'_>, args: TestArgs) -> CliResult<TestSetup> {
             .filter(|dir| std::fs::create_dir_all(dir).is_ok())
     };
     Ok(TestSetup {
+        duration: args.time,
         in_process: args.in_process,
         program: this_program()?,
         keep: args.keep,
@@ -389,7 +394,10 @@ fn show(context: &mut CliContext<'_>, report: &ScenarioReport, is_first: bool) -
         context.out.line(&ScenarioReport::table_header())?;
     }
     context.out.line(&report.line())?;
-    for line in report.label().into_iter().chain(report.failure_details().lines().map(str::to_owned)) {
+    let growth = report.growth.iter().map(ToString::to_string);
+    for line in
+        report.label().into_iter().chain(growth).chain(report.failure_details().lines().map(str::to_owned))
+    {
         context.out.line(format!("         {line}").trim_end())?;
     }
     Ok(())

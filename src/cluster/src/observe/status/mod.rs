@@ -23,6 +23,7 @@ mod accusations;
 mod condition;
 mod finding;
 mod health;
+mod json;
 mod network;
 mod no_answer;
 mod node_findings;

@@ -276,19 +276,7 @@ fn differing_settings(status: &ClusterStatus) -> Vec<Finding> {
         let mut values: Vec<_> =
             status.values_of(name).into_iter().map(|(value, ids)| (value.map(str::to_owned), ids)).collect();
         values.sort_by_key(|(_, ids)| ids.len());
-        (values.len() > 1 && !is_harmless_leftover(name, status))
-            .then(|| Finding::SettingsDiffer { name: name.clone(), values })
+        (values.len() > 1).then(|| Finding::SettingsDiffer { name: name.clone(), values })
     };
     names.filter(|name| !is_local(name)).collect::<BTreeSet<_>>().into_iter().filter_map(differs).collect()
-}
-
-/// Whether `setting` is a removed option of the protocol, and all nodes that still report it have a harmless value.
-fn is_harmless_leftover(setting: &str, status: &ClusterStatus) -> bool {
-    let entry = status.entry();
-    let removed = entry
-        .removed_options
-        .iter()
-        .find(|option| setting.split_once('.') == Some((entry.name, option.name)));
-    let mut values = status.values_of(setting).into_keys().flatten();
-    removed.is_some_and(|option| values.all(|value| option.is_harmless(value)))
 }

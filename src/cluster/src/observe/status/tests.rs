@@ -307,10 +307,10 @@ fn the_status_includes_what_a_node_reports_about_itself() {
     };
     let status = with_adversaries(1, &[], says);
     let json = serde_json::to_value(&status).unwrap();
-    assert_eq!(json["nodes"][1]["malicious"], "equivocate");
-    assert_eq!(json["nodes"][1]["misbehaviour"]["seed"], 7);
+    assert_eq!(json["nodes"][1]["attack"]["kind"], "equivocate");
+    assert_eq!(json["nodes"][1]["attack"]["seed"], 7);
     assert_eq!(json["nodes"][1]["details"]["low_water_mark"], 128);
-    assert!(json["nodes"][0]["malicious"].is_null());
+    assert!(json["nodes"][0]["attack"].is_null());
     assert_eq!(json["nodes"][0]["details"], serde_json::json!({}));
 }
 
@@ -324,7 +324,7 @@ fn in_json_all_nodes_have_the_same_fields_and_each_of_them_once() {
         assert!(!up[name].is_null() && down[name].is_null(), "{name}");
     }
     assert_eq!(up["counters"]["messages_sent"], 0);
-    assert!(down["peers"].is_array() && down["details"].is_object());
+    assert!(down["alarms"].is_array() && down["details"].is_object());
     let text = serde_json::to_string(&status.nodes[0]).unwrap();
     assert_eq!(text.len(), up.to_string().len(), "a field is repeated: {text}");
 }
@@ -418,19 +418,6 @@ fn a_cluster_serves_if_its_leader_is_only_out_of_reach_or_is_replaced_on_demand(
         }
         nodes[0].1 = Some(Err(NoAnswer::denied("no answer".to_owned())));
         assert_eq!(assessed(entry, nodes, Partition::default()).health, health);
-    }
-}
-
-#[test]
-fn a_removed_option_on_older_nodes_differs_only_if_its_value_matters() {
-    for (value, differs) in [("\"marker\"", false), ("\"strict\"", true)] {
-        let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(1))).collect();
-        for node in &mut nodes {
-            report(node).settings.insert("name".to_owned(), "lab".to_owned());
-        }
-        report(&mut nodes[1]).settings.insert("raft.rollback_protection".to_owned(), value.to_owned());
-        let findings = status_of(nodes).findings;
-        assert_eq!(findings.iter().any(|it| it.kind() == FindingKind::SettingsDiffer), differs, "{value}");
     }
 }
 

@@ -8,17 +8,15 @@ use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::{
     ConfigurationReport, DialError, LinkReport, NodeStatus, Standing, StorageFault, StorageFaultKind,
 };
-use serde::ser::Error as _;
-use serde::{Serialize, Serializer};
-use serde_json::Value;
+use serde::Serialize;
 
 use super::no_answer::{NoAnswer, Silence};
 use super::{Finding, Health};
 use crate::roster::entry_of;
 use crate::{NodeState, Partition};
 
-/// The status of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+/// The status of a cluster. The module `json` says how it is serialized.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterStatus {
     /// The name that `--cluster` selects.
     pub name: String,
@@ -56,7 +54,7 @@ pub struct ClusterStatus {
 }
 
 /// A node as seen from outside: its own report, and what the supervisor and the other nodes add to it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObservedNode {
     /// The member id, starting at 1.
     pub id: NodeId,
@@ -73,10 +71,8 @@ pub struct ObservedNode {
     /// Whether the node answers.
     pub reachable: bool,
     /// How the node has failed to answer, if it was asked.
-    #[serde(skip)]
     pub(crate) no_answer: Option<NoAnswer>,
     /// What the node says about itself, if it answers.
-    #[serde(flatten, serialize_with = "serialize_report")]
     pub report: Option<NodeStatus>,
     /// How many indices the node is behind the highest index that an honest node has certainly applied.
     pub behind: Option<u64>,
@@ -85,44 +81,11 @@ pub struct ObservedNode {
     /// The name of the node's attack, if it is an injected adversary.
     pub malicious: Option<String>,
     /// All settings of the node's attack.
-    #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
     /// The reasons why the node is not healthy.
     pub why: Vec<String>,
     /// The node's log file, if known.
     pub log: Option<PathBuf>,
-}
-
-/// The fields that are omitted when a node's report is serialized, because `ObservedNode` or `ClusterStatus` has the
-/// same information.
-const SUPERSEDED_FIELDS: [&str; 10] = [
-    "name",
-    "id",
-    "pid",
-    "why",
-    "misbehaviour",
-    "blocked",
-    "cluster_id",
-    "cluster_name",
-    "protocol",
-    "configuration",
-];
-
-/// Writes the fields of a report. Without a report, the fields are null or empty, so that scripts find the same fields
-/// in every node.
-#[expect(clippy::ref_option, reason = "the signature that serde expects")]
-fn serialize_report<S: Serializer>(report: &Option<NodeStatus>, serializer: S) -> Result<S::Ok, S::Error> {
-    let json =
-        serde_json::to_value(report.as_ref().unwrap_or(&NodeStatus::default())).map_err(S::Error::custom)?;
-    let is_kept = |value: &Value| {
-        report.is_some() || value.is_array() || value.as_object().is_some_and(serde_json::Map::is_empty)
-    };
-    let fields = json
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter(|(name, _)| !SUPERSEDED_FIELDS.contains(&name.as_str()));
-    serializer.collect_map(fields.map(|(name, value)| (name, is_kept(value).then_some(value))))
 }
 
 /// A node that provably lied.

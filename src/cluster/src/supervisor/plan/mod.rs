@@ -309,7 +309,7 @@ pub(crate) fn has_data(dir: &ClusterDir) -> Result<bool> {
 }
 
 fn is_ours(name: &str) -> bool {
-    let ends = [".log", ".log.1", ".anchor", ".anchor.tmp"];
+    let ends = [".log", ".log.1", ".marker", ".marker.tmp"];
     let stem = ends.iter().find_map(|end| name.strip_suffix(end));
     let fixed = ["cluster.toml", "cluster.change", "children.json", "malicious.json", "served", "restoring"];
     fixed.contains(&final_name(name)) || is_node(stem.unwrap_or(name))

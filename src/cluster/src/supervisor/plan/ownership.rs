@@ -47,9 +47,9 @@ impl ClusterDir {
         id_in(self.config()).or_else(|| id_in(self.restoring())).or_else(id_in_markers)
     }
 
-    /// Maps each rollback marker file (`*.anchor`) in this directory to the identity of the node that it belongs to.
+    /// Maps each rollback marker file (`*.marker`) in this directory to the identity of the node that it belongs to.
     fn marker_owners(&self) -> BTreeMap<PathBuf, Identity> {
-        let markers = self.entries(|name| name.strip_suffix(".anchor").is_some_and(is_node));
+        let markers = self.entries(|name| name.strip_suffix(".marker").is_some_and(is_node));
         markers.filter_map(|path| small_file_owner(&RealDisk, &path).map(|owner| (path, owner))).collect()
     }
 

@@ -40,14 +40,14 @@ use serde::{Deserialize, Serialize};
 use crate::{DataId, Decode, Encode, Index, KeyChanges, NodeId, PublicKey, SecretKey, Signature, VecMap};
 
 /// The members of a cluster, and which of them form quorums.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Configuration {
     /// The log index at which the configuration takes effect. Zero for the bootstrap configuration.
     pub index: Index,
     /// The index of the previous configuration, in protocols where the previous members sign this configuration.
     ///
     /// The index keeps an attacker from omitting a configuration from the signed chain, which would go unnoticed if the
-    /// voters were unchanged. Zero in the backups of earlier versions.
+    /// voters were unchanged.
     pub previous: Index,
     members: VecMap<NodeId, Member>,
     /// The ids of all former members.
@@ -352,7 +352,7 @@ impl MemberSpec {
 }
 
 /// A membership change that an operator requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MembershipChange {
     /// The index of the configuration that the operator has seen. If there is a newer one, the change is refused.
     pub base: Index,

@@ -194,5 +194,5 @@ fn the_encoding_is_pinned() {
         encoding_digest(&[meta]),
         encoding_digest(&outcomes),
     ];
-    assert_eq!(digests, ["4bd7f86565f908e3", "64c336ea63e4929a", "2a5e4b7c4498692f", "7381b2884e0602a0"]);
+    assert_eq!(digests, ["5fd64844e239e0ca", "ea64afab6d4afda7", "0dba2952a72c73f0", "7381b2884e0602a0"]);
 }

@@ -82,7 +82,7 @@ impl VerifiedConfiguration {
     pub(crate) fn proves(&self, next: &ConfigurationCertificate) -> Validated {
         let ConfigurationCertificate { configuration, stable } = next;
         require(configuration.index > self.configuration.index, "the configuration is already known")?;
-        let follows = [Index::ZERO, self.configuration.index].contains(&configuration.previous);
+        let follows = configuration.previous == self.configuration.index;
         require(follows, "an earlier configuration is missing")?;
         let has_voters = configuration.members().any(|(_, member)| member.votes());
         require(has_voters, "the configuration has no voters")?;

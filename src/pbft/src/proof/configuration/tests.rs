@@ -35,10 +35,16 @@ fn only_a_quorum_of_the_latest_members_can_name_the_next_ones() {
     configurations.add(second.clone());
     assert!(configurations.latest().proves(&second).is_err(), "it is known");
     assert!(
-        configurations.latest().proves(&signers.config_certificate([1, 2, 3], &THIRD, Sequence(20))).is_err(),
+        configurations
+            .latest()
+            .proves(&signers.config_certificate_after(8, [1, 2, 3], &THIRD, Sequence(20)))
+            .is_err(),
         "node 1 has left"
     );
-    configurations.latest().proves(&signers.config_certificate([2, 3, 5], &THIRD, Sequence(20))).unwrap();
+    configurations
+        .latest()
+        .proves(&signers.config_certificate_after(8, [2, 3, 5], &THIRD, Sequence(20)))
+        .unwrap();
 }
 
 #[test]
@@ -60,7 +66,7 @@ fn all_changes_can_be_learnt_from_a_stranger_who_cannot_change_a_bit_of_them() {
     let signers = Signers::new(6);
     let configurations = founded(&signers);
     configurations.add(signers.config_certificate([1, 2, 3], &SECOND, Sequence(8)));
-    configurations.add(signers.config_certificate([2, 3, 5], &THIRD, Sequence(20)));
+    configurations.add(signers.config_certificate_after(8, [2, 3, 5], &THIRD, Sequence(20)));
     let bytes = encode_chain(&configurations.later_than(Sequence::ZERO));
     let trusted = trusting(&signers, TrustedCheckpoint::default());
     let learnt = ConfigurationChain::proven(&trusted, &bytes).unwrap();
@@ -82,7 +88,7 @@ fn trusting(signers: &Signers, checkpoint: TrustedCheckpoint) -> TrustedCluster 
 fn a_replica_that_once_was_the_only_voter_proves_nothing_but_the_checkpoint() {
     let signers = Signers::new(6);
     let alone = signers.config_certificate([1, 2, 3], &[1], Sequence(8));
-    let genuine = [alone.clone(), signers.config_certificate([1], &SECOND, Sequence(20))];
+    let genuine = [alone.clone(), signers.config_certificate_after(8, [1], &SECOND, Sequence(20))];
     let proven = |chain: &[ConfigurationCertificate], checkpoint| {
         ConfigurationChain::proven(&trusting(&signers, checkpoint), &encode_chain(chain))
     };
@@ -96,8 +102,13 @@ fn a_replica_that_once_was_the_only_voter_proves_nothing_but_the_checkpoint() {
     );
     assert!(proven(&genuine, checkpoint).is_ok() && joiner.check_chain(&genuine).is_ok());
 
-    let forged = |sequence| vec![alone.clone(), signers.config_certificate([1], &THIRD, Sequence(sequence))];
-    let detour = vec![alone.clone(), signers.config_certificate([1], &[1], Sequence(9)), genuine[1].clone()];
+    let forged =
+        |sequence| vec![alone.clone(), signers.config_certificate_after(8, [1], &THIRD, Sequence(sequence))];
+    let detour = vec![
+        alone.clone(),
+        signers.config_certificate_after(8, [1], &[1], Sequence(9)),
+        signers.config_certificate_after(9, [1], &SECOND, Sequence(20)),
+    ];
     for chain in [forged(19), forged(20), forged(21), detour] {
         assert!(proven(&chain, checkpoint).is_err() && joiner.check_chain(&chain).is_err(), "{chain:?}");
     }

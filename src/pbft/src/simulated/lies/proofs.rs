@@ -128,10 +128,9 @@ impl Forger<'_> {
         lies = nested(proofs, |stable| ConfigurationCertificate { stable, ..valid.clone() });
         lies.push(("a gap in the chain", certified(after_gap)));
         lies.push(("no voters", certified(with_voters(index, &|_| false))));
-        // Older formats do not name the previous configuration.
         let [later, mut earlier] =
             [index, index.prev()].map(|at| with_voters(at, &|id| current.is_voter(id)));
-        earlier.previous = Index::ZERO;
+        earlier.previous = index;
         let back = ("a chain that goes back", vec![certified(later), certified(earlier)]);
         [nested(lies, |next| vec![next]), vec![back]].concat()
     }

@@ -90,7 +90,7 @@ fn release_records(facts: &mut Facts, first: Lsn) -> CheckResult {
 /// The last slot before the log's *tail*: the slots that the replica keeps although its snapshot covers them.
 fn before_tail(facts: &Facts) -> Sequence {
     let Some(saved) = facts.log.ends.get(&facts.saved) else { return facts.saved };
-    let tail = facts.options.keep_bytes.max(facts.snapshot_bytes / TAIL_DIVISOR);
+    let tail = facts.options.keep_log_bytes.max(facts.snapshot_bytes / TAIL_DIVISOR);
     let first =
         facts.log.ends.range(..=facts.saved).find(|(_, end)| saved.bytes.saturating_sub(end.bytes) < tail);
     first.map_or(facts.saved, |(at, _)| at.prev())

@@ -113,7 +113,7 @@ fn an_idle_replica_asks_once_for_a_slot_if_a_large_state_has_shrunk_by_an_eighth
 fn one_state_is_saved_at_a_time_and_is_saved_again_after_a_shortage_of_space() {
     let mut ctx = context();
     let mut out = Out::default();
-    ctx.options.snapshot_bytes = 0;
+    ctx.options.snapshot_log_bytes = 0;
     let mut checkpoints =
         Checkpoints::recover(Signers::new(4).stable(Sequence(8), DIGEST), Some(snapshot(4)), [], &ctx);
     checkpoints.on_computed(Sequence(8), DIGEST, &mut ctx, &mut out);

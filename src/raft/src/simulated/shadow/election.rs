@@ -137,7 +137,7 @@ impl Shadow {
             Body::RequestVoteResponse(RequestVoteResponse {
                 pre_vote: request.pre_vote,
                 granted,
-                data: Some(self.data),
+                data: self.data,
             })
         };
         let given = step.sent().next();

@@ -238,7 +238,7 @@ impl Shadow {
         if let AppendOutcome::Matched(index) = due {
             // With a large backlog to execute, a follower acknowledges only the entries that it has applied.
             let backlog = self.log.bytes(self.applied.max(self.base), self.commit);
-            let limit = step.options.max_log_bytes / 2;
+            let limit = step.options.max_memory_log_bytes / 2;
             let withheld = AppendOutcome::Matched(index.min(self.applied));
             let is_unclear = backlog.abs_diff(limit) <= step.range_error();
             let withholds = if is_unclear { response.outcome == withheld } else { backlog > limit };

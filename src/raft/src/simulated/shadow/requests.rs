@@ -223,7 +223,7 @@ impl Shadow {
             RejectReason::TooManyRequests => {
                 self.requests.proposals.len() > step.options.max_pending_requests
                     || self.requests.bytes > step.options.max_pending_bytes
-                    || (step.earlier.role == Role::Leader && self.memory >= step.options.max_log_bytes)
+                    || (step.earlier.role == Role::Leader && self.memory >= step.options.max_memory_log_bytes)
                     || (pending.bytes > SMALL_BYTES && self.may_be_congested(step))
             }
             RejectReason::TooLarge => pending.bytes > step.options.max_request_bytes,

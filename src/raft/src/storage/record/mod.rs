@@ -101,10 +101,7 @@ pub(crate) fn proposal_size(proposal: &Proposal) -> usize {
 const HARD_STATE: u8 = 1;
 const ENTRY: u8 = 2;
 const RESET: u8 = 3;
-/// The tag of a legacy record of term and vote, which this version reads but never writes. The record ends with a list
-/// of incarnations, which is skipped.
-const STRICT_HARD_STATE: u8 = 4;
-const COMMIT: u8 = 5;
+const COMMIT: u8 = 4;
 
 impl Encode for Record {
     fn encode(&self, buf: &mut BytesMut) {
@@ -134,13 +131,8 @@ impl Encode for Record {
 impl Decode for Record {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         match reader.u8()? {
-            tag @ (HARD_STATE | STRICT_HARD_STATE) => {
-                let term = Epoch::decode(reader)?;
-                let voted_for = Option::decode(reader)?;
-                if tag == STRICT_HARD_STATE {
-                    let _incarnations = Vec::<(NodeId, u64)>::decode(reader)?;
-                }
-                Ok(Self::HardState { term, voted_for })
+            HARD_STATE => {
+                Ok(Self::HardState { term: Epoch::decode(reader)?, voted_for: Option::decode(reader)? })
             }
             ENTRY => Entry::decode(reader).map(Self::Entry),
             RESET => Ok(Self::Reset { index: Index::decode(reader)?, term: Epoch::decode(reader)? }),
