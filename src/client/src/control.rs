@@ -253,9 +253,9 @@ impl ControlClient {
     }
 
     /// Makes the node run an attack or, with `None`, makes it honest. Returns once the change is in effect.
-    pub async fn set_misbehaviour(&self, attack: Option<&Attack>) -> Result<(), Error> {
-        let request = pb::SetMisbehaviourRequest { attack: attack.cloned().map(Into::into) };
-        self.call(self.client().set_misbehaviour(request)).await.map(drop)
+    pub async fn set_attack(&self, attack: Option<&Attack>) -> Result<(), Error> {
+        let request = pb::SetAttackRequest { attack: attack.cloned().map(Into::into) };
+        self.call(self.client().set_attack(request)).await.map(drop)
     }
 
     /// Starts a membership change, and returns the first configuration of that change. The leader completes the change

@@ -1,5 +1,6 @@
 //! The errors of a client.
 
+use consensusctl_coordination::QuorumError;
 use std::fmt;
 
 use consensusctl_core::RejectReason;
@@ -86,6 +87,24 @@ impl Error {
         match self {
             Self::Unreachable { message } => message,
             error => error.to_string(),
+        }
+    }
+}
+
+impl From<QuorumError> for Error {
+    fn from(error: QuorumError) -> Self {
+        let refused = |reason, message| Self::Refused {
+            reason: Some(reason),
+            message,
+            endpoint: THIS_CLIENT.to_owned(),
+        };
+        match error {
+            QuorumError::Unknown(message) => Self::Unknown { message },
+            QuorumError::Unreachable(message) => Self::Unreachable { message },
+            QuorumError::TooFewReplicas(message) => refused(Reason::Unreachable, message),
+            QuorumError::TooManyCalls => Self::too_many_requests(),
+            QuorumError::Rejected(reason, message) => refused(reason.into(), message),
+            QuorumError::Distrusted(why) => Self::refused_locally(why.to_string()),
         }
     }
 }

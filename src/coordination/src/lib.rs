@@ -28,6 +28,8 @@
 //! # Ok::<(), consensusctl_kv::KvError>(())
 //! ```
 //!
+//! The types that concern the key-value store need the feature `kv`.
+//!
 //! | type | decides |
 //! |---|---|
 //! | [`Attempts`] | whether a client repeats a call, when and where, and what it knows about the outcome |
@@ -50,23 +52,33 @@
 //! | [`DesiredMembers`], [`RequestedChange`] | under crash faults, which membership change the operator requests, and when it is complete |
 //! | [`MemberSearch`], [`CurrentMembers`] | under BFT, whom the operator takes for the members, and which change to sign |
 
+#[cfg(feature = "kv")]
 mod access;
+#[cfg(feature = "kv")]
 mod attempts;
 mod availability;
+#[cfg(feature = "kv")]
 mod keepers;
 mod lease_time;
 mod links;
+#[cfg(feature = "kv")]
 mod locks;
 mod membership;
+#[cfg(feature = "kv")]
 mod paged_read;
 mod quorum;
+#[cfg(feature = "kv")]
 mod restoration;
 mod sequence_numbers;
+#[cfg(feature = "kv")]
 mod watch_loop;
 
+#[cfg(feature = "kv")]
 pub use access::{Freshness, WatchAccess, WatchCheck};
+#[cfg(feature = "kv")]
 pub use attempts::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
 pub use availability::{Availability, AvailabilityJudge, CallKind, CallNeeds, GatewayObservation, Obstacle};
+#[cfg(feature = "kv")]
 pub use keepers::{
     CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer, MaintenanceStep, MemberConditions, StoreLimits,
 };
@@ -79,18 +91,25 @@ pub use links::markers::{Commits, Markers};
 pub use links::member_tracker::{LinkChanges, MemberTracker};
 pub use links::monitor::{Heartbeat, LinkMonitor};
 pub use links::removals::Removals;
+#[cfg(feature = "kv")]
 pub use locks::queue_call::{QueueCall, QueueReply, QueueStep, Withdrawal};
+#[cfg(feature = "kv")]
 pub use locks::wait_queue::{WaitQueue, Wakeup};
 pub use membership::desired::{DesiredMembers, InvalidEdit};
 pub use membership::requested_change::{RequestStep, RequestedChange};
 pub use membership::signed_change::{
     ChangeStep, CurrentMembers, ListedNodes, MemberSearch, NodeClaim, vouched,
 };
+#[cfg(feature = "kv")]
 pub use paged_read::{AfterPageError, PagedRead};
 pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput, Witnesses};
 pub use quorum::incarnations::Incarnations;
-pub use quorum::read::{ReadAgreement, ReadStep, ReadSummary};
+#[cfg(feature = "kv")]
+pub use quorum::read::{ReadAgreement, ReadStep, ReadSummary, opening_read};
+#[cfg(feature = "kv")]
 pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
+#[cfg(feature = "kv")]
 pub use restoration::Restoration;
 pub use sequence_numbers::SequenceNumbers;
+#[cfg(feature = "kv")]
 pub use watch_loop::{WatchLoop, WatchStep};

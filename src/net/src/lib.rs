@@ -1,5 +1,7 @@
 //! The network between nodes: gRPC links with fault injection ([`transport`]), mutual TLS with a CA for each cluster
-//! ([`tls`]), and OpenTelemetry [`spans`]. A node needs credentials from the CA before it can open links:
+//! ([`tls`]), the task of a [`voting`] client, and with the feature `spans`, OpenTelemetry spans.
+//!
+//! A node needs credentials from the CA before it can open links:
 //!
 //! ```
 //! use consensusctl_core::{NodeId, transport::Subject};
@@ -16,13 +18,17 @@ mod codec;
 mod framing;
 mod listener;
 pub mod log_throttle;
+mod phases;
 mod read_ahead;
 mod socket;
+#[cfg(feature = "spans")]
 pub mod spans;
 pub mod tls;
 pub mod transport;
+pub mod voting;
 
 pub use codec::ProstCodec;
 pub use framing::{MessageReader, Undecoded};
 pub use listener::{ListenAddress, Listener, Socket, bind_tcp};
+pub use phases::Phases;
 pub use read_ahead::{ReadAhead, read_ahead};

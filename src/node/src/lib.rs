@@ -1,7 +1,8 @@
 //! The tokio shell around an [engine](consensusctl_engine): the tasks and threads that drive its loops in real time.
 //!
 //! A [`Node`] replicates any [`StateMachine`](consensusctl_core::StateMachine). This cluster has one member; with more,
-//! each must also [listen](Node::listen) at its address, as in `examples/counter.rs`.
+//! each must also [listen](Node::listen) at its address. This crate saves no identity and no keys: to deploy a state
+//! machine, use `consensusctl-embed`.
 //!
 //! ```
 //! use consensusctl_core::{Decode, Encode, SimpleStateMachine};

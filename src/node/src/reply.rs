@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use consensusctl_core::{Index, Rejection, RequestId, Ticket};
 use consensusctl_engine::ReplyChannel;
-use consensusctl_net::spans::Phases;
+use consensusctl_net::Phases;
 use consensusctl_telemetry::{RawEvent, Recorder};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;

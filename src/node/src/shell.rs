@@ -9,9 +9,9 @@ use consensusctl_coordination::{AssembledNode, HostSetup, Peering, assemble};
 use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{FaultModel, Index, NodeId, RemovedOption, StateMachine};
+use consensusctl_core::{FaultModel, Index, NodeId, StateMachine};
 use consensusctl_engine::{CoreLoop, Effects, EngineConfig, OpenError, Opened};
-use consensusctl_net::tls::MemberProof;
+use consensusctl_net::tls::{ClientPolicy, MemberProof};
 use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
@@ -71,6 +71,7 @@ pub struct Node<M: StateMachine> {
     listener: JoinSet<()>,
     routes: tonic::service::Routes,
     acceptor: Acceptor,
+    clients: ClientPolicy,
     gate: Gate,
     killed: Arc<AtomicBool>,
     disk: DiskFaults,
@@ -86,16 +87,18 @@ impl<M: StateMachine> Node<M> {
     /// Recovers the replica from its disk and starts it. Peers reach the node once it [listens](Self::listen). Must be
     /// called within a tokio runtime, and blocks while it reads the log.
     pub fn start<P: Wire>(config: NodeConfig) -> Result<Self, StartError> {
-        Self::start_observed::<P>(config, Box::new(()))
+        Self::start_observed::<P>(config, M::default(), Box::new(()))
     }
 
-    /// Starts a node like [`start`](Self::start), with an observer of the state machine.
+    /// Starts a node like [`start`](Self::start), with an observer of the state machine. `empty` is the state machine
+    /// before its first command.
     #[expect(
         clippy::too_many_lines,
         reason = "it only connects the parts, each of which needs several others"
     )]
     pub fn start_observed<P: Wire>(
         config: NodeConfig,
+        empty: M,
         mut observer: Box<dyn Observer<M> + Send>,
     ) -> Result<Self, StartError> {
         if P::FAULT_MODEL == FaultModel::Byzantine
@@ -115,7 +118,8 @@ impl<M: StateMachine> Node<M> {
         let leader_timeout = P::leader_timeout(&options);
         let grace_period = P::grace_period(&options);
         let host = host_setup(&config, &guarded, &disk, own_marker)?;
-        let AssembledNode { opened, ids, log_loop, peering } = open::<P, M>(&config, options, host, &clock)?;
+        let AssembledNode { opened, ids, log_loop, peering } =
+            open::<P, M>(&config, options, host, &clock, empty)?;
         let Peering { handshake, commits, markers, members } = peering;
         let gate = Gate::default();
         let killed = Arc::new(AtomicBool::new(false));
@@ -228,6 +232,7 @@ impl<M: StateMachine> Node<M> {
             quarantine,
             marker_fault,
         };
+        let clients = config.clients;
         let handle = Handle::new(config, parts);
         tokio::spawn(watch_incarnation(handle.clone(), to_markers.clone()));
         if let Some(address) = address.filter(|_| handle.reconfigurable()) {
@@ -238,6 +243,7 @@ impl<M: StateMachine> Node<M> {
             listener: JoinSet::new(),
             routes,
             acceptor,
+            clients,
             gate,
             killed,
             disk,
@@ -250,13 +256,16 @@ impl<M: StateMachine> Node<M> {
         })
     }
 
-    /// Serves the node's peers on this port until the node ends.
+    /// Serves `routes` on this port until the node ends. The routes must include the [`peer_routes`](Self::peer_routes).
     ///
-    /// Only members can exchange protocol messages, but the number of connections is not limited. If untrusted hosts
-    /// can reach the port, or if it also serves clients, serve [`peer_routes`](Self::peer_routes) with your own server
-    /// instead.
+    /// Only members can exchange protocol messages. Other callers are refused unless [`NodeConfig::clients`] accepts them.
+    pub fn serve(&mut self, listener: TcpListener, routes: tonic::service::Routes) {
+        self.listener.spawn(transport::serve_peers(listener, self.acceptor(), routes, self.clients));
+    }
+
+    /// [Serves](Self::serve) only the node's peers on this port.
     pub fn listen(&mut self, listener: TcpListener) {
-        self.listener.spawn(transport::serve_peers(listener, self.acceptor(), self.peer_routes()));
+        self.serve(listener, self.peer_routes());
     }
 
     /// A handle for requests, and for the status.
@@ -353,10 +362,8 @@ impl<M: StateMachine> Drop for Node<M> {
 
 fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
     let invalid = |why: String| StartError::Options { protocol: P::NAME, why };
-    let mut section = config.options.clone();
-    RemovedOption::drop_all(P::REMOVED_OPTIONS, |name| section.remove(name))
-        .map_err(|error| invalid(error.to_string()))?;
-    let options = section.try_into::<P::Options>().map_err(|error| invalid(error.message().to_owned()))?;
+    let options = config.options.clone().try_into::<P::Options>();
+    let options = options.map_err(|error| invalid(error.message().to_owned()))?;
     P::check_options(&options).map_err(|error| invalid(error.to_string()))?;
     Ok(options)
 }
@@ -388,6 +395,7 @@ fn open<P: Wire, M: StateMachine>(
     options: P::Options,
     host: HostSetup,
     clock: &Clock,
+    empty: M,
 ) -> Result<AssembledNode<P, M>, StartError> {
     // The cluster may grow.
     let wal = config.wal.with_room_for(P::largest_record(&options, 2 * config.members.len()));
@@ -411,7 +419,7 @@ fn open<P: Wire, M: StateMachine>(
         options,
         attack: config.attack.clone(),
     };
-    let assembled = assemble(host, settings, M::default())?;
+    let assembled = assemble(host, settings, empty)?;
     let recovery = &assembled.opened.recovery;
     if recovery.is_old_copy {
         tracing::warn!(

@@ -15,8 +15,8 @@ use consensusctl_core::text::{counted, joined};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, AttackKind, BootstrapMember, Configuration, Decode, FaultModel, InvalidOption, JudgeEvidence,
-    Message, MessageKind, OptionRules, Presentation, Protocol, ProvenMembers, RemovedOption,
-    StateMachine as _, TrustedCluster, Vocabulary, VotingClient,
+    Message, MessageKind, OptionRules, Presentation, Protocol, ProvenMembers, StateMachine as _,
+    TrustedCluster, Vocabulary, VotingClient,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
@@ -70,8 +70,6 @@ pub struct Entry {
     pub check_options: fn(&toml::Table) -> Result<(), InvalidOption>,
     /// The protocol's section of the configuration, with all defaults.
     pub default_options: fn() -> toml::Table,
-    /// The settings that only earlier versions of the protocol had.
-    pub removed_options: &'static [RemovedOption],
     /// Computes [`consensusctl_core::FailureDetection::leader_timeout`] from the protocol's section of the
     /// configuration.
     pub leader_timeout: fn(&toml::Table) -> Duration,
@@ -137,7 +135,6 @@ impl Entry {
             start: Node::start::<P>,
             check_options: check_options::<P>,
             default_options: default_options::<P>,
-            removed_options: P::REMOVED_OPTIONS,
             leader_timeout: |section| P::leader_timeout(&section.clone().try_into().unwrap_or_default()),
             render_record: render_record::<P>,
             judge_evidence: P::judge_evidence,

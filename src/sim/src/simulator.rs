@@ -105,7 +105,6 @@ impl Simulator {
 }
 
 fn options_for<P: Simulated>(scenario: &Scenario, probes: &[&'static Probe]) -> Result<RunOptions, Mistake> {
-    let scenario = &scenario.without_removed_settings(P::REMOVED_OPTIONS)?;
     let Some(saved) = &scenario.replay else { return script::options_for::<P>(scenario) };
     scenario.check_protocol(P::NAME)?;
     let options = replay::options_for(scenario, saved, scenario.cluster.nodes(P::FAULT_MODEL), probes)?;

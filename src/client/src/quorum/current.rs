@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use consensusctl_coordination::Witnesses;
 use consensusctl_core::{Distrust, Index, Keys, Member, NodeId, PublicKey};
 use consensusctl_kv::KeyRange;
+use consensusctl_net::voting::Refresh;
 use rand::seq::SliceRandom as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
@@ -18,9 +19,6 @@ use crate::login::Login;
 use crate::options::Options;
 use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, follow};
 use crate::watch_budget::WatchBudget;
-
-/// Asks the driver task to reread the trusted checkpoint. The driver answers after updating the endpoints.
-pub(super) type Refresh = oneshot::Sender<()>;
 
 /// The endpoints of the cluster's current members, for reads and watches that contact replicas individually. The driver
 /// task updates them after a membership change.

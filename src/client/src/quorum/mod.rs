@@ -1,26 +1,14 @@
 //! [`QuorumClient`]: a client that signs its requests, and trusts only answers on which enough replicas agree.
 //!
-//! ```text
-//!   call ─▶ queue ─▶ driver ─▶ sans-I/O client ─▶ links ─▶ replicas
-//!   call ◀─ oneshot ◀───────── agreed answer ◀─── checked replies
-//! ```
-//!
-//! One task owns the sans-I/O client, its links and its timer, so no locks are needed. All calls that are in the queue
-//! when the task reads it form one batch.
-//!
-//! [`QuorumCalls`] decides what is sent, and how each call ends.
+//! [`consensusctl_net::voting`] carries the calls. This module adds the store's operations, reads of ranges and watches.
 //!
 //! # Limits
 //!
 //! Each process that uses a key is a separate incarnation of the client. The replicas remember a limited number of
 //! incarnations, so only that many processes can use a key at the same time.
 
-mod calls;
-mod checkpoints;
 mod current;
-mod driver;
 mod equivocating;
-mod links;
 pub(crate) mod maintenance;
 mod reading;
 mod response;
@@ -34,9 +22,7 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calls::{Calls, QuorumCall, ThisProcess};
-pub use checkpoints::CheckpointStore;
-use consensusctl_coordination::{ClientHost as _, QuorumCalls, ReadAgreement};
+use consensusctl_coordination::{ClientHost as _, QuorumCalls, ReadAgreement, opening_read};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, Time, VotingClient,
@@ -45,8 +31,9 @@ use consensusctl_kv::{
     Command, KeyRange, Limits, Op, Payload, RangeRequest, RangeResponse, Renewal, Reply, validate,
 };
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
+pub use consensusctl_net::voting::CheckpointStore;
+use consensusctl_net::voting::{self, INBOX_CAPACITY, MAX_CALLS, Replicas, ThisProcess, drive};
 pub(crate) use current::MemberEndpoints;
-use driver::{MAX_CALLS, Replicas, drive};
 pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 pub(crate) use response::FromResponse;
 use tokio::sync::{mpsc, oneshot};
@@ -63,9 +50,8 @@ use crate::options::Options;
 use crate::proto::ResultLimit;
 use crate::watch::Watch;
 
-/// How many messages of each replica can wait for the driver. While there are more, the replica's connection is not
-/// read.
-const INBOX_CAPACITY: usize = 1024;
+type Calls<P> = voting::Calls<P, Error>;
+type QuorumCall<T = Time> = voting::QuorumCall<Error, T>;
 
 /// The default time after which a request without enough replies is sent again, to all replicas. This is several times
 /// as long as ordering takes, and short compared to the time after which replicas replace an idle primary.
@@ -113,7 +99,8 @@ impl QuorumConfig {
             request_timeout: timeout_of(options),
             max_command_bytes: self.max_command_bytes,
         };
-        let quorum = QuorumCalls::new(Time::ZERO, setup, self.votes, |setup| Box::new(C::new(setup)));
+        let quorum =
+            QuorumCalls::new(Time::ZERO, setup, self.votes, opening_read(), |setup| Box::new(C::new(setup)));
         Calls::new(quorum, self.checkpoints.clone())
     }
 
@@ -184,7 +171,9 @@ impl QuorumClient {
         let (refresh, refreshes) = mpsc::channel(MAX_CALLS);
         let members = Arc::new(MemberEndpoints::new(config, options, refresh)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
-        let driver = tokio::spawn(drive(calls, replicas, queued, refreshes, replies, Arc::clone(&members)));
+        let endpoints = Arc::clone(&members);
+        let driver = drive(calls, replicas, queued, refreshes, replies, move |now| endpoints.follow(now));
+        let driver = tokio::spawn(driver);
         let QuorumConfig { id, max_command_bytes, limits, .. } = *config;
         Ok(Self {
             queue,

@@ -10,9 +10,8 @@ use consensusctl_core::{
     RejectReason, Rejection, RequestId, Time, TrustedCheckpoint, VotingClient,
 };
 use consensusctl_kv::{KvError, PutResponse, Reply, Response};
+use consensusctl_net::voting::Replicas;
 use tokio::sync::{mpsc, watch};
-
-use super::driver::Replicas;
 
 /// How many replicas must give the same answer.
 pub(super) const VOTES: usize = 2;

@@ -19,8 +19,6 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use super::calls::{CallResult, QuorumCall};
-use super::driver::MAX_CALLS;
 use super::scripted::{
     GARBLED, INCARNATION_ENDED, MISMATCHED, STORE_ERROR, ScriptedClient, TestReplicas, VOTES, checked,
 };
@@ -28,6 +26,8 @@ use super::*;
 use crate::proto::pb::session as pb;
 use crate::proto::pb::session::session_service_server::{SessionService, SessionServiceServer};
 use crate::watch::WatchEnd;
+
+type CallResult = Result<Bytes, Error>;
 
 const ME: NodeId = NodeId(1001);
 

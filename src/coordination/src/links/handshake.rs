@@ -42,7 +42,7 @@ pub(super) const OBJECTION_PERIOD: Duration = Duration::from_secs(2);
 /// The domain separator for signatures of rollback markers.
 ///
 /// A rollback marker records how far a node's durable log had got, so that an older copy of its data can be detected.
-const DOMAIN: &[u8] = b"consensusctl anchor 1";
+const DOMAIN: &[u8] = b"consensusctl marker 1";
 
 /// The error with which a node refuses links after learning that its data directory is an older copy.
 pub(super) const OLD_COPY: &str = "a peer remembers more about this replica than its data directory does";

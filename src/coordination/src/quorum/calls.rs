@@ -17,10 +17,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    Checked, ClientOutput, ClientSetup, Configuration, Distrust, Encode, NodeId, Proposal, Protocol,
-    RejectReason, Rejection, RequestId, Time, TrustedCheckpoint, VotingClient, WallTime, probe,
+    Checked, ClientOutput, ClientSetup, Configuration, Distrust, NodeId, Proposal, Protocol, RejectReason,
+    Rejection, RequestId, Time, TrustedCheckpoint, VotingClient, WallTime, probe,
 };
-use consensusctl_kv::{Command, Op, RangeRequest};
 
 /// How often to poll for membership changes. Otherwise, a process that only watches would not notice them.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
@@ -126,6 +125,8 @@ pub struct QuorumCalls<P: Protocol> {
     id: NodeId,
     client: Box<dyn VotingClient<Protocol = P>>,
     current: Incarnation,
+    /// The command that tests whether the replicas accept an incarnation.
+    opening_command: Bytes,
     /// The configuration that was last reported in [`QuorumOutput::members`].
     members: Arc<Configuration>,
     /// The number of replicas.
@@ -154,10 +155,13 @@ impl<P: Protocol> QuorumCalls<P> {
     ///
     /// The client sends nothing while fewer than `votes` of the replicas in `setup.contacts` are connected. These two
     /// values apply until the membership changes.
+    ///
+    /// `opening_command` must change nothing. The client sends it to learn whether the replicas accept its incarnation.
     pub fn new(
         now: Time,
         setup: ClientSetup,
         votes: usize,
+        opening_command: Bytes,
         create: impl FnOnce(ClientSetup) -> Box<dyn VotingClient<Protocol = P>>,
     ) -> Self {
         let id = setup.id;
@@ -169,6 +173,7 @@ impl<P: Protocol> QuorumCalls<P> {
             members: Arc::clone(client.configuration()),
             client,
             current: Incarnation { number, ..Incarnation::default() },
+            opening_command,
             replicas,
             votes,
             members_due: now + MEMBERS_INTERVAL,
@@ -392,7 +397,7 @@ impl<P: Protocol> QuorumCalls<P> {
         if !self.waiting.is_empty() && self.current.opening.is_none() {
             self.last_counter += 1;
             self.current.opening = Some((self.last_counter, now));
-            proposals.push(proposal(self.last_counter, opening_read()));
+            proposals.push(proposal(self.last_counter, self.opening_command.clone()));
         }
         if !proposals.is_empty() {
             self.out.proposed.clone_from(&proposals);
@@ -457,12 +462,4 @@ impl<P: Protocol> QuorumCalls<P> {
             _ => QuorumError::TooManyCalls,
         }
     }
-}
-
-/// Returns an encoded read that tests whether the replicas accept the client's current incarnation.
-///
-/// An incarnation is one run of a client. Only the arrival of an answer matters, not its content.
-fn opening_read() -> Bytes {
-    let range = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
-    Command { session: None, op: Op::Range(range) }.to_bytes()
 }

@@ -2,7 +2,9 @@
 
 pub(crate) mod calls;
 pub(crate) mod incarnations;
+#[cfg(feature = "kv")]
 pub(crate) mod read;
 #[cfg(test)]
 mod tests;
+#[cfg(feature = "kv")]
 pub(crate) mod watch;

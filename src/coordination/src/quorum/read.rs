@@ -210,6 +210,12 @@ impl ReadAgreement {
     }
 }
 
+/// The command with which a client of the store opens an incarnation: see [`QuorumCalls::new`](crate::QuorumCalls::new).
+pub fn opening_read() -> Bytes {
+    let range = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
+    Command { session: None, op: Op::Range(range) }.to_bytes()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -121,7 +121,7 @@ fn client() -> QuorumCalls<SingleNode> {
         request_timeout: Duration::ZERO,
         max_command_bytes: 100,
     };
-    QuorumCalls::new(at(0), setup, 2, |setup| Box::new(Puppet::new(setup)))
+    QuorumCalls::new(at(0), setup, 2, crate::opening_read(), |setup| Box::new(Puppet::new(setup)))
 }
 
 /// Delivers a message of node 1 while four replicas are connected.

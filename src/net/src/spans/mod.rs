@@ -20,4 +20,4 @@ mod export;
 mod request;
 
 pub use export::SpanExport;
-pub use request::{Phases, RequestSpan, propagate};
+pub use request::{RequestSpan, propagate};

@@ -1,6 +1,5 @@
 //! [`RequestSpan`]: the span of one request, and its phases.
 
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use opentelemetry::context::FutureExt as _;
@@ -13,6 +12,7 @@ use tonic::metadata::{AsciiMetadataKey, MetadataMap};
 use tonic::{Code, Status};
 
 use super::export::TRACER;
+use crate::phases::{Phases, now};
 
 /// The size limit for trace context headers, in bytes.
 ///
@@ -26,6 +26,8 @@ const MAX_HEADER_BYTES: usize = 512;
 pub struct RequestSpan {
     tracer: &'static SdkTracer,
     context: Context,
+    /// `None` unless the span is recorded.
+    phases: Option<Phases>,
     began: SystemTime,
     outcome: Code,
 }
@@ -46,13 +48,14 @@ impl RequestSpan {
             .with_start_time(began)
             .with_attributes(attributes)
             .start_with_context(tracer, &parent);
-        let context = if span.is_recording() { parent.with_value(Phases::default()) } else { parent };
-        Some(Box::new(Self { tracer, context: context.with_span(span), began, outcome: Code::Cancelled }))
+        let phases = span.is_recording().then(Phases::default);
+        let context = parent.with_span(span);
+        Some(Box::new(Self { tracer, context, phases, began, outcome: Code::Cancelled }))
     }
 
     /// Runs the request. Within the request, [`Phases::current`] and [`propagate`] refer to this span.
     pub async fn run<T>(mut self, request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-        let result = request.with_context(self.context.clone()).await;
+        let result = Phases::scope(self.phases.clone(), request.with_context(self.context.clone())).await;
         self.outcome = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
         result
     }
@@ -61,7 +64,7 @@ impl RequestSpan {
 impl Drop for RequestSpan {
     fn drop(&mut self) {
         let mut began = self.began;
-        for (name, ended) in self.context.get::<Phases>().map(Phases::take).unwrap_or_default() {
+        for (name, ended) in self.phases.as_ref().map(Phases::take).unwrap_or_default() {
             let phase = SpanBuilder::from_name(name).with_start_time(began);
             phase.start_with_context(self.tracer, &self.context).end_with_timestamp(ended);
             began = ended;
@@ -76,38 +79,11 @@ impl Drop for RequestSpan {
     }
 }
 
-/// When the phases of a request ended. Each phase begins where the previous one ends. Clones share the list.
-#[derive(Clone, Debug, Default)]
-pub struct Phases(Arc<Mutex<Vec<(&'static str, SystemTime)>>>);
-
-impl Phases {
-    /// Returns the `Phases` of the request that the current task is handling; `None` if no trace span is exported for
-    /// that request.
-    pub fn current() -> Option<Self> {
-        TRACER.get()?;
-        Context::map_current(|context| context.get::<Self>().cloned())
-    }
-
-    /// Notes that a phase ends now.
-    pub fn end(&self, name: &'static str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((name, now()));
-    }
-
-    fn take(&self) -> Vec<(&'static str, SystemTime)> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
-
 /// Makes an outgoing call part of the trace of the request that this task is running, if any.
 pub fn propagate(metadata: &mut MetadataMap) {
     if TRACER.get().is_some() {
         TraceContextPropagator::new().inject(&mut Headers(metadata));
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "collectors compare the times of different hosts")]
-fn now() -> SystemTime {
-    SystemTime::now()
 }
 
 /// An adapter through which OpenTelemetry reads and writes the trace context in a call's gRPC metadata.

@@ -10,6 +10,7 @@ use consensusctl_core::transport::Subject;
 use rustls::{CertificateError, OtherError};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use tonic::transport::server::{Connected, TcpConnectInfo};
@@ -38,6 +39,8 @@ pub struct ServerStream {
     /// The caller's certificate, if it has one.
     trusted: Option<Admitted>,
     _statistics: Option<Arc<OwnedFd>>,
+    /// The place of the connection within a limit.
+    slot: Option<OwnedSemaphorePermit>,
 }
 
 /// The identity of the caller that opened a connection. It is attached to each of the connection's requests as an
@@ -108,10 +111,22 @@ pub async fn accept(stream: Socket, tls: &ServerTls, roles: Roles) -> io::Result
     }
     let (socket, guard) = if is_member { SocketStatistics::of(socket) } else { Default::default() };
     let caller = PeerIdentity { addresses, is_encrypted: true, certificate, socket };
-    Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted, _statistics: guard })
+    Ok(ServerStream {
+        stream: Either::Right(Box::new(stream)),
+        caller,
+        trusted,
+        _statistics: guard,
+        slot: None,
+    })
 }
 
 impl ServerStream {
+    /// Keeps `slot` for as long as the connection is open.
+    pub(crate) fn holding(mut self, slot: OwnedSemaphorePermit) -> Self {
+        self.slot = Some(slot);
+        self
+    }
+
     /// Who opened the connection.
     pub fn caller(&self) -> &PeerIdentity {
         &self.caller
@@ -159,7 +174,7 @@ impl From<Socket> for ServerStream {
             certificate: None,
             socket: SocketStatistics::default(),
         };
-        Self { stream: Either::Left(stream), caller, trusted: None, _statistics: None }
+        Self { stream: Either::Left(stream), caller, trusted: None, _statistics: None, slot: None }
     }
 }
 

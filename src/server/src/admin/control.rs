@@ -286,15 +286,15 @@ impl ControlService for Control {
         Ok(Response::new(pb::SetDiskFaultResponse {}))
     }
 
-    async fn set_misbehaviour(
+    async fn set_attack(
         &self,
-        request: Request<pb::SetMisbehaviourRequest>,
-    ) -> Result<Response<pb::SetMisbehaviourResponse>, Status> {
+        request: Request<pb::SetAttackRequest>,
+    ) -> Result<Response<pb::SetAttackResponse>, Status> {
         self.admit_fault(&request)?;
         let attack = request.into_inner().attack.map(TryInto::try_into);
         let attack = attack.transpose().map_err(Status::invalid_argument)?;
         self.node.set_attack(attack).await.map_err(node_error)?.map_err(Status::invalid_argument)?;
-        Ok(Response::new(pb::SetMisbehaviourResponse {}))
+        Ok(Response::new(pb::SetAttackResponse {}))
     }
 
     async fn change_members(

@@ -108,7 +108,7 @@ impl Node {
             leads: Arc::clone(&leads),
         };
         let log_has_grown = Arc::clone(&observer.log_growth.has_grown);
-        let replica = node::Node::start_observed::<P>(config, Box::new(observer))?;
+        let replica = node::Node::start_observed::<P>(config, Store::default(), Box::new(observer))?;
         let (leases, questions) = mpsc::channel(leases::MAX_QUESTIONS);
         let settings = watch::Sender::new(LocalSettings {
             limits,

@@ -245,7 +245,7 @@ impl Authenticator {
         };
         let challenge = result.challenge().ok_or_else(|| mismatch(&response))?;
         let header = header.at(*revision);
-        // Earlier versions could set the empty password.
+        // An imported user may have the empty password.
         if user.password.is_empty() {
             return Err(store_error(KvError::AuthFailed));
         }

@@ -276,7 +276,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         let client = P::voting_client(setup.clone(), &self.plan.settings)?;
         let votes = max_liars(P::FAULT_MODEL, contacts.len()) + 1;
-        let calls = QuorumCalls::new(time(self.now), setup, votes, |_| client);
+        let calls =
+            QuorumCalls::new(time(self.now), setup, votes, consensusctl_coordination::opening_read(), |_| {
+                client
+            });
         let process = VotingProcess {
             kind,
             checker: calls.checker(),

@@ -1,10 +1,12 @@
 //! [`Acceptor`]: accepts the connections to a port.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt as _;
@@ -14,10 +16,20 @@ use tonic::transport::Server;
 
 use crate::Socket;
 use crate::log_throttle::RepeatedWarning;
-use crate::tls::{self, HANDSHAKE_TIMEOUT, Roles, ServerStream, ServerTls};
+use crate::tls::{self, ClientPolicy, HANDSHAKE_TIMEOUT, Roles, ServerStream, ServerTls};
 use crate::transport::endpoint::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, MAX_MEMBER_CALLS, STREAM_WINDOW_BYTES,
 };
+
+/// How many connections may wait for their TLS handshake. A further one ends the oldest, so that strangers who only
+/// connect cannot keep members out.
+const MAX_HANDSHAKES: usize = 256;
+
+/// How many connections one caller may have: enough for all processes that can share a client's key.
+const MAX_CALLER_CONNECTIONS: usize = 128;
+
+/// How often a connection is pinged, so that the connections of a host that has vanished stop counting.
+const IDLE_PING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Accepts connections to a port, with or without TLS.
 #[derive(Clone, Debug)]
@@ -56,18 +68,24 @@ impl Acceptor {
     }
 }
 
-/// Serves these routes to a replica's peers, until the future is dropped.
-pub async fn serve_peers(listener: TcpListener, acceptor: Acceptor, routes: Routes) {
+/// Serves these routes to a replica's peers, and to the clients that `policy` accepts, until the future is dropped.
+///
+/// The number of handshakes is limited, and so is the number of connections of each caller.
+pub async fn serve_peers(listener: TcpListener, acceptor: Acceptor, routes: Routes, policy: ClientPolicy) {
     let (accepted, connections) = mpsc::channel(1);
-    let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
+    let mut open = OpenConnections::default();
+    let incoming = ReceiverStream::new(connections).filter_map(move |stream| open.admit(stream));
     let server = Server::builder()
         .max_concurrent_streams(MAX_MEMBER_CALLS)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keepalive_interval(Some(IDLE_PING_INTERVAL))
         .add_routes(routes);
     // The server runs until `connections` is closed, and then asks its peers to close theirs.
+    let incoming = incoming.map(Ok::<_, io::Error>);
     tokio::spawn(server.serve_with_incoming_shutdown(incoming, std::future::pending()));
     let mut handshakes = JoinSet::new();
+    let mut oldest_first = VecDeque::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             // Probably no file descriptor is free.
@@ -76,13 +94,34 @@ pub async fn serve_peers(listener: TcpListener, acceptor: Acceptor, routes: Rout
         };
         let acceptor = acceptor.clone();
         let accepted = accepted.clone();
-        handshakes.spawn(async move {
+        oldest_first.push_back(handshakes.spawn(async move {
             if stream.set_nodelay(true).is_ok()
                 && let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream.into())).await
+                && policy.check(stream.caller()).is_ok()
             {
                 let _ = accepted.send(stream).await;
             }
-        });
+        }));
         while handshakes.try_join_next().is_some() {}
+        oldest_first.retain(|handshake| !handshake.is_finished());
+        if oldest_first.len() > MAX_HANDSHAKES
+            && let Some(oldest) = oldest_first.pop_front()
+        {
+            oldest.abort();
+        }
+    }
+}
+
+/// Counts the open connections of each name in a certificate. All callers without a name count as one.
+#[derive(Default)]
+struct OpenConnections(BTreeMap<Option<String>, Arc<Semaphore>>);
+
+impl OpenConnections {
+    /// Returns the stream, unless its caller has too many connections.
+    fn admit(&mut self, stream: ServerStream) -> Option<ServerStream> {
+        let name = stream.caller().name().map(str::to_owned);
+        let slots = self.0.entry(name).or_insert_with(|| Arc::new(Semaphore::new(MAX_CALLER_CONNECTIONS)));
+        let slot = Arc::clone(slots).try_acquire_owned().ok()?;
+        Some(stream.holding(slot))
     }
 }

@@ -28,9 +28,9 @@ use crate::socket::SocketStatistics;
 use crate::tls::{self, ClientTls, Credentials};
 use crate::transport::codec::LaneCodec;
 use crate::transport::endpoint::{self, CONNECT_TIMEOUT};
+use crate::transport::handshake::SharedHandshake;
 use crate::transport::handshake::heartbeats::Sender;
-use crate::transport::handshake::metadata::{is_removal, write_stream_number};
-use crate::transport::handshake::{SharedHandshake, introduce};
+use crate::transport::handshake::metadata::{is_removal, write_introduction, write_stream_number};
 use crate::transport::streams::outlet::WithOutlet;
 use crate::transport::streams::peer::Peer;
 
@@ -260,7 +260,7 @@ async fn run_lane<P: Wire>(
     let stream = rand::random();
     let (outgoing, _guard) = peer.open(Lane::Request(number), stream);
     let mut request = Request::new(outgoing.map_while(Result::ok));
-    introduce(&identity.introduce(peer.context().peer), request.metadata_mut());
+    write_introduction(&identity.introduce(peer.context().peer), request.metadata_mut());
     write_stream_number(stream, request.metadata_mut());
     let path = format!("/{}/{}", P::SERVICE, P::LANES[number]);
     let path = PathAndQuery::try_from(path).expect("the names of a service and its RPCs make a path");

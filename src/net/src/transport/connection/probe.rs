@@ -21,10 +21,11 @@ use crate::transport::faults::Direction;
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::faults::probes::apply_faults;
 use crate::transport::handshake::metadata::refusal;
+use crate::transport::handshake::metadata::write_introduction;
 use crate::transport::handshake::pb::link_service_client::LinkServiceClient;
 use crate::transport::handshake::pb::link_service_server::{LinkService, LinkServiceServer};
 use crate::transport::handshake::pb::{BeatResponse, Greeting, Heartbeat};
-use crate::transport::handshake::{SharedHandshake, UNVERSIONED, introduce, pack, unpack};
+use crate::transport::handshake::{SharedHandshake, pack, unpack};
 
 /// The time between two probes. A probe repeats the handshake on an open connection to a peer.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,13 +57,8 @@ impl<'a> Prober<'a> {
         let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
         let mut prober = Self { client, introduction, handshake, host };
         for is_first in [true, false] {
-            let answer = match prober.client.greet(prober.request(is_first)).await {
-                Err(status) if status.code() == Code::Unimplemented => {
-                    Err(Status::unauthenticated(UNVERSIONED))
-                }
-                answer => answer,
-            };
-            prober.verify(answer?)?;
+            let answer = prober.client.greet(prober.request(is_first)).await?;
+            prober.verify(answer)?;
         }
         Ok(prober)
     }
@@ -77,7 +73,7 @@ impl<'a> Prober<'a> {
         let (guard, dropped) = tokio::sync::oneshot::channel::<()>();
         let mut client = self.client.clone();
         let mut request = Request::new(heartbeats.take_until(dropped));
-        introduce(&self.introduction, request.metadata_mut());
+        write_introduction(&self.introduction, request.metadata_mut());
         async move {
             let _guard = guard;
             client
@@ -113,7 +109,7 @@ impl<'a> Prober<'a> {
     fn request(&self, is_first: bool) -> Request<Greeting> {
         let peer = self.introduction.callee;
         let mut request = Request::new(pack(self.handshake.with(|it, now| it.greeting(peer, now, is_first))));
-        introduce(&self.introduction, request.metadata_mut());
+        write_introduction(&self.introduction, request.metadata_mut());
         request
     }
 

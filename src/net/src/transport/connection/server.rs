@@ -17,8 +17,8 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::framing::divert;
 use crate::tls;
 use crate::transport::codec::LaneCodec;
+use crate::transport::handshake::SharedHandshake;
 use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
-use crate::transport::handshake::{SharedHandshake, UNVERSIONED, is_versioned};
 use crate::transport::streams::clients::{ClientProcess, ClientStreams};
 use crate::transport::streams::outlet::Outlet;
 use crate::transport::streams::peer::{OutgoingStream, Peer};
@@ -76,9 +76,6 @@ impl<P: Wire> SharedLinks<P> {
             // Not reported: nothing is wrong with this replica.
             if self.peers.is_removed(id) {
                 return Err(removal(id));
-            }
-            if !is_versioned(request.metadata()) {
-                return Err(refuse(UNVERSIONED));
             }
             return Ok(StreamOrigin::Peer(self.peers.add(id)));
         }

@@ -8,32 +8,10 @@ pub(crate) mod refusals;
 use std::sync::{Mutex, PoisonError};
 
 use consensusctl_coordination::{Greeting, Handshake};
-use consensusctl_core::transport::Introduction;
 use consensusctl_core::{DataId, Lsn, NodeId, Signature, Time};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{RollbackMarker, SignedMarker};
-use metadata::write_introduction;
 use tokio::time::Instant;
-use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-
-/// The metadata key for the newest version of the wire protocol that the caller supports.
-const VERSION: &str = "wire-version";
-
-/// Why a node that performs no handshake is refused.
-pub(super) const UNVERSIONED: &str = "it runs a program from before wire versions, which cannot be mixed with this one: move \
-                                      the data with `backup save` and `backup restore`";
-
-/// Writes `introduction` and the newest supported wire version into the metadata of a gRPC call.
-pub(super) fn introduce(introduction: &Introduction, metadata: &mut MetadataMap) {
-    write_introduction(introduction, metadata);
-    metadata.insert(VERSION, AsciiMetadataValue::from(WireVersions::OURS.newest));
-}
-
-/// Whether the caller's metadata has a wire protocol version. Callers without one run an old program that performs no
-/// handshake.
-pub(super) fn is_versioned(metadata: &MetadataMap) -> bool {
-    metadata.contains_key(VERSION)
-}
 
 /// A node's [`Handshake`] state behind a lock, shared by the links to all peers.
 pub struct SharedHandshake {

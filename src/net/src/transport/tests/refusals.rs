@@ -16,7 +16,6 @@ use tonic::{Code, Request, Status, Streaming};
 use super::rig::{CLIENT, Replica, TestCluster, pair, until};
 use crate::transport::codec::LaneCodec;
 use crate::transport::counters::TransportCounters;
-use crate::transport::handshake::UNVERSIONED;
 use crate::transport::handshake::metadata::write_introduction;
 
 /// Opens a stream on the first lane to replica 1 of `cluster` with this metadata, and keeps it open.
@@ -47,14 +46,13 @@ async fn open_stream_with(
     client.streaming(request, path, codec).await.map(tonic::Response::into_inner)
 }
 
-const GOOD: [(&str, &str); 7] = [
+const GOOD: [(&str, &str); 6] = [
     ("cluster-id", "7"),
     ("node-id", "2"),
     ("peer-id", "1"),
     ("protocol", "toy"),
     ("instance", "5"),
     ("process-id", "6"),
-    ("wire-version", "1"),
 ];
 
 #[tokio::test]
@@ -87,12 +85,9 @@ async fn callers_that_reach_the_wrong_node_are_told_why() {
     for (missing, _) in GOOD {
         let metadata: Vec<_> = GOOD.into_iter().filter(|(key, _)| *key != missing).collect();
         let status = open_stream(&cluster, &metadata).await.unwrap_err();
-        match missing {
-            "wire-version" => assert_eq!(status.message(), UNVERSIONED),
-            _ => assert_eq!(status.code(), Code::InvalidArgument),
-        }
+        assert_eq!(status.code(), Code::InvalidArgument);
     }
-    assert_eq!(one.links.counters().refused, 12);
+    assert_eq!(one.links.counters().refused, 11);
     assert_eq!(one.received(), None);
 }
 

@@ -239,7 +239,12 @@ fn handshake_at(address: String) -> Arc<SharedHandshake> {
 
 /// Serves a replica's links on this port, until the task is aborted.
 pub(crate) fn serve<P: Wire>(links: &Links<P>, listener: TcpListener) -> JoinHandle<()> {
-    tokio::spawn(crate::transport::serve_peers(listener, links.acceptor(), links.routes()))
+    tokio::spawn(crate::transport::serve_peers(
+        listener,
+        links.acceptor(),
+        links.routes(),
+        crate::tls::ClientPolicy::Optional,
+    ))
 }
 
 /// Starts two replicas and waits until they are connected both ways.

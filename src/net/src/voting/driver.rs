@@ -1,25 +1,31 @@
 //! The task that sends calls to the replicas, and passes the answers back.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_core::{Configuration, NodeId, Protocol, Time};
-use consensusctl_net::transport::{Inbox, Received};
-use tokio::sync::mpsc;
+use consensusctl_coordination::{QuorumError, Witnesses};
+use consensusctl_core::{Configuration, Distrust, NodeId, Protocol, Time};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::calls::{Calls, QuorumCall};
-use super::current::{MemberEndpoints, Refresh};
+use crate::transport::{Inbox, Received};
+
+/// Asks the driver task to reread the trusted checkpoint. The driver answers after it has reported the members.
+pub type Refresh = oneshot::Sender<()>;
+
+/// How many messages of each replica can wait for the driver. While there are more, the replica's connection is not
+/// read.
+pub const INBOX_CAPACITY: usize = 1024;
 
 /// How many calls can be in progress. The same number of calls can wait in the queue; further callers wait until it has
 /// room.
-pub(super) const MAX_CALLS: usize = 1024;
+pub const MAX_CALLS: usize = 1024;
 
 /// How many replies to handle before acting on their results.
 const MAX_REPLIES: usize = 256;
 
 /// A cluster's replicas, as a client sees them. Their messages arrive through an inbox.
-pub(super) trait Replicas<P: Protocol>: Send + Sync + 'static {
+pub trait Replicas<P: Protocol>: Send + Sync + 'static {
     /// Sends a message, or drops it. Never waits.
     fn send(&self, to: NodeId, message: P::Message);
 
@@ -41,14 +47,16 @@ pub(super) trait Replicas<P: Protocol>: Send + Sync + 'static {
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Runs the driver task, which sends calls to the replicas and returns the agreed answers to the callers. Ends when no
-/// more calls can arrive.
-pub(super) async fn drive<P: Protocol>(
-    mut calls: Calls<P>,
+/// more calls or refreshes can arrive.
+///
+/// `follow` is told the proven members before any call ends.
+pub async fn drive<P: Protocol, E: From<QuorumError>>(
+    mut calls: Calls<P, E>,
     mut replicas: impl Replicas<P>,
-    mut queue: mpsc::Receiver<QuorumCall<Instant>>,
+    mut queue: mpsc::Receiver<QuorumCall<E, Instant>>,
     mut refreshes: mpsc::Receiver<Refresh>,
     mut inbox: Inbox<P::Message>,
-    members: Arc<MemberEndpoints>,
+    mut follow: impl FnMut(Result<Option<Witnesses<'_>>, Distrust>),
 ) {
     let origin = Instant::now();
     let time = |instant: Instant| Time::from_origin(instant.saturating_duration_since(origin));
@@ -60,7 +68,7 @@ pub(super) async fn drive<P: Protocol>(
             if let Some(new) = new {
                 replicas.set_members(new);
             }
-            members.follow(witnesses);
+            follow(witnesses);
         });
         for refresh in refreshing.drain(..) {
             // The caller may have stopped waiting.

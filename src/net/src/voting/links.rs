@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Configuration, NodeId};
-use consensusctl_net::transport::ClientLinks;
 use tokio::time::sleep;
 
 use super::driver::Replicas;
+use crate::transport::ClientLinks;
 
 /// How often to check the connections while something waits for them. This is short compared to the time that it takes
 /// to order a command.

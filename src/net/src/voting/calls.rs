@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use consensusctl_coordination::{ClientHost, Incarnations, QuorumCalls, QuorumError, Witnesses};
@@ -11,30 +11,26 @@ use consensusctl_core::{Configuration, Distrust, NodeId, Protocol, Time, WallTim
 use tokio::sync::oneshot;
 
 use super::checkpoints::CheckpointStore;
-use crate::Error;
-use crate::error::THIS_CLIENT;
-use crate::login::since_epoch;
-use crate::proto::Reason;
-
-/// The answer on which enough replicas agree, or why there is none.
-pub(super) type CallResult = Result<Bytes, Error>;
 
 /// A command to execute, and the channel to the caller who waits for its answer.
 ///
-/// `T` is the type of the deadline: an `Instant` until the call reaches the driver task, which converts it to its own
+/// `E` is the caller's type of errors. `T` is the type of the deadline: an `Instant` until the call reaches the driver task, which converts it to its own
 /// clock.
-pub(super) struct QuorumCall<T = Time> {
-    /// An encoded command of the store.
-    pub(super) command: Bytes,
+#[derive(Debug)]
+pub struct QuorumCall<E, T = Time> {
+    /// An encoded command of the state machine.
+    pub command: Bytes,
     /// Whether the command only reads, so that executing it twice does no harm.
-    pub(super) reads: bool,
+    pub reads: bool,
     /// When the caller must get a result, even if the outcome is not known.
-    pub(super) deadline: T,
-    pub(super) caller: oneshot::Sender<CallResult>,
+    pub deadline: T,
+    /// Gets the answer on which enough replicas agree, or why there is none.
+    pub caller: oneshot::Sender<Result<Bytes, E>>,
 }
 
 /// Supplies the sans-I/O client logic with the real wall-clock time, and with new incarnation numbers.
-pub(super) struct ThisProcess;
+#[derive(Debug)]
+pub struct ThisProcess;
 
 impl ClientHost for ThisProcess {
     fn wall_time(&self) -> WallTime {
@@ -49,9 +45,10 @@ impl ClientHost for ThisProcess {
 }
 
 /// The calls in progress, and their callers.
-pub(super) struct Calls<P: Protocol> {
-    pub(super) quorum: QuorumCalls<P>,
-    callers: BTreeMap<u64, oneshot::Sender<CallResult>>,
+pub struct Calls<P: Protocol, E> {
+    /// The decisions of the client.
+    pub quorum: QuorumCalls<P>,
+    callers: BTreeMap<u64, oneshot::Sender<Result<Bytes, E>>>,
     checkpoints: Option<Arc<dyn CheckpointStore>>,
     /// The result of `CheckpointStore::version` when the operator's trusted checkpoint was last read. It is used to
     /// detect changes.
@@ -59,23 +56,25 @@ pub(super) struct Calls<P: Protocol> {
     has_stopped: bool,
 }
 
-impl<P: Protocol> Calls<P> {
-    pub(super) fn new(quorum: QuorumCalls<P>, checkpoints: Option<Arc<dyn CheckpointStore>>) -> Self {
+impl<P: Protocol, E: From<QuorumError>> Calls<P, E> {
+    /// Begins without calls. With `checkpoints`, the client remembers the members across restarts.
+    pub fn new(quorum: QuorumCalls<P>, checkpoints: Option<Arc<dyn CheckpointStore>>) -> Self {
         Self { quorum, callers: BTreeMap::new(), checkpoints, version: None, has_stopped: false }
     }
 
     /// How many calls are in progress.
-    pub(super) fn pending(&self) -> usize {
+    pub fn pending(&self) -> usize {
         self.callers.len()
     }
 
-    pub(super) fn on_call(&mut self, QuorumCall { command, reads, deadline, caller }: QuorumCall) {
+    /// Queues a call, which the next [`advance`](Self::advance) may send.
+    pub fn on_call(&mut self, QuorumCall { command, reads, deadline, caller }: QuorumCall<E>) {
         self.callers.insert(self.quorum.on_call(command, reads, deadline), caller);
     }
 
     /// Rereads the trusted checkpoint (the membership that the operator vouches for) if it may have changed, and passes
     /// it to the protocol's client. After a failed read, the next call tries again.
-    pub(super) fn read_checkpoint(&mut self, now: Time) {
+    pub fn read_checkpoint(&mut self, now: Time) {
         if let Some(store) = &self.checkpoints
             && let current = store.version()
             && self.version != current
@@ -90,7 +89,7 @@ impl<P: Protocol> Calls<P> {
     ///
     /// `follow` is told the cluster's members before any call is completed. Its first argument is the configuration to
     /// connect to, if that has changed. Its second argument has the verified members that reads and watches may query.
-    pub(super) fn advance(
+    pub fn advance(
         &mut self,
         now: Time,
         connected: usize,
@@ -112,22 +111,14 @@ impl<P: Protocol> Calls<P> {
         for (number, result) in out.ended {
             if let Some(caller) = self.callers.remove(&number) {
                 // The caller may have stopped waiting. Its command is executed all the same.
-                let _ = caller.send(result.map_err(error_of));
+                let _ = caller.send(result.map_err(E::from));
             }
         }
         out.messages
     }
 }
 
-fn error_of(error: QuorumError) -> Error {
-    let refused =
-        |reason, message| Error::Refused { reason: Some(reason), message, endpoint: THIS_CLIENT.to_owned() };
-    match error {
-        QuorumError::Unknown(message) => Error::Unknown { message },
-        QuorumError::Unreachable(message) => Error::Unreachable { message },
-        QuorumError::TooFewReplicas(message) => refused(Reason::Unreachable, message),
-        QuorumError::TooManyCalls => Error::too_many_requests(),
-        QuorumError::Rejected(reason, message) => refused(reason.into(), message),
-        QuorumError::Distrusted(why) => Error::refused_locally(why.to_string()),
-    }
+#[expect(clippy::disallowed_methods, reason = "a later process must get a higher incarnation")]
+fn since_epoch() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
