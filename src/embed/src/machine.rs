@@ -1,0 +1,153 @@
+//! [`StateMachine`]: what the user writes, and its versions with their types erased.
+//!
+//! The rest of the crate sees only [`AnyMachine`], so a node's code is compiled once, and not for each state machine.
+
+use std::any::Any;
+use std::fmt;
+use std::marker::PhantomData;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::encoding::{decode, decode_call, encode};
+
+/// The size limit of an encoded command or query, in bytes.
+pub const MAX_COMMAND_BYTES: usize = 1 << 20;
+
+/// The size limit of an encoded reply, in bytes.
+pub const MAX_REPLY_BYTES: usize = 1 << 20;
+
+/// A deterministic state machine. [`Default`] is the state before the first command.
+///
+/// Every node applies the same commands in the same order, and must reach the same state with the same replies. So use
+/// no clock and no random numbers, and use `BTreeMap` and `BTreeSet` in place of `HashMap` and `HashSet`.
+///
+/// A node that restarts continues from the serialized state, so serializing must lose nothing. Skip no field, and nest no
+/// value that is serialized as nothing in an `Option`: `Some(None)` and `Some(())` come back as `None`.
+///
+/// Values are encoded as `MessagePack`, with the names of fields and variants. A command or a query may nest 32 levels
+/// deep, and a state or a reply 256 levels. So the depth of the state must not grow with the number of commands.
+pub trait StateMachine: Serialize + DeserializeOwned + Clone + Default + Send + Sync + 'static {
+    /// The version of this state machine, counted from 1. A later version needs a [`migration`](Self::migration).
+    ///
+    /// Once a cluster has run a version, its types and its behaviour must never change: nodes execute old commands again
+    /// when they restart or join.
+    const VERSION: u32 = 1;
+
+    /// A request that may change the state.
+    type Command: Serialize + DeserializeOwned + Sync;
+    /// A request that only reads.
+    type Query: Serialize + DeserializeOwned + Sync;
+    /// The result of a command or a query.
+    type Reply: Serialize + DeserializeOwned;
+
+    /// Applies a command. This method must not panic: every node would stop, and again after each restart.
+    fn apply(&mut self, command: Self::Command) -> Self::Reply;
+
+    /// Answers a query from the current state. This method must not panic either.
+    fn query(&self, query: Self::Query) -> Self::Reply;
+
+    /// How the previous version's state becomes a state of this version; `None` for version 1.
+    ///
+    /// A program with this version runs the previous version until [`Cluster::upgrade`](crate::Cluster::upgrade). In the
+    /// meantime, calls and replies are converted by their names. A call that the previous version cannot decode
+    /// completely fails with [`CallError::Unsupported`](crate::CallError::Unsupported).
+    fn migration() -> Option<Migration<Self>> {
+        None
+    }
+}
+
+/// The step from the previous version of a state machine to the version `M`.
+pub struct Migration<M> {
+    earlier: fn() -> Result<Vec<Version>, String>,
+    migrate: Migrate,
+    target: PhantomData<fn() -> M>,
+}
+
+impl<M: StateMachine> Migration<M> {
+    /// A migration by the function `migrate`, which must be deterministic, and must not panic. All nodes run it at the
+    /// same slot.
+    pub fn new<Previous: StateMachine>(migrate: fn(Previous) -> M) -> Self {
+        const {
+            assert!(
+                Previous::VERSION + 1 == M::VERSION,
+                "`VERSION` must be one above the previous version's"
+            );
+        };
+        let migrate = move |previous: Box<dyn AnyMachine>| -> Box<dyn AnyMachine> {
+            let previous: Box<dyn Any> = previous;
+            Box::new(migrate(*previous.downcast().expect("versions are migrated in order")))
+        };
+        Self { earlier: versions_of::<Previous>, migrate: Box::new(migrate), target: PhantomData }
+    }
+}
+
+impl<M> fmt::Debug for Migration<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Migration").finish_non_exhaustive()
+    }
+}
+
+type Migrate = Box<dyn Fn(Box<dyn AnyMachine>) -> Box<dyn AnyMachine> + Send + Sync>;
+type DecodeState = fn(&[u8]) -> Result<Box<dyn AnyMachine>, String>;
+
+/// One version of a state machine.
+pub(crate) struct Version {
+    pub(crate) empty: fn() -> Box<dyn AnyMachine>,
+    pub(crate) decode: DecodeState,
+    /// Converts a state of the previous version; `None` for version 1.
+    pub(crate) migrate: Option<Migrate>,
+}
+
+/// All versions up to `M`, beginning with version 1. Fails if a migration is missing.
+pub(crate) fn versions_of<M: StateMachine>() -> Result<Vec<Version>, String> {
+    let (mut versions, migrate) = match M::migration() {
+        Some(Migration { earlier, migrate, .. }) => (earlier()?, Some(migrate)),
+        None if M::VERSION == 1 => (Vec::new(), None),
+        None => return Err(format!("version {} of the state machine has no `migration`", M::VERSION)),
+    };
+    versions.push(Version {
+        empty: || Box::new(M::default()),
+        decode: |bytes| Ok(Box::new(decode::<M>(bytes)?)),
+        migrate,
+    });
+    Ok(versions)
+}
+
+/// Why a state machine gives no encoded reply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NoReply {
+    /// The call cannot be decoded, so nothing was done.
+    UnknownCall,
+    /// The call was carried out, but its reply cannot be encoded.
+    UnencodableReply,
+}
+
+/// A [`StateMachine`] whose calls and replies are bytes.
+pub(crate) trait AnyMachine: Any + Send + Sync {
+    fn apply_encoded(&mut self, command: &[u8]) -> Result<Bytes, NoReply>;
+    fn query_encoded(&self, query: &[u8]) -> Result<Bytes, NoReply>;
+    fn encode_state(&self) -> Result<Bytes, String>;
+    fn duplicate(&self) -> Box<dyn AnyMachine>;
+}
+
+impl<M: StateMachine> AnyMachine for M {
+    fn apply_encoded(&mut self, command: &[u8]) -> Result<Bytes, NoReply> {
+        let reply = self.apply(decode_call(command).ok_or(NoReply::UnknownCall)?);
+        encode(&reply).map_err(|_| NoReply::UnencodableReply)
+    }
+
+    fn query_encoded(&self, query: &[u8]) -> Result<Bytes, NoReply> {
+        let reply = self.query(decode_call(query).ok_or(NoReply::UnknownCall)?);
+        encode(&reply).map_err(|_| NoReply::UnencodableReply)
+    }
+
+    fn encode_state(&self) -> Result<Bytes, String> {
+        encode(self)
+    }
+
+    fn duplicate(&self) -> Box<dyn AnyMachine> {
+        Box::new(self.clone())
+    }
+}

@@ -1,0 +1,328 @@
+//! [`Replicated`]: what the engine replicates, which is the user's state machine together with its active version.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::machine::{Context, Restore, RestoreError, Snapshot};
+use consensusctl_core::{
+    self as core, Configuration, Decode, DecodeError, Digest, Encode, FaultModel, Index, MembershipChange,
+    NodeId, Proposal, SimpleStateMachine, State, UnknownCommand,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::encoding::{MAX_CALL_DEPTH, check_depth, decode, encode};
+use crate::error::{CallError, Error};
+use crate::machine::{
+    AnyMachine, MAX_COMMAND_BYTES, MAX_REPLY_BYTES, NoReply, StateMachine, Version, versions_of,
+};
+
+/// How many bytes the large replies of one slot may have together. Under BFT, each replica holds all of them at once.
+const MAX_SLOT_REPLY_BYTES: usize = 32 << 20;
+
+/// The size up to which a reply is delivered whatever else its slot contains, in bytes.
+const SMALL_REPLY_BYTES: usize = 16 << 10;
+
+/// An encoded command or query of the user's state machine.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct Call {
+    /// The version of the state machine in the caller's program, for those who inspect a log. The active version
+    /// decodes the call by its names.
+    version: u32,
+    bytes: Bytes,
+}
+
+impl Call {
+    pub(crate) fn new<M: StateMachine>(call: &impl Serialize) -> Result<Self, CallError> {
+        let bytes = encode(call).map_err(CallError::NotExecuted)?;
+        if bytes.len() > MAX_COMMAND_BYTES {
+            let why = format!("the call has {} bytes, but the limit is {MAX_COMMAND_BYTES}", bytes.len());
+            return Err(CallError::NotExecuted(why));
+        }
+        check_depth(&bytes, MAX_CALL_DEPTH).map_err(CallError::NotExecuted)?;
+        Ok(Self { version: M::VERSION, bytes })
+    }
+}
+
+/// What the log contains, apart from empty commands.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) enum Command {
+    Apply(Call),
+    /// A query. Only a voting client has its queries ordered.
+    Query(Call),
+    /// Migrates the state to this version, unless that version or a later one is active.
+    Upgrade(u32),
+    /// A membership change, which the protocol carries out. The tag is [`MembershipChange::COMMAND`].
+    #[codec(tag = 11)]
+    Members(MembershipChange),
+}
+
+/// The result of a [`Command`] or of a read.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) enum Outcome {
+    /// The encoded reply of the user's state machine.
+    Reply(Bytes),
+    /// The command has no reply.
+    Done,
+    /// The command was not applied, because this active version cannot decode it, or its sender may not send it.
+    Unsupported(u32),
+    /// The command was applied, but its reply is too large or cannot be encoded.
+    Undeliverable,
+}
+
+impl Outcome {
+    /// The reply for the caller.
+    pub(crate) fn into_reply<R: DeserializeOwned>(self) -> Result<R, CallError> {
+        match self {
+            Self::Reply(bytes) => decode(&bytes).map_err(CallError::UnusableReply),
+            Self::Unsupported(active_version) => Err(CallError::Unsupported { active_version }),
+            Self::Done | Self::Undeliverable => {
+                Err(CallError::UnusableReply("it is too large, or cannot be encoded".to_owned()))
+            }
+        }
+    }
+}
+
+/// The user's state machine in the version that the cluster runs.
+pub(crate) struct Replicated {
+    /// The versions in this program, beginning with version 1.
+    versions: Arc<[Version]>,
+    active_version: u32,
+    machine: Box<dyn AnyMachine>,
+    fault_model: FaultModel,
+}
+
+impl Replicated {
+    /// The state before the first command of a cluster that was created with `first_version`.
+    pub(crate) fn new<M: StateMachine>(first_version: u32) -> Result<Self, Error> {
+        let versions: Arc<[Version]> = versions_of::<M>().map_err(Error::Invalid)?.into();
+        let Some(first) = version(&versions, first_version) else {
+            return Err(Error::Invalid(format!(
+                "the cluster began with version {first_version} of the state machine, but this program has version {}",
+                M::VERSION
+            )));
+        };
+        let machine = (first.empty)();
+        Ok(Self { versions, active_version: first_version, machine, fault_model: FaultModel::Crash })
+    }
+
+    pub(crate) fn active_version(&self) -> u32 {
+        self.active_version
+    }
+
+    pub(crate) fn newest_version(&self) -> u32 {
+        self.versions.len() as u32
+    }
+
+    /// Whether the operator has sent this proposal. Under crash faults, the proposing node has checked that.
+    fn is_from_operator(&self, proposal: &Proposal) -> bool {
+        self.fault_model == FaultModel::Crash || proposal.id.origin == NodeId::OPERATOR
+    }
+
+    fn upgrade(&mut self, target: u32) {
+        while self.active_version < target {
+            self.active_version += 1;
+            let next = version(&self.versions, self.active_version).and_then(|next| next.migrate.as_ref());
+            let migrate = next.expect("a node stops before an upgrade to a version that it lacks");
+            self.machine = migrate(self.machine.duplicate());
+        }
+    }
+
+    /// Runs a query. `room` is the number of bytes that its reply may have.
+    fn answer(&self, query: &Call, room: usize) -> Outcome {
+        self.outcome(self.machine.query_encoded(&query.bytes), room)
+    }
+
+    fn outcome(&self, reply: Result<Bytes, NoReply>, room: usize) -> Outcome {
+        match reply {
+            Ok(reply) if reply.len() <= room => Outcome::Reply(reply),
+            Ok(_) | Err(NoReply::UnencodableReply) => Outcome::Undeliverable,
+            Err(NoReply::UnknownCall) => Outcome::Unsupported(self.active_version),
+        }
+    }
+
+    /// Encodes the state for a snapshot.
+    ///
+    /// Fails if the snapshot could not be restored, because it is about to replace the log. Under BFT, also fails if
+    /// equal states have different encodings, because the replicas could then agree on no checkpoint.
+    fn image(&self) -> Result<Image, String> {
+        let state =
+            self.machine.encode_state().map_err(|why| format!("the state cannot be serialized: {why}"))?;
+        let active = version(&self.versions, self.active_version).ok_or("there is no state machine")?;
+        let copy =
+            (active.decode)(&state).map_err(|why| format!("the state cannot be deserialized: {why}"))?;
+        if self.fault_model == FaultModel::Byzantine && copy.encode_state().as_ref() != Ok(&state) {
+            return Err("equal states are serialized differently: use `BTreeMap` and `BTreeSet`".to_owned());
+        }
+        Ok(Image { version: self.active_version, state })
+    }
+}
+
+fn version(versions: &[Version], number: u32) -> Option<&Version> {
+    versions.get(number.checked_sub(1)? as usize)
+}
+
+impl core::StateMachine for Replicated {
+    type Command = Command;
+    /// `None` only waits for the read point.
+    type Query = Option<Call>;
+    type Reply = Outcome;
+    type Restore = ImageRestore;
+
+    const SNAPSHOT_FORMAT: u32 = <Image as core::StateMachine>::SNAPSHOT_FORMAT;
+
+    fn encode_command(command: &Command) -> Bytes {
+        command.to_bytes()
+    }
+
+    fn check_command(bytes: &Bytes) -> Result<(), UnknownCommand> {
+        if bytes.is_empty() || Command::from_bytes(bytes.clone()).is_ok() {
+            Ok(())
+        } else {
+            Err(UnknownCommand)
+        }
+    }
+
+    fn needs_newer_program(&self, proposal: &Proposal) -> bool {
+        let Ok(Command::Upgrade(target)) = Command::from_bytes(proposal.command.clone()) else {
+            return false;
+        };
+        self.is_from_operator(proposal) && target > self.newest_version()
+    }
+
+    fn apply(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Outcome {
+        let room = MAX_SLOT_REPLY_BYTES.saturating_sub(context.reply_bytes);
+        let room = room.clamp(SMALL_REPLY_BYTES, MAX_REPLY_BYTES);
+        match Command::from_bytes(proposal.command.clone()) {
+            Ok(Command::Apply(call)) => {
+                let reply = self.machine.apply_encoded(&call.bytes);
+                self.outcome(reply, room)
+            }
+            Ok(Command::Query(query)) => self.answer(&query, room),
+            Ok(Command::Upgrade(target)) if self.is_from_operator(proposal) => {
+                self.upgrade(target);
+                Outcome::Done
+            }
+            Ok(Command::Members(_)) => Outcome::Done,
+            Err(_) if proposal.command.is_empty() => Outcome::Done,
+            Ok(Command::Upgrade(_)) | Err(_) => Outcome::Unsupported(self.active_version),
+        }
+    }
+
+    fn query(&self, query: &Option<Call>) -> Outcome {
+        query.as_ref().map_or(Outcome::Done, |query| self.answer(query, MAX_REPLY_BYTES))
+    }
+
+    fn digest(state: &mut State<Self>) -> Digest {
+        state.snapshot().digest()
+    }
+
+    /// Panics if the user's state has no usable encoding. The node then stops with that reason, and keeps its log.
+    fn snapshot(state: &mut State<Self>, _piece_bytes: usize) -> Arc<dyn Snapshot> {
+        let machine = state.machine.image().unwrap_or_else(|why| panic!("{why}"));
+        State { applied: state.applied, clients: state.clients.clone(), machine }.snapshot()
+    }
+
+    fn restore(empty: State<Self>, index: Index, digest: Digest) -> ImageRestore {
+        let image =
+            State { applied: empty.applied, clients: empty.clients.clone(), machine: Image::default() };
+        ImageRestore { image: <Image as core::StateMachine>::restore(image, index, digest), empty }
+    }
+
+    fn reconfigure(&mut self, _configuration: &Configuration, fault_model: FaultModel) {
+        self.fault_model = fault_model;
+    }
+}
+
+impl Clone for Replicated {
+    fn clone(&self) -> Self {
+        Self { versions: Arc::clone(&self.versions), machine: self.machine.duplicate(), ..*self }
+    }
+}
+
+impl fmt::Debug for Replicated {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replicated").field("active_version", &self.active_version).finish_non_exhaustive()
+    }
+}
+
+/// The engine's trait demands a default, which no node uses: see [`Replicated::new`].
+impl Default for Replicated {
+    fn default() -> Self {
+        Self::new::<NoMachine>(1).expect("the state machine has version 1")
+    }
+}
+
+#[derive(Clone, Default, Serialize, serde::Deserialize)]
+struct NoMachine;
+
+impl StateMachine for NoMachine {
+    type Command = ();
+    type Query = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+
+    fn query(&self, (): ()) {}
+}
+
+/// The content of a snapshot. As a [`SimpleStateMachine`] without commands, it is divided into verified pieces.
+#[derive(Clone, Debug, Default, Encode, Decode)]
+struct Image {
+    version: u32,
+    state: Bytes,
+}
+
+impl SimpleStateMachine for Image {
+    type Command = ();
+    type Query = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+
+    fn query(&self, (): &()) {}
+}
+
+/// Restores an [`Image`], and decodes it with the version that it names.
+#[derive(Debug)]
+pub(crate) struct ImageRestore {
+    empty: State<Replicated>,
+    image: <Image as core::StateMachine>::Restore,
+}
+
+impl Restore<Replicated> for ImageRestore {
+    type Piece = (u32, Bytes);
+
+    fn decode(_: &State<Replicated>, number: u32, piece: Bytes) -> Self::Piece {
+        (number, piece)
+    }
+
+    fn add_decoded(&mut self, (number, piece): Self::Piece) -> Result<(), RestoreError> {
+        self.image.add(number, piece)
+    }
+
+    fn finish(self) -> Result<State<Replicated>, RestoreError> {
+        let State { applied, clients, machine: image } = self.image.finish()?;
+        let empty = self.empty.machine;
+        let too_new = RestoreError::OtherFormat { found: image.version, expected: empty.newest_version() };
+        let version = version(&empty.versions, image.version).ok_or(too_new)?;
+        let machine = (version.decode)(&image.state).map_err(|why| {
+            tracing::error!("version {} of the state machine has changed its types: {why}", image.version);
+            let what = "with this program's types, the state's version";
+            RestoreError::Malformed {
+                piece: 1,
+                error: DecodeError::Invalid { what, value: image.version.into() },
+            }
+        })?;
+        Ok(State {
+            applied,
+            clients,
+            machine: Replicated { active_version: image.version, machine, ..empty },
+        })
+    }
+
+    fn empty(&self) -> &State<Replicated> {
+        &self.empty
+    }
+}

@@ -1,0 +1,116 @@
+//! [`Service`]: answers the calls of the operator and of clients at a node.
+
+use consensusctl_core::transport::Subject;
+use consensusctl_core::{Decode as _, Encode as _, FaultModel};
+use consensusctl_net::tls::PeerIdentity;
+use consensusctl_node::{Handle, NodeError};
+use tonic::{Request, Response, Status};
+
+use crate::error::CallError;
+use crate::machine::MAX_COMMAND_BYTES;
+use crate::pb::embedded_service_server::{EmbeddedService, EmbeddedServiceServer};
+use crate::pb::{self, execute_response};
+use crate::replicated::{Command, Replicated};
+
+/// The room for what a request has in addition to the user's call, in bytes.
+pub(crate) const ENVELOPE_BYTES: usize = 64;
+
+pub(crate) struct Service {
+    node: Handle<Replicated>,
+}
+
+/// The holders of certificates from the cluster's CA.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Caller {
+    Operator,
+    Client,
+}
+
+impl Caller {
+    /// Identifies the caller. Members are refused, so that a former member's certificate is of no use.
+    fn of<T>(request: &Request<T>) -> Result<Self, Status> {
+        let identity =
+            request.extensions().get::<PeerIdentity>().filter(|identity| identity.has_certificate());
+        match identity.map(PeerIdentity::subject) {
+            Some(Some(Subject::Operator)) => Ok(Self::Operator),
+            Some(None) => Ok(Self::Client),
+            Some(Some(Subject::Node(_))) | None => {
+                Err(Status::permission_denied("this needs a client's certificate"))
+            }
+        }
+    }
+
+    fn must_be_operator(self) -> Result<(), Status> {
+        if self == Self::Operator {
+            Ok(())
+        } else {
+            Err(Status::permission_denied("only the operator may do this"))
+        }
+    }
+}
+
+impl Service {
+    pub(crate) fn server(node: Handle<Replicated>) -> EmbeddedServiceServer<Self> {
+        // Under BFT, callers may be hostile, and no request contains a command.
+        let command_bytes = if node.fault_model() == FaultModel::Crash { MAX_COMMAND_BYTES } else { 0 };
+        EmbeddedServiceServer::new(Self { node }).max_decoding_message_size(command_bytes + ENVELOPE_BYTES)
+    }
+
+    async fn description(&self) -> Result<pb::DescribeResponse, NodeError> {
+        let status = self.node.status(false).await?;
+        let configuration = self.node.configuration();
+        let versions = self.node.inspect(|state| (state.active_version(), state.newest_version()));
+        let (active_version, newest_version) = versions.await?;
+        Ok(pb::DescribeResponse {
+            id: self.node.id().0,
+            configuration: configuration.to_bytes(),
+            proofs: self.node.evidence().await?.members,
+            adopted: status.replica.adopted.unwrap_or(configuration.index.0),
+            applied: status.replica.applied,
+            can_vote: !status.replica.needs_key && !status.disk_full && status.quarantine.is_none(),
+            active_version,
+            newest_version,
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl EmbeddedService for Service {
+    async fn describe(
+        &self,
+        request: Request<pb::DescribeRequest>,
+    ) -> Result<Response<pb::DescribeResponse>, Status> {
+        Caller::of(&request)?.must_be_operator()?;
+        self.description().await.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    async fn execute(
+        &self,
+        request: Request<pb::ExecuteRequest>,
+    ) -> Result<Response<pb::ExecuteResponse>, Status> {
+        let caller = Caller::of(&request)?;
+        if self.node.fault_model() != FaultModel::Crash {
+            return Err(Status::permission_denied("on PBFT, requests must be signed"));
+        }
+        let pb::ExecuteRequest { command, configuration_index } = request.into_inner();
+        let command =
+            Command::from_bytes(command).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let answer = match command {
+            Command::Query(query) => self.node.read(Some(query)).await,
+            Command::Apply(_) => self.node.execute(&command).await,
+            Command::Upgrade(_) | Command::Members(_) => {
+                caller.must_be_operator()?;
+                self.node.execute(&command).await
+            }
+        };
+        let result = match answer.map_err(CallError::from) {
+            Ok(answer) => execute_response::Result::Outcome(answer.reply.to_bytes()),
+            Err(CallError::NotExecuted(why)) => execute_response::Result::NotExecuted(why),
+            Err(CallError::OutcomeUnknown(why)) => execute_response::Result::Unknown(why),
+            Err(other) => execute_response::Result::Unknown(other.to_string()),
+        };
+        let members = self.node.configuration();
+        let configuration = (members.index.0 > configuration_index).then(|| members.to_bytes());
+        Ok(Response::new(pb::ExecuteResponse { result: Some(result), configuration }))
+    }
+}

@@ -1,0 +1,319 @@
+//! Clusters in one process. `examples/queue` tests the tutorial's way with processes.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use consensusctl_core::machine::Context;
+use consensusctl_core::{
+    self as core, Configuration, Encode as _, FaultModel, NodeId, Proposal, RequestId, State,
+};
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::connection::Connection;
+use crate::replicated::{Call, Command, Outcome, Replicated};
+use crate::{CallError, Client, Cluster, Error, Migration, Node, NodeOptions, Protocol, StateMachine, files};
+
+const TIMEOUT: Duration = Duration::from_mins(2);
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Sum(u64);
+
+#[derive(Serialize, Deserialize)]
+struct Add {
+    amount: u64,
+}
+
+impl StateMachine for Sum {
+    type Command = Add;
+    /// The number of zeros to pad the reply with.
+    type Query = usize;
+    type Reply = (u64, String);
+
+    fn apply(&mut self, Add { amount }: Add) -> Self::Reply {
+        self.0 += amount;
+        self.query(0)
+    }
+
+    fn query(&self, padding: usize) -> Self::Reply {
+        (self.0, "0".repeat(padding))
+    }
+}
+
+/// A second version with another encoding of its state, and a new field in its command.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct ScaledSum {
+    total: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ScaledAdd {
+    amount: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    factor: Option<u64>,
+}
+
+impl StateMachine for ScaledSum {
+    const VERSION: u32 = 2;
+
+    type Command = ScaledAdd;
+    type Query = usize;
+    type Reply = (u64, String);
+
+    fn apply(&mut self, ScaledAdd { amount, factor }: ScaledAdd) -> Self::Reply {
+        self.total += amount * factor.unwrap_or(1);
+        self.query(0)
+    }
+
+    fn query(&self, _padding: usize) -> Self::Reply {
+        (self.total, String::new())
+    }
+
+    fn migration() -> Option<Migration<Self>> {
+        Some(Migration::new(|Sum(total)| Self { total }))
+    }
+}
+
+struct Site {
+    cluster: Cluster,
+    /// One more than the cluster has members.
+    addresses: Vec<String>,
+    dir: TempDir,
+}
+
+impl Site {
+    fn new(protocol: Protocol, size: usize) -> Self {
+        // A host of its own keeps other tests from the ports while a node is down. Only Linux has such hosts.
+        let [a, b] = [(); 2].map(|()| rand::random_range(1..=254));
+        let host = if cfg!(target_os = "linux") { format!("127.78.{a}.{b}") } else { "127.0.0.1".to_owned() };
+        let ports: Vec<_> = (0..=size).map(|_| TcpListener::bind((&*host, 0)).unwrap()).collect();
+        let addresses: Vec<_> = ports.iter().map(|port| port.local_addr().unwrap().to_string()).collect();
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster =
+            Cluster::create::<Sum>(dir.path().join("operator"), protocol, &addresses[..size]).unwrap();
+        cluster.set_timeout(TIMEOUT);
+        Self { cluster, addresses, dir }
+    }
+
+    fn dir(&self, id: u64) -> PathBuf {
+        self.dir.path().join(id.to_string())
+    }
+
+    async fn join<M: StateMachine>(&self, id: u64) -> Result<Node<M>, Error> {
+        Node::join(self.cluster.invitation(id), self.dir(id), options()).await
+    }
+
+    async fn open<M: StateMachine>(&self, id: u64) -> Result<Node<M>, Error> {
+        Node::open(self.dir(id), options()).await
+    }
+}
+
+fn options() -> NodeOptions {
+    NodeOptions { request_timeout: TIMEOUT, snapshot_log_bytes: 1024, ..NodeOptions::default() }
+}
+
+fn has_snapshot(dir: &std::path::Path) -> bool {
+    let files = fs::read_dir(dir.join("data/snapshots")).unwrap();
+    files.map(|file| file.unwrap().path()).any(|file| file.extension().is_some_and(|end| end == "snap"))
+}
+
+/// Half of the nodes have the new program, so neither half is a quorum. On PBFT, a snapshot needs a quorum of equal
+/// digests.
+async fn programs_of_two_versions_agree(protocol: Protocol) {
+    let mut site = Site::new(protocol, 4);
+    let old = [site.join::<Sum>(1).await.unwrap(), site.join(2).await.unwrap()];
+    let new = [site.join::<ScaledSum>(3).await.unwrap(), site.join(4).await.unwrap()];
+    let mut total = 0;
+    while !(1..=4).all(|id| has_snapshot(&site.dir(id))) {
+        total = new[0].execute(&ScaledAdd { amount: 1, factor: None }).await.unwrap().0;
+    }
+    let scaled = ScaledAdd { amount: 1, factor: Some(10) };
+    assert_eq!(new[0].execute(&scaled).await, Err(CallError::Unsupported { active_version: 1 }));
+    assert!(matches!(site.cluster.upgrade(2).await, Err(Error::Invalid(_))));
+
+    let mut upgraded = Vec::new();
+    for node in old {
+        let id = node.id();
+        node.stop().await;
+        upgraded.push(site.open::<ScaledSum>(id).await.unwrap());
+    }
+    site.cluster.upgrade(2).await.unwrap();
+    assert_eq!(upgraded[0].execute(&scaled).await.unwrap().0, total + 10);
+
+    let id = site.cluster.invite(&site.addresses[4]).unwrap();
+    let joined = site.join::<ScaledSum>(id).await.unwrap();
+    site.cluster.change_members(&[id], &[4]).await.unwrap();
+    assert_eq!(joined.query(&0).await.unwrap().0, total + 10);
+    assert_eq!(timeout(TIMEOUT, new[1].failed()).await.unwrap(), Error::Removed);
+    let members = site.cluster.members().await.unwrap();
+    assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3, 5]);
+    site.cluster.change_members(&[id], &[4]).await.expect("the goal already holds");
+
+    let unwanted = site.cluster.invite(&site.addresses[3]).unwrap();
+    let copy = site.dir.path().join("copy.json");
+    fs::copy(site.cluster.invitation(unwanted), &copy).unwrap();
+    site.cluster.change_members(&[], &[unwanted]).await.unwrap();
+    let any_port = NodeOptions { listen: Some("127.0.0.1:0".to_owned()), ..options() };
+    let barred = Node::<ScaledSum>::join(&copy, site.dir(unwanted), any_port).await.unwrap();
+    assert_eq!(timeout(TIMEOUT, barred.failed()).await.unwrap(), Error::Removed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn programs_of_two_versions_agree_on_raft() {
+    programs_of_two_versions_agree(Protocol::Raft).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn programs_of_two_versions_agree_on_pbft() {
+    programs_of_two_versions_agree(Protocol::Pbft).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_cannot_upgrade_and_gets_only_replies_of_limited_size() {
+    for (protocol, size) in [(Protocol::Raft, 1), (Protocol::Pbft, 4)] {
+        let mut site = Site::new(protocol, size);
+        let mut nodes = Vec::new();
+        for id in 1..=size as u64 {
+            nodes.push(site.join::<Sum>(id).await.unwrap());
+        }
+        let file = site.cluster.add_client().await.unwrap();
+        let connection = Connection::open(&files::read(&file).unwrap(), None).unwrap();
+        let outcome = connection.execute(&Command::Upgrade(2)).await;
+        assert!(
+            matches!(outcome, Err(CallError::NotExecuted(_)) | Ok(Outcome::Unsupported(1))),
+            "{outcome:?}"
+        );
+
+        let client = Client::<Sum>::open(&file).unwrap();
+        assert_eq!(client.execute(&Add { amount: 3 }).await.unwrap().0, 3, "no node has stopped");
+        assert!(matches!(client.query(&(2 << 20)).await, Err(CallError::UnusableReply(_))));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invitation_works_once_and_survives_a_refused_start() {
+    let site = Site::new(Protocol::Raft, 1);
+    let invitation = site.cluster.invitation(1);
+    assert!(matches!(site.open::<Sum>(1).await, Err(Error::NotJoined(_))));
+    assert!(Client::<Sum>::open(&invitation).is_err());
+
+    let taken = TcpListener::bind(&site.addresses[0]).unwrap();
+    assert!(matches!(site.join::<Sum>(1).await, Err(Error::Node(_))));
+    drop(taken);
+    fs::write(site.dir(1).join("other"), "").unwrap();
+    assert!(matches!(site.join::<Sum>(1).await, Err(Error::File { .. })));
+    fs::remove_file(site.dir(1).join("other")).unwrap();
+
+    // A crash after the invitation was copied.
+    fs::copy(&invitation, site.dir(1).join("incoming.json")).unwrap();
+    assert!(matches!(site.open::<Sum>(1).await, Err(Error::NotJoined(_))));
+    let node = site.join::<Sum>(1).await.unwrap();
+    assert!(!invitation.exists());
+    assert!(site.open::<Sum>(1).await.is_err(), "the directory is in use");
+    node.stop().await;
+    fs::remove_dir_all(site.dir(1).join("data")).unwrap();
+    let error = site.open::<Sum>(1).await.err().unwrap();
+    assert!(error.to_string().contains("must be replaced"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_caller_without_a_certificate_is_disconnected() {
+    let site = Site::new(Protocol::Raft, 1);
+    let _node = site.join::<Sum>(1).await.unwrap();
+    let mut stranger = TcpStream::connect(&site.addresses[0]).await.unwrap();
+    stranger.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+    assert!(matches!(stranger.read(&mut [0]).await, Ok(0) | Err(_)));
+}
+
+#[tokio::test]
+async fn impossible_members_are_refused() {
+    let mut site = Site::new(Protocol::Pbft, 4);
+    let create = |protocol, addresses: &[&str]| Cluster::create::<Sum>(site.dir(9), protocol, addresses);
+    for addresses in [&[][..], &["a"], &["0.0.0.0:1"], &["a:1", "a:1"]] {
+        assert!(matches!(create(Protocol::Raft, addresses), Err(Error::Invalid(_))), "{addresses:?}");
+    }
+    assert!(matches!(create(Protocol::Pbft, &["a:1", "a:2", "a:3"]), Err(Error::Invalid(_))));
+    for (add, remove) in [(&[5][..], &[][..]), (&[], &[5]), (&[], &[0]), (&[1], &[1])] {
+        assert!(matches!(site.cluster.change_members(add, remove).await, Err(Error::Invalid(_))));
+    }
+    site.cluster.set_timeout(Duration::ZERO);
+    assert!(matches!(site.cluster.change_members(&[], &[1]).await, Err(Error::Incomplete(_))));
+}
+
+fn state_of<M: StateMachine>(fault_model: FaultModel) -> State<Replicated> {
+    State::new(Replicated::new::<M>(1).unwrap(), &Configuration::default(), fault_model)
+}
+
+fn proposal(origin: NodeId, command: &Command) -> Proposal {
+    let id = RequestId { origin, incarnation: 1, counter: 1 };
+    Proposal { id, time: core::WallTime(0), command: command.to_bytes() }
+}
+
+fn apply(state: &mut State<Replicated>, proposal: &Proposal) -> Outcome {
+    let mut context = Context { clients: &mut state.clients, reply_bytes: 0 };
+    core::StateMachine::apply(&mut state.machine, proposal, &mut context)
+}
+
+#[test]
+fn under_bft_only_the_operator_upgrades_or_stops_a_node() {
+    let mut old = state_of::<Sum>(FaultModel::Byzantine);
+    let mut new = state_of::<ScaledSum>(FaultModel::Byzantine);
+    for origin in [NodeId(1), NodeId::FIRST_CLIENT] {
+        let upgrade = proposal(origin, &Command::Upgrade(2));
+        assert!(!core::StateMachine::needs_newer_program(&old.machine, &upgrade));
+        assert_eq!(apply(&mut old, &upgrade), apply(&mut new, &upgrade));
+        assert_eq!(old.digest(), new.digest());
+    }
+    let upgrade = proposal(NodeId::OPERATOR, &Command::Upgrade(2));
+    assert!(core::StateMachine::needs_newer_program(&old.machine, &upgrade));
+    assert_eq!((apply(&mut new, &upgrade), new.active_version()), (Outcome::Done, 2));
+}
+
+/// Logs and snapshots of released versions contain these bytes.
+#[test]
+fn the_encoding_is_pinned() {
+    let add = Command::Apply(Call::new::<Sum>(&Add { amount: 3 }).unwrap());
+    assert_eq!(add.to_bytes(), &b"\0\x01\0\0\0\x09\0\0\0\x81\xa6amount\x03"[..]);
+    let change = core::MembershipChange::new(core::Index(1), BTreeMap::new());
+    assert_eq!(Command::Members(change.clone()).to_bytes(), change.to_command());
+    let mut state = state_of::<Sum>(FaultModel::Crash);
+    apply(&mut state, &proposal(NodeId(1), &add));
+    assert_eq!(
+        state.digest().to_string(),
+        "0ca5eec176a3f72b90a3557463b946634bd271a960d1eee58cd65daf639fd306"
+    );
+}
+
+/// A state whose encoding differs each time, as that of a `HashMap` does.
+#[derive(Clone, Default, Deserialize)]
+struct Unordered(#[expect(dead_code, reason = "it only consumes the encoding")] u64);
+
+impl Serialize for Unordered {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        static CALLS: AtomicU64 = AtomicU64::new(0);
+        serializer.serialize_u64(CALLS.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+impl StateMachine for Unordered {
+    type Command = ();
+    type Query = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {}
+
+    fn query(&self, (): ()) {}
+}
+
+#[test]
+#[should_panic(expected = "use `BTreeMap`")]
+fn under_bft_a_state_without_a_canonical_encoding_stops_the_node() {
+    state_of::<Unordered>(FaultModel::Byzantine).snapshot();
+}
