@@ -62,13 +62,14 @@ const FILES: &[(&str, &str)] = files![
     "random/key-value",
     "random/watches",
     "random/locks",
+    "soak/mixed",
 ];
 
 /// The scenario for each attack that has no file of its own.
 const EACH_ATTACK: &str = include_str!("../../scenarios/byzantine/each-attack.toml");
 
-/// The suite that `all` leaves out, because its scenarios run for a fixed time and differ from seed to seed.
-const RANDOM: &str = "random";
+/// The suites that `all` leaves out, because their scenarios run for a fixed time and differ from seed to seed.
+const RANDOM: [&str; 2] = ["random", "soak"];
 
 /// The name that selects the ten basic scenarios.
 pub const CLASSIC: &str = "classic";
@@ -137,7 +138,7 @@ pub fn suites() -> Vec<&'static str> {
 /// The scenarios that `all`, [`CLASSIC`], a suite's name or `SUITE/NAME` selects.
 pub fn select(what: &str) -> Vec<&'static Scenario> {
     let matches = |scenario: &&Scenario| match what {
-        "all" => suite_of(scenario) != RANDOM,
+        "all" => !RANDOM.contains(&suite_of(scenario)),
         CLASSIC => CLASSIC_SCENARIOS.contains(&scenario.name.as_str()),
         _ => what == suite_of(scenario) || what == scenario.name,
     };

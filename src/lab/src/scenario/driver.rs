@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::load::{Journal, ScenarioClients};
+use super::soak::Usage;
 use super::{Diagnostics, Harness, POLL_INTERVAL, STEP_TIMEOUT, StepResult, Subject};
 
 /// How often the cluster is looked at while a script only waits for writes.
@@ -40,6 +41,9 @@ pub struct TestSetup {
     pub seed: u64,
     /// Which events are logged, in place of the configuration's setting.
     pub log: Option<String>,
+    /// For how long each scenario's steps are repeated, on the same cluster and with the same clients. Such a run also
+    /// fails if a call hangs, or if the nodes of our own protocols leak. With `None`, the steps run once.
+    pub duration: Option<Duration>,
 }
 
 /// Why a scenario has produced no report.
@@ -72,6 +76,7 @@ pub(super) struct Ended {
     pub(super) history: RecordedRun,
     pub(super) diagnostics: Option<Diagnostics>,
     pub(super) outside_the_fault_model: Option<String>,
+    pub(super) usage: Usage,
 }
 
 /// What the clients saw.
@@ -118,7 +123,9 @@ impl ScenarioRun<'_> {
             Subject::System(system) => test.option("--system", &system.source),
             Subject::Running(cluster) => test.option("--endpoints", cluster.endpoints.join(",")),
         };
-        let source = test.option("--seed", self.setup.seed).to_string();
+        let test = test.option("--seed", self.setup.seed);
+        let time = self.setup.duration.map(humantime::format_duration);
+        let source = time.into_iter().fold(test, |test, time| test.option("--time", time)).to_string();
         let header = Header {
             protocol: name.to_owned(),
             source,
@@ -142,12 +149,30 @@ impl ScenarioRun<'_> {
         harness: &mut impl Harness,
         clients: &mut ScenarioClients,
     ) -> Result<Option<Failure>, RunError> {
-        let mut script = Script::new(self.scenario, self.subject.engine(), self.setup.seed);
-        let result = self.until_interrupted(Box::pin(self.follow(&mut script, harness, clients))).await;
-        let step = script.step();
-        script.into_spans(clients.journal.elapsed()).into_iter().for_each(|span| clients.journal.fault(span));
+        let result = self.until_interrupted(Box::pin(self.run_rounds(harness, clients))).await;
         clients.abort().await;
-        Ok(result?.err().map(|failure| Failure { step, ..failure }))
+        Ok(result?.err())
+    }
+
+    /// Runs the steps once, or as often as the run's duration demands, and then checks the final state.
+    async fn run_rounds(&self, harness: &mut impl Harness, clients: &mut ScenarioClients) -> StepResult {
+        for (kind, count) in &self.scenario.workload.clients {
+            clients.start(*kind, *count).await?;
+        }
+        for round in 0.. {
+            let seed = self.setup.seed.wrapping_add(round);
+            let mut script = Script::new(self.scenario, self.subject.engine(), seed);
+            let result = self.follow(&mut script, harness, clients).await;
+            let step = script.step();
+            let now = clients.journal.elapsed();
+            script.into_spans(now).into_iter().for_each(|span| clients.journal.fault(span));
+            result.map_err(|failure| Failure { step, ..failure })?;
+            if self.setup.duration.is_none_or(|duration| now >= duration) {
+                break;
+            }
+        }
+        // The final state of a store that is not linearizable need not be right.
+        if self.scenario.expect.linearizable { harness.finish(clients).await } else { Ok(()) }
     }
 
     async fn follow(
@@ -156,9 +181,6 @@ impl ScenarioRun<'_> {
         harness: &mut impl Harness,
         clients: &mut ScenarioClients,
     ) -> StepResult {
-        for (kind, count) in &self.scenario.workload.clients {
-            clients.start(*kind, *count).await?;
-        }
         let journal = Arc::clone(&clients.journal);
         loop {
             let view = harness.view().await?;
@@ -168,9 +190,7 @@ impl ScenarioRun<'_> {
             let next = script.next(&View { now, writes: journal.writes(), write_events, locks, ..view })?;
             (self.on_progress)(&script.step().unwrap_or_else(|| "finishing".to_owned()));
             match (next, script.awaited_writes()) {
-                // The final state of such a store need not be right.
-                (Next::Done, _) if !self.scenario.expect.linearizable => return Ok(()),
-                (Next::Done, _) => return harness.finish(clients).await,
+                (Next::Done, _) => return Ok(()),
                 (Next::Wait, None) => sleep(POLL_INTERVAL).await,
                 (Next::Wait, Some(total)) => {
                     drop(timeout(IDLE_POLL_INTERVAL, journal.wait_for_writes(total)).await);

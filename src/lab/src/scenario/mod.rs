@@ -28,6 +28,7 @@ mod load;
 mod own;
 mod report;
 mod run;
+mod soak;
 
 use std::time::Duration;
 
@@ -40,6 +41,7 @@ pub use foreign::{Hooks, RunningCluster, System};
 use load::ScenarioClients;
 pub use report::{ScenarioReport, TestResult};
 pub use run::run;
+pub use soak::Growth;
 
 /// How often a condition is polled: often enough to see most leaders, but too rarely to be a load.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -9,7 +9,7 @@ use consensusctl_core::SuggestedCommand;
 use consensusctl_scenario::Failure;
 use serde::Serialize;
 
-use super::Diagnostics;
+use super::{Diagnostics, Growth};
 
 /// The outcome of a scenario. If several things went wrong, it is the worst of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -65,6 +65,8 @@ pub struct ScenarioReport {
     pub operations: usize,
     /// The number of acknowledged writes.
     pub acknowledged: u64,
+    /// How the nodes' resources have grown. Empty unless the run had a duration.
+    pub growth: Vec<Growth>,
     /// What was found on the cluster when the script failed.
     pub(crate) diagnostics: Option<Diagnostics>,
     /// The cluster's directory, if it was kept.
@@ -85,6 +87,7 @@ struct JsonReport<'a> {
     seconds: f64,
     operations: usize,
     acknowledged: u64,
+    growth: &'a [Growth],
     seed: u64,
     outside_the_fault_model: Option<&'a str>,
     failure: Option<&'a Failure>,
@@ -113,6 +116,7 @@ impl Serialize for ScenarioReport {
             seconds: self.took.as_secs_f64(),
             operations: self.operations,
             acknowledged: self.acknowledged,
+            growth: &self.growth,
             seed: self.seed,
             outside_the_fault_model: self.outside_the_fault_model.as_deref(),
             failure: self.failure.as_ref(),
@@ -248,6 +252,7 @@ mod tests {
             verdict,
             operations: 42,
             acknowledged: 40,
+            growth: Vec::new(),
             diagnostics: None,
             directory: (!passed).then(|| "/kept/here".into()),
             history: (!passed).then(|| "/kept/here/history.jsonl".into()),

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::driver::{RecordedRun, RunError, ScenarioRun, TestSetup, file_name};
 use super::{ScenarioReport, Subject, TestResult, foreign, own};
 
-/// How long the checker may search for a verdict.
+/// How long the checker may search for a verdict. After a long run, it gets a quarter of the run's duration.
 const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs a scenario that has passed [`Subject::check`]. `on_progress` is called with a description of each step.
@@ -36,7 +36,9 @@ pub async fn run(
         Subject::Running(cluster) => Box::pin(foreign::run_on(cluster, &run)).await,
     }?;
     on_progress("checking the history");
-    let (history, verdict, further) = run.until_interrupted(judge(ended.history)).await?;
+    let timeout = CHECK_TIMEOUT.max(setup.duration.unwrap_or_default() / 4);
+    let (history, verdict, further) = run.until_interrupted(judge(ended.history, timeout)).await?;
+    let soak_failure = setup.duration.and_then(|duration| ended.usage.failure(duration, &history));
     let unexpected = (!scenario.expect.linearizable).then(|| "linearizability is not expected".to_owned());
     let is_write = |it: &&consensusctl_check::Operation| it.response().is_some() && !it.op.is_read_only();
     let mut report = ScenarioReport {
@@ -46,7 +48,8 @@ pub async fn run(
         seed: setup.seed,
         took: started.elapsed(),
         outside_the_fault_model: ended.outside_the_fault_model.or(unexpected),
-        failure: ended.failure,
+        failure: ended.failure.or(soak_failure),
+        growth: ended.usage.growth(),
         verdict,
         further,
         operations: history.operations.len(),
@@ -64,11 +67,11 @@ pub async fn run(
     };
     (report.history, report.page) =
         (place(&setup.histories, "history", "jsonl"), place(&setup.reports, "report", "html"));
-    save(&report, &history)?;
+    save(&report, &history, &ended.usage.figures())?;
     Ok(report)
 }
 
-fn save(report: &ScenarioReport, history: &History) -> Result<(), Error> {
+fn save(report: &ScenarioReport, history: &History, figures: &str) -> Result<(), Error> {
     if let Some(path) = &report.history {
         let written = File::create(path).and_then(|file| history.write(BufWriter::new(file)));
         written.map_err(|error| Error::at("cannot write", path, &error))?;
@@ -83,18 +86,22 @@ fn save(report: &ScenarioReport, history: &History) -> Result<(), Error> {
         verdict: &report.verdict,
         further: &report.further,
         failure: failure.as_deref(),
+        figures,
     };
     std::fs::write(path, html(&page)).map_err(|error| Error::at("cannot write", path, &error))
 }
 
 /// Runs the checker on a thread of its own, so that the runtime can still react to a Ctrl-C.
-async fn judge(RecordedRun { history, flaw }: RecordedRun) -> (History, Verdict, Vec<Explanation>) {
+async fn judge(
+    RecordedRun { history, flaw }: RecordedRun,
+    timeout: Duration,
+) -> (History, Verdict, Vec<Explanation>) {
     if let Some(why) = flaw {
         return (history, Verdict::Unknown(why), Vec::new());
     }
     let started = Instant::now();
     let judging = tokio::task::spawn_blocking(move || {
-        let limits = Limits { steps: u64::MAX, expired: &|| started.elapsed() > CHECK_TIMEOUT };
+        let limits = Limits { steps: u64::MAX, expired: &|| started.elapsed() > timeout };
         let (verdict, further) = check_all(&history, &limits);
         (history, verdict, further)
     });

@@ -25,6 +25,7 @@ use toml::Spanned;
 
 use super::{Control, Foreign, LinkConditions, NodeFault, System, shell};
 use crate::scenario::driver::{Ended, Keep, RecordedRun, ScenarioRun};
+use crate::scenario::soak::Usage;
 use crate::scenario::{Diagnostics, POLL_INTERVAL, RunError, STEP_TIMEOUT};
 
 /// The endpoints of a cluster, and how to cause faults in it.
@@ -246,7 +247,10 @@ pub(crate) async fn run_on(
         history.flaw = Some(error.clone().of_one_node());
     }
     history.history.rebase(&ours.unwrap_or_default());
-    Ok((Ended { failure, history, diagnostics, outside_the_fault_model: None }, Box::new(|| temp.keep())))
+    Ok((
+        Ended { failure, history, diagnostics, outside_the_fault_model: None, usage: Usage::default() },
+        Box::new(|| temp.keep()),
+    ))
 }
 
 /// Deletes a range of keys, retrying for a limited time while the cluster is unavailable.

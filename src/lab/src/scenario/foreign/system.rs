@@ -22,6 +22,7 @@ use toml::Spanned;
 use super::relay::Relay;
 use super::{Control, Foreign, LinkConditions, NodeFault, shell};
 use crate::scenario::driver::{Ended, Keep, RecordedRun, ScenarioRun};
+use crate::scenario::soak::Usage;
 use crate::scenario::{Diagnostics, POLL_INTERVAL, RunError, STEP_TIMEOUT, StepResult};
 
 /// A shell script that runs the node command in `$1`, and ensures that the node does not outlive this program.
@@ -258,5 +259,11 @@ async fn drive(
     let logs = cluster.nodes.keys().map(|id| cluster.control.log(*id));
     let diagnostics =
         failure.as_ref().map(|_| Diagnostics::collect(logs, None, journal.observations().last_error.clone()));
-    Ok(Ended { failure, history: RecordedRun::of(journal), diagnostics, outside_the_fault_model: None })
+    Ok(Ended {
+        failure,
+        history: RecordedRun::of(journal),
+        diagnostics,
+        outside_the_fault_model: None,
+        usage: Usage::default(),
+    })
 }

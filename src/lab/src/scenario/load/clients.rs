@@ -31,6 +31,8 @@ const VALUE_BYTES: usize = 96;
 /// The longest pause between two compactions.
 const COMPACTION_PAUSE: Duration = Duration::from_millis(400);
 
+/// How many rows a client adds to the ledger. It then overwrites a few other keys, so that the store stops growing.
+const MAX_LEDGER_ROWS: u64 = 5000;
 /// The maximum number of revisions that a compaction keeps.
 const KEPT_REVISIONS: i64 = 20;
 
@@ -163,15 +165,22 @@ pub(super) struct LedgerWriter {
 impl LoadClient for LedgerWriter {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         self.rows += 1;
-        let row = format!("{LEDGER_PREFIX}{}.{:06}", self.caller.id(), self.rows);
+        let is_full = self.rows > MAX_LEDGER_ROWS;
+        let (row, tally) = if is_full {
+            (format!("overflow/{}", self.rows % 8), "overflow/tally")
+        } else {
+            (format!("{LEDGER_PREFIX}{}.{:06}", self.caller.id(), self.rows), TALLY)
+        };
         let key = self.caller.key(&row);
         let value = Bytes::from(format!("{:.<VALUE_BYTES$}", rng.random::<u64>()));
         let success = vec![
             TxnOp::Put(put(key.clone(), value.clone())),
-            TxnOp::Put(put(self.caller.key(TALLY), key.clone())),
+            TxnOp::Put(put(self.caller.key(tally), key.clone())),
         ];
         self.caller.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
-        self.caller.journal().observations().rows.insert(row.into(), value);
+        if !is_full {
+            self.caller.journal().observations().rows.insert(row.into(), value);
+        }
         Ok(())
     }
 }

@@ -7,6 +7,7 @@ mod routines;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use consensusctl_cluster::config::{ClusterConfig, MIN_SEGMENT_BYTES, is_valid_name};
@@ -24,6 +25,7 @@ use routines::{Routine, RoutineState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::driver::{Ended, Keep, RecordedRun, ScenarioRun};
+use super::soak::Usage;
 use super::{
     Diagnostics, Harness, POLL_INTERVAL, RunError, STEP_TIMEOUT, ScenarioClients, StepResult, step_failed,
 };
@@ -55,7 +57,6 @@ pub(super) fn check(protocol: &Entry, scenario: &Scenario, engine: &Engine) -> R
         },
         _ => Ok(()),
     })?;
-    let scenario = scenario.without_removed_settings(protocol.removed_options)?;
     let mut options = (protocol.default_options)();
     for (name, value) in &scenario.cluster.settings {
         let known = joined(options.keys());
@@ -79,9 +80,6 @@ pub(super) async fn run(protocol: &'static Entry, run: &ScenarioRun<'_>) -> Resu
         config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
     }
     config.options.extend(spec.settings.clone());
-    for removed in protocol.removed_options {
-        config.options.remove(removed.name);
-    }
     let temporary = TemporaryCluster::new("consensusctl-test-", config, spec.nodes(protocol.fault_model))?;
     let mut boot = Boot { log: setup.log.clone(), ..temporary.boot(&setup.program, setup.in_process) };
     let adversary = |(id, attack): (&NodeId, &String)| AdversaryChoice::Node {
@@ -120,13 +118,21 @@ async fn drive(
         outside_the_fault_model: None,
         leaders: BTreeMap::new(),
         routines: RoutineState::default(),
+        program: run.setup.program.clone(),
     };
     for (id, attack) in &run.scenario.cluster.malicious {
         own.note_attack(&[*id].into(), Some(attack), nodes.len());
     }
     let mut clients =
         ScenarioClients::new(run.scenario, run.setup.seed, Arc::clone(&journal), connector, nodes, false);
-    let failure = run.drive(&mut own, &mut clients).await?;
+    let mut usage = Usage::default();
+    let dir = own.cluster.dir().clone();
+    let failure = tokio::select! {
+        failure = run.drive(&mut own, &mut clients) => failure?,
+        never = usage.record(&dir, run.setup.duration.unwrap_or_default()), if run.setup.duration.is_some() => {
+            match never {}
+        }
+    };
     // The journal can only be finished once the clients no longer refer to it.
     drop(clients);
     own.routines.end().await;
@@ -139,7 +145,7 @@ async fn drive(
         own.draw(run.scenario, failure).await;
     }
     let outside_the_fault_model = own.outside_the_fault_model;
-    Ok(Ended { failure, history: RecordedRun::of(journal), diagnostics, outside_the_fault_model })
+    Ok(Ended { failure, history: RecordedRun::of(journal), diagnostics, outside_the_fault_model, usage })
 }
 
 /// Returns a connector for the whole cluster, and the address of each current member.
@@ -163,6 +169,8 @@ struct OwnCluster {
     /// The leader seen in each epoch.
     leaders: BTreeMap<u64, NodeId>,
     routines: RoutineState,
+    /// The binary, for routines that are commands of an operator.
+    program: PathBuf,
 }
 
 impl Harness for OwnCluster {

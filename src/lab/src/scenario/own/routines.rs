@@ -1,4 +1,4 @@
-//! [`Routine`]: what the step `run` can do. These are the few things that the command line has no words for.
+//! [`Routine`]: what the step `run` can do. These are the few things that no fault or other step can say.
 
 use consensusctl_client::{Consistency, Error};
 use consensusctl_core::NodeId;
@@ -17,6 +17,8 @@ const RENEWED_WRITES: u64 = 5;
 /// A routine that the step `run` can name. `docs/reference/scenarios.md` describes each routine.
 pub(super) enum Routine {
     ReplaceWhileKilling { old: NodeId, victim: NodeId },
+    Backup,
+    RenewCertificates,
     LoseData(NodeId),
     CopyData(NodeId),
     RestoreData(NodeId),
@@ -55,6 +57,8 @@ impl Routine {
             ["replace-while-killing", old, victim] => {
                 Self::ReplaceWhileKilling { old: node(old)?, victim: node(victim)? }
             }
+            ["backup"] => Self::Backup,
+            ["renew-certificates"] => Self::RenewCertificates,
             ["lose-data", id] => Self::LoseData(node(id)?),
             ["copy-data", id] => Self::CopyData(node(id)?),
             ["restore-data", id] => Self::RestoreData(node(id)?),
@@ -80,6 +84,19 @@ impl Routine {
 }
 
 impl OwnCluster {
+    /// Runs a command of the program on this cluster, as an operator would.
+    async fn run_command(&self, words: &[&str]) -> StepResult {
+        let dir = self.cluster.dir();
+        let mut command = tokio::process::Command::new(&self.program);
+        command.args(words).args(["--cluster", dir.name()]).kill_on_drop(true);
+        command.arg("--state-dir").args(dir.path().parent());
+        let output = command.output().await.map_err(step_failed)?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(step_failed(String::from_utf8_lossy(&output.stderr).trim()))
+    }
+
     pub(super) async fn run_routine(
         &mut self,
         routine: Routine,
@@ -88,6 +105,13 @@ impl OwnCluster {
         let dir = self.cluster.dir();
         match routine {
             Routine::ReplaceWhileKilling { old, victim } => self.replace_while_killing(old, victim).await,
+            Routine::Backup => {
+                let file = dir.path().with_file_name("latest.backup").display().to_string();
+                // A backup never replaces a file.
+                let _ = std::fs::remove_file(&file);
+                self.run_command(&["backup", "save", &file, "--timeout", "60s"]).await
+            }
+            Routine::RenewCertificates => self.run_command(&["keys", "renew"]).await,
             Routine::LoseData(id) => self.lose_data(id).await,
             Routine::CopyData(id) => members::copy_data(dir, id).map_err(step_failed),
             Routine::RestoreData(id) => members::restore_data(dir, id).map_err(step_failed),

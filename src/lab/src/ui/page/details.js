@@ -568,7 +568,7 @@ function diskRequest(id, fault) {
  * @returns {ActionRequest}
  */
 function lieRequest(id, attack) {
-  const lie = attack ? { behaviour: attack, aim: null, per_mille: 1000, from_epoch: 0, seed: null } : null;
+  const lie = attack ? { kind: attack, aim: null, per_mille: 1000, from_epoch: 0, seed: null } : null;
   return { do: "lie", ids: [id], lie };
 }
 

@@ -533,7 +533,7 @@ function markImportance(event) {
 
 /** @param {TimelineEvent} event */
 function endsFault(event) {
-  if (event.kind === "life") return event.role !== "down" && event.type !== "paused";
+  if (event.kind === "lifecycle") return event.role !== "down" && event.type !== "paused";
   return event.kind === "heal";
 }
 

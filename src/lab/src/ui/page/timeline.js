@@ -29,7 +29,7 @@ const MAX_EPISODE_PROPOSALS = 4;
 const MAX_EPISODE_EVENTS = 1200;
 const MAX_ROLE_CHANGES = 200;
 const MAX_PAST_ACTIONS = 100;
-const FAULT_KINDS = new Set(["fault", "heal", "life"]);
+const FAULT_KINDS = new Set(["fault", "heal", "lifecycle"]);
 
 /**
  * Identifies what a node reports, whichever node it is and whoever has told the node. Equal reports have equal keys.
@@ -255,7 +255,7 @@ export class Timeline {
    */
   addGap(to_us, text) {
     for (const lane of this.#roles.keys()) this.#addRole({ lane, role: "unknown", at_us: this.end });
-    this.add([{ at_us: to_us, place: "world", kind: "life", type: "gap", text }]);
+    this.add([{ at_us: to_us, place: "world", kind: "lifecycle", type: "gap", text }]);
   }
 
   /**

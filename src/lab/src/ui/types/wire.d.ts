@@ -39,7 +39,7 @@ type EventKind =
   | "disk"
   | "store"
   | "snapshot"
-  | "life"
+  | "lifecycle"
   | "fault"
   | "heal"
   | "client";
@@ -294,7 +294,7 @@ type LinkEffect =
 
 /** The attack that a node is told to carry out. */
 interface Lie {
-  behaviour: string;
+  kind: string;
   aim: null;
   per_mille: number;
   from_epoch: number;
