@@ -92,7 +92,26 @@ fn configure_allocator() {
     let _ = thread::Builder::new().name("allocator".to_owned()).spawn(return_free_memory);
 }
 
+/// Makes a statically linked program look up names only in ways that its C library has built in. For any other way in
+/// `/etc/nsswitch.conf`, the library would load a module of the host, which was built for another version of the library.
+#[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+#[expect(unsafe_code, reason = "no crate wraps this function of glibc")]
+fn use_built_in_name_services() {
+    unsafe extern "C" {
+        fn __nss_configure_lookup(
+            database: *const std::ffi::c_char,
+            services: *const std::ffi::c_char,
+        ) -> c_int;
+    }
+    for (database, services) in [(c"hosts", c"files dns"), (c"passwd", c"files"), (c"group", c"files")] {
+        // SAFETY: both arguments are C strings that live forever, and no other thread runs yet.
+        unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
+    }
+}
+
 fn main() -> ExitCode {
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    use_built_in_name_services();
     configure_allocator();
     let protocols = &consensusctl_protocols::BUILT_IN;
     let commit = option_env!("CONSENSUSCTL_COMMIT");

@@ -2,7 +2,7 @@
 name: consensusctl
 
 x-node: &node
-  image: consensusctl:0.2.0
+  image: consensusctl:0.3.0
   build:
     context: ../..
     dockerfile: deploy/container/Containerfile

@@ -11,4 +11,4 @@ images:
   # Build the image with deploy/container/Containerfile, and name your registry here.
   - name: consensusctl
     newName: registry.example.com/consensusctl
-    newTag: 0.2.0
+    newTag: 0.3.0
