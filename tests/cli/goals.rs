@@ -137,7 +137,8 @@ fn naming_a_node_does_not_start_a_whole_cluster() {
 fn a_cleaned_cluster_has_no_liar() {
     let lab = Lab::of("pbft", 4, Mode::InProcess);
     lab.start_with(&["--malicious", "4"]).ok();
-    let liars = || lab.run(&["cluster", "list", "--output", "json"]).ok().json()[0]["malicious"].to_string();
+    let liars =
+        || lab.run(&["cluster", "list", "--output", "json"]).ok().json()[0]["adversaries"].to_string();
     assert_ne!(liars(), "{}");
     lab.run(&["cluster", "down"]).ok();
     lab.run(&["wal", "clean"]).ok();

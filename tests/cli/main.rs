@@ -17,6 +17,7 @@ mod scenarios;
 mod shared_code;
 mod signals;
 mod sim;
+mod stable;
 #[path = "../support/mod.rs"]
 mod support;
 mod terminal;

@@ -479,11 +479,11 @@ fn the_list_of_clusters_shows_why_a_configuration_is_refused() {
     let lab = Lab::up(1, Mode::Processes);
     let file = lab.state_dir().join(&lab.name).join("cluster.toml");
     let valid = std::fs::read(&file).unwrap();
-    lab.write_config("[raft]\nrollback_protection = \"strict\"\n");
+    lab.write_config("[raft]\ncolour = 1\n");
     std::fs::copy(lab.config(), &file).unwrap();
     let listed = lab.run(&["cluster", "list", "--output", "json"]);
     std::fs::write(&file, valid).unwrap();
     let clusters = listed.ok().json();
     assert_eq!(clusters[0]["state"], "invalid configuration");
-    assert!(clusters[0]["error"].as_str().unwrap().contains("rollback_protection was removed"), "{clusters}");
+    assert!(clusters[0]["error"].as_str().unwrap().contains("colour is unknown"), "{clusters}");
 }

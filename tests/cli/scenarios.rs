@@ -55,7 +55,7 @@ fn the_list_names_every_scenario() {
     run(temp.path(), &["test", "chaos/weather"]).fails(
         2,
         "error: unknown suite or scenario `chaos/weather`\n\
-         hint: the suites are classic, election, replication, members, watch, lease, lock, chaos, pbft, byzantine, random; list all scenarios \
+         hint: the suites are classic, election, replication, members, watch, lease, lock, chaos, pbft, byzantine, random, soak; list all scenarios \
          with: consensusctl test list",
     );
     run(temp.path(), &["test", "all", "--protocol", "paxos"])

@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_protocols::BUILT_IN;
 
-/// The files and folders that may name protocols: the protocols themselves, their list, and tests.
-const EXEMPT: [&str; 5] = ["raft", "pbft", "protocols", "tests", "tests.rs"];
+/// The files and folders that may name protocols: the protocols themselves, the two crates that offer a
+/// choice of them, and tests.
+const EXEMPT: [&str; 6] = ["raft", "pbft", "protocols", "embed", "tests", "tests.rs"];
 
 /// Texts that allow a line to name a protocol: examples in help texts and a method of etcd's API.
 const EXEMPT_LINES: [&str; 2] = ["  consensusctl ", "\"etcdserverpb."];

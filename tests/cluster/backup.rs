@@ -213,7 +213,7 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
 fn backups_of_the_previous_format_are_restored() {
     for protocol in ["raft", "pbft"] {
         let lab = Lab::new(1, Mode::InProcess);
-        let file = format!("tests/backups/format-7-{protocol}.backup");
+        let file = format!("tests/release/fixtures/format-7-{protocol}.backup");
         let port = lab.ports[0].to_string();
         let file = fs::canonicalize(file).unwrap_or_default().display().to_string();
         lab.run(&["backup", "restore", &file, "--name", &lab.name, "--port", &port, "--nodes", "1"]).ok();

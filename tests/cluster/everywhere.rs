@@ -8,17 +8,20 @@ use std::process::{Command, Stdio};
 
 use clap::CommandFactory as _;
 
+use crate::support::golden::{Entries, add_fields, golden};
 use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually, http};
 
 /// A cluster that commands find without options: a supervised one, or that of `./cluster.toml`.
 struct Site {
     nodes: BTreeMap<u64, Node>,
     lab: Lab,
+    /// The options that every command gets.
+    options: &'static [&'static str],
 }
 
 impl Site {
     fn new(protocol: &'static str) -> Self {
-        Self { nodes: BTreeMap::new(), lab: Lab::of(protocol, 6, Mode::Processes) }
+        Self { nodes: BTreeMap::new(), lab: Lab::of(protocol, 6, Mode::Processes), options: &[] }
     }
 
     fn supervised(protocol: &'static str) -> Self {
@@ -70,7 +73,8 @@ impl Site {
     /// A command line, which may end with `< FILE`.
     fn command(&self, line: &str) -> Command {
         let (line, input) = line.split_once(" < ").unwrap_or((line, "/dev/null"));
-        let mut command = self.lab.command(&line.split(' ').collect::<Vec<_>>());
+        let mut command =
+            self.lab.command(&self.options.iter().copied().chain(line.split(' ')).collect::<Vec<_>>());
         command.current_dir(self.lab.dir.path()).stdin(fs::File::open(self.path(input)).unwrap());
         command
     }
@@ -244,10 +248,14 @@ fn run_script(site: &Site, script: &str) {
     }
 }
 
-fn run_every_subcommand(mut site: Site) {
+fn add_input_files(site: &Site) {
     fs::write(site.path("txn"), "then\nput other 1\n").unwrap();
     fs::write(site.path("password"), "secret\n").unwrap();
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_consensusctl"), site.path("program")).unwrap();
+}
+
+fn run_every_subcommand(mut site: Site) {
+    add_input_files(&site);
     run_script(&site, EVERYWHERE);
     if site.lab.protocol == Some("pbft") {
         run_script(&site, UNDER_BFT);
@@ -275,6 +283,41 @@ fn run_every_subcommand(mut site: Site) {
         site.nodes.clear();
     }
     run_script(&site, STOPPED);
+}
+
+#[test]
+fn golden_json() {
+    const FURTHER: &str =
+        "cluster list\nversion\nbyzantine list\nbyzantine set 4 silent\nstatus\nbyzantine clear 4";
+    consensusctl_protocols::register();
+    let mut site = Site::supervised("pbft");
+    site.options = &["--output", "json"];
+    add_input_files(&site);
+    let mut found = Entries::new();
+    for line in [EVERYWHERE, UNDER_BFT, FURTHER, NEED_A_SUPERVISOR, STOPPED].into_iter().flat_map(str::lines)
+    {
+        let line = line.split(" => ").next().unwrap();
+        if line.starts_with("bench") || line.starts_with("trace") {
+            continue;
+        }
+        let mut command = consensusctl_cli::Cli::command();
+        let mut name = String::new();
+        for word in line.split(' ') {
+            let Some(child) = command.find_subcommand(word).cloned() else { break };
+            name = format!("{name}{word} ");
+            command = child;
+        }
+        for document in serde_json::Deserializer::from_str(&site.ok(line)).into_iter() {
+            add_fields(&format!("{name}$"), &document.unwrap_or_else(|_| panic!("{line}")), &mut found);
+        }
+    }
+    let kept = golden("json.txt", &found);
+    // Whether a list has items, such as findings or suspicions, may depend on the machine.
+    let is_always_there = |path: &&String| !path.contains('.');
+    let in_both = found.keys().filter(|path| kept.contains_key(*path));
+    for path in kept.keys().chain(found.keys()).filter(is_always_there).chain(in_both) {
+        assert_eq!(found.get(path), kept.get(path), "{path}; see docs/reference/stability.md");
+    }
 }
 
 #[test]

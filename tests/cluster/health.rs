@@ -153,7 +153,7 @@ fn logs_name_keys_and_users_but_a_bundle_does_not() {
 
 #[test]
 fn sighup_reloads_and_sigterm_hands_over() {
-    let lab = up("raft", "log_max_bytes = 100000");
+    let lab = up("raft", "log_file_max_bytes = 100000");
     let file = lab.node_dir(1).with_file_name("cluster.toml");
     let pid = lab.pids()[0];
     let text = fs::read_to_string(&file).unwrap();

@@ -33,7 +33,7 @@ fn settled(lab: &Lab) -> Option<BTreeSet<u64>> {
     let listed = lab.run(&["member", "list", "--output", "json"]);
     let listed: Value = serde_json::from_str(&listed.stdout).ok()?;
     let members = listed["members"].as_array()?;
-    if members.iter().any(|member| member["standing"] != "voter") {
+    if members.iter().any(|member| member["member_role"] != "voter") {
         return None;
     }
     let id = |node: &Value| node["id"].as_u64();

@@ -21,6 +21,7 @@ mod operations;
 mod port;
 mod protocols;
 mod recovery;
+mod releases;
 mod rules;
 mod security;
 mod storage;

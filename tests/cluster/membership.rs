@@ -12,7 +12,7 @@ fn members(lab: &Lab) -> Vec<(u64, String)> {
         .map(|member| {
             (
                 member["id"].as_u64().unwrap_or_default(),
-                member["standing"].as_str().unwrap_or_default().to_owned(),
+                member["member_role"].as_str().unwrap_or_default().to_owned(),
             )
         })
         .collect()

@@ -77,7 +77,7 @@ impl Hosts {
 
     /// Runs a subcommand of `keys` that issues certificates.
     fn issue(&self, args: &[&str]) -> CommandOutput {
-        self.lab.run(&[&["keys"], args, &[self.config.to_str().unwrap()]].concat())
+        self.lab.run(&[&["keys"], args, &["--config", self.config.to_str().unwrap()]].concat())
     }
 
     #[track_caller]
@@ -318,14 +318,14 @@ fn a_raft_node_learns_from_a_peer_that_its_data_is_old() {
 fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
     let mut hosts = Hosts::new("raft", 3);
     // A rollback marker gives it the incarnation that it would get in the year 2100.
-    let marker = hosts.path(3, "anchor");
+    let marker = hosts.path(3, "marker");
     let incarnation = 4_102_444_800_000;
     hosts.nodes.remove(&3);
     fs::remove_dir_all(hosts.path(3, "data")).unwrap();
     RollbackMarker { incarnation, ..RollbackMarker::default() }
         .write(&RealDisk, &marker, &hosts.owner(3))
         .unwrap();
-    hosts.start(3, &["--join", "--anchor", marker.to_str().unwrap()]);
+    hosts.start(3, &["--join", "--marker", marker.to_str().unwrap()]);
     hosts.put_at(3, "ahead");
     for peers_remember in [true, false] {
         hosts.wait_until_healthy();

@@ -226,7 +226,7 @@ fn a_node_with_an_empty_rollback_marker_keeps_its_data() {
     let lab = Lab::up(1, Mode::InProcess);
     lab.put("key", "1");
     run(&lab, "kill 1").ok();
-    let marker = lab.node_dir(1).with_extension("anchor");
+    let marker = lab.node_dir(1).with_extension("marker");
     fs::write(&marker, []).unwrap();
     assert!(run(&lab, "cluster restart 1").stderr.contains("Remove the marker"));
     let finding = finding_about(&lab, &marker).unwrap();
@@ -244,7 +244,7 @@ fn contents(dir: &Path) -> Vec<(Vec<u8>, PathBuf)> {
 fn no_command_removes_or_trusts_the_files_of_another_cluster() {
     let other = Lab::up(1, Mode::InProcess);
     other.put("secret", "1");
-    let foreign_marker = other.node_dir(1).with_extension("anchor");
+    let foreign_marker = other.node_dir(1).with_extension("marker");
     eventually("the marker is written", || foreign_marker.exists().then_some(()));
     run(&other, "cluster down").ok();
     let lab = lab_of("raft");
@@ -271,7 +271,7 @@ fn no_command_removes_or_trusts_the_files_of_another_cluster() {
     assert!(run(&lab, "member remove 1").ok().stderr.contains("files of another owner"));
 
     // A foreign marker is reported, and is neither overwritten nor believed.
-    let marker = lab.node_dir(2).with_extension("anchor");
+    let marker = lab.node_dir(2).with_extension("marker");
     let finding = eventually("doctor names the marker", || {
         copy(&foreign_marker, &marker);
         finding_about(&lab, &marker)

@@ -3,6 +3,7 @@
 #![allow(dead_code, reason = "every test binary compiles this module, and uses only a part of it")]
 #![expect(clippy::disallowed_methods, reason = "tests wait in real time")]
 
+pub(crate) mod golden;
 pub(crate) mod shell;
 
 use std::fmt::Write;

@@ -401,18 +401,6 @@ fn a_healed_throttle_does_not_hold_up_the_next_throttle() {
 }
 
 #[test]
-fn a_scenario_with_a_removed_setting_is_refused_unless_the_value_is_harmless() {
-    let text = "steps = 'wait 1s'\n[cluster.settings]\nrollback_protection = 'strict'";
-    let scenario = Scenario::parse("test", text).unwrap();
-    let mistake = built_in("raft").options_for(&scenario).unwrap_err();
-    assert!(format!("{mistake:?}").contains("was removed: delete the setting"), "{mistake:?}");
-
-    let harmless = Scenario::parse("test", &text.replace("strict", "marker")).unwrap();
-    let options = built_in("raft").options_for(&harmless).unwrap();
-    assert!(options.scenario.unwrap().cluster.settings.is_empty());
-}
-
-#[test]
 fn a_saved_run_has_the_digest_of_the_original() {
     let simulator = built_in("raft");
     for seed in 1..=6 {

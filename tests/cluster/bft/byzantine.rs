@@ -19,7 +19,7 @@ fn lab(mode: Mode) -> Lab {
 
 /// Each node's attack, according to `status`.
 fn lies(lab: &Lab) -> Vec<Value> {
-    lab.status()["nodes"].as_array().unwrap().iter().map(|node| node["misbehaviour"].clone()).collect()
+    lab.status()["nodes"].as_array().unwrap().iter().map(|node| node["attack"].clone()).collect()
 }
 
 const HONEST: [Value; 4] = [const { Value::Null }; 4];
@@ -30,7 +30,7 @@ fn the_list_names_every_attack_and_needs_no_cluster() {
     let listed = lab.run(&["byzantine", "list", "--output", "json"]).ok().json();
     let table = lab.run(&["byzantine", "list"]).ok().stdout;
     let names: Vec<&str> =
-        listed.as_array().unwrap().iter().map(|one| one["behaviour"].as_str().unwrap()).collect();
+        listed.as_array().unwrap().iter().map(|one| one["kind"].as_str().unwrap()).collect();
     let known: Vec<&str> = lying().attacks.iter().map(|attack_kind| attack_kind.name).collect();
     assert_eq!(names, known);
     assert!(known.iter().all(|name| table.contains(name)), "{table}");
@@ -52,7 +52,7 @@ fn an_attack_survives_restarts_until_it_is_cleared() {
         let args = ["--probability", "0.5", "--from-view", "0", "--seed", "7"];
         let set = lab.run(&[&["byzantine", "set", "4", first], &args[..]].concat()).ok();
         assert!(set.stdout.starts_with(&format!("node 4 lies: {first}, 50 % of the time")), "{set:#?}");
-        let lie = serde_json::json!({"behaviour": first, "per_mille": 500, "from_epoch": 0, "seed": 7});
+        let lie = serde_json::json!({"kind": first, "per_mille": 500, "from_epoch": 0, "seed": 7});
         assert_eq!((&lies(&lab)[..3], &lies(&lab)[3]), (&HONEST[..3], &lie));
         let table = lab.run(&["status"]).stdout;
         assert!(table.contains(&format!("{first}, 50 % of the time")), "{table}");
@@ -82,7 +82,7 @@ fn the_primary_can_be_byzantine_and_too_many_adversaries_cause_a_warning() {
     let lab = lab(Mode::InProcess);
     let last = lying().attacks.last().unwrap().name;
     let json = lab.run(&["byzantine", "set", "primary", last, "--output", "json"]).ok().json();
-    assert_eq!((&json[0]["id"], &json[0]["malicious"]), (&1.into(), &last.into()));
+    assert_eq!((&json[0]["id"], &json[0]["attack"]["kind"]), (&1.into(), &last.into()));
     let more = lab.run(&["byzantine", "set", "3,4", last]).ok();
     let warning = "3 of 4 replicas lie: outside the fault model, which tolerates 1";
     assert_eq!(more.stderr, format!("warning: {warning}\n"));
@@ -90,9 +90,9 @@ fn the_primary_can_be_byzantine_and_too_many_adversaries_cause_a_warning() {
     // A new attack replaces the previous one.
     let first = lying().attacks[0].name;
     lab.run(&["byzantine", "set", "4"]).ok();
-    assert_eq!(lies(&lab)[3]["behaviour"], first);
+    assert_eq!(lies(&lab)[3]["kind"], first);
     lab.run(&["byzantine", "clear", "1,3"]).ok();
-    assert_eq!((&lies(&lab)[..3], &lies(&lab)[3]["behaviour"]), (&HONEST[..3], &first.into()));
+    assert_eq!((&lies(&lab)[..3], &lies(&lab)[3]["kind"]), (&HONEST[..3], &first.into()));
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn evidence_list_shows_adversaries_that_were_not_detected_yet() {
     assert_eq!(listed, "no node is convicted\n\nSet to lie, but not detected so far:\nnode 4: lying-state\n");
     let json = lab.run(&["evidence", "list", "--output", "json"]).ok().json();
     assert_eq!(json["unseen"][0]["id"], 4);
-    assert_eq!(json["unseen"][0]["misbehaviour"]["behaviour"], "lying-state");
+    assert_eq!(json["unseen"][0]["attack"]["kind"], "lying-state");
 }
 
 #[test]

@@ -23,14 +23,13 @@ use super::rig::{Served, channel, http, secure_channel, start_among, start_for};
 const CALLERS: [&str; 3] = ["everyone", "members", "the operator"];
 
 /// What node 2 says about itself when it opens a stream.
-const MEMBER: [(&str, &str); 7] = [
+const MEMBER: [(&str, &str); 6] = [
     ("cluster-id", "7"),
     ("node-id", "2"),
     ("peer-id", "1"),
     ("protocol", "raft"),
     ("instance", "5"),
     ("process-id", "6"),
-    ("wire-version", "1"),
 ];
 
 /// The table of permissions: who can use a service or a single call.

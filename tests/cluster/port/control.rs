@@ -1,9 +1,7 @@
 //! The control service.
 
 use consensusctl_client::proto::pb::control::control_service_client::ControlServiceClient;
-use consensusctl_client::proto::pb::control::{
-    SetDiskFaultRequest, SetMisbehaviourRequest, SetPartitionRequest,
-};
+use consensusctl_client::proto::pb::control::{SetAttackRequest, SetDiskFaultRequest, SetPartitionRequest};
 use consensusctl_client::{ControlClient, Error};
 use consensusctl_core::{Attack, NodeId};
 use consensusctl_wal::DiskFault;
@@ -35,7 +33,7 @@ async fn only_the_operator_can_inject_faults_and_see_details() {
             unauthenticated.set_link_faults(&[]).await,
             unauthenticated.faults().await.map(drop),
             unauthenticated.set_disk_fault(DiskFault::Fail).await,
-            unauthenticated.set_misbehaviour(None).await,
+            unauthenticated.set_attack(None).await,
             unauthenticated.status(true).await.map(drop),
             unauthenticated.evidence().await.map(drop),
             unauthenticated.transfer_leadership(None).await.map(drop),
@@ -103,7 +101,7 @@ async fn faults_are_refused_outside_laboratory_mode() {
     assert!(status.message().contains("laboratory"), "{}", status.message());
     let status = raw.set_disk_fault(SetDiskFaultRequest::default()).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    let status = raw.set_misbehaviour(SetMisbehaviourRequest::default()).await.unwrap_err();
+    let status = raw.set_attack(SetAttackRequest::default()).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
 }
 
@@ -111,8 +109,8 @@ async fn faults_are_refused_outside_laboratory_mode() {
 async fn an_unsupported_attack_is_refused_and_clearing_it_is_not() {
     let node = start(true).await;
     let client = operator(&node);
-    let refused = client.set_misbehaviour(Some(&Attack::new("silent", 1))).await.unwrap_err();
+    let refused = client.set_attack(Some(&Attack::new("silent", 1))).await.unwrap_err();
     assert!(refused.to_string().contains("tolerates crashes only"), "{refused}");
-    client.set_misbehaviour(None).await.unwrap();
+    client.set_attack(None).await.unwrap();
     assert_eq!(client.status(true).await.unwrap().attack, None);
 }

@@ -72,7 +72,7 @@ async fn a_snapshot_can_be_restored() {
     assert_eq!(Sha256::digest(content)[..], *checksum);
 
     let mut rest = content;
-    assert_eq!((rest.copy_to_bytes(8), rest.get_u32_le(), rest.get_u64_le()), ("CCTLCOPY".into(), 1, 7));
+    assert_eq!((rest.copy_to_bytes(8), rest.get_u32_le(), rest.get_u64_le()), ("CCTLCOPY".into(), 2, 7));
     let index = Index(rest.get_u64_le());
     let mut digest = [0; 32];
     rest.copy_to_slice(&mut digest);

@@ -24,7 +24,7 @@ const SETTINGS: &str = "\
     keep_minutes                  1          1000000     auto-compaction-retention
     log                           'warn'     'info'      log-level
     log_format                    'text'     'json'      log-format
-    log_max_bytes                 4096       4294967296
+    log_file_max_bytes            4096       4294967296
     slow_request_ms               1          60000
     record_events                 false      true
     client_tls.mode               'required' 'optional'
@@ -46,7 +46,7 @@ const SETTINGS: &str = "\
     raft.max_pending_bytes        66560      4294967296
     raft.snapshot_log_bytes       1          4294967296
     raft.keep_log_bytes           0          1073741824
-    raft.max_log_bytes            1          4294967296
+    raft.max_memory_log_bytes            1          4294967296
     raft.catch_up_log_bytes       0          4294967296
     pbft.request_timer_ms         20000      60000
     pbft.view_change_timer_ms     20000      60000
@@ -57,8 +57,8 @@ const SETTINGS: &str = "\
     pbft.max_pending_requests     1          1000000
     pbft.max_pending_bytes        16777216   4294967296
     pbft.max_client_requests      1          1000000
-    pbft.snapshot_bytes           16384      4294967296
-    pbft.keep_bytes               0          4294967296
+    pbft.snapshot_log_bytes           16384      4294967296
+    pbft.keep_log_bytes               0          4294967296
     pbft.max_undurable_bytes      1          4294967296";
 
 const LOW: usize = 1;

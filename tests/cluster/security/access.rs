@@ -497,7 +497,7 @@ fn a_watch_gets_nothing_that_was_written_after_its_permission_ended() {
 fn a_gateway_does_not_lend_its_certificate_to_anonymous_callers() {
     let lab = prepared("raft");
     let config = lab.state_dir().join(&lab.name).join("cluster.toml");
-    lab.run(&["keys", "certify", config.to_str().unwrap(), "--client", "alice"]).ok();
+    lab.run(&["keys", "certify", "--config", config.to_str().unwrap(), "--client", "alice"]).ok();
     let certificate = lab.operator().with_file_name("client-alice.pem");
     let certificate = ["--cert", certificate.to_str().unwrap()];
     let gateway = Gateway::start(&lab, &certificate);

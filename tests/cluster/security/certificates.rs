@@ -49,7 +49,7 @@ fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
     );
     assert!(!data.exists(), "no start was counted");
 
-    let certify = ["keys", "certify", config];
+    let certify = ["keys", "certify", "--config", config];
     let authority = keys.join("authority.key");
     let kept = fs::read(&authority).unwrap();
     fs::remove_file(&authority).unwrap();
@@ -131,7 +131,7 @@ fn the_ca_of_a_running_cluster_can_be_rotated() {
             writes
         });
         for step in 1..=3 {
-            let rotated = lab.run(&["keys", "rotate", config.to_str().unwrap()]).ok().stdout;
+            let rotated = lab.run(&["keys", "rotate", "--config", config.to_str().unwrap()]).ok().stdout;
             assert!(rotated.starts_with(&format!("step {step} of 3: ")), "{rotated}");
         }
         is_done.store(true, Ordering::Relaxed);
@@ -169,12 +169,13 @@ fn an_interrupted_ca_rotation_is_repeated() {
     lab.run(&["cluster", "new", config.to_str().unwrap()]).ok();
     let keys = lab.dir.path().join("keys");
     let rotate = |step: u32| {
-        let rotated = lab.run(&["keys", "rotate", "--offline", config.to_str().unwrap()]).ok().stdout;
+        let rotated =
+            lab.run(&["keys", "rotate", "--offline", "--config", config.to_str().unwrap()]).ok().stdout;
         assert!(rotated.starts_with(&format!("step {step} of 3: ")), "{rotated}");
     };
     let old = fs::read(keys.join("authority.key")).unwrap();
     rotate(1);
-    lab.run(&["keys", "rotate", config.to_str().unwrap()])
+    lab.run(&["keys", "rotate", "--config", config.to_str().unwrap()])
         .fails(1, "error: too few nodes confirm the members, …\nhint: start all nodes first, …");
     // The second step writes this file first.
     fs::copy(keys.join("authority.crt"), keys.join("previous-authority.crt")).unwrap();

@@ -250,7 +250,7 @@ fn adversaries_are_shown_and_kept_until_they_are_changed() {
         let other = signing().attacks[1].name;
         let lies = || -> Vec<Value> {
             let nodes = lab.status()["nodes"].as_array().unwrap().clone();
-            nodes.into_iter().map(|node| node["malicious"].clone()).collect()
+            nodes.into_iter().map(|node| node["attack"]["kind"].clone()).collect()
         };
         let honest = Value::Null;
         let up = lab.start_with(&["--malicious", "4"]).ok();
@@ -263,10 +263,10 @@ fn adversaries_are_shown_and_kept_until_they_are_changed() {
         assert_eq!(up.stderr.split("warning: the cluster is not healthy").next(), Some(&*summary));
         assert_eq!(lies(), [honest.clone(), honest.clone(), honest.clone(), first.into()]);
         let table = lab.run(&["status"]).stdout;
-        assert!(table.contains("MALICIOUS") && table.contains(first), "{table}");
+        assert!(table.contains("ATTACK") && table.contains(first), "{table}");
         lab.wait_until("healthy");
         let list = lab.run(&["cluster", "list", "--output", "json"]).ok().json();
-        assert_eq!((&list[0]["malicious"]["4"], &list[0]["tolerates"]), (&first.into(), &1.into()));
+        assert_eq!((&list[0]["adversaries"]["4"], &list[0]["tolerates"]), (&first.into(), &1.into()));
 
         let again = lab.start_with(&["--malicious", "1"]).ok();
         let unchanged = "the cluster lab is already up; nothing was changed\nwarning: --config, --malicious";

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderMap, Request, Response};
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
+use consensusctl_net::tls::ClientPolicy;
 use consensusctl_net::tls::Credentials;
 use consensusctl_net::transport::{Acceptor, serve_peers};
 use consensusctl_telemetry::WireVersions;
@@ -137,7 +138,6 @@ impl Adversary {
         headers.insert("cluster-id", self.cluster_id.into());
         headers.insert("protocol", self.protocol.parse().unwrap());
         headers.insert("node-id", self.id.into());
-        headers.insert("wire-version", WireVersions::OURS.newest.into());
         for name in ["peer-id", "instance", "process-id"] {
             headers.insert(name, 1.into());
         }
@@ -170,7 +170,12 @@ impl Adversary {
         let credentials = Credentials::of(Subject::Node(NodeId(self.id)), &self.pem).unwrap();
         let listener = round.runtime.block_on(TcpListener::bind(&self.address)).unwrap();
         let routes = axum::Router::new().fallback(respond).into();
-        round.runtime.spawn(serve_peers(listener, Acceptor::new(credentials.server()), routes));
+        round.runtime.spawn(serve_peers(
+            listener,
+            Acceptor::new(credentials.server()),
+            routes,
+            ClientPolicy::Optional,
+        ));
         round
     }
 }
