@@ -25,6 +25,7 @@ mod audit;
 mod clients;
 mod journal;
 mod leases;
+mod lock_queue;
 mod recorded_watches;
 mod recording_client;
 mod watcher;
@@ -48,16 +49,16 @@ use consensusctl_scenario::{
 use futures_util::future::join_all;
 pub(crate) use journal::Journal;
 use leases::{ImpatientLockUser, LOCK, LeaseHolder, LockUser};
+use lock_queue::QueueRecorder;
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 use recorded_watches::RecordedWatches;
 pub(crate) use recording_client::RecordingClient;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 use watcher::Watcher;
 
-use super::{STEP_TIMEOUT, StepResult};
+use super::StepResult;
 
 /// The options for clients that keep retrying during a fault.
 ///
@@ -99,6 +100,7 @@ pub(crate) struct ScenarioClients {
     tasks: JoinSet<()>,
     stop: watch::Sender<bool>,
     watchers: Vec<Watcher>,
+    lock_queue: Option<QueueRecorder>,
 }
 
 fn cannot_connect(error: Error) -> Failure {
@@ -132,6 +134,7 @@ impl ScenarioClients {
             tasks: JoinSet::new(),
             stop: watch::Sender::new(false),
             watchers: Vec::new(),
+            lock_queue: None,
         }
     }
 
@@ -143,6 +146,11 @@ impl ScenarioClients {
         for _ in 0..count {
             let number = self.next_number(kind)?;
             let paced = self.interval;
+            if kind == ClientKind::Locks && number == 0 && !self.is_standard {
+                let client = self.connector.connect(PATIENT).await.map_err(cannot_connect)?;
+                let recorder = QueueRecorder::start(client, &self.journal, LOCK).await;
+                self.lock_queue = Some(recorder.map_err(cannot_connect)?);
+            }
             match kind {
                 ClientKind::Reads if number % 2 == 1 => {
                     // They share an id, since only one call is made at a time.
@@ -335,9 +343,8 @@ impl ScenarioClients {
     /// Compares the final state with what the clients and watches observed.
     pub(crate) async fn audit(&mut self) -> StepResult {
         let caller = self.caller().await?;
-        if self.keeps_history && self.started.contains_key(&ClientKind::Locks) {
-            // The record only saves the checker time.
-            let _ = timeout(STEP_TIMEOUT, caller.record_queue(LOCK)).await;
+        if let Some(lock_queue) = self.lock_queue.take() {
+            lock_queue.finish().await;
         }
         audit(&caller, &mut self.watchers).await
     }
@@ -345,6 +352,7 @@ impl ScenarioClients {
     /// Aborts all clients and watches immediately.
     pub(crate) async fn abort(&mut self) {
         self.watchers.clear();
+        self.lock_queue = None;
         self.tasks.shutdown().await;
     }
 }

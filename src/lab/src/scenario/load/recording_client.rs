@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_check as check;
-use consensusctl_check::{Invocation, Notification, WatchRecord};
-use consensusctl_client::{Client, Consistency, Error, HeldLock, NodeClient, WatchEnd};
+use consensusctl_check::Invocation;
+use consensusctl_client::{Client, Consistency, Error, HeldLock, NodeClient};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::lease_name;
 use consensusctl_kv::{
     CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseOp, LeaseResult, Op, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse, WatchRequest,
+    PutResponse, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse,
 };
 
 use super::{Journal, Watcher};
@@ -155,27 +155,6 @@ impl RecordingClient {
 
     fn linearizable(&self, op: Op) -> Invocation {
         Invocation { client: self.id, session: None, op, consistency: check::Consistency::Linearizable }
-    }
-
-    /// Adds all past changes to the keys of the lock `name` to the recorded history, in the form of a watch.
-    ///
-    /// This saves the history checker from searching for the calls that wrote these keys.
-    pub(crate) async fn record_queue(&self, name: &str) -> Result<(), WatchEnd> {
-        let keys = self.journal.keys(&format!("{name}/"));
-        let created = self.client.revision().await.map_err(WatchEnd::Refused)?;
-        let mut watch = self.client.watch(&keys, 1);
-        let mut responses = Vec::new();
-        let mut through = 0;
-        while through < created {
-            let next = watch.next().await?;
-            through = next.through;
-            if !next.changes.is_empty() {
-                responses.push(Notification::Events(next.changes));
-            }
-        }
-        let request = WatchRequest { keys, start_revision: 1, prev_kv: true, ..WatchRequest::default() };
-        self.journal.watch(WatchRecord { line: 0, node: None, request, created, responses });
-        Ok(())
     }
 
     /// Watches all keys.
