@@ -151,10 +151,15 @@ impl Journal {
 
     /// Records a call for which no response will be recorded.
     ///
-    /// The history shows its outcome as unknown, unless [`rule_out`](Self::rule_out) later records that it had no
-    /// effect.
+    /// The history shows its outcome as unknown, unless [`confirm`](Self::confirm) or [`rule_out`](Self::rule_out)
+    /// follows.
     pub(crate) fn attempt(&self, call: Invocation) -> Ticket {
         self.recorder.invoke(self.now(), call)
+    }
+
+    /// Records that an [attempt](Self::attempt) was executed, and what its response would have been.
+    pub(crate) fn confirm(&self, attempt: Ticket, response: Response) {
+        self.recorder.complete(self.now(), attempt, None, CallOutcome::Ok(response));
     }
 
     /// Records that an [attempt](Self::attempt) has had no effect.

@@ -31,7 +31,37 @@ pub(super) const GUARDED: &str = "guarded";
 /// Takes a lock again and again. While it has the lock, it reads a number and writes the next one. If two clients had
 /// the lock at the same time, one of their increments would be lost.
 pub(super) struct LockUser {
-    pub(super) caller: RecordingClient,
+    caller: RecordingClient,
+    /// The lease of the last turn, if the client has kept it.
+    lease: Option<i64>,
+    turns: u32,
+}
+
+impl LockUser {
+    /// How many turns end with the revocation of the lease. Turn `n` after these does so with a probability of this
+    /// number divided by `n`, and otherwise deletes the lock's key.
+    ///
+    /// No reply tells the revision of a revocation. The checker's time grows with the square of the number of such
+    /// revisions, so a run of hours must have few.
+    const REVOKING_TURNS: u32 = 100;
+
+    pub(super) fn new(caller: RecordingClient) -> Self {
+        Self { caller, lease: None, turns: 0 }
+    }
+
+    /// Acquires the lock and increments the counter. If the client `keeps_lease`, also releases the lock.
+    ///
+    /// Returns whether the lease can be used for the next turn.
+    async fn take_turn(&self, lease: i64, keeps_lease: bool) -> Result<bool, Error> {
+        let key = self.caller.lock(LOCK, lease).await?;
+        increment(&self.caller, key.clone()).await?;
+        if !keeps_lease {
+            return Ok(false);
+        }
+        let release = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+        self.caller.delete(release).await?;
+        self.caller.keep_alive(lease).await
+    }
 }
 
 /// Increments the shared counter that the test clients protect with a distributed lock.
@@ -61,16 +91,24 @@ async fn increment(caller: &RecordingClient, lock: Bytes) -> Result<(), Error> {
 }
 
 impl LoadClient for LockUser {
-    async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
-        let lease = self.caller.grant(TTL).await?;
-        let turn = async { increment(&self.caller, self.caller.lock(LOCK, lease).await?).await };
-        let done = tokio::select! {
-            done = turn => done,
-            () = until_lost(&self.caller, lease) => Ok(()),
+    async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        let lease = match self.lease.take() {
+            Some(lease) => lease,
+            None => self.caller.grant(TTL).await?,
         };
-        // This releases the lock. If it fails, the lease ends by itself.
-        let _ = self.caller.revoke(lease).await;
-        done
+        self.turns = self.turns.saturating_add(1);
+        let keeps_lease = rng.random_range(0..self.turns) >= Self::REVOKING_TURNS;
+        let is_reusable = tokio::select! {
+            is_reusable = self.take_turn(lease, keeps_lease) => is_reusable,
+            () = until_lost(&self.caller, lease) => Ok(false),
+        };
+        if matches!(is_reusable, Ok(true)) {
+            self.lease = Some(lease);
+        } else {
+            // This releases the lock. If it fails, the lease ends by itself.
+            let _ = self.caller.revoke(lease).await;
+        }
+        is_reusable.map(drop)
     }
 }
 

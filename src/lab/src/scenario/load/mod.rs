@@ -189,7 +189,7 @@ impl ScenarioClients {
                             let nodes = self.node_clients()?.into_iter().map(|(_, node)| node).collect();
                             self.spawn(ImpatientLockUser { caller, nodes, lease: None }, None);
                         }
-                        ClientKind::Locks => self.spawn(LockUser { caller }, None),
+                        ClientKind::Locks => self.spawn(LockUser::new(caller), None),
                         ClientKind::Compactions => self.spawn(Compactor { caller }, None),
                     }
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_check as check;
-use consensusctl_check::Invocation;
+use consensusctl_check::{Invocation, Ticket};
 use consensusctl_client::{Client, Consistency, Error, HeldLock, NodeClient};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::lease_name;
@@ -14,7 +14,7 @@ use consensusctl_kv::{
     PutResponse, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse,
 };
 
-use super::{Journal, Watcher};
+use super::{Journal, Watcher, one};
 
 /// A client that makes one call at a time and records each in the journal.
 #[derive(Clone, Debug)]
@@ -123,8 +123,14 @@ impl RecordingClient {
 
     /// Waits until this client has the lock, and returns the lock's key, which exists for as long as the lock is held.
     pub(crate) async fn lock(&self, name: &'static str, lease: i64) -> Result<Bytes, Error> {
-        let key = self.record_entering(name, lease);
+        let (key, entering) = self.record_entering(name, lease);
         HeldLock::acquire(&self.client, &self.key(name), lease).await?;
+        // The key tells when it has entered the queue, which saves the checker a search.
+        let found = self.client.get(one(key.clone()), Consistency::Linearizable).await?;
+        if let Some(kv) = found.kvs.first() {
+            let response = PutResponse { revision: kv.create_revision, prev_kv: None };
+            self.journal.confirm(entering, Response::Put(response));
+        }
         Ok(key)
     }
 
@@ -135,7 +141,7 @@ impl RecordingClient {
         name: &'static str,
         lease: i64,
     ) -> Result<Bytes, Error> {
-        let key = self.record_entering(name, lease);
+        let (key, _unknown) = self.record_entering(name, lease);
         // The node may withdraw the key before this client learns that the call has failed.
         let withdrawal =
             self.linearizable(Op::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }));
@@ -145,12 +151,11 @@ impl RecordingClient {
         Ok(key)
     }
 
-    /// Records the write with which a call enters the queue of a lock. Returns the key.
-    fn record_entering(&self, name: &str, lease: i64) -> Bytes {
+    /// Records the write with which a call enters the queue of a lock. Returns the key and the attempt.
+    fn record_entering(&self, name: &str, lease: i64) -> (Bytes, Ticket) {
         let key = self.key(&format!("{name}/{}", lease_name(lease)));
         let write = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
-        let _unknown = self.journal.attempt(self.linearizable(Op::Put(write)));
-        key
+        (key, self.journal.attempt(self.linearizable(Op::Put(write))))
     }
 
     fn linearizable(&self, op: Op) -> Invocation {
