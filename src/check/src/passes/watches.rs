@@ -18,10 +18,16 @@ use crate::evidence::Footprint;
 use crate::explain::{Explanation, Rule, key_value, keys, name, show};
 use crate::history::{History, Notification, Operation, WatchRecord};
 
+/// How many consecutive revisions share an entry of `Watches::by_block`.
+const BLOCK_REVISIONS: i64 = 256;
+
 /// The watches of a history.
 pub(crate) struct Watches<'a> {
     /// The watches that are still compared with the model, by their position in the history.
     compared: BTreeMap<usize, Watched<'a>>,
+    /// For each block of revisions, the positions of the watches that cover some of the block. A run of hours has tens of
+    /// thousands of watches, of which each revision concerns only a few.
+    by_block: BTreeMap<i64, Vec<usize>>,
     /// The compaction operations that were or may have been executed, keyed by their target revision.
     compactions: BTreeMap<i64, &'a Operation>,
     /// The violations of watch guarantees found so far. Only the first is kept for each rule.
@@ -74,13 +80,19 @@ impl<'a> Watches<'a> {
                 |it| if let Op::Compact(request) = &it.op { Some((request.revision, it)) } else { None },
             )
             .collect();
-        let mut watches = Self { compared: BTreeMap::new(), compactions, findings: Vec::new() };
+        let mut watches =
+            Self { compared: BTreeMap::new(), by_block: BTreeMap::new(), compactions, findings: Vec::new() };
         for (index, record) in history.watches.iter().enumerate() {
             let mut broken = |rule, story: String, revision: Option<i64>| {
                 let writer = revision.and_then(|revision| run.writers.get(&revision));
                 watches.note(explain(record, rule, &story, writer.map(|&writer| run.operation(writer))));
             };
             if let Some(watched) = Watched::new(record, possible, &mut broken) {
+                let first_block = watched.revisions.start() / BLOCK_REVISIONS;
+                let last_block = watched.revisions.end().min(&seen) / BLOCK_REVISIONS;
+                for block in first_block..=last_block {
+                    watches.by_block.entry(block).or_default().push(index);
+                }
                 watches.compared.insert(index, watched);
             }
         }
@@ -113,7 +125,9 @@ impl<'a> Watches<'a> {
     /// `writer` is the operation that created the revision.
     pub(crate) fn differences(&self, model: &Store, writer: Option<&Operation>) -> Vec<Difference> {
         let number = model.revision();
-        let mut concerned = self.compared.iter().filter(|(_, it)| it.revisions.contains(&number)).peekable();
+        let nearby = self.by_block.get(&(number / BLOCK_REVISIONS)).into_iter().flatten();
+        let compared = nearby.filter_map(|index| self.compared.get_key_value(index));
+        let mut concerned = compared.filter(|(_, it)| it.revisions.contains(&number)).peekable();
         let Some(Ok(found)) = concerned.peek().map(|_| model.changes(&KeyRange::ALL, number, usize::MAX))
         else {
             return Vec::new();
