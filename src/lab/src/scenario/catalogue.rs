@@ -176,7 +176,7 @@ mod tests {
             let suite = suite_of(scenario);
             let name = &*scenario.name;
             let needs_bft = ["pbft", "byzantine"].contains(&suite) || name == "lease/liar";
-            let needs_raft = suite == "members" || name == "replication/snapshot-catch-up";
+            let needs_raft = suite == "members";
             for (protocol, is_meant) in [(raft(), !needs_bft), (pbft(), !needs_raft)] {
                 let checked = Subject::Protocol(protocol).check(scenario);
                 assert_eq!(checked.is_ok(), is_meant, "{name} with {}: {checked:?}", protocol.name);
