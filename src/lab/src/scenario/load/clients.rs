@@ -32,7 +32,7 @@ const VALUE_BYTES: usize = 96;
 const COMPACTION_PAUSE: Duration = Duration::from_millis(400);
 
 /// How many rows a client adds to the ledger. It then overwrites a few other keys, so that the store stops growing.
-const MAX_LEDGER_ROWS: u64 = 5000;
+const MAX_LEDGER_ROWS: u64 = 2000;
 /// The maximum number of revisions that a compaction keeps.
 const KEPT_REVISIONS: i64 = 20;
 

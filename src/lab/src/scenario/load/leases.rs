@@ -35,6 +35,8 @@ pub(super) struct LockUser {
     /// The lease of the last turn, if the client has kept it.
     lease: Option<i64>,
     turns: u32,
+    /// The longest pause between the read and the write. The pause slows the turns down, and the other clients queue up.
+    max_pause: Duration,
 }
 
 impl LockUser {
@@ -45,16 +47,16 @@ impl LockUser {
     /// revisions, so a run of hours must have few.
     const REVOKING_TURNS: u32 = 100;
 
-    pub(super) fn new(caller: RecordingClient) -> Self {
-        Self { caller, lease: None, turns: 0 }
+    pub(super) fn new(caller: RecordingClient, max_pause: Duration) -> Self {
+        Self { caller, lease: None, turns: 0, max_pause }
     }
 
     /// Acquires the lock and increments the counter. If the client `keeps_lease`, also releases the lock.
     ///
     /// Returns whether the lease can be used for the next turn.
-    async fn take_turn(&self, lease: i64, keeps_lease: bool) -> Result<bool, Error> {
+    async fn take_turn(&self, lease: i64, pause: Duration, keeps_lease: bool) -> Result<bool, Error> {
         let key = self.caller.lock(LOCK, lease).await?;
-        increment(&self.caller, key.clone()).await?;
+        increment(&self.caller, key.clone(), pause).await?;
         if !keeps_lease {
             return Ok(false);
         }
@@ -66,10 +68,12 @@ impl LockUser {
 
 /// Increments the shared counter that the test clients protect with a distributed lock.
 ///
-/// `lock` is the caller's lock key. The write takes effect only if that key still exists.
-async fn increment(caller: &RecordingClient, lock: Bytes) -> Result<(), Error> {
+/// `lock` is the caller's lock key. The write takes effect only if that key still exists. The write follows
+/// the read after `pause`.
+async fn increment(caller: &RecordingClient, lock: Bytes, pause: Duration) -> Result<(), Error> {
     let found = caller.get(one(caller.key(GUARDED)), Consistency::Linearizable).await?;
     let next = found.kvs.first().and_then(|kv| number_in(&kv.value)).unwrap_or(0) + 1;
+    sleep(pause).await;
     // The lease may have ended unnoticed. So the write has the condition that the lock's key still exists.
     let has_lock = Compare {
         result: CompareResult::Greater,
@@ -98,8 +102,9 @@ impl LoadClient for LockUser {
         };
         self.turns = self.turns.saturating_add(1);
         let keeps_lease = rng.random_range(0..self.turns) >= Self::REVOKING_TURNS;
+        let pause = self.max_pause.mul_f64(rng.random());
         let is_reusable = tokio::select! {
-            is_reusable = self.take_turn(lease, keeps_lease) => is_reusable,
+            is_reusable = self.take_turn(lease, pause, keeps_lease) => is_reusable,
             () = until_lost(&self.caller, lease) => Ok(false),
         };
         if matches!(is_reusable, Ok(true)) {
@@ -133,7 +138,7 @@ impl ImpatientLockUser {
         for node in self.nodes.iter().cycle().skip(first_node).take(Self::MAX_CALLS) {
             match self.caller.lock_at(node, LOCK, lease).await {
                 Ok(key) => {
-                    increment(&self.caller, key.clone()).await?;
+                    increment(&self.caller, key.clone(), Duration::ZERO).await?;
                     let release = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
                     return Ok(self.caller.delete(release).await?.deleted > 0);
                 }

@@ -189,7 +189,9 @@ impl ScenarioClients {
                             let nodes = self.node_clients()?.into_iter().map(|(_, node)| node).collect();
                             self.spawn(ImpatientLockUser { caller, nodes, lease: None }, None);
                         }
-                        ClientKind::Locks => self.spawn(LockUser::new(caller), None),
+                        ClientKind::Locks => {
+                            self.spawn(LockUser::new(caller, paced.unwrap_or_default()), None)
+                        }
                         ClientKind::Compactions => self.spawn(Compactor { caller }, None),
                     }
                 }
