@@ -190,7 +190,7 @@ impl ScenarioClients {
                             self.spawn(ImpatientLockUser { caller, nodes, lease: None }, None);
                         }
                         ClientKind::Locks => {
-                            self.spawn(LockUser::new(caller, paced.unwrap_or_default()), None)
+                            self.spawn(LockUser::new(caller, paced.unwrap_or_default()), None);
                         }
                         ClientKind::Compactions => self.spawn(Compactor { caller }, None),
                     }
