@@ -10,6 +10,7 @@ from harness import LIMIT, require
 from sandbox import UNREACHABLE, Refused
 
 DEFAULT = "/api/v1/namespaces/default"
+DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 POD = {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web", "image": "none"}]}}
 # No kubelet would confirm that a pod has ended.
 POD["spec"]["terminationGracePeriodSeconds"] = 0
@@ -33,6 +34,24 @@ def versions(listing):
     return {item["metadata"]["name"]: revision(item) for item in listing["items"]}
 
 
+def deploy(server):
+    """Creates the deployment that `scale` scales."""
+    spec = {"selector": {"matchLabels": POD["metadata"]["labels"]}, "template": POD}
+    server.call("POST", DEPLOYMENTS, {"metadata": {"name": "web"}, "spec": spec})
+
+
+def scale(box, server, replicas):
+    """Needs both the controller manager and the scheduler."""
+    box.wait_until(
+        lambda: server.call("PATCH", f"{DEPLOYMENTS}/web", {"spec": {"replicas": replicas}}), "the deployment is scaled"
+    )
+
+    def nodes():
+        return [pod["spec"].get("nodeName") for pod in server.get(f"{DEFAULT}/pods")["items"]]
+
+    box.wait_until(lambda: nodes() == ["imaginary"] * replicas, f"{replicas} pods are scheduled")
+
+
 class Watch:
     """Follows objects as an informer does: with a streaming list, and with another if its revision has expired."""
 
@@ -43,6 +62,7 @@ class Watch:
         self.objects = {}
         self.revision = 0
         self.listing = True
+        self.is_over = False
         # The ranges of revisions for which it got a list instead of events.
         self.lists = []
 
@@ -53,6 +73,8 @@ class Watch:
             start = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan"
         with self.server.open("GET", f"{self.path}&watch=1&allowWatchBookmarks=true&{start}") as stream:
             for line in stream:
+                if self.is_over:
+                    return
                 self.on_event(**json.loads(line))
 
     def on_event(self, type, object):
@@ -75,18 +97,22 @@ class Watch:
 
 
 class Load:
-    """Each server has a watch and a writer, which looks for each of its writes in a list from the other server."""
+    """Each server has a watch and a writer, which looks for each of its writes in a list from the other server.
 
-    def __init__(self, box, servers, resource):
+    A writer pauses for at least `pause` seconds after each write.
+    """
+
+    def __init__(self, box, servers, resource, pause=0.02):
         self.box = box
         self.servers = servers
         self.resource = resource
+        self.pause = pause
         self.path = f"{DEFAULT}/{resource}"
         self.all = f"{self.path}?labelSelector=name"
         self.acknowledged = []
         self.unknown = set()
         self.lists = collections.Counter()
-        self.writing = self.watching = True
+        self.writing = True
         first = self.write(servers[0], "ADDED", "first")
         self.watches = [Watch(server, self.all) for server in servers]
         for watch in self.watches:
@@ -96,7 +122,7 @@ class Load:
         self.writers = [box.background(self.writer, *pair) for pair in itertools.permutations(servers)]
 
     def watcher(self, watch):
-        while self.watching:
+        while not watch.is_over:
             with contextlib.suppress(*UNREACHABLE):
                 watch.follow()
             time.sleep(0.1)
@@ -128,11 +154,16 @@ class Load:
                     )
                     self.lists[other] += 1
                     # On a busy machine, this leaves restarted nodes the time to catch up.
-                    time.sleep(min(1, 0.02 + 2 * (time.monotonic() - began)))
+                    time.sleep(min(1, self.pause + 2 * (time.monotonic() - began)))
             except UNREACHABLE as error:
                 # Nobody else writes this object, so it can be neither missing nor in conflict.
                 require(getattr(error, "status", None) not in (404, 409), f"each write happens exactly once: {error}")
                 time.sleep(0.1)
+
+    def wait_for_progress(self, count, what):
+        """Waits until each writer has found `count` more of its writes."""
+        goals = {server: self.lists[server] + count for server in self.servers}
+        self.box.wait_until(lambda: all(self.lists[server] >= goal for server, goal in goals.items()), what)
 
     def finish(self):
         self.writing = False
@@ -141,7 +172,8 @@ class Load:
         self.box.wait_until(
             lambda: all(watch.revision >= last.revision for watch in self.watches), f"all watches get {last}"
         )
-        self.watching = False
+        for watch in self.watches:
+            watch.is_over = True
         history = sorted(set(self.acknowledged).union(*(watch.events for watch in self.watches)))
         invented = {(e.type, e.name) for e in set(history) - set(self.acknowledged)} - self.unknown
         require(not invented, f"somebody wrote {invented}")

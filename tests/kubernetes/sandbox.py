@@ -234,10 +234,11 @@ class Http:
 class Store:
     """A cluster that demands certificates from kubeadm's CA.
 
-    On PBFT, auth is enabled, and each API server has a gateway.
+    On PBFT, auth is enabled, and each API server has a gateway. `settings` are lines for the protocol's section of
+    the configuration.
     """
 
-    def __init__(self, box, protocol, size, api_servers=1, liar=None):
+    def __init__(self, box, protocol, size, api_servers=1, liar=None, settings=""):
         self.box = box
         self.liar = liar
         self.nodes = {id: Http(next(box.ports), box.tls) for id in range(1, size + 1)}
@@ -251,6 +252,7 @@ class Store:
         )
         # The API server compacts.
         config = re.sub(r"(?m)^keep_(revisions|minutes) .*\n", "", box.read("cluster.toml"))
+        config += f"\n[{protocol}]\n{settings}"
         box.write("cluster.toml", config + '\n[client_tls]\nmode = "certificate"\n')
         for id in self.nodes:
             self.start_node(id, "--create")
@@ -300,6 +302,14 @@ class Store:
         return self.box.wait_until(lambda: status().get("leader"), "there is a leader")
 
 
+def total(metrics, name, **labels):
+    """The sum of all series with this name and these labels, in a text of Prometheus metrics."""
+    lines = [line for line in metrics.splitlines() if line.startswith(name + "{")]
+    return sum(
+        float(line.split()[-1]) for line in lines if all(f'{key}="{value}"' in line for key, value in labels.items())
+    )
+
+
 class ApiServer(Http):
     def __init__(self, box, endpoints, *more):
         super().__init__(next(box.ports), ssl.create_default_context(cafile=box.directory / "pki/ca.crt"), box.token)
@@ -322,12 +332,7 @@ class ApiServer(Http):
         return self
 
     def metric(self, name, **labels):
-        lines = [line for line in self.get("/metrics").splitlines() if line.startswith(name + "{")]
-        return sum(
-            float(line.split()[-1])
-            for line in lines
-            if all(f'{key}="{value}"' in line for key, value in labels.items())
-        )
+        return total(self.get("/metrics"), name, **labels)
 
     def kubeconfig(self):
         config = {
