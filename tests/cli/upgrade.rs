@@ -1,17 +1,41 @@
-//! Nodes are upgraded to another binary while clients write.
+//! Nodes are upgraded to another binary, and downgraded again, while clients write.
 //!
-//! `OLD_CONSENSUSCTL` names the program of an earlier release, which `tests/versions/run` builds. Without it, the nodes
-//! are upgraded to the version that they have.
+//! `OLD_CONSENSUSCTL` and `NEW_CONSENSUSCTL` name the two programs; `tests/versions/run` builds one of them. The default
+//! for both is the program of this checkout.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
+use consensusctl_check::{CallOutcome, Consistency, Invocation, Limits, Recorder, Verdict, check};
+use consensusctl_client::Options;
+use consensusctl_cluster::{Connector, StateDir};
+use consensusctl_kv::{Op, PutRequest, RangeRequest, Response};
 use consensusctl_telemetry::{Version, WireVersions};
+use futures_util::future::join_all;
 
-use crate::support::{CommandOutput, Lab, Mode};
+use crate::support::{CommandOutput, Lab, Mode, TIMEOUT};
 
-const NEW: &str = env!("CARGO_BIN_EXE_consensusctl");
+/// How many clients share the key.
+const CLIENTS: u64 = 4;
+/// The pause after a client's read, which leaves processor time to the nodes that restart.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// A build of consensusctl.
+struct Program {
+    path: String,
+    version: Version,
+}
+
+impl Program {
+    fn named_by(variable: &str) -> Self {
+        let path = std::env::var(variable).unwrap_or_else(|_| env!("CARGO_BIN_EXE_consensusctl").to_owned());
+        let printed = Command::new(&path).args(["version", "--output", "json"]).output().unwrap();
+        let version = serde_json::from_value(CommandOutput::from(printed).ok().json()).unwrap();
+        Self { path, version }
+    }
+}
 
 fn versions(lab: &Lab) -> Vec<Version> {
     let status = crate::support::eventually("all nodes answer", || {
@@ -25,39 +49,83 @@ fn versions(lab: &Lab) -> Vec<Version> {
         .collect()
 }
 
-#[test]
-fn versions_are_mixed_under_load_and_no_write_is_lost() {
-    let old = std::env::var("OLD_CONSENSUSCTL").unwrap_or_else(|_| NEW.to_owned());
-    let printed =
-        CommandOutput::from(Command::new(&old).args(["version", "--output", "json"]).output().unwrap());
-    let was: Version = serde_json::from_value(printed.ok().json()).unwrap();
-    let is = consensusctl_server::version();
-    for protocol in ["raft", "pbft"] {
-        let lab = Lab::of(protocol, 4, Mode::Processes);
-        let up = Command::new(&old).args(lab.up_args(&["--state-dir"])).arg(lab.state_dir()).output();
-        CommandOutput::from(up.unwrap()).ok();
-        let steps = [
-            (NEW, "1,2", [&is, &is, &was, &was]),
-            (&*old, "1", [&was, &is, &was, &was]),
-            (NEW, "all", [&is; 4]),
-        ];
-        let mut writes = 0;
-        std::thread::scope(|scope| {
-            let operator = scope.spawn(|| {
-                for (program, nodes, expected) in steps {
-                    lab.run(&["cluster", "upgrade", "--rolling", program, nodes]).ok();
-                    assert_eq!(versions(&lab).iter().collect::<Vec<_>>(), expected);
-                }
-            });
-            while !operator.is_finished() {
-                writes += 1;
-                lab.put("a", &writes.to_string());
-                assert_eq!(lab.get("a"), writes.to_string());
+/// Lets several clients write and read one key until `is_over`. Every call must succeed, and the history must be
+/// linearizable.
+#[expect(clippy::disallowed_methods, reason = "a history is in real time")]
+#[expect(clippy::print_stdout, reason = "says how large the load was")]
+async fn run_checked_load(lab: &Lab, is_over: impl Fn() -> bool) {
+    let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
+    let connector = Connector::to_local(&dir).unwrap();
+    let recorder = Recorder::default();
+    let began = Instant::now();
+    let now = || began.elapsed().as_micros() as u64;
+    let run_client = async |id: u64| {
+        let invoke = |op| {
+            let call = Invocation { client: id, session: None, op, consistency: Consistency::Linearizable };
+            recorder.invoke(now(), call)
+        };
+        let options = Options { timeout: TIMEOUT, ..Options::default() };
+        let client = connector.connect(options).await.unwrap();
+        while !is_over() {
+            let value = format!("{id} at {}", now()).into();
+            let put = PutRequest { key: "a".into(), value, prev_kv: true, ..PutRequest::default() };
+            let ticket = invoke(Op::Put(put.clone()));
+            let written = client.put(put).await.unwrap();
+            recorder.complete(now(), ticket, None, CallOutcome::Ok(Response::Put(written)));
+
+            let range = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+            let ticket = invoke(Op::Range(range.clone()));
+            let read = client.get(range, consensusctl_client::Consistency::Linearizable).await.unwrap();
+            recorder.complete(now(), ticket, None, CallOutcome::Ok(Response::Range(read)));
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    join_all((1..=CLIENTS).map(run_client)).await;
+    let history = recorder.finish();
+    let verdict = check(&history, &Limits::steps(u64::MAX));
+    assert!(matches!(&verdict, Verdict::Passed(summary) if summary.operations > 0), "{verdict:?}");
+    let latencies = history.operations.iter().filter_map(|call| Some(call.completed? - call.invoked));
+    let slowest = Duration::from_micros(latencies.max().unwrap());
+    println!("all {} calls succeeded, the slowest in {slowest:.1?}", history.operations.len());
+}
+
+fn upgrade_and_downgrade_under_load(protocol: &'static str) {
+    let old = Program::named_by("OLD_CONSENSUSCTL");
+    let new = Program::named_by("NEW_CONSENSUSCTL");
+    let lab = Lab::of(protocol, 4, Mode::Processes);
+    let up = Command::new(&old.path).args(lab.up_args(&["--state-dir"])).arg(lab.state_dir()).output();
+    CommandOutput::from(up.unwrap()).ok();
+    // A quorum is three nodes, so after the first step, each quorum includes both versions.
+    let steps = [(&new, "1,2", [&new, &new, &old, &old]), (&new, "3,4", [&new; 4]), (&old, "all", [&old; 4])];
+    std::thread::scope(|scope| {
+        let operator = scope.spawn(|| {
+            for (program, nodes, expected) in steps {
+                lab.run(&["cluster", "upgrade", "--rolling", &program.path, nodes]).ok();
+                assert_eq!(versions(&lab), expected.map(|program| program.version.clone()));
             }
         });
-        lab.wait_until("converged");
-        assert_eq!(lab.run(&["kv", "get", "a", "--output", "json"]).ok().json()["version"], writes);
-    }
+        let load = run_checked_load(&lab, || operator.is_finished());
+        tokio::runtime::Runtime::new().unwrap().block_on(load);
+    });
+    lab.wait_until("converged");
+}
+
+#[test]
+fn raft_is_upgraded_and_downgraded_under_load_and_no_write_fails() {
+    upgrade_and_downgrade_under_load("raft");
+}
+
+#[test]
+fn pbft_is_upgraded_and_downgraded_under_load_and_no_write_fails() {
+    upgrade_and_downgrade_under_load("pbft");
+}
+
+#[test]
+fn the_patch_for_the_next_wire_version_still_applies() {
+    let mut patch = Command::new("patch");
+    patch.args(["-p1", "--dry-run", "--force", "-i", "tests/versions/next.patch"]);
+    let tried = patch.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    CommandOutput::from(tried).ok();
 }
 
 #[test]
