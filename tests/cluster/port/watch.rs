@@ -3,7 +3,7 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::watch_client::WatchClient;
 use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::proto::pb::mvccpb::Event;
-use consensusctl_kv::{CompactionRequest, DeleteRangeRequest};
+use consensusctl_kv::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use consensusctl_telemetry::{Limit, ProblemKind};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -77,6 +77,47 @@ async fn one_connection_cannot_take_all_streams() {
     let mut streams = futures_util::stream::select_all(streams);
     let ended = timeout(TIMEOUT, tokio_stream::StreamExt::next(&mut streams)).await.unwrap();
     assert_eq!(ended.unwrap().unwrap_err().code(), Code::Unavailable);
+}
+
+/// The revision has 70 MiB, and the port has 128 MiB for its calls.
+#[tokio::test]
+async fn a_large_revision_reaches_a_watch_but_unread_copies_of_it_close_connections() {
+    const KEYS: usize = 70;
+    let node = start(false).await;
+    let client = client(&node).await;
+    let value = bytes::Bytes::from(vec![b'v'; 1 << 20]);
+    for number in 0..KEYS {
+        let key = format!("k{number}").into();
+        client.put(PutRequest { key, value: value.clone(), ..PutRequest::default() }).await.unwrap();
+    }
+    let all = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let start_revision = client.delete(all).await.unwrap().revision;
+    let range_end = "l".into();
+    let create =
+        pb::WatchCreateRequest { range_end, start_revision, prev_kv: true, fragment: true, ..watch("k") };
+    let open = async || {
+        let mut stream = Stream::open(&node.address, false).await.unwrap();
+        stream.create(create.clone()).await;
+        // A connection may be closed at any time.
+        let _created = stream.next().await;
+        let first = stream.next().await;
+        (stream, first)
+    };
+    let read_all = async |(mut stream, first): (Stream, Result<Option<pb::WatchResponse>, Status>)| {
+        let mut events = first?.unwrap().events.len();
+        while events < KEYS {
+            events += stream.next().await?.unwrap().events.len();
+        }
+        Ok::<_, Status>(())
+    };
+    read_all(open().await).await.unwrap();
+
+    let mut unread = Vec::new();
+    for _ in 0..4 {
+        unread.push(open().await);
+    }
+    let outcomes = futures_util::future::join_all(unread.into_iter().map(read_all)).await;
+    assert!(outcomes.iter().any(Result::is_err), "{outcomes:?}");
 }
 
 fn watch(key: &'static str) -> pb::WatchCreateRequest {

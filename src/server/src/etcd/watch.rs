@@ -16,8 +16,8 @@ use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::{WatchEnd, unix_seconds};
 use consensusctl_coordination::{WatchAccess, WatchCheck, WatchLoop, WatchStep};
 use consensusctl_kv::{
-    Action, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchLimits, WatchRequest, WatchResponse,
-    WatchResponseKind,
+    Action, CatchUpRead, Change, Changes, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchLimits,
+    WatchRequest, WatchResponse, WatchResponseKind,
 };
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
 use tokio::sync::watch;
@@ -79,6 +79,7 @@ impl pb::watch_server::Watch for WatchService {
                 self.service.end_of_streams(&caller).await?,
             ),
             past: JoinSet::new(),
+            queued: caller.hold(0),
             service: Arc::clone(&self.service),
             caller,
             waiting: None,
@@ -137,7 +138,9 @@ struct WatchSession {
     requests: SelectAll<Streaming<pb::WatchRequest>>,
     signals: SelectAll<BoxStream<'static, Signal>>,
     /// The task that reads past changes for a watch that is behind. It runs even while the client does not read.
-    past: JoinSet<<PastChanges as Future>::Output>,
+    past: JoinSet<(<PastChanges as Future>::Output, Option<HeldMemory>)>,
+    /// The memory of the responses that wait for the client.
+    queued: Option<HeldMemory>,
     service: Arc<SharedService>,
     caller: Caller,
     /// A client request that is on hold, and the check that must finish first.
@@ -162,10 +165,12 @@ impl WatchSession {
                     {
                         self.permits.remove(&watch_response.id);
                     }
+                    hold_changes(&mut self.queued, self.stream.watches.queued_bytes());
                     return Ok(response(self.header, watch_response));
                 }
                 WatchStep::Wait => self.handle_event().await?,
                 WatchStep::Authorize(action) => {
+                    hold_changes(&mut self.queued, self.stream.watches.queued_bytes());
                     let verdict = Box::pin(self.service.authorize(&self.caller, action)).await;
                     verdict.map_err(|why| {
                         Status::unavailable(format!(
@@ -177,7 +182,7 @@ impl WatchSession {
                 }
                 WatchStep::Advanced { read, has_more } => {
                     if let Some(lacking) = read {
-                        self.past.spawn(self.subscription.past(lacking.keys, lacking.from));
+                        self.read_past(lacking);
                     }
                     if has_more {
                         yield_now().await;
@@ -186,6 +191,19 @@ impl WatchSession {
                 WatchStep::End => return Err(stopped()),
             }
         }
+    }
+
+    /// Starts to read the changes that a watch lacks. The result counts towards the memory of the caller's connection.
+    fn read_past(&mut self, lacking: CatchUpRead) {
+        let reading = self.subscription.past(lacking.keys, lacking.from);
+        let mut held = self.caller.hold(0);
+        self.past.spawn(async move {
+            let read = reading.await;
+            if let Ok(Ok(Changes { changes, .. })) = &read {
+                hold_changes(&mut held, changes.iter().map(Change::bytes).sum());
+            }
+            (read, held)
+        });
     }
 
     /// Waits for the next event, and handles it.
@@ -207,7 +225,8 @@ impl WatchSession {
             },
             () = self.subscription.changed_for(&mut self.stream.watches) => {}
             Some(read) = self.past.join_next() => {
-                match read.map_err(|error| Status::internal(error.to_string()))?? {
+                let (read, _held) = read.map_err(|error| Status::internal(error.to_string()))?;
+                match read? {
                     Ok(changes) => self.stream.watches.on_read(Ok(changes), &self.subscription.events()),
                     Err(WatchEnd::Compacted(end)) => self.stream.watches.on_read(Err(end), &self.subscription.events()),
                     Err(end) => self.stream.watches.on_failed_read(end.to_string()),
@@ -264,6 +283,15 @@ impl WatchSession {
             let held = self.caller.hold_if_member(bytes);
             self.permits.insert(id, (permit, held, Arc::clone(&self.service.activity.watches)));
         }
+    }
+}
+
+/// Sets the memory that a stream holds for changes to `bytes`, but to at most half of the memory for all calls.
+///
+/// A revision cannot be divided. If a large one counted in full, no watch could ever get past that revision.
+fn hold_changes(held: &mut Option<HeldMemory>, bytes: usize) {
+    if let Some(held) = held.as_mut().filter(|held| held.bytes() != bytes) {
+        held.set(bytes.min(held.limit() / 2));
     }
 }
 

@@ -4,7 +4,7 @@
 //! starts at an earlier revision, or one whose client was too slow, first reads the missing changes from the store. The
 //! caller passes in the event buffer, carries out the reads, and sends the responses. The caller asks for the next
 //! response only when the last one has been sent, so a client that does not read takes up no more memory than one
-//! response.
+//! read and one batch of changes. Both include whole revisions, so the caller must [count](Watches::queued_bytes) them.
 //!
 //! # Invariants
 //!
@@ -82,6 +82,8 @@ pub struct Watches {
     reader: Option<i64>,
     next_id: i64,
     responses: VecDeque<WatchResponse>,
+    /// The size of the changes that were queued since `responses` was last empty.
+    queued_bytes: usize,
     progress_requested: bool,
     limits: WatchLimits,
 }
@@ -128,6 +130,7 @@ impl Watches {
             reader: None,
             next_id: 0,
             responses: VecDeque::new(),
+            queued_bytes: 0,
             progress_requested: false,
             limits,
         }
@@ -241,7 +244,16 @@ impl Watches {
 
     /// The next response to send.
     pub fn next_response(&mut self) -> Option<WatchResponse> {
+        if self.responses.len() <= 1 {
+            self.queued_bytes = 0;
+        }
         self.responses.pop_front()
+    }
+
+    /// An upper bound on the memory of the changes in the queued responses, in bytes. A change that several watches share
+    /// counts once.
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
     }
 
     /// The changes to read from the store next, if any watch is behind and no read is in progress.
@@ -361,6 +373,9 @@ impl Watches {
             through = buffer.through();
         }
         self.position = through;
+        if !selected.is_empty() {
+            self.queued_bytes += bytes;
+        }
         for (id, changes) in selected {
             self.send(id, through, changes);
         }
@@ -416,6 +431,7 @@ impl Watches {
                 self.responses.push_back(WatchResponse { id, revision, what });
             }
         }
+        self.queued_bytes += changes.iter().map(|change| change.bytes()).sum::<usize>();
         self.send(id, through, changes);
     }
 
