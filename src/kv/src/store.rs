@@ -14,6 +14,7 @@ use crate::hash::{Domain, Hasher};
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::quota::{Quota, exceeds};
 use crate::maintenance::votes::{Vote, Votes};
+use crate::mvcc::effort::Effort;
 use crate::mvcc::{Mvcc, Sweep};
 use crate::session::{Admission, Sessions};
 use crate::snapshot::StoreSnapshot;
@@ -544,7 +545,8 @@ impl Store {
     pub fn hash_kv(&self, revision: i64) -> Result<Digest, KvError> {
         let revision = self.mvcc.read_revision(revision, self.mvcc.revision)?;
         let all = Interval::From(&[]);
-        let keys = self.mvcc.scan(all, revision).filter_map(|history| history.at(revision));
+        let effort = Effort::default();
+        let keys = self.mvcc.scan(all, revision, &effort).filter_map(|history| history.at(revision));
         let add = |hasher: Hasher, kv: KeyValue| {
             let numbers = [kv.key.len() as i64, kv.value.len() as i64, kv.create_revision, kv.mod_revision];
             let hasher = numbers.into_iter().fold(hasher, |hasher, number| hasher.u64(number as u64));

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use consensusctl_core::probe;
 
 use crate::codec::own;
+use crate::mvcc::effort::Effort;
 use crate::mvcc::lease::Grantee;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::interval::Interval;
@@ -44,10 +45,14 @@ pub(crate) fn range(
     let mut kvs = Vec::new();
     let mut scanned = 0;
     let mut left = *budget;
-    for kv in mvcc.scan(interval, revision).take(wanted).filter_map(|history| history.at(revision)) {
+    let effort = Effort::default();
+    for kv in mvcc.scan(interval, revision, &effort).take(wanted).filter_map(|history| history.at(revision)) {
         scanned += 1;
         if !passes(request, &kv) {
             continue;
+        }
+        if request.sort_target == SortTarget::Value && !request.range_end.is_empty() {
+            effort.compare(&kv.value);
         }
         if kvs.len() < certain {
             left.count(&kv, !request.keys_only)?;
@@ -59,8 +64,8 @@ pub(crate) fn range(
             kvs.truncate(limit + 1);
         }
     }
-    budget.examine(scanned)?;
-    let count = if scanned < wanted { scanned } else { mvcc.count(interval, revision) } as i64;
+    let count = if scanned < wanted { scanned } else { mvcc.count(interval, revision, &effort) } as i64;
+    budget.examine(effort.keys())?;
     sort(request, &mut kvs);
     let more = kvs.len() > limit;
     let result = |kv| if request.keys_only { KeyValue { value: Bytes::new(), ..kv } } else { kv };
@@ -129,7 +134,9 @@ pub(crate) fn delete_range(
     let interval = Interval::new(&request.key, &request.range_end);
     let current = writer.current();
     let prev_kvs = if request.prev_kv {
-        let found = writer.mvcc().scan(interval, current).filter_map(|history| history.at(current));
+        // The size of the result limits the work.
+        let effort = Effort::default();
+        let found = writer.mvcc().scan(interval, current, &effort).filter_map(|history| history.at(current));
         found.map(|kv| budget.spend(kv)).collect::<Result<_, _>>()?
     } else {
         Vec::new()

@@ -2,6 +2,7 @@
 //! nothing.
 
 use super::{delete_range, put, range};
+use crate::mvcc::effort::Effort;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::interval::Interval;
 use crate::types::response::{Budget, KeyValue, Response, TxnOpResponse, TxnResponse};
@@ -58,11 +59,12 @@ fn decide<'a>(mvcc: &Mvcc, request: &'a TxnRequest, budget: &mut Budget) -> Resu
 
 fn compares(mvcc: &Mvcc, compare: &Compare, budget: &mut Budget) -> Result<bool, KvError> {
     let interval = Interval::new(&compare.key, &compare.range_end);
-    let mut examined = 0;
-    let found = mvcc.scan(interval, mvcc.revision).filter_map(|history| history.at(mvcc.revision));
-    let holds = found.inspect(|_| examined += 1).all(|kv| compares_key(compare, &kv));
-    budget.examine(examined)?;
-    if examined > 0 {
+    let effort = Effort::default();
+    let mut is_found = false;
+    let found = mvcc.scan(interval, mvcc.revision, &effort).filter_map(|history| history.at(mvcc.revision));
+    let holds = found.inspect(|_| is_found = true).all(|kv| compares_key(compare, &kv));
+    budget.examine(effort.keys())?;
+    if is_found {
         return Ok(holds);
     }
     // A missing key has no value, which is different from an empty value.

@@ -12,6 +12,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use super::Auth;
 use crate::types::auth::{Access, Action, AuthOp, BACKUP_ROLE, ROOT};
@@ -167,7 +168,17 @@ impl Permissions<'_> {
         self.covers_lease(&self.readable, id)
     }
 
+    /// Looks at one key in each allowed interval, because a lease may have millions of keys, and many keep-alives.
     fn covers_lease(&self, allowed: &KeySet<'_>, id: i64) -> bool {
-        self.leases.get(id).is_none_or(|(_, keys)| keys.keys().all(|key| allowed.covers(Interval::One(key))))
+        let Some((_, keys)) = self.leases.get(id) else { return true };
+        let mut unchecked = Bound::Unbounded;
+        while let Some(entry) = keys.existing((unchecked, Bound::Unbounded)).next() {
+            match allowed.end_after(&entry.key) {
+                Some(Bound::Excluded(end)) => unchecked = Bound::Included(end),
+                Some(_) => return true,
+                None => return false,
+            }
+        }
+        true
     }
 }

@@ -4,6 +4,8 @@ use bytes::Bytes;
 
 use super::keys::contains;
 use super::users::require;
+use crate::Change;
+use crate::mvcc::effort::BYTES_PER_KEY;
 use crate::{KeyRange, KvError, Op, TxnOp, TxnRequest};
 
 pub(super) fn check(op: &Op, max_scans: usize) -> Result<(), KvError> {
@@ -28,19 +30,25 @@ fn scans(txn: &TxnRequest) -> usize {
     let of_txn = |txn: &TxnRequest| txn.compare.iter().filter(|it| !it.range_end.is_empty()).count();
     let of_op = |op: &TxnOp| match op {
         TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
-        TxnOp::DeleteRange(delete) => usize::from(delete.prev_kv && !delete.range_end.is_empty()),
+        TxnOp::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
         TxnOp::Put(_) => 0,
         TxnOp::Txn(nested) => of_txn(nested),
     };
     of_txn(txn) + txn.success.iter().chain(&txn.failure).flat_map(within).map(of_op).sum::<usize>()
 }
 
-/// The maximum number of keys that a transaction examines in a store of `keys` keys: all keys for each range, and one
-/// key for anything else.
-pub(super) fn most_examined(txn: &TxnRequest, keys: usize) -> usize {
+/// The maximum number of keys that a transaction examines in a store that has had these `changes`: all keys for each range,
+/// and one key for anything else. A read may examine its keys twice, to return them and to count them.
+pub(super) fn most_examined(txn: &TxnRequest, changes: &[Change]) -> usize {
+    // The transaction's own puts add keys, too.
+    let puts = txn.success.iter().chain(&txn.failure).flat_map(within);
+    let puts =
+        puts.filter_map(|op| if let TxnOp::Put(put) = op { Some((&put.key, &put.value)) } else { None });
+    let written = changes.iter().map(|change| (&change.kv.key, &change.kv.value)).chain(puts);
+    let keys: usize = written.map(|(key, value)| 1 + (key.len() + value.len()) / BYTES_PER_KEY).sum();
     let of_op = |op: &TxnOp| if let TxnOp::Txn(nested) = op { nested.compare.len() } else { 1 };
     let nested: usize = txn.success.iter().chain(&txn.failure).flat_map(within).map(of_op).sum();
-    scans(txn) * keys + txn.compare.len() + nested
+    2 * (scans(txn) * keys + txn.compare.len() + nested)
 }
 
 /// An operation and all that are nested in it, in the order in which they are written.

@@ -307,7 +307,7 @@ impl Model {
                 require(response.bytes() <= self.room(), KvError::SlotResultsTooLarge).map(|()| response)
             }
             (Op::Txn(txn), Err(KvError::TooManyOps))
-                if most_examined(txn, self.changes.len()) > self.config.max_examined =>
+                if most_examined(txn, &self.changes) > self.config.max_examined =>
             {
                 actual.clone()
             }

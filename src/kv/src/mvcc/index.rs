@@ -21,9 +21,15 @@ pub(crate) struct KeyIndex {
 }
 
 impl KeyIndex {
-    /// The leaves that may have keys within these bounds.
-    fn leaves(&self, bounds: Bounds<'_>) -> impl DoubleEndedIterator<Item = &Leaf> {
-        self.named_leaves(bounds).map(|(_, leaf)| leaf)
+    /// The leaves that may have keys within these bounds, each with the bounds that apply to it.
+    ///
+    /// Only the first and the last leaf have bounds, so the leaves in between cost no comparison of keys.
+    fn leaves<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a Leaf, Bounds<'a>)> {
+        let mut leaves = self.named_leaves(bounds).map(|(_, leaf)| leaf);
+        let first = leaves.next().map(|leaf| (leaf, bounds));
+        let last = leaves.next_back().map(|leaf| (leaf, bounds));
+        let between = leaves.map(|leaf| (leaf, (Bound::Unbounded, Bound::Unbounded)));
+        first.into_iter().chain(between).chain(last)
     }
 
     fn named_leaves(&self, (start, end): Bounds<'_>) -> impl DoubleEndedIterator<Item = (&Key, &Leaf)> {
@@ -46,12 +52,17 @@ impl KeyIndex {
 
     /// The entries within these bounds, in order, and whether each key exists.
     pub(crate) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a IndexEntry, bool)> {
-        self.leaves(bounds).flat_map(move |leaf| leaf.range(bounds))
+        self.leaves(bounds).flat_map(|(leaf, bounds)| leaf.range(bounds))
+    }
+
+    /// The entries of the keys that exist within these bounds, in order. Deleted keys cost next to nothing.
+    pub(crate) fn existing<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = &'a IndexEntry> {
+        self.leaves(bounds).flat_map(|(leaf, bounds)| leaf.entries_at(leaf.existing_within(bounds)))
     }
 
     /// How many keys within these bounds exist.
     pub(crate) fn count(&self, bounds: Bounds<'_>) -> usize {
-        let mut leaves = self.leaves(bounds);
+        let mut leaves = self.named_leaves(bounds).map(|(_, leaf)| leaf);
         let part = |leaf: &Leaf| leaf.existing_within(bounds).count_ones() as usize;
         let first = leaves.next().map_or(0, part);
         let last = leaves.next_back().map_or(0, part);
@@ -82,7 +93,7 @@ impl KeyIndex {
 
     /// Marks the keys within these bounds as deleted. Returns the keys that existed, in order.
     pub(crate) fn delete(&mut self, bounds: Bounds<'_>) -> Vec<Leaf> {
-        let select = |leaf: &Leaf| {
+        let select = |(leaf, bounds): (&Leaf, Bounds<'_>)| {
             let positions = leaf.existing_within(bounds);
             (positions != 0).then(|| (Key::clone(leaf.first()), positions))
         };
@@ -165,7 +176,7 @@ mod tests {
     use crate::types::interval::Interval;
 
     /// A number of keys that fills several leaves.
-    const KEYS: u16 = 2 * MAX_LEAF_KEYS as u16;
+    const KEYS: u16 = 3 * MAX_LEAF_KEYS as u16;
 
     fn key(number: u16) -> Key {
         Key::from(&number.to_be_bytes()[..])
@@ -231,7 +242,9 @@ mod tests {
                 let Some(bounds) = interval.bounds() else { continue };
                 let found: Vec<(Key, bool)> = index.range(bounds).map(|(entry, exists)| (entry.key.clone(), exists)).collect();
                 prop_assert_eq!(&found, &inside);
-                prop_assert_eq!(index.count(bounds), inside.iter().filter(|(_, exists)| *exists).count());
+                let existing: Vec<&Key> = inside.iter().filter(|(_, exists)| *exists).map(|(key, _)| key).collect();
+                prop_assert_eq!(index.count(bounds), existing.len());
+                prop_assert_eq!(index.existing(bounds).map(|entry| &entry.key).collect::<Vec<_>>(), existing);
             }
             prop_assert_eq!(index.exists(&low), expected.get(&first) == Some(&true));
         }

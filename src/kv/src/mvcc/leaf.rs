@@ -94,6 +94,16 @@ impl Leaf {
         self.entries.iter().enumerate().filter(|(at, _)| self.exists_at(*at))
     }
 
+    /// The entries at `positions`, in order.
+    pub(crate) fn entries_at(&self, mut positions: Positions) -> impl Iterator<Item = &IndexEntry> {
+        std::iter::from_fn(move || {
+            let entry = self.entries.get(positions.trailing_zeros() as usize)?;
+            // Clears the lowest bit.
+            positions &= positions - 1;
+            Some(entry)
+        })
+    }
+
     /// The positions of the keys that exist within these bounds.
     pub(crate) fn existing_within(&self, bounds: Bounds<'_>) -> Positions {
         let Range { start, end } = self.within(bounds);

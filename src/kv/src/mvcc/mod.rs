@@ -3,6 +3,7 @@
 pub(crate) mod bucket;
 mod children;
 mod compare;
+pub(crate) mod effort;
 pub(crate) mod history;
 mod index;
 mod leaf;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 
 use bucket::HashPrefix;
 use consensusctl_core::{Decode, Encode, probe};
+use effort::Effort;
 use history::History;
 use index::KeyIndex;
 use leaf::{Deleted, IndexEntry, Leaf};
@@ -94,12 +96,13 @@ impl Mvcc {
         &'a self,
         interval: Interval<'a>,
         revision: i64,
+        effort: &'a Effort,
     ) -> impl Iterator<Item = &'a History> {
         let one = match interval {
-            Interval::One(key) => self.tree.get(HashPrefix::of(key), key),
+            Interval::One(key) => self.tree.get(HashPrefix::of(key), key).inspect(|_| effort.look_up(key)),
             Interval::From(_) | Interval::Between(..) => None,
         };
-        let many = self.candidates(interval, revision);
+        let many = self.candidates(interval, revision).inspect(|entry| effort.look_up(&entry.key));
         let many = many.filter_map(|entry| self.tree.get(entry.name, &entry.key));
         one.into_iter().chain(many).filter(move |history| history.exists_at(revision))
     }
@@ -108,13 +111,13 @@ impl Mvcc {
     ///
     /// The cost is proportional to the number of writes since `revision` or to the number of keys in `interval`,
     /// whichever is smaller.
-    pub(crate) fn count(&self, interval: Interval<'_>, revision: i64) -> usize {
+    pub(crate) fn count(&self, interval: Interval<'_>, revision: i64, effort: &Effort) -> usize {
         let Some(bounds) = interval.bounds() else { return 0 };
         let now = self.index.count(bounds);
         if self.writes.exceed(revision + 1, now) {
-            return self.scan(interval, revision).count();
+            return self.scan(interval, revision, effort).count();
         }
-        let later = self.writes.since(revision + 1).map(|(_, key)| key);
+        let later = self.writes.since(revision + 1).map(|(_, key)| key).inspect(|key| effort.look_up(key));
         let changed: BTreeSet<&Key> = later.filter(|key| interval.contains(key)).collect();
         let exists_now = changed.iter().filter(|key| self.index.exists(key)).count();
         let history = |key: &&&Key| self.tree.get(HashPrefix::of(key), key);
@@ -137,8 +140,9 @@ impl Mvcc {
             Interval::From(_) | Interval::Between(..) => interval.bounds(),
         };
         let is_current = revision >= self.last_write;
-        let entries = bounds.into_iter().flat_map(|bounds| self.index.range(bounds));
-        entries.filter(move |(_, exists)| *exists || !is_current).map(|(entry, _)| entry)
+        let existing = bounds.filter(|_| is_current).map(|bounds| self.index.existing(bounds));
+        let all = bounds.filter(|_| !is_current).map(|bounds| self.index.range(bounds));
+        existing.into_iter().flatten().chain(all.into_iter().flatten().map(|(entry, _)| entry))
     }
 
     /// The revision that a read at `requested` sees while the store is at `current`.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use consensusctl_core::Index;
 
+use crate::mvcc::effort::Effort;
 use crate::mvcc::version::{Content, Moment};
 use crate::types::interval::Interval;
 use crate::{KeyValue, KvError, Store};
@@ -50,7 +51,8 @@ impl Store {
     pub fn without_history(&self) -> Self {
         const FIRST_WRITE: i64 = 2;
         let now = self.revision();
-        let all = self.mvcc.scan(Interval::From(&[]), now).filter_map(|history| history.at(now));
+        let effort = Effort::default();
+        let all = self.mvcc.scan(Interval::From(&[]), now, &effort).filter_map(|history| history.at(now));
         let mut keys = all.filter(|kv| kv.lease == 0).map(|kv| KeyValue {
             create_revision: FIRST_WRITE,
             mod_revision: FIRST_WRITE,

@@ -46,13 +46,51 @@ fn only_the_keys_that_a_read_returns_count_towards_its_size() {
 }
 
 #[test]
-fn a_transaction_is_charged_a_scan_for_each_range_that_it_compares_or_returns() {
+fn a_transaction_is_charged_a_scan_for_each_range_that_it_compares_reads_or_deletes() {
     let mut txn = pinned::txn();
     txn.failure.remove(0);
     txn.failure.push(TxnOp::DeleteRange(delete("a", "b")));
     let op = Op::Txn(txn);
-    let errors = [11, 10].map(|max_scans| types::validate::check(&op, max_scans).err());
-    assert_eq!(errors, [None, Some(KvError::TooManyOps)], "five comparisons, five reads and one deletion");
+    let errors = [12, 11].map(|max_scans| types::validate::check(&op, max_scans).err());
+    assert_eq!(errors, [None, Some(KvError::TooManyOps)], "five comparisons, five reads and two deletions");
+}
+
+/// Each store has a hundred keys or KiB that a read must examine, but need not return.
+#[test]
+fn a_transaction_is_charged_for_what_it_examines_even_if_it_returns_nothing() {
+    let filled = |keys: usize, key_bytes: usize, value_bytes: usize| {
+        let mut store = store_with(&[]);
+        for number in 0..keys {
+            let key = format!("k{number:key_bytes$}");
+            store.execute(&Op::Put(super::put(&key, &"v".repeat(value_bytes)))).unwrap();
+        }
+        store
+    };
+    let mut deleted = filled(100, 0, 0);
+    deleted.execute(&Op::DeleteRange(delete("k", "l"))).unwrap();
+    let all = RangeRequest { range_end: "l".into(), keys_only: true, ..get("k") };
+    let old = RangeRequest { revision: 1, ..all.clone() };
+    let nothing = RangeRequest { max_mod_revision: 1, ..all.clone() };
+    for (what, mut store, range) in [
+        ("keys that did not exist yet", filled(100, 0, 0), old.clone()),
+        ("a count of those", filled(100, 0, 0), RangeRequest { count_only: true, ..old.clone() }),
+        ("deleted keys", deleted.clone(), old.clone()),
+        ("a count of those", deleted, RangeRequest { count_only: true, ..old }),
+        ("filtered keys", filled(100, 0, 0), nothing.clone()),
+        ("long keys", filled(2, 49 << 10, 0), nothing),
+        ("long values", filled(2, 0, 49 << 10), RangeRequest { sort_target: SortTarget::Value, ..all }),
+    ] {
+        store.config.max_examined = 250;
+        let digest = store.digest();
+        let mut execute = |reads: usize| {
+            let mut success = vec![TxnOp::Put(super::put("other", ""))];
+            success.extend(vec![TxnOp::Range(range.clone()); reads]);
+            let reply = store.execute(&Op::Txn(TxnRequest { success, ..TxnRequest::default() }));
+            (reply.err(), store.digest() == digest)
+        };
+        assert_eq!(execute(4), (Some(KvError::TooManyOps), true), "{what}");
+        assert_eq!(execute(3), (None, false), "{what}");
+    }
 }
 
 #[test]

@@ -104,6 +104,15 @@ impl<'a> KeySet<'a> {
         }
     }
 
+    /// The end of the interval that contains `key`, or `None` if the set does not contain the key.
+    pub(crate) fn end_after(&self, key: &[u8]) -> Option<Bound<&[u8]>> {
+        let mut earlier = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        match earlier.next_back()? {
+            (_, End::Never) => Some(Bound::Unbounded),
+            (_, End::Before(end)) => (key < &**end).then_some(Bound::Excluded(&**end)),
+        }
+    }
+
     /// Returns whether the set contains every key in `interval`.
     ///
     /// The interval's start key must be in the set even if the interval is empty.

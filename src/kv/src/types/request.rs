@@ -114,7 +114,8 @@ impl Op {
         }
     }
 
-    /// Whether the operation may both change something and return a large result.
+    /// Whether the operation may both change something and have a result that is too large or too expensive. The store
+    /// must then undo the changes.
     pub fn may_write_and_return_much(&self) -> bool {
         match self {
             Self::DeleteRange(delete) => delete.prev_kv,
@@ -340,10 +341,10 @@ impl TxnRequest {
         nested + own + self.compare.capacity() * size_of::<Compare>()
     }
 
-    /// Whether the transaction may return more data than the request contains.
+    /// Whether the transaction may return more data than the request contains, or examine many keys for its result.
     fn may_return_much(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|op| match op {
-            TxnOp::Range(range) => !range.count_only,
+            TxnOp::Range(_) => true,
             TxnOp::Put(put) => put.prev_kv,
             TxnOp::DeleteRange(delete) => delete.prev_kv,
             TxnOp::Txn(nested) => nested.may_return_much(),

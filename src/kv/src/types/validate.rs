@@ -103,7 +103,7 @@ fn check_txn(txn: &TxnRequest, ops: usize, depth: usize) -> Result<(), KvError> 
 fn scans(txn: &TxnRequest) -> usize {
     let of_ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
         TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
-        TxnOp::DeleteRange(delete) => usize::from(delete.prev_kv && !delete.range_end.is_empty()),
+        TxnOp::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
         TxnOp::Put(_) => 0,
         TxnOp::Txn(nested) => scans(nested),
     });
