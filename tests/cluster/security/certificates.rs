@@ -161,6 +161,20 @@ fn a_supervisor_renews_certificates_long_before_they_expire() {
     assert!(renewed.hosts.contains(&"store.example.org".to_owned()), "{renewed:?}");
 }
 
+/// Both nodes have a certificate for the same host.
+#[test]
+fn a_new_private_key_is_sent_only_to_its_own_node() {
+    let lab = Lab::up(2, Mode::InProcess);
+    let dir = consensusctl_cluster::StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
+    let mut config = consensusctl_cluster::config::ClusterConfig::load(&dir.config()).unwrap();
+    config.members[0].address = config.members[1].address.clone();
+    let handing = consensusctl_cluster::hand_out_certificates(&config, dir.path());
+    let failed = tokio::runtime::Runtime::new().unwrap().block_on(handing).unwrap();
+    let [(id, why)] = Vec::from_iter(failed).try_into().unwrap();
+    assert_eq!(id.0, 1);
+    assert!(why.contains("not valid for name \"node-1."), "the handshake fails, and not the call: {why}");
+}
+
 /// A leaked CA key must not stay in use because the command that replaces it was interrupted.
 #[test]
 fn an_interrupted_ca_rotation_is_repeated() {

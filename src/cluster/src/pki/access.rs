@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use consensusctl_client::{ControlClient, Error as ClientError};
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::Subject;
 use consensusctl_net::tls::{ClientFiles, ClientPolicy, ClientTls, InvalidCredentials, revoked_in};
 
 use crate::config::ClusterConfig;
@@ -85,6 +87,16 @@ impl Access {
     /// A client for the control calls of a node. Must be called within a tokio runtime.
     pub fn control_client(&self, address: &str) -> std::result::Result<ControlClient, ClientError> {
         ControlClient::new(address, self.control.as_ref())
+    }
+
+    /// A client for calls that tell the node `id` a secret. Needs the cluster's own CA, and a tokio runtime.
+    pub(crate) fn confidential_client(
+        &self,
+        id: NodeId,
+        address: &str,
+    ) -> std::result::Result<ControlClient, ClientError> {
+        let tls = self.control.clone().map(|tls| tls.expecting(Subject::Node(id)));
+        ControlClient::new(address, tls.as_ref())
     }
 }
 

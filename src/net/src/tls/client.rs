@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, io};
 
+use consensusctl_core::transport::Subject;
 use futures_util::future::BoxFuture;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
@@ -73,6 +74,8 @@ type ReadFiles = dyn Fn() -> Result<ClientFiles, String> + Send + Sync;
 pub struct ClientTls {
     state: Arc<Mutex<LoadedFiles>>,
     read_files: Option<Arc<ReadFiles>>,
+    /// Who the server must be. Without it, any certificate for the server's host is accepted.
+    server: Option<Subject>,
 }
 
 struct LoadedFiles {
@@ -116,7 +119,7 @@ impl ClientTls {
     pub fn of(files: ClientFiles) -> Result<Self, InvalidCredentials> {
         let settings = Arc::new(ClientSettings::new(&files, Revocations::default())?);
         let state = LoadedFiles { files, read_at: Instant::now(), problem: None, settings };
-        Ok(Self { state: Arc::new(Mutex::new(state)), read_files: None })
+        Ok(Self { state: Arc::new(Mutex::new(state)), read_files: None, server: None })
     }
 
     /// Makes the client reload its TLS files periodically with `read_files`. If the new files cannot be used, the
@@ -127,6 +130,14 @@ impl ClientTls {
         read_files: impl Fn() -> Result<ClientFiles, String> + Send + Sync + 'static,
     ) -> Self {
         Self { read_files: Some(Arc::new(read_files)), ..self }
+    }
+
+    /// Makes the client accept only the certificate that the cluster's own CA has issued to `server`.
+    ///
+    /// A certificate for the right host proves less: a gateway, another node or a former member may have one, too.
+    #[must_use]
+    pub fn expecting(self, server: Subject) -> Self {
+        Self { server: Some(server), ..self }
     }
 
     /// Adds these certificates to the set that the client treats as revoked.
@@ -154,19 +165,20 @@ impl ClientTls {
             .min()
     }
 
-    /// Performs the handshake with a host. The server's certificate must name the host, which can be an address.
+    /// Performs the handshake with a host. The server's certificate must name the [expected](Self::expecting) server, or
+    /// else the host, which can be an address.
     pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         self,
         host: &str,
         stream: S,
     ) -> io::Result<ClientStream<S>> {
-        let host =
-            ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
+        let name = self.server.map_or_else(|| host.trim_matches(['[', ']']).to_owned(), Subject::name);
+        let name = ServerName::try_from(name).map_err(io::Error::other)?;
         let settings = self.current().await;
         let connector = TlsConnector::from(Arc::new(settings.config().map_err(io::Error::other)?));
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake has timed out");
         let stream =
-            timeout(HANDSHAKE_TIMEOUT, connector.connect(host, stream)).await.map_err(timed_out)??;
+            timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await.map_err(timed_out)??;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         Ok(ClientStream { stream, trusted: Ok(Box::pin(self.distrusted(chain))) })
     }
