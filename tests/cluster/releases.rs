@@ -19,6 +19,13 @@ $ as_root config show | grep 'keep_minutes.*600'
 $ test "$(as_root kv get leased)" = yes && as_root kv lease revoke 7 && ! as_root kv get leased
 "#;
 
+/// A backup of 0.2 is not called genuine. Early builds kept the data of `consensusctl etcd` in the folder `node`.
+const AFTER_0_2: &str = r"
+$ c backup verify store.backup 2>&1 | grep 'only its checksum was verified'
+$ mkdir old.etcd && mv data old.etcd/node
+! c etcd --data-dir old.etcd --listen-client-urls http://127.0.0.1:$P2 --advertise-client-urls http://127.0.0.1:$P2 => backup save
+";
+
 /// The release and the path of each archive.
 fn archives() -> Vec<(String, String)> {
     let files = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release/fixtures")).unwrap();
@@ -53,7 +60,7 @@ fn nodes_start_on_the_data_of_each_release_since_0_3_and_refuse_older_data() {
         let unpack = format!("$ tar -xzf '{archive}' && sed -i.old s/15001/$P1/ cluster.toml");
         let node = "c node --id 1 --data-dir data";
         if release.starts_with("0.2.") {
-            Shell::new().follow(&format!("{unpack}\n$ {node} 2>&1 | grep 'backup restore'"));
+            Shell::new().follow(&format!("{unpack}\n$ {node} 2>&1 | grep 'backup restore'\n{AFTER_0_2}"));
             continue;
         }
         let start = format!("$ c keys certify --config cluster.toml\n& {node}\n~ c wait --until ready");

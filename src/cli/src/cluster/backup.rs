@@ -97,6 +97,9 @@ pub(crate) async fn run(context: &mut CliContext<'_>, command: BackupCommand) ->
             let config = context.select.config.as_deref().map(ClusterConfig::load).transpose()?;
             let backup = read_backup((*files::stored(&file)?).as_ref(), |input| context.out.reading(input))?;
             let signers = config.map(|config| check_attestation(&config, &backup)).transpose()?;
+            for warning in backup.warnings() {
+                context.out.warn(&warning);
+            }
             if backup.attestation.is_some() && signers.is_none() {
                 context
                     .out

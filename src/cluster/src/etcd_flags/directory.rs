@@ -123,6 +123,11 @@ impl EtcdDir {
                 "the data of both etcd and consensusctl",
                 &format!("move aside either {CURRENT}, or {ETCD_LOG} and {ETCD_SNAPSHOTS}"),
             ),
+            (false, _) if holds_data(&RealDisk, &self.path.join(NODE)) => refuse(
+                "the data of version 0.2",
+                "start that version on it, and run `consensusctl backup save FILE`; then start this program with an empty \
+                 --data-dir, and once with --restore FILE",
+            ),
             (false, []) if !self.etcd_database().exists() => Ok(Contents::Empty),
             (false, [log]) => {
                 let restored = File::open(log).and_then(RestoredCluster::read);
