@@ -21,7 +21,7 @@ async fn run<M: StateMachine>(words: &[&str]) -> Result<()> {
             Cluster::create::<M>(dir, protocol.parse()?, addresses)?;
         }
         ["add-client", dir] => println!("{}", Cluster::open(dir)?.add_client().await?.display()),
-        ["invite", dir, address] => println!("{}", Cluster::open(dir)?.invite(address)?),
+        ["invite", dir, address] => println!("{}", Cluster::open(dir)?.invite(address).await?),
         ["replace", dir, old, new] => {
             Cluster::open(dir)?.change_members(&[new.parse()?], &[old.parse()?]).await?;
         }

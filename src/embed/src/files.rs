@@ -7,7 +7,8 @@ use std::path::Path;
 use std::str::FromStr;
 
 use consensusctl_core::{
-    Configuration, Digest, Index, Keys, NodeId, PublicKey, Scheme, SecretKey, TrustedCheckpoint, unhex,
+    Configuration, Digest, FaultModel, Index, Keys, NodeId, PublicKey, Scheme, SecretKey, TrustedCheckpoint,
+    unhex,
 };
 use consensusctl_wal::{RealDisk, replace_file};
 use serde::de::DeserializeOwned;
@@ -108,6 +109,14 @@ impl From<TrustedCheckpoint> for Checkpoint {
 impl Description {
     pub(crate) fn bootstrap(&self) -> Configuration {
         Configuration::bootstrap(self.bootstrap_members.iter().map(|(id, node)| (*id, node.address.clone())))
+    }
+
+    /// How many Byzantine faults the bootstrap members tolerate. Clients accept no members that tolerate fewer.
+    pub(crate) fn first_faults(&self) -> usize {
+        match self.protocol {
+            Protocol::Raft => 0,
+            Protocol::Pbft => FaultModel::Byzantine.max_byzantine(self.bootstrap_members.len()),
+        }
     }
 
     pub(crate) fn addresses(&self) -> Vec<(NodeId, String)> {

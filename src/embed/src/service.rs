@@ -62,7 +62,6 @@ impl Service {
         let versions = self.node.inspect(|state| (state.active_version(), state.newest_version()));
         let (active_version, newest_version) = versions.await?;
         Ok(pb::DescribeResponse {
-            id: self.node.id().0,
             configuration: configuration.to_bytes(),
             proofs: self.node.evidence().await?.members,
             adopted: status.replica.adopted.unwrap_or(configuration.index.0),

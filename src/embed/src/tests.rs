@@ -147,7 +147,7 @@ async fn programs_of_two_versions_agree(protocol: Protocol) {
     site.cluster.upgrade(2).await.unwrap();
     assert_eq!(upgraded[0].execute(&scaled).await.unwrap().0, total + 10);
 
-    let id = site.cluster.invite(&site.addresses[4]).unwrap();
+    let id = site.cluster.invite(&site.addresses[4]).await.unwrap();
     let joined = site.join::<ScaledSum>(id).await.unwrap();
     site.cluster.change_members(&[id], &[4]).await.unwrap();
     assert_eq!(joined.query(&0).await.unwrap().0, total + 10);
@@ -156,7 +156,7 @@ async fn programs_of_two_versions_agree(protocol: Protocol) {
     assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3, 5]);
     site.cluster.change_members(&[id], &[4]).await.expect("the goal already holds");
 
-    let unwanted = site.cluster.invite(&site.addresses[3]).unwrap();
+    let unwanted = site.cluster.invite(&site.addresses[3]).await.unwrap();
     let copy = site.dir.path().join("copy.json");
     fs::copy(site.cluster.invitation(unwanted), &copy).unwrap();
     site.cluster.change_members(&[], &[unwanted]).await.unwrap();
@@ -195,6 +195,90 @@ async fn a_client_cannot_upgrade_and_gets_only_replies_of_limited_size() {
         assert_eq!(client.execute(&Add { amount: 3 }).await.unwrap().0, 3, "no node has stopped");
         assert!(matches!(client.query(&(2 << 20)).await, Err(CallError::UnusableReply(_))));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_copy_of_the_operators_directory_reuses_no_id_and_can_change_the_members() {
+    for protocol in [Protocol::Raft, Protocol::Pbft] {
+        let mut site = Site::new(protocol, 4);
+        let mut nodes = Vec::new();
+        for id in 1..=4 {
+            nodes.push(site.join::<Sum>(id).await.unwrap());
+        }
+        let copy = site.dir.path().join("copy");
+        fs::create_dir(&copy).unwrap();
+        fs::copy(site.dir.path().join("operator/operator.json"), copy.join("operator.json")).unwrap();
+        let client = Client::<Sum>::open(site.cluster.add_client().await.unwrap()).unwrap();
+        let fifth = site.cluster.invite(&site.addresses[4]).await.unwrap();
+        nodes.push(site.join(fifth).await.unwrap());
+        site.cluster.change_members(&[fifth], &[1]).await.unwrap();
+        nodes.remove(0).stop().await;
+
+        site.cluster = Cluster::open(&copy).unwrap();
+        site.cluster.set_timeout(TIMEOUT);
+        site.cluster.add_client().await.unwrap();
+        let sixth = site.cluster.invite(&site.addresses[1]).await.unwrap();
+        assert_eq!(sixth, 6);
+        nodes.remove(0).stop().await;
+        nodes.push(site.join(sixth).await.unwrap());
+        site.cluster.change_members(&[sixth], &[2]).await.unwrap();
+        assert_eq!(client.query(&0).await.unwrap().0, 0, "the first client still has its key");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pbft_keeps_its_first_tolerance_and_limits_its_clients() {
+    let mut site = Site::new(Protocol::Pbft, 7);
+    let mut nodes = Vec::new();
+    for id in 1..=7 {
+        nodes.push(site.join::<Sum>(id).await.unwrap());
+    }
+    let refusal = site.cluster.change_members(&[], &[7]).await.unwrap_err();
+    assert!(refusal.to_string().contains("fewer faults than the 2"), "{refusal}");
+
+    let file = site.dir.path().join("operator/operator.json");
+    let text = fs::read_to_string(&file).unwrap().replace("\"next_client\": 1001", "\"next_client\": 1200");
+    drop(site.cluster);
+    fs::write(&file, text).unwrap();
+    let mut cluster = Cluster::open(file.parent().unwrap()).unwrap();
+    cluster.add_client().await.unwrap();
+    assert!(matches!(cluster.add_client().await, Err(Error::Invalid(_))));
+}
+
+/// Released versions have written files with these fields. The operator's file contains an identity, like all others.
+#[test]
+fn the_fields_of_the_files_are_pinned() {
+    fn add_fields(path: &str, value: &serde_json::Value, fields: &mut Vec<String>) {
+        let Some(object) = value.as_object() else { return fields.push(path.to_owned()) };
+        for (name, value) in object.iter().filter(|(name, _)| !["2", "3", "4"].contains(&name.as_str())) {
+            add_fields(&format!("{path}/{name}"), value, fields);
+        }
+    }
+    let site = Site::new(Protocol::Pbft, 4);
+    let file = fs::read(site.dir.path().join("operator/operator.json")).unwrap();
+    let mut fields = Vec::new();
+    add_fields("", &serde_json::from_slice(&file).unwrap(), &mut fields);
+    fields.sort();
+    let expected = "
+        /content/ca_key
+        /content/identity/certificate
+        /content/identity/cluster/bootstrap_members/1/address
+        /content/identity/cluster/bootstrap_members/1/public_key
+        /content/identity/cluster/checkpoint/digest
+        /content/identity/cluster/checkpoint/index
+        /content/identity/cluster/checkpoint/min_faults
+        /content/identity/cluster/first_version
+        /content/identity/cluster/id
+        /content/identity/cluster/members/1/address
+        /content/identity/cluster/members/1/public_key
+        /content/identity/cluster/operator_key
+        /content/identity/cluster/protocol
+        /content/identity/id
+        /content/identity/signing_key
+        /content/next_client
+        /content/next_member
+        /format";
+    assert_eq!(fields, expected.split_whitespace().collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread")]

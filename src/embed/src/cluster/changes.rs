@@ -19,7 +19,7 @@ use super::survey::Survey;
 use super::{Cluster, check_size};
 use crate::connection::Connection;
 use crate::error::Error;
-use crate::files::{self, Protocol};
+use crate::files::{self, Hex, Listed, Protocol};
 use crate::replicated::Command;
 
 /// The pause between two surveys.
@@ -46,6 +46,8 @@ impl Cluster {
     ///
     /// The new nodes must be running. They vote only once they have caught up, so the cluster serves throughout. Returns
     /// when the change is complete. Removing a node that is only invited bars it for good.
+    ///
+    /// On PBFT, the cluster must go on tolerating as many faults as when it was created, because its clients rely on that.
     pub async fn change_members(&mut self, add: &[u64], remove: &[u64]) -> Result<(), Error> {
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
         let edit = Edit { add: ids(add), remove: ids(remove) };
@@ -88,6 +90,30 @@ impl Cluster {
         self.pursue(next_step).await
     }
 
+    /// Waits until a quorum has said who the members are, so that the operator's file knows all ids that are taken.
+    pub(super) async fn refresh(&mut self) -> Result<(), Error> {
+        let next_step = |cluster: &mut Self, survey: &Survey| {
+            Ok(survey.members(&cluster.file.identity).map_or_else(Step::Wait, |_| Step::Done))
+        };
+        self.pursue(next_step).await
+    }
+
+    /// Adds the members and the ids of a configuration to the operator's file, which may be an older copy.
+    fn learn(&mut self, now: &Configuration) -> Result<(), Error> {
+        let file = &mut self.file;
+        let before = (file.next_member, file.next_client, file.identity.cluster.members.len());
+        for (id, member) in now.members() {
+            let public_key = member.key.map(|key| Hex(key.to_bytes()));
+            let listed = Listed { address: member.address.clone(), public_key };
+            file.identity.cluster.members.entry(id).or_insert(listed);
+        }
+        file.next_member = file.next_member.max(now.next_id());
+        let last_client = now.keys.range(NodeId::FIRST_CLIENT..).next_back();
+        file.next_client = file.next_client.max(last_client.map_or(file.next_client, |(id, _)| id.next()));
+        let is_same = before == (file.next_member, file.next_client, file.identity.cluster.members.len());
+        if is_same { Ok(()) } else { self.save() }
+    }
+
     /// Takes the steps that `next_step` chooses, until the change is done or the time is up.
     async fn pursue(
         &mut self,
@@ -96,14 +122,17 @@ impl Cluster {
         let began = Instant::now();
         loop {
             let survey = Survey::take(&self.file.identity).await?;
+            if let Ok(now) = survey.members(&self.file.identity) {
+                self.learn(&now)?;
+            }
             let why = match next_step(self, &survey)? {
                 Step::Done => return Ok(()),
                 Step::Wait(why) => why,
                 Step::Execute(command) => {
                     // A new connection, which trusts the checkpoint that this step may just have saved.
                     let outcome = Connection::open(&self.file.identity, None)?.execute(&command).await;
-                    outcome
-                        .map_or_else(|error| error.to_string(), |_| "a step has just been taken".to_owned())
+                    let unfinished = "the members have yet to carry out a step: a quorum of the new members must be running";
+                    outcome.map_or_else(|error| error.to_string(), |_| unfinished.to_owned())
                 }
             };
             if began.elapsed() >= self.timeout {
@@ -151,7 +180,14 @@ impl Cluster {
                 )));
             }
         }
-        check_size(self.description().protocol, desired.voters().len())?;
+        let voters = desired.voters().len();
+        check_size(self.description().protocol, voters)?;
+        let promised = self.description().first_faults();
+        if FaultModel::Byzantine.max_byzantine(voters) < promised {
+            return Err(Error::Invalid(format!(
+                "{voters} members would tolerate fewer faults than the {promised} on which clients rely: add a member, too"
+            )));
+        }
         // Only former members are cut off. So an invited node first becomes a learner, at an address that is nowhere.
         for id in edit.remove.iter().filter(|id| now.get(**id).is_none() && !now.removed().contains(id)) {
             desired.members.insert(*id, (Some(format!("node-{id}.invalid:1")), false));
@@ -274,5 +310,5 @@ fn waiting_for(nodes: &BTreeSet<NodeId>) -> String {
 }
 
 fn unlisted(id: NodeId) -> Error {
-    Error::Invalid(format!("the operator's directory does not list the member {id}: use its newest copy"))
+    Error::Invalid(format!("the operator's directory does not list the member {id}"))
 }

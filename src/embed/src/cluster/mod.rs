@@ -29,10 +29,15 @@ const OPERATOR: &str = "operator.json";
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// How many clients a cluster on PBFT can have. Each configuration repeats the keys of all clients, and members keep all
+/// configurations, so their size grows with the square of this number.
+const MAX_PBFT_CLIENTS: u64 = 200;
+
 /// The operator of a cluster, with a directory that holds the cluster's keys.
 ///
 /// Whoever has this directory controls the cluster, and without it the members can never change. So keep it secret, and
-/// keep a copy of its newest state. The nodes and clients do not need it. One process at a time can open it.
+/// keep a copy. An older copy works as long as it lists a quorum of the members, and learns the rest from them. The nodes and
+/// clients do not need the directory. One process at a time can open it.
 pub struct Cluster {
     dir: PathBuf,
     file: OperatorFile,
@@ -134,12 +139,14 @@ impl Cluster {
         self.dir.join(format!("node-{id}.json"))
     }
 
-    /// Writes the [`invitation`](Self::invitation) for a new node at `address`, and returns the node's id. Contacts no node.
+    /// Writes the [`invitation`](Self::invitation) for a new node at `address`, and returns the node's id. A quorum must
+    /// be running, because the members know which ids are taken.
     ///
     /// Start the node with [`Node::join`](crate::Node::join), and make it a member with
     /// [`change_members`](Self::change_members). The node may have the address of a member that it will replace.
-    pub fn invite(&mut self, address: &str) -> Result<u64, Error> {
+    pub async fn invite(&mut self, address: &str) -> Result<u64, Error> {
         check_address(address)?;
+        self.refresh().await?;
         let id = check_member_id(self.file.next_member)?;
         let key = new_signing_key(self.description().protocol);
         self.file.next_member = id.next();
@@ -151,7 +158,13 @@ impl Cluster {
 
     /// Adds a client, and returns the path of its file for [`Client::open`](crate::Client::open). On PBFT, a quorum must
     /// be running, because the members have to learn the client's key.
+    ///
+    /// A cluster on PBFT can have 200 clients in its lifetime. Several processes can use the same file.
     pub async fn add_client(&mut self) -> Result<PathBuf, Error> {
+        if self.description().protocol == Protocol::Pbft {
+            self.refresh().await?;
+            check_client_id(self.file.next_client)?;
+        }
         let id = self.file.next_client;
         self.file.next_client = id.next();
         self.save()?;
@@ -162,7 +175,10 @@ impl Cluster {
         let name = format!("client-{id}");
         let certificate = self.ca()?.issue_to_client(&name, Vec::new()).map_err(cannot_issue)?;
         let file = self.dir.join(name).with_extension("json");
-        files::write(&file, &Identity { id, certificate, signing_key, cluster: self.description().clone() })?;
+        let mut cluster = self.description().clone();
+        // The cluster may shrink to its first size again.
+        cluster.checkpoint.min_faults = cluster.first_faults();
+        files::write(&file, &Identity { id, certificate, signing_key, cluster })?;
         Ok(file)
     }
 
@@ -228,6 +244,15 @@ fn check_member_id(id: NodeId) -> Result<NodeId, Error> {
     Err(Error::Invalid(format!(
         "a cluster can have only {} members in its lifetime",
         NodeId::FIRST_CLIENT.0 - 1
+    )))
+}
+
+fn check_client_id(id: NodeId) -> Result<(), Error> {
+    if id.0 < NodeId::FIRST_CLIENT.0 + MAX_PBFT_CLIENTS {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "a cluster on PBFT can have only {MAX_PBFT_CLIENTS} clients in its lifetime: let processes share a client's file"
     )))
 }
 

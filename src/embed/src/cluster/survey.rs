@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_coordination::{CurrentMembers, MemberSearch, NodeClaim};
+use consensusctl_core::transport::Subject;
 use consensusctl_core::{ByzantineFaults as _, Configuration, Decode as _, Index, NodeId, TrustedCluster};
+use consensusctl_net::transport::MAX_MESSAGE_BYTES;
 use consensusctl_pbft::Pbft;
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -49,10 +51,12 @@ impl Survey {
     pub(super) async fn take(operator: &Identity) -> Result<Self, Error> {
         let tls = &tls_of(operator)?;
         let ask = |(id, address): (NodeId, String)| async move {
-            let mut client = node_client(&address, tls)?;
-            let answer = timeout(ANSWER_TIMEOUT, client.describe(pb::DescribeRequest {})).await;
             // A member and its replacement may have the same address.
-            let description = Some(answer.ok()?.ok()?.into_inner()).filter(|answer| answer.id == id.0)?;
+            let client = node_client(&address, &tls.clone().expecting(Subject::Node(id)))?;
+            // The answer includes all earlier configurations.
+            let mut client = client.max_decoding_message_size(MAX_MESSAGE_BYTES);
+            let answer = timeout(ANSWER_TIMEOUT, client.describe(pb::DescribeRequest {})).await;
+            let description = answer.ok()?.ok()?.into_inner();
             let configuration = Configuration::from_bytes(description.configuration.clone()).ok()?;
             Some((id, Answer { configuration, description }))
         };
