@@ -39,7 +39,7 @@ pub struct Options {
     pub max_batch_bytes: usize,
     /// The maximum number of batches that a primary has proposed but not yet executed. With 0, the number follows
     /// the round trip to the other replicas.
-    pub max_in_flight: u64,
+    pub max_inflight_batches: u64,
     /// The maximum size of one command, in bytes.
     pub max_request_bytes: usize,
     /// The maximum number of requests that may wait at a replica to be ordered.
@@ -78,7 +78,7 @@ impl Default for Options {
             status_interval_ms: 100,
             max_batch_requests: 1024,
             max_batch_bytes: MIB,
-            max_in_flight: 0,
+            max_inflight_batches: 0,
             // The store's limit for a request, 1.5 MiB, and some room for its encoding.
             max_request_bytes: 1536 * KIB + 64 * KIB,
             max_pending_requests: 16_384,
@@ -154,9 +154,10 @@ impl Options {
             );
             return Err(InvalidOption::new("window", why));
         }
-        if self.max_in_flight > self.window {
-            let why = format!("({}) must not be greater than window ({})", self.max_in_flight, self.window);
-            return Err(InvalidOption::new("max_in_flight", why).beside("window"));
+        if self.max_inflight_batches > self.window {
+            let why =
+                format!("({}) must not be greater than window ({})", self.max_inflight_batches, self.window);
+            return Err(InvalidOption::new("max_inflight_batches", why).beside("window"));
         }
         Ok(())
     }
@@ -251,6 +252,19 @@ mod tests {
         assert_eq!(Options::default().validate(), Ok(()));
     }
 
+    /// A replica with other values is refused, so a new default would end rolling upgrades.
+    #[test]
+    fn the_defaults_that_replicas_must_share_are_pinned() {
+        let released = [
+            ("checkpoint_interval", 128),
+            ("window", 256),
+            ("max_batch_requests", 1024),
+            ("max_batch_bytes", 1_048_576),
+            ("max_request_bytes", 1_638_400),
+        ];
+        assert_eq!(Options::default().shared(), released);
+    }
+
     #[test]
     fn errors_name_the_setting() {
         type Corrupt = fn(&mut Options);
@@ -262,7 +276,7 @@ mod tests {
             ("snapshot_log_bytes", |o| o.snapshot_log_bytes = 0),
             ("window", |o| o.window = 255),
             ("window", |o| o.window = MAX_WINDOW + 1),
-            ("max_in_flight", |o| o.max_in_flight = 257),
+            ("max_inflight_batches", |o| o.max_inflight_batches = 257),
             ("max_timer_ms", |o| o.max_timer_ms = 999),
             ("max_pending_bytes", |o| o.max_pending_bytes = 1),
             ("max_pending_requests", |o| o.max_pending_requests = 1023),
@@ -287,7 +301,7 @@ mod tests {
         let defaults = Options::default();
         let options = Options {
             window: MAX_WINDOW,
-            max_in_flight: MAX_WINDOW,
+            max_inflight_batches: MAX_WINDOW,
             max_timer_ms: defaults.view_change_timer_ms,
             max_pending_bytes: defaults.max_request_bytes,
             max_pending_requests: defaults.max_client_requests,

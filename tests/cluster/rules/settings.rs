@@ -53,7 +53,7 @@ const SETTINGS: &str = "\
     pbft.max_timer_ms             20000      600000
     pbft.client_retry_ms          2000       10000
     pbft.status_interval_ms       500        1000
-    pbft.max_in_flight            0          256
+    pbft.max_inflight_batches     0          256
     pbft.max_pending_requests     1          1000000
     pbft.max_pending_bytes        16777216   4294967296
     pbft.max_client_requests      1          1000000

@@ -137,7 +137,7 @@ impl Simulated for Pbft {
 
     // A slot takes three syncs in a row.
     fn slowest_sync(options: &Options) -> u64 {
-        20_000 * options.max_in_flight.max(1) * options.max_batch_requests as u64
+        20_000 * options.max_inflight_batches.max(1) * options.max_batch_requests as u64
     }
 
     // Those that wait, and those that were sent.
@@ -201,7 +201,7 @@ impl Simulated for Pbft {
             window,
             max_batch_requests: *rng.pick(&[1, 4, 64]),
             max_batch_bytes: *rng.pick(&[KIB, 8 * KIB]),
-            max_in_flight: *rng.pick(&[0, 2, 8]).min(&window),
+            max_inflight_batches: *rng.pick(&[0, 2, 8]).min(&window),
             max_request_bytes: 4 * KIB,
             max_pending_requests: *rng.pick(&[16, 1000]),
             max_pending_bytes: 64 * KIB,

@@ -77,7 +77,8 @@ impl SlotHelp {
     ) -> Option<Slots> {
         let committed = status.committed;
         let is_behind = committed < own.executed;
-        let is_far_behind = committed.0 + ctx.options.max_in_flight.max(LAG_THRESHOLD) < own.executed.0;
+        let is_far_behind =
+            committed.0 + ctx.options.max_inflight_batches.max(LAG_THRESHOLD) < own.executed.0;
         let has_fallen_behind = is_behind && !self.was_behind;
         if committed > self.furthest || (has_fallen_behind && is_far_behind) {
             self.was_behind = is_behind;

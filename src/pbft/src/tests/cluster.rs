@@ -159,7 +159,7 @@ impl Node {
 pub(super) fn small(options: &mut Options) {
     options.checkpoint_interval = 4;
     options.window = 8;
-    options.max_in_flight = 4;
+    options.max_inflight_batches = 4;
     options.snapshot_log_bytes = 1;
     options.keep_log_bytes = 0;
 }

@@ -71,7 +71,7 @@ impl Arguments {
 
 impl Story {
     fn new() -> Self {
-        let mut cluster = Cluster::with_options(4, |options| options.max_in_flight = 2);
+        let mut cluster = Cluster::with_options(4, |options| options.max_inflight_batches = 2);
         cluster.nodes.values_mut().for_each(|node| node.trace.clear());
         Self { cluster, notation: Notation::new(), requests: BTreeMap::new() }
     }

@@ -171,7 +171,7 @@ fn a_replica_shows_forged_members_only_while_it_attacks() {
 
 #[test]
 fn a_primary_proposes_single_requests_only_while_it_drags_its_batches() {
-    let mut cluster = Cluster::with_options(4, |options| options.max_in_flight = 1);
+    let mut cluster = Cluster::with_options(4, |options| options.max_inflight_batches = 1);
     for (attack, counters, slots) in [(Some("drag:on=batches"), 1..=4, 4), (None, 5..=8, 2)] {
         cluster.set_attack(1, attack);
         let before = cluster.applied(2);

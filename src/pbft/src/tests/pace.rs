@@ -137,7 +137,7 @@ fn a_primary_with_a_long_queue_is_not_slow() {
 
 fn empty_a_long_queue(pause: u64) {
     let mut cluster = Cluster::with_options(4, |options: &mut Options| {
-        options.max_in_flight = 1;
+        options.max_inflight_batches = 1;
         options.max_batch_requests = 1;
         options.request_timer_ms = 5000;
     });

@@ -137,7 +137,7 @@ impl Pace {
     pub(crate) fn count_room(&mut self, executed: Sequence, at: &Position, ctx: &ReplicaContext) -> Duration {
         let counted = self.room.unwrap_or(ctx.now);
         // If the number of slots follows the round trip, a backup can be sure of only one.
-        let has_room = self.last.0.saturating_sub(executed.0) < ctx.options.max_in_flight.max(1)
+        let has_room = self.last.0.saturating_sub(executed.0) < ctx.options.max_inflight_batches.max(1)
             && self.last < at.high_water_mark;
         let watched = self.judges_since.is_some() && !at.is_primary(ctx);
         self.room = (has_room && watched).then_some(ctx.now);

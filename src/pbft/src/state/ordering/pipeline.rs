@@ -32,10 +32,14 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    /// The limits for the measured round trip, unless `max_in_flight` fixes the number of slots.
+    /// The limits for the measured round trip, unless `max_inflight_batches` fixes the number of slots.
     pub(super) fn of(ctx: &ReplicaContext) -> Self {
-        if ctx.options.max_in_flight > 0 {
-            return Self { slots: ctx.options.max_in_flight, bytes: usize::MAX, spacing: Duration::ZERO };
+        if ctx.options.max_inflight_batches > 0 {
+            return Self {
+                slots: ctx.options.max_inflight_batches,
+                bytes: usize::MAX,
+                spacing: Duration::ZERO,
+            };
         }
         // A queue lengthens the round trip too, but more slots would only lengthen the queue.
         let voters = ctx.others().filter(|id| ctx.quorum.contains(*id));
