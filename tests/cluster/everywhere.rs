@@ -287,15 +287,27 @@ fn run_every_subcommand(mut site: Site) {
 
 #[test]
 fn golden_json() {
-    const FURTHER: &str =
-        "cluster list\nversion\nbyzantine list\nbyzantine set 4 silent\nstatus\nbyzantine clear 4";
+    const FURTHER: &str = "\
+cluster list
+version
+byzantine list
+byzantine set 4 silent
+status
+byzantine clear 4
+member set 1,2,3,4
+keys generate --nodes 1 --out new-keys
+cluster new new.toml --member 127.0.0.1:1";
     consensusctl_protocols::register();
     let mut site = Site::supervised("pbft");
     site.options = &["--output", "json"];
     add_input_files(&site);
     let mut found = Entries::new();
-    for line in [EVERYWHERE, UNDER_BFT, FURTHER, NEED_A_SUPERVISOR, STOPPED].into_iter().flat_map(str::lines)
-    {
+    let anew = format!(
+        "backup restore a.backup --name restored --nodes 1 --port {}\ncluster up --name new --nodes 1 --port {}",
+        site.lab.ports[4], site.lab.ports[5]
+    );
+    let scripts = [EVERYWHERE, UNDER_BFT, FURTHER, NEED_A_SUPERVISOR, STOPPED, &anew];
+    for line in scripts.into_iter().flat_map(str::lines) {
         let line = line.split(" => ").next().unwrap();
         if line.starts_with("bench") || line.starts_with("trace") {
             continue;

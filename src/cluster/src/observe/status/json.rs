@@ -89,7 +89,7 @@ struct NodeJson<'a> {
 struct WithReport<'a> {
     #[serde(flatten)]
     stable: NodeJson<'a>,
-    /// Its content may change with any release.
+    /// The node's measurements, peers, limits and settings, for debugging. Scripts cannot rely on these fields.
     report: Option<Map<String, Value>>,
 }
 
