@@ -282,11 +282,12 @@ impl ConfigurationChain {
             bootstrap.iter().flat_map(|bootstrap| bootstrap.configuration.ids()).map(|id| (id, None));
         let members = configuration.members().map(|(id, member)| (id, member.key));
         let changes = bootstrap.chain(members).chain(configuration.keys.clone()).collect();
+        let latest = self.latest();
         let verified = Arc::new(VerifiedConfiguration::new(
             configuration,
-            Verifier::new(self.cluster_id, self.keys.with(&changes)),
+            latest.verifier.with_keys(self.keys.with(&changes)),
             Some(stable),
-            self.latest().history,
+            latest.history,
         ));
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let before = known.last().map_or(Sequence::ZERO, |latest| latest.after());

@@ -5,7 +5,7 @@
 //! statement that differs in a single bit.
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey, SecretKey, Sha256};
+use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey, SecretKey, Sha256, Signature};
 
 use super::verified::Verified;
 use crate::message::{
@@ -74,9 +74,10 @@ fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
 }
 
 /// Identifies a signature in the cache. `bytes` are the statement's [`signed_bytes`].
-fn cache_name<T: Statement>(signed: &Signed<T>, bytes: &[u8]) -> [u8; 32] {
-    let id = signed.body.signer().0.to_le_bytes();
-    Sha256::new().chain_update(id).chain_update(signed.signature.0).chain_update(bytes).finalize().0
+///
+/// The name covers the key, because all configurations share the cache, and may know a signer by different keys.
+fn cache_name(key: &PublicKey, signature: &Signature, bytes: &[u8]) -> [u8; 32] {
+    Sha256::new().chain_update(key.to_bytes()).chain_update(signature.0).chain_update(bytes).finalize().0
 }
 
 /// Signs the statements of one replica or client. Equal statements get equal signatures, so repeating a statement does
@@ -128,6 +129,12 @@ impl Verifier {
         Self { cluster_id, keys, verified: Verified::default() }
     }
 
+    /// A verifier with other keys. It shares the set of known signatures, so that the set's limit holds for all configurations
+    /// together.
+    pub(crate) fn with_keys(&self, keys: Keys) -> Self {
+        Self { cluster_id: self.cluster_id, keys, verified: self.verified.clone() }
+    }
+
     /// Whether there is a public key for this id.
     pub(crate) fn knows(&self, id: NodeId) -> bool {
         self.keys.public(id).is_some()
@@ -150,8 +157,9 @@ impl Verifier {
     /// certificates). Once a signature has been found valid, the next check costs only a hash. The result is the same.
     pub(crate) fn verify_once<T: Statement>(&self, signed: &Signed<T>) -> bool {
         let id = signed.body.signer();
+        let Some(key) = self.key(id) else { return false };
         let bytes = signed_bytes(self.cluster_id, &signed.body);
-        let name = cache_name(signed, &bytes);
+        let name = cache_name(key, &signed.signature, &bytes);
         self.verified.contains(&name)
             || self.keys.verify(id, &bytes, &signed.signature) && self.verified.insert(name)
     }
@@ -161,10 +169,8 @@ impl Verifier {
     pub(crate) fn sign_known<T: Statement>(&self, signer: &Signer, body: T) -> Signed<T> {
         let bytes = signed_bytes(signer.cluster_id, &body);
         let statement = signer.sign_bytes(body, &bytes);
-        // These members may know the signer by another key.
-        let public = signer.keys.secret().map(SecretKey::public);
-        if self.key(signer.id) == public.as_ref() {
-            self.verified.insert(cache_name(&statement, &bytes));
+        if let Some(key) = signer.keys.secret().map(SecretKey::public) {
+            self.verified.insert(cache_name(&key, &statement.signature, &bytes));
         }
         statement
     }

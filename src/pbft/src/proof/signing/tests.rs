@@ -101,6 +101,23 @@ fn valid_signatures_are_verified_only_once() {
 }
 
 #[test]
+fn verifiers_of_later_configurations_share_the_known_signatures_only_for_the_same_key() {
+    let (signer, verifier) = pair(Scheme::Ed25519);
+    let body = Commit { view: View(1), sequence: Sequence(2), digest: Digest::default(), replica: NodeId(1) };
+    let vote = signer.sign(body);
+    assert!(verifier.verify_once(&vote));
+    let with_key = |key: Option<PublicKey>| {
+        verifier.with_keys(Keys::public_only(key.map(|key| (NodeId(1), key)).into_iter().collect()))
+    };
+    let same = with_key(verifier.key(NodeId(1)).copied());
+    assert!(same.verify_once(&vote));
+    assert_eq!(same.checks(), 0);
+    let replaced = SecretKey::from_seed(Scheme::Ed25519, [99; 32]).public();
+    assert!(!with_key(Some(replaced)).verify_once(&vote));
+    assert!(!with_key(None).verify_once(&vote));
+}
+
+#[test]
 fn a_digest_covers_the_content_the_order_and_the_signature() {
     let (signer, _) = pair(Scheme::Tag);
     let request = |counter: u64| {
