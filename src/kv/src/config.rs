@@ -36,8 +36,8 @@ pub struct StoreConfig {
     pub max_result_bytes: usize,
     /// How many comparisons and operations of a transaction may examine a range of keys.
     pub max_scans: usize,
-    /// The maximum number of keys that a transaction may examine, not counting its largest range. A read of an old
-    /// revision also examines deleted keys. Each KiB of a key, or of a value that is sorted, counts as a further key.
+    /// The maximum number of keys that a transaction may examine, not counting its largest range. Other work
+    /// counts as keys, too: see `docs/reference/etcd-api.md`.
     ///
     /// The default is roughly the number of keys that fit into a result of the maximum size.
     pub max_examined: usize,

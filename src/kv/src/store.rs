@@ -403,7 +403,7 @@ impl Store {
             return Err(KvError::NoSpace);
         }
         // A refused command must change nothing, so a write whose result is too large is undone.
-        let before = op.may_write_and_return_much().then(|| self.mvcc.clone());
+        let before = op.may_be_undone().then(|| self.mvcc.clone());
         let was_settled = self.is_settled();
         let can_be_refused = before.is_some() || op.is_read_only();
         // Under BFT, every replica holds all replies of a slot.

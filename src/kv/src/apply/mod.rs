@@ -52,7 +52,7 @@ pub(crate) fn range(
             continue;
         }
         if request.sort_target == SortTarget::Value && !request.range_end.is_empty() {
-            effort.compare(&kv.value);
+            effort.pass_over(kv.value.len());
         }
         if kvs.len() < certain {
             left.count(&kv, !request.keys_only)?;

@@ -31,6 +31,9 @@ pub(crate) fn txn(mvcc: &mut Mvcc, request: &TxnRequest, mut budget: Budget) -> 
     let branch = decide(mvcc, request, &mut budget)?;
     branch.check_puts(mvcc)?;
     branch.check_ranges(mvcc)?;
+    let effort = Effort::default();
+    branch.count_writes(mvcc, &effort);
+    budget.charge(effort.keys())?;
     let mut writer = mvcc.write();
     let responses = branch.run(&mut writer, &mut budget);
     assert!(
@@ -62,7 +65,13 @@ fn compares(mvcc: &Mvcc, compare: &Compare, budget: &mut Budget) -> Result<bool,
     let effort = Effort::default();
     let mut is_found = false;
     let found = mvcc.scan(interval, mvcc.revision, &effort).filter_map(|history| history.at(mvcc.revision));
-    let holds = found.inspect(|_| is_found = true).all(|kv| compares_key(compare, &kv));
+    let count = |kv: &KeyValue| {
+        is_found = true;
+        if let CompareTarget::Value(value) = &compare.target {
+            effort.pass_over(value.len().min(kv.value.len()));
+        }
+    };
+    let holds = found.inspect(count).all(|kv| compares_key(compare, &kv));
     budget.examine(effort.keys())?;
     if is_found {
         return Ok(holds);
@@ -111,6 +120,22 @@ impl Branch<'_> {
             BranchOp::Txn(nested) => nested.check_ranges(mvcc),
             _ => Ok(()),
         })
+    }
+
+    /// Counts the work of the writes that the size of the request does not limit.
+    fn count_writes(&self, mvcc: &Mvcc, effort: &Effort) {
+        for step in &self.steps {
+            match step {
+                BranchOp::Put(put) => {
+                    effort.write_among(mvcc.tree.neighbours(&put.key));
+                    let kept = put.ignore_value.then(|| mvcc.get(&put.key, mvcc.revision)).flatten();
+                    effort.pass_over(kept.map_or(0, |kv| kv.value.len()));
+                }
+                BranchOp::DeleteRange(delete) => effort.write_among(mvcc.tree.neighbours(&delete.key)),
+                BranchOp::Txn(nested) => nested.count_writes(mvcc, effort),
+                BranchOp::Range(_) => {}
+            }
+        }
     }
 
     fn run(&self, writer: &mut Writer<'_>, budget: &mut Budget) -> Result<Vec<TxnOpResponse>, KvError> {

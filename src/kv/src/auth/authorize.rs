@@ -8,7 +8,7 @@
 //! | operator | its TLS certificate | what [`Action::is_open_to`] says |
 //!
 //! Each `match` is exhaustive and has no default arm, so a new operation does not compile until it has a row. The time
-//! that a check takes is O(n log n) in the size of the request, plus the keys of the leases that it names.
+//! that a check takes is O(n log n) in the size of the request, plus the user's permissions for each lease that it names.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -118,8 +118,8 @@ struct Permissions<'a> {
     readable: KeySet<'a>,
     writable: KeySet<'a>,
     leases: &'a Leases,
-    /// A cache of the leases that the user was found to have permission for. Checking a lease examines all its keys,
-    /// and one request may name the same lease many times.
+    /// A cache of the leases that the user was found to have permission for. One request may name the same lease
+    /// many times.
     usable_leases: RefCell<BTreeSet<i64>>,
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::keys::contains;
 use super::users::require;
 use crate::Change;
-use crate::mvcc::effort::BYTES_PER_KEY;
+use crate::mvcc::effort::{BYTES_PER_KEY, NEIGHBOURS_PER_KEY};
 use crate::{KeyRange, KvError, Op, TxnOp, TxnRequest};
 
 pub(super) fn check(op: &Op, max_scans: usize) -> Result<(), KvError> {
@@ -37,18 +37,23 @@ fn scans(txn: &TxnRequest) -> usize {
     of_txn(txn) + txn.success.iter().chain(&txn.failure).flat_map(within).map(of_op).sum::<usize>()
 }
 
-/// The maximum number of keys that a transaction examines in a store that has had these `changes`: all keys for each range,
-/// and one key for anything else. A read may examine its keys twice, to return them and to count them.
+/// An upper bound on the work of a transaction in a store that has had these `changes`, as a number of keys.
+///
+/// A range may examine all keys, and anything else one key with its neighbours. A read may do so twice: to return the keys,
+/// and to count them.
 pub(super) fn most_examined(txn: &TxnRequest, changes: &[Change]) -> usize {
+    let ops = || txn.success.iter().chain(&txn.failure).flat_map(within);
     // The transaction's own puts add keys, too.
-    let puts = txn.success.iter().chain(&txn.failure).flat_map(within);
     let puts =
-        puts.filter_map(|op| if let TxnOp::Put(put) = op { Some((&put.key, &put.value)) } else { None });
+        ops().filter_map(|op| if let TxnOp::Put(put) = op { Some((&put.key, &put.value)) } else { None });
     let written = changes.iter().map(|change| (&change.kv.key, &change.kv.value)).chain(puts);
-    let keys: usize = written.map(|(key, value)| 1 + (key.len() + value.len()) / BYTES_PER_KEY).sum();
-    let of_op = |op: &TxnOp| if let TxnOp::Txn(nested) = op { nested.compare.len() } else { 1 };
-    let nested: usize = txn.success.iter().chain(&txn.failure).flat_map(within).map(of_op).sum();
-    2 * (scans(txn) * keys + txn.compare.len() + nested)
+    let weights: Vec<usize> =
+        written.map(|(key, value)| 1 + (key.len() + value.len()) / BYTES_PER_KEY).collect();
+    let all_keys: usize = weights.iter().sum();
+    let one_key = weights.iter().max().unwrap_or(&1) + changes.len() / NEIGHBOURS_PER_KEY;
+    let nested: usize =
+        ops().map(|op| if let TxnOp::Txn(nested) = op { nested.compare.len() } else { 1 }).sum();
+    2 * (scans(txn) * all_keys + (txn.compare.len() + nested) * one_key)
 }
 
 /// An operation and all that are nested in it, in the order in which they are written.

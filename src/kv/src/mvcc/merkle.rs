@@ -263,6 +263,11 @@ impl Tree {
         self.bucket(name.bucket()).get(name, key)
     }
 
+    /// How many histories are in the bucket of `key`. Pending deletions do not change that number.
+    pub(crate) fn neighbours(&self, key: &[u8]) -> usize {
+        self.place(HashPrefix::of(key).bucket()).map_or(0, |place| place.bucket.slots().len())
+    }
+
     /// Drops what is not needed to read the keys of a bucket at `revision` or later.
     pub(crate) fn compact(&mut self, number: usize, revision: i64) -> Reclaimed {
         if self.place(number).is_some_and(|place| place.pending.is_some()) {

@@ -164,6 +164,13 @@ impl Mvcc {
         Writer { mvcc: self, changes: 0 }
     }
 
+    /// Raises the revision without a write.
+    pub(crate) fn skip_to(&mut self, revision: i64) {
+        self.revision = self.revision.max(revision);
+        // As in a replica that restores this state, so that reads take the same effort there.
+        self.last_write = self.revision;
+    }
+
     /// Begins to discard the versions that are not needed to read at `revision` or later.
     pub(crate) fn compact(&mut self, revision: i64) -> Result<(), KvError> {
         if revision <= self.compacted {

@@ -33,7 +33,7 @@ impl Store {
     /// Advances the store's revision to `revision` without changing any key. With `mark_compacted`, also compacts the
     /// history, so that no client can resume from an earlier revision.
     pub fn skip_to(&mut self, revision: i64, mark_compacted: bool) {
-        self.mvcc.revision = self.mvcc.revision.max(revision);
+        self.mvcc.skip_to(revision);
         if mark_compacted {
             // This fails only if it is compacted already.
             let _ = self.mvcc.compact(self.mvcc.revision);

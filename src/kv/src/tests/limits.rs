@@ -94,6 +94,40 @@ fn a_transaction_is_charged_for_what_it_examines_even_if_it_returns_nothing() {
 }
 
 #[test]
+fn a_transaction_is_charged_for_the_values_that_it_keeps_or_compares_and_for_crowded_buckets() {
+    let value = "v".repeat(100 << 10);
+    let mut store = store_with(&[("a", &value), ("b", &value), ("c", &value)]);
+    let names = (0..).map(|number: u32| format!("k{number}"));
+    let is_in_first_bucket = |key: &String| mvcc::bucket::HashPrefix::of(key.as_bytes()).bucket() == 0;
+    let crowd: Vec<String> = names.filter(is_in_first_bucket).take(128).collect();
+    for key in &crowd {
+        store.execute(&Op::Put(super::put(key, ""))).unwrap();
+    }
+    store.config.max_examined = 250;
+
+    let keep = |key| TxnOp::Put(PutRequest { ignore_value: true, ..super::put(key, "") });
+    let compare = |key: &'static str| {
+        let target = CompareTarget::Value(value.clone().into());
+        let compare = Compare { key: key.into(), range_end: "".into(), target, result: CompareResult::Equal };
+        TxnOp::Txn(TxnRequest { compare: vec![compare], ..TxnRequest::default() })
+    };
+    let deletions = crowd[..126].iter().map(|key| TxnOp::DeleteRange(delete(key, "")));
+    for (what, mut success) in [
+        ("kept values", ["a", "b", "c"].map(keep).to_vec()),
+        ("compared values", ["a", "b", "c", "a"].map(compare).to_vec()),
+        ("a crowded bucket", deletions.collect()),
+    ] {
+        let execute = |success: &[TxnOp]| {
+            let txn = TxnRequest { success: success.to_vec(), ..TxnRequest::default() };
+            store.machine.clone().execute(&Op::Txn(txn)).err()
+        };
+        assert_eq!(execute(&success), Some(KvError::TooManyOps), "{what}");
+        success.pop();
+        assert_eq!(execute(&success), None, "{what}");
+    }
+}
+
+#[test]
 fn a_deletion_of_a_tenth_of_a_step_is_completed_at_once() {
     for (end, is_deferred) in [("c", false), ("d", true)] {
         let mut store = store_with(&[("a", ""), ("b", ""), ("c", "")]);

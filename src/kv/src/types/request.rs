@@ -116,7 +116,7 @@ impl Op {
 
     /// Whether the operation may both change something and have a result that is too large or too expensive. The store
     /// must then undo the changes.
-    pub fn may_write_and_return_much(&self) -> bool {
+    pub fn may_be_undone(&self) -> bool {
         match self {
             Self::DeleteRange(delete) => delete.prev_kv,
             Self::Txn(txn) => !txn.is_read_only() && txn.may_return_much(),

@@ -133,8 +133,14 @@ impl Budget {
 
     /// Counts the keys that a range or a comparison has examined.
     pub(crate) fn examine(&mut self, keys: usize) -> Result<(), KvError> {
-        self.examined += keys.min(self.largest);
+        let charged = keys.min(self.largest);
         self.largest = keys.max(self.largest);
+        self.charge(charged)
+    }
+
+    /// Counts work that equals the examination of this many keys, even if it is more than any range has caused.
+    pub(crate) fn charge(&mut self, keys: usize) -> Result<(), KvError> {
+        self.examined += keys;
         probe!("a transaction examines too many keys", if self.examined > self.max_examined);
         if self.examined > self.max_examined { Err(KvError::TooManyOps) } else { Ok(()) }
     }

@@ -83,7 +83,7 @@ fn an_operation_tells_its_first_key_and_what_it_may_cost() {
         (Op::Auth(AuthOp::Status), None, false, false),
     ] {
         assert_eq!(op.first_key(), key.map(Bytes::from).as_ref(), "{op}");
-        assert_eq!(op.may_write_and_return_much(), may_be_undone, "{op}");
+        assert_eq!(op.may_be_undone(), may_be_undone, "{op}");
         assert_eq!(Store::is_slow(&op.clone().into()), is_slow, "{op}");
     }
 }

@@ -156,7 +156,7 @@ async fn serve_in_batch(
     };
     // There may be no room for its reply, which would then be lost.
     let op = &command.op;
-    if op.may_write_and_return_much() || matches!(op, Op::Put(put) if put.prev_kv) {
+    if op.may_be_undone() || matches!(op, Op::Put(put) if put.prev_kv) {
         return (false, BatchResult { reply: Bytes::new(), never_executed: true });
     }
     (op.is_read_only(), result_of(serve(service, caller, command, bytes, metadata).await))

@@ -4,7 +4,7 @@
 //! starts at an earlier revision, or one whose client was too slow, first reads the missing changes from the store. The
 //! caller passes in the event buffer, carries out the reads, and sends the responses. The caller asks for the next
 //! response only when the last one has been sent, so a client that does not read takes up no more memory than one
-//! read and one batch of changes. Both include whole revisions, so the caller must [count](Watches::queued_bytes) them.
+//! read and one batch of changes. Both consist of whole revisions, which can be large, so the caller must count both.
 //!
 //! # Invariants
 //!
@@ -82,7 +82,7 @@ pub struct Watches {
     reader: Option<i64>,
     next_id: i64,
     responses: VecDeque<WatchResponse>,
-    /// The size of the changes that were queued since `responses` was last empty.
+    /// The size of the changes that were passed on from the event buffer since `responses` was last empty.
     queued_bytes: usize,
     progress_requested: bool,
     limits: WatchLimits,
@@ -250,8 +250,13 @@ impl Watches {
         self.responses.pop_front()
     }
 
-    /// An upper bound on the memory of the changes in the queued responses, in bytes. A change that several watches share
-    /// counts once.
+    /// Whether a response is waiting to be sent.
+    pub fn has_responses(&self) -> bool {
+        !self.responses.is_empty()
+    }
+
+    /// An upper bound on the size of the changes that waiting responses have taken from the event buffer, in bytes. A change
+    /// that several watches share counts once.
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
@@ -431,7 +436,6 @@ impl Watches {
                 self.responses.push_back(WatchResponse { id, revision, what });
             }
         }
-        self.queued_bytes += changes.iter().map(|change| change.bytes()).sum::<usize>();
         self.send(id, through, changes);
     }
 
