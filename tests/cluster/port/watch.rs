@@ -79,9 +79,9 @@ async fn one_connection_cannot_take_all_streams() {
     assert_eq!(ended.unwrap().unwrap_err().code(), Code::Unavailable);
 }
 
-/// The revision has 70 MiB, and the port has 128 MiB for its calls.
+/// The revision has 70 MiB, and the port has 128 MiB for its calls, so the watches must take turns.
 #[tokio::test]
-async fn a_large_revision_reaches_a_watch_but_unread_copies_of_it_close_connections() {
+async fn a_large_revision_reaches_all_watches_that_read_and_one_that_does_not_loses_its_connection() {
     const KEYS: usize = 70;
     let node = start(false).await;
     let client = client(&node).await;
@@ -98,26 +98,55 @@ async fn a_large_revision_reaches_a_watch_but_unread_copies_of_it_close_connecti
     let open = async || {
         let mut stream = Stream::open(&node.address, false).await.unwrap();
         stream.create(create.clone()).await;
-        // A connection may be closed at any time.
-        let _created = stream.next().await;
-        let first = stream.next().await;
-        (stream, first)
+        assert!(stream.response().await.created);
+        stream
     };
-    let read_all = async |(mut stream, first): (Stream, Result<Option<pb::WatchResponse>, Status>)| {
-        let mut events = first?.unwrap().events.len();
-        while events < KEYS {
-            events += stream.next().await?.unwrap().events.len();
+    let read = async |stream: &mut Stream, count: usize| {
+        let mut events = 0;
+        while events < count {
+            let response = timeout(crate::support::TIMEOUT, stream.responses.message()).await.unwrap();
+            events += response?.unwrap().events.len();
         }
         Ok::<_, Status>(())
     };
-    read_all(open().await).await.unwrap();
+    let mut stalled = open().await;
+    read(&mut stalled, 1).await.unwrap();
+    let readers = (0..3).map(async |_| read(&mut open().await, KEYS).await);
+    futures_util::future::try_join_all(readers).await.unwrap();
+    read(&mut stalled, KEYS - 1).await.unwrap_err();
+}
 
-    let mut unread = Vec::new();
-    for _ in 0..4 {
-        unread.push(open().await);
+/// The library that encodes the responses keeps its buffer for as long as the stream lasts.
+#[tokio::test]
+async fn the_largest_response_of_a_stream_counts_until_the_stream_ends() {
+    const VALUE_BYTES: u64 = 1 << 20;
+    let node = start(false).await;
+    let used = async || {
+        let status = node.node.handle.full_status(false).await.unwrap();
+        status.limits[Limit::CallMemory.row().name].used
+    };
+    let mut streams = Vec::new();
+    for _ in 0..16 {
+        let mut stream = Stream::open(&node.address, false).await.unwrap();
+        stream.create(watch("a")).await;
+        assert!(stream.response().await.created);
+        streams.push(stream);
     }
-    let outcomes = futures_util::future::join_all(unread.into_iter().map(read_all)).await;
-    assert!(outcomes.iter().any(Result::is_err), "{outcomes:?}");
+    let client = client(&node).await;
+    for value in [vec![b'v'; VALUE_BYTES as usize], Vec::new()] {
+        client.put(PutRequest { value: value.into(), ..put("a", "") }).await.unwrap();
+        for stream in &mut streams {
+            assert_eq!(stream.response().await.events.len(), 1);
+        }
+    }
+    assert!(used().await > 16 * VALUE_BYTES);
+    drop(streams);
+    let freed = async {
+        while used().await > 8 * VALUE_BYTES {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(crate::support::TIMEOUT, freed).await.unwrap();
 }
 
 fn watch(key: &'static str) -> pb::WatchCreateRequest {

@@ -225,10 +225,17 @@ pub(crate) fn count_response(
     let memory = connection.memory.clone();
     let throttle = Arc::clone(&connection.throttle);
     let Some(room) = room else {
-        return Body::new(CountedResponse { body, _call: call, memory, throttle, is_sending: false });
+        return Body::new(CountedResponse {
+            body,
+            _call: call,
+            memory,
+            throttle,
+            buffer: None,
+            is_sending: false,
+        });
     };
     let body = in_parts(Body::new(body), room, memory.clone());
-    Body::new(CountedResponse { body, _call: call, memory, throttle, is_sending: false })
+    Body::new(CountedResponse { body, _call: call, memory, throttle, buffer: None, is_sending: false })
 }
 
 /// Splits the chunks of a large result into parts. A part is dropped once it has been written, which shows how fast the
@@ -269,11 +276,30 @@ struct CountedResponse<B, C> {
     _call: C,
     memory: ConnectionMemory,
     throttle: Arc<Throttle>,
+    /// The memory of the largest chunk so far. tonic keeps the buffer in which it has encoded that chunk until the body ends.
+    buffer: Option<Arc<HeldMemory>>,
     /// Whether the last poll of the body returned a data frame.
     ///
     /// If so, the next poll counts the data as sent, because the HTTP library polls again only once the client has room
     /// for that data.
     is_sending: bool,
+}
+
+impl<B, C> CountedResponse<B, C> {
+    /// Counts a chunk. The chunk is in the old buffer if no earlier chunk is still using that, and otherwise in a new one.
+    fn hold(&mut self, bytes: usize) -> Arc<HeldMemory> {
+        if let Some(buffer) = &mut self.buffer
+            && let Some(unused) = Arc::get_mut(buffer)
+        {
+            unused.set(bytes.max(unused.bytes()));
+            return Arc::clone(buffer);
+        }
+        let held = Arc::new(self.memory.hold(bytes));
+        if self.buffer.as_ref().is_none_or(|buffer| buffer.bytes() < bytes) {
+            self.buffer = Some(Arc::clone(&held));
+        }
+        held
+    }
 }
 
 impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B, C> {
@@ -294,7 +320,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B
                 if data.len() < MIN_COUNTED_BYTES {
                     return data;
                 }
-                let held = self.memory.hold(data.len());
+                let held = self.hold(data.len());
                 holding(data, held)
             })
         })

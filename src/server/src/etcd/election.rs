@@ -129,6 +129,8 @@ async fn observe(
 ) -> Result<(), Status> {
     let mut reported = 0;
     let mut next_change = None;
+    let mut held = caller.hold(0);
+    let mut queued_bytes = 0;
     loop {
         let request = RangeRequest { revision: next_change.unwrap_or_default(), ..queue.first() };
         let (RangeResponse { kvs, revision, .. }, header) = match read(service, caller, request).await {
@@ -141,7 +143,13 @@ async fn observe(
             answer => answer?,
         };
         let revision = next_change.unwrap_or(revision);
+        // The stream keeps this leader while it waits, and the last response may still be queued.
+        let bytes = kvs.first().map_or(0, consensusctl_kv::KeyValue::bytes);
+        if let Some(held) = &mut held {
+            held.set(bytes + queued_bytes);
+        }
         if let Some(kv) = kvs.first().filter(|kv| kv.mod_revision != reported) {
+            queued_bytes = bytes;
             reported = kv.mod_revision;
             let response = LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.clone().into()) };
             if responses.send(Ok(response)).await.is_err() {

@@ -103,7 +103,11 @@ async fn take_steps(
                 last_header = Some(header);
                 call.on_read(&response);
             }
-            QueueStep::Wait(_) => while_awaited(reply_to, wait(service, call, &mut subscription)).await?,
+            QueueStep::Wait(keys) => {
+                // Another client has chosen the key.
+                let _held = caller.hold(keys.key.len());
+                while_awaited(reply_to, wait(service, call, &mut subscription)).await?;
+            }
             QueueStep::Conflict => {
                 return Err(Status::unavailable("another call has just written this key: try again"));
             }

@@ -16,8 +16,8 @@ use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::{WatchEnd, unix_seconds};
 use consensusctl_coordination::{WatchAccess, WatchCheck, WatchLoop, WatchStep};
 use consensusctl_kv::{
-    Action, CatchUpRead, Change, Changes, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchLimits,
-    WatchRequest, WatchResponse, WatchResponseKind,
+    Action, CatchUpRead, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchLimits, WatchRequest,
+    WatchResponse, WatchResponseKind,
 };
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
 use tokio::sync::watch;
@@ -27,6 +27,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::catch_up::{CatchUp, CatchUpMemory};
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{Share, StreamHolder};
 use crate::admission::streams::WATCH_BYTES;
@@ -34,7 +35,6 @@ use crate::api::errors::{stopped, store_error_of};
 use crate::service::SharedService;
 use crate::service::caller::Caller;
 use crate::service::subscription::Subscription;
-use crate::upstream::PastChanges;
 
 /// How long to wait for the first watch request of an unauthenticated caller. As in etcd, the refusal is sent in
 /// response to that request.
@@ -79,6 +79,7 @@ impl pb::watch_server::Watch for WatchService {
                 self.service.end_of_streams(&caller).await?,
             ),
             past: JoinSet::new(),
+            caught_up: CatchUpMemory::None,
             queued: caller.hold(0),
             service: Arc::clone(&self.service),
             caller,
@@ -138,8 +139,10 @@ struct WatchSession {
     requests: SelectAll<Streaming<pb::WatchRequest>>,
     signals: SelectAll<BoxStream<'static, Signal>>,
     /// The task that reads past changes for a watch that is behind. It runs even while the client does not read.
-    past: JoinSet<(<PastChanges as Future>::Output, Option<HeldMemory>)>,
-    /// The memory of the responses that wait for the client.
+    past: JoinSet<Result<CatchUp, Status>>,
+    /// The memory of the past changes that wait for the client.
+    caught_up: CatchUpMemory,
+    /// The memory of the new changes that wait for the client.
     queued: Option<HeldMemory>,
     service: Arc<SharedService>,
     caller: Caller,
@@ -165,12 +168,17 @@ impl WatchSession {
                     {
                         self.permits.remove(&watch_response.id);
                     }
-                    hold_changes(&mut self.queued, self.stream.watches.queued_bytes());
+                    if let WatchResponseKind::Changes { changes, .. } = &watch_response.what {
+                        self.caught_up.on_sent(changes.iter().map(Arc::as_ref));
+                    }
+                    self.count_memory();
                     return Ok(response(self.header, watch_response));
                 }
-                WatchStep::Wait => self.handle_event().await?,
+                WatchStep::Wait => {
+                    self.count_memory();
+                    self.handle_event().await?;
+                }
                 WatchStep::Authorize(action) => {
-                    hold_changes(&mut self.queued, self.stream.watches.queued_bytes());
                     let verdict = Box::pin(self.service.authorize(&self.caller, action)).await;
                     verdict.map_err(|why| {
                         Status::unavailable(format!(
@@ -193,17 +201,22 @@ impl WatchSession {
         }
     }
 
-    /// Starts to read the changes that a watch lacks. The result counts towards the memory of the caller's connection.
-    fn read_past(&mut self, lacking: CatchUpRead) {
-        let reading = self.subscription.past(lacking.keys, lacking.from);
-        let mut held = self.caller.hold(0);
-        self.past.spawn(async move {
-            let read = reading.await;
-            if let Ok(Ok(Changes { changes, .. })) = &read {
-                hold_changes(&mut held, changes.iter().map(Change::bytes).sum());
-            }
-            (read, held)
-        });
+    /// Counts the changes that still wait for the client, which may stop reading after any response.
+    fn count_memory(&mut self) {
+        let watches = &self.stream.watches;
+        if !watches.has_responses() {
+            self.caught_up = CatchUpMemory::None;
+        }
+        if let Some(held) = self.queued.as_mut().filter(|held| held.bytes() != watches.queued_bytes()) {
+            held.set(watches.queued_bytes());
+        }
+    }
+
+    /// Starts to read the changes that a watch lacks.
+    fn read_past(&mut self, CatchUpRead { keys, from }: CatchUpRead) {
+        let first = self.subscription.past(keys.clone(), from);
+        let second = self.subscription.past(keys, from);
+        self.past.spawn(CatchUp::read(first, second, self.caller.memory()));
     }
 
     /// Waits for the next event, and handles it.
@@ -225,8 +238,9 @@ impl WatchSession {
             },
             () = self.subscription.changed_for(&mut self.stream.watches) => {}
             Some(read) = self.past.join_next() => {
-                let (read, _held) = read.map_err(|error| Status::internal(error.to_string()))?;
-                match read? {
+                let CatchUp { changes, memory } = read.map_err(|error| Status::internal(error.to_string()))??;
+                self.caught_up = memory;
+                match changes {
                     Ok(changes) => self.stream.watches.on_read(Ok(changes), &self.subscription.events()),
                     Err(WatchEnd::Compacted(end)) => self.stream.watches.on_read(Err(end), &self.subscription.events()),
                     Err(end) => self.stream.watches.on_failed_read(end.to_string()),
@@ -283,15 +297,6 @@ impl WatchSession {
             let held = self.caller.hold_if_member(bytes);
             self.permits.insert(id, (permit, held, Arc::clone(&self.service.activity.watches)));
         }
-    }
-}
-
-/// Sets the memory that a stream holds for changes to `bytes`, but to at most half of the memory for all calls.
-///
-/// A revision cannot be divided. If a large one counted in full, no watch could ever get past that revision.
-fn hold_changes(held: &mut Option<HeldMemory>, bytes: usize) {
-    if let Some(held) = held.as_mut().filter(|held| held.bytes() != bytes) {
-        held.set(bytes.min(held.limit() / 2));
     }
 }
 

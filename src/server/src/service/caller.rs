@@ -88,6 +88,11 @@ impl Caller {
         self.memory.as_ref().zip(self.room_slot.as_ref())
     }
 
+    /// The memory of the caller's connection, if memory is tracked for this caller.
+    pub(crate) fn memory(&self) -> Option<ConnectionMemory> {
+        self.memory.clone()
+    }
+
     /// Charges `bytes` of memory to the caller's connection until the returned guard is dropped.
     ///
     /// Returns `None` if memory is not tracked for this caller.
