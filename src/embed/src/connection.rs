@@ -266,7 +266,7 @@ impl SavedMembers {
             if verified.index.0 <= cluster.checkpoint.index {
                 return Ok(());
             }
-            // Only the operator could lower the limit on f again.
+            // The cluster may shrink to its first size again.
             cluster.checkpoint = Checkpoint { min_faults: cluster.checkpoint.min_faults, ..verified.into() };
             let voters = members.members().filter(|(_, member)| member.votes());
             let listed = |address: &String| Listed { address: address.clone(), public_key: None };

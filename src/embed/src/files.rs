@@ -7,8 +7,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use consensusctl_core::{
-    Configuration, Digest, FaultModel, Index, Keys, NodeId, PublicKey, Scheme, SecretKey, TrustedCheckpoint,
-    unhex,
+    Configuration, Digest, Index, Keys, NodeId, PublicKey, Scheme, SecretKey, TrustedCheckpoint, unhex,
 };
 use consensusctl_wal::{RealDisk, replace_file};
 use serde::de::DeserializeOwned;
@@ -97,6 +96,7 @@ pub(crate) struct Description {
 pub(crate) struct Checkpoint {
     pub(crate) index: u64,
     pub(crate) digest: Hex,
+    /// How many Byzantine faults the bootstrap members tolerate. Nobody accepts members that tolerate fewer.
     pub(crate) min_faults: usize,
 }
 
@@ -109,14 +109,6 @@ impl From<TrustedCheckpoint> for Checkpoint {
 impl Description {
     pub(crate) fn bootstrap(&self) -> Configuration {
         Configuration::bootstrap(self.bootstrap_members.iter().map(|(id, node)| (*id, node.address.clone())))
-    }
-
-    /// How many Byzantine faults the bootstrap members tolerate. Clients accept no members that tolerate fewer.
-    pub(crate) fn first_faults(&self) -> usize {
-        match self.protocol {
-            Protocol::Raft => 0,
-            Protocol::Pbft => FaultModel::Byzantine.max_byzantine(self.bootstrap_members.len()),
-        }
     }
 
     pub(crate) fn addresses(&self) -> Vec<(NodeId, String)> {

@@ -216,6 +216,8 @@ async fn an_older_copy_of_the_operators_directory_reuses_no_id_and_can_change_th
 
         site.cluster = Cluster::open(&copy).unwrap();
         site.cluster.set_timeout(TIMEOUT);
+        let refusal = site.cluster.change_members(&[], &[fifth, 9]).await.unwrap_err();
+        assert!(refusal.to_string().contains("never been a node 9"), "{refusal}");
         site.cluster.add_client().await.unwrap();
         let sixth = site.cluster.invite(&site.addresses[1]).await.unwrap();
         assert_eq!(sixth, 6);
@@ -234,7 +236,7 @@ async fn pbft_keeps_its_first_tolerance_and_limits_its_clients() {
         nodes.push(site.join::<Sum>(id).await.unwrap());
     }
     let refusal = site.cluster.change_members(&[], &[7]).await.unwrap_err();
-    assert!(refusal.to_string().contains("fewer faults than the 2"), "{refusal}");
+    assert!(refusal.to_string().contains("clients rely on f = 2"), "{refusal}");
 
     let file = site.dir.path().join("operator/operator.json");
     let text = fs::read_to_string(&file).unwrap().replace("\"next_client\": 1001", "\"next_client\": 1200");
@@ -324,7 +326,7 @@ async fn impossible_members_are_refused() {
         assert!(matches!(create(Protocol::Raft, addresses), Err(Error::Invalid(_))), "{addresses:?}");
     }
     assert!(matches!(create(Protocol::Pbft, &["a:1", "a:2", "a:3"]), Err(Error::Invalid(_))));
-    for (add, remove) in [(&[5][..], &[][..]), (&[], &[5]), (&[], &[0]), (&[1], &[1])] {
+    for (add, remove) in [(&[5][..], &[][..]), (&[], &[0]), (&[1], &[1])] {
         assert!(matches!(site.cluster.change_members(add, remove).await, Err(Error::Invalid(_))));
     }
     site.cluster.set_timeout(Duration::ZERO);

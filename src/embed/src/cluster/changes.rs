@@ -19,7 +19,7 @@ use super::survey::Survey;
 use super::{Cluster, check_size};
 use crate::connection::Connection;
 use crate::error::Error;
-use crate::files::{self, Hex, Listed, Protocol};
+use crate::files::{self, Checkpoint, Hex, Listed, Protocol};
 use crate::replicated::Command;
 
 /// The pause between two surveys.
@@ -51,6 +51,9 @@ impl Cluster {
     pub async fn change_members(&mut self, add: &[u64], remove: &[u64]) -> Result<(), Error> {
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
         let edit = Edit { add: ids(add), remove: ids(remove) };
+        if edit.remove.iter().any(|id| *id >= self.file.next_member) {
+            self.refresh().await?;
+        }
         self.check_edit(&edit)?;
         match self.description().protocol {
             Protocol::Raft => {
@@ -182,10 +185,10 @@ impl Cluster {
         }
         let voters = desired.voters().len();
         check_size(self.description().protocol, voters)?;
-        let promised = self.description().first_faults();
+        let promised = self.description().checkpoint.min_faults;
         if FaultModel::Byzantine.max_byzantine(voters) < promised {
             return Err(Error::Invalid(format!(
-                "{voters} members would tolerate fewer faults than the {promised} on which clients rely: add a member, too"
+                "clients rely on f = {promised}, for which {voters} members are too few: add a member in the same call"
             )));
         }
         // Only former members are cut off. So an invited node first becomes a learner, at an address that is nowhere.
@@ -265,22 +268,20 @@ impl Cluster {
     /// Finds the members of a PBFT cluster, and saves them as the trusted checkpoint. The inner error is a reason to wait.
     fn record_proven(&mut self, survey: &Survey) -> Result<Result<CurrentMembers, String>, Error> {
         let now = survey.proven_members(&self.file.identity);
-        if let Some(checkpoint) =
-            now.as_ref().ok().and_then(|now| now.new_checkpoint(self.description().trusted()))
-        {
-            self.file.identity.cluster.checkpoint = checkpoint.into();
-            self.save()?;
+        let cluster = &mut self.file.identity.cluster;
+        if let Some(newer) = now.as_ref().ok().and_then(|now| now.new_checkpoint(cluster.trusted())) {
+            // The limit on f stays, so that every file can follow the cluster back to its first size.
+            let newer = Checkpoint { min_faults: cluster.checkpoint.min_faults, ..newer.into() };
+            if newer != cluster.checkpoint {
+                cluster.checkpoint = newer;
+                self.save()?;
+            }
         }
         Ok(now)
     }
 
-    /// Signs a change of a PBFT cluster. If the change lowers f, first saves the lower limit, so that the operator can
-    /// follow the cluster.
-    fn sign(&mut self, change: MembershipChange) -> Result<Step, Error> {
-        if let Some(lower) = CurrentMembers::checkpoint_before(&change, self.description().trusted()) {
-            self.file.identity.cluster.checkpoint = lower.into();
-            self.save()?;
-        }
+    /// Signs a change of a PBFT cluster.
+    fn sign(&self, change: MembershipChange) -> Result<Step, Error> {
         let seed = self.file.identity.signing_key;
         let seed = seed.ok_or_else(|| Error::file(&self.dir, "the operator has no signing key"))?;
         Ok(Step::Execute(Command::Members(change.sign(self.description().id, &files::secret_key(seed)))))

@@ -175,9 +175,7 @@ impl Cluster {
         let name = format!("client-{id}");
         let certificate = self.ca()?.issue_to_client(&name, Vec::new()).map_err(cannot_issue)?;
         let file = self.dir.join(name).with_extension("json");
-        let mut cluster = self.description().clone();
-        // The cluster may shrink to its first size again.
-        cluster.checkpoint.min_faults = cluster.first_faults();
+        let cluster = self.description().clone();
         files::write(&file, &Identity { id, certificate, signing_key, cluster })?;
         Ok(file)
     }
