@@ -94,9 +94,9 @@ impl Access {
         &self,
         id: NodeId,
         address: &str,
-    ) -> std::result::Result<ControlClient, ClientError> {
-        let tls = self.control.clone().map(|tls| tls.expecting(Subject::Node(id)));
-        ControlClient::new(address, tls.as_ref())
+    ) -> std::result::Result<ControlClient, String> {
+        let tls = self.control.clone().ok_or("the operator has no certificate")?;
+        ControlClient::new(address, Some(&tls.expecting(Subject::Node(id)))).map_err(ClientError::of_one_node)
     }
 }
 

@@ -89,8 +89,7 @@ pub async fn hand_out_certificates(config: &ClusterConfig, dir: &Path) -> Result
     let access = Access::of(config, dir)?;
     let hand = async |member: &MemberConfig| {
         let pem = read_private(&certificate_file(dir, member.id)).map_err(|error| error.to_string())?;
-        let client =
-            access.confidential_client(member.id, &member.address).map_err(ClientError::of_one_node)?;
+        let client = access.confidential_client(member.id, &member.address)?;
         client.with_timeout(STORE_TIMEOUT).set_certificate(&pem).await.map_err(ClientError::of_one_node)
     };
     let results = join_all(config.members.iter().map(hand)).await;
