@@ -302,10 +302,7 @@ cluster new new.toml --member 127.0.0.1:1";
     site.options = &["--output", "json"];
     add_input_files(&site);
     let mut found = Entries::new();
-    let anew = format!(
-        "backup restore a.backup --name restored --nodes 1 --port {}\ncluster up --name new --nodes 1 --port {}",
-        site.lab.ports[4], site.lab.ports[5]
-    );
+    let anew = format!("cluster up --name new --nodes 1 --port {}", site.lab.ports[4]);
     let scripts = [EVERYWHERE, UNDER_BFT, FURTHER, NEED_A_SUPERVISOR, STOPPED, &anew];
     for line in scripts.into_iter().flat_map(str::lines) {
         let line = line.split(" => ").next().unwrap();

@@ -172,7 +172,10 @@ fn a_new_private_key_is_sent_only_to_its_own_node() {
     let failed = tokio::runtime::Runtime::new().unwrap().block_on(handing).unwrap();
     let [(id, why)] = Vec::from_iter(failed).try_into().unwrap();
     assert_eq!(id.0, 1);
-    assert!(why.contains("not valid for name \"node-1."), "the handshake fails, and not the call: {why}");
+    assert!(
+        why.contains("its certificate is that of node-2"),
+        "the handshake fails, and not the call: {why}"
+    );
 }
 
 /// A leaked CA key must not stay in use because the command that replaces it was interrupted.

@@ -378,7 +378,7 @@ fn the_check_for_overlaps_is_not_quadratic() {
     let mut ops: Vec<_> = deletes.chain(puts).collect();
     ops.push(TxnOp::Put(put("7a", "")));
     let op = Op::Txn(TxnRequest { success: ops, ..TxnRequest::default() });
-    assert_eq!(validate_many(op), Err(KvError::DuplicateKey));
+    assert_eq!(types::validate::check(&op, usize::MAX), Err(KvError::DuplicateKey));
 }
 
 /// Checks that a transaction with one very long key and many deletions is validated quickly. Comparing that key with
