@@ -25,6 +25,7 @@ async fn run<M: StateMachine>(words: &[&str]) -> Result<()> {
         ["replace", dir, old, new] => {
             Cluster::open(dir)?.change_members(&[new.parse()?], &[old.parse()?]).await?;
         }
+        ["remove", dir, id] => Cluster::open(dir)?.change_members(&[], &[id.parse()?]).await?,
         ["upgrade", dir] => Cluster::open(dir)?.upgrade(M::VERSION).await?,
         ["members", dir] => println!("{:#?}", Cluster::open(dir)?.members().await?),
 

@@ -179,7 +179,7 @@ fn error_of(status: &Status) -> CallError {
     if is_refused || causes.any(<dyn std::error::Error>::is::<tonic::ConnectError>) {
         CallError::NotExecuted(why)
     } else {
-        CallError::OutcomeUnknown(why)
+        CallError::OutcomeUnknown(format!("the call to a node broke off: {why}"))
     }
 }
 

@@ -130,6 +130,8 @@ pub(crate) struct Identity {
     pub(crate) certificate: String,
     /// The seed of the key that signs messages; `None` on Raft.
     pub(crate) signing_key: Option<Hex>,
+    /// Whether this is the copy in a member's directory, which is no longer an invitation.
+    pub(crate) has_joined: bool,
     pub(crate) cluster: Description,
 }
 

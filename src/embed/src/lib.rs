@@ -1,7 +1,8 @@
 //! Replicates your own state machine with Raft, which tolerates crashes, or PBFT, which also tolerates nodes that lie.
 //!
-//! You write a [`StateMachine`] with two methods. This crate adds the log, snapshots, TLS, exactly-once execution,
-//! membership changes and upgrades. `docs/tutorials/state-machine.md` builds a whole program.
+//! You write a [`StateMachine`] with two methods. This crate adds the log, snapshots, TLS, membership changes and
+//! upgrades. Each call is applied at most once, and an acknowledged call exactly once. The tutorial in the project's book,
+//! `docs/tutorials/state-machine.md`, builds a whole program.
 //!
 //! ```
 //! use consensusctl_embed::{Cluster, Node, NodeOptions, Protocol, StateMachine};
@@ -44,11 +45,13 @@
 //!
 //! # Who is trusted with what
 //!
+//! f is the number of faulty members that the cluster tolerates. A *slot* is a position in the log.
+//!
 //! | party | holds | may | trusts |
 //! |---|---|---|---|
 //! | the operator, [`Cluster`] | the CA's key; on PBFT, a signing key | invite members and clients, change the members, upgrade | on Raft, the members; on PBFT, only a quorum |
 //! | a member, [`Node`] | its certificate and key, next to its data | take part in the protocol, and execute commands | the operator; on Raft, the other members |
-//! | an invited node | the same | on Raft, all that a member may, until it is removed | the same |
+//! | an invited node | its certificate and key | on Raft, all that a member may, unless the operator bars it | whom a member trusts |
 //! | a [`Client`] | its certificate and key | execute commands and queries | on Raft, any member; on PBFT, f + 1 equal answers |
 //! | anybody else | nothing | not even open a connection | |
 //!
@@ -60,7 +63,7 @@
 //!    their programs have, so their states and replies stay equal during a rolling upgrade.
 //! 3. Only the operator changes the members or the version. On Raft, this rests on the nodes' honesty. A node whose
 //!    program lacks the new version stops.
-//! 4. A PBFT cluster has at least four voters, so no single node is ever believed.
+//! 4. A PBFT cluster has at least four voters, so neither a client nor the operator believes a single node.
 //!
 //! # Left out
 //!

@@ -245,7 +245,14 @@ impl Starter {
         let incoming = dir.join(INCOMING);
         // An interrupted call may have removed the original already.
         let source = if incoming.exists() && !invitation.exists() { &incoming } else { invitation };
+        if !source.exists() {
+            return Err(Error::file(source, "there is no such file, and an invitation works only once"));
+        }
         let identity: Identity = files::read(source)?;
+        if identity.has_joined && source != incoming {
+            return Err(Error::file(source, "it belongs to a member: start that member with `Node::open`"));
+        }
+        let identity = Identity { has_joined: true, ..identity };
         files::create_private(&dir)?;
         let starter = Self::new(dir, source, identity, options, machine)?;
         let is_same = |found: Identity| found.certificate == starter.identity.certificate;

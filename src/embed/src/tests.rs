@@ -216,6 +216,7 @@ async fn an_older_copy_of_the_operators_directory_reuses_no_id_and_can_change_th
 
         site.cluster = Cluster::open(&copy).unwrap();
         site.cluster.set_timeout(TIMEOUT);
+        assert!(site.cluster.members().await.unwrap().iter().any(|member| member.id == fifth));
         let refusal = site.cluster.change_members(&[], &[fifth, 9]).await.unwrap_err();
         assert!(refusal.to_string().contains("never been a node 9"), "{refusal}");
         site.cluster.add_client().await.unwrap();
@@ -275,8 +276,10 @@ fn the_fields_of_the_files_are_pinned() {
         /content/identity/cluster/members/1/public_key
         /content/identity/cluster/operator_key
         /content/identity/cluster/protocol
+        /content/identity/has_joined
         /content/identity/id
         /content/identity/signing_key
+        /content/invited
         /content/next_client
         /content/next_member
         /format";
@@ -310,6 +313,15 @@ async fn an_invitation_works_once_and_survives_a_refused_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_members_file_is_no_invitation() {
+    let site = Site::new(Protocol::Raft, 1);
+    site.join::<Sum>(1).await.unwrap().stop().await;
+    let joined = Node::<Sum>::join(site.dir(1).join("member.json"), site.dir(2), options()).await;
+    assert!(matches!(joined, Err(Error::File { .. })));
+    site.open::<Sum>(1).await.unwrap().stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_caller_without_a_certificate_is_disconnected() {
     let site = Site::new(Protocol::Raft, 1);
     let _node = site.join::<Sum>(1).await.unwrap();
@@ -322,11 +334,11 @@ async fn a_caller_without_a_certificate_is_disconnected() {
 async fn impossible_members_are_refused() {
     let mut site = Site::new(Protocol::Pbft, 4);
     let create = |protocol, addresses: &[&str]| Cluster::create::<Sum>(site.dir(9), protocol, addresses);
-    for addresses in [&[][..], &["a"], &["0.0.0.0:1"], &["a:1", "a:1"]] {
+    for addresses in [&[][..], &["a"], &["0.0.0.0:1"], &["http://a:1"], &["127.0.0.777:1"], &["a:1", "a:1"]] {
         assert!(matches!(create(Protocol::Raft, addresses), Err(Error::Invalid(_))), "{addresses:?}");
     }
     assert!(matches!(create(Protocol::Pbft, &["a:1", "a:2", "a:3"]), Err(Error::Invalid(_))));
-    for (add, remove) in [(&[5][..], &[][..]), (&[], &[0]), (&[1], &[1])] {
+    for (add, remove) in [(&[5][..], &[][..]), (&[], &[0]), (&[1], &[1]), (&[2], &[1])] {
         assert!(matches!(site.cluster.change_members(add, remove).await, Err(Error::Invalid(_))));
     }
     site.cluster.set_timeout(Duration::ZERO);

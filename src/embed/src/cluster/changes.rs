@@ -61,6 +61,7 @@ impl Cluster {
             }
             Protocol::Pbft => self.pursue(|cluster, survey| cluster.next_signed_step(survey, &edit)).await?,
         }
+        self.file.invited.retain(|id| !edit.add.contains(id) && !edit.remove.contains(id));
         for id in &edit.remove {
             self.file.identity.cluster.members.remove(id);
             // The file exists only if the node has never started.
@@ -152,6 +153,13 @@ impl Cluster {
         }
         if let Some(id) = edit.add.iter().find(|id| !self.description().members.contains_key(id)) {
             return invalid(format!("node {id} is not invited: get a new id from `Cluster::invite`"));
+        }
+        // A complete change may be repeated, but a mistyped replacement must not cost a member.
+        let removes = edit.remove.iter().any(|id| self.description().members.contains_key(id));
+        if let Some(id) = edit.add.difference(&self.file.invited).next().filter(|_| removes) {
+            return invalid(format!(
+                "node {id} is a member already, so it can replace no other: get a new id from `Cluster::invite`"
+            ));
         }
         match edit.remove.iter().find(|id| !(NodeId(1)..self.file.next_member).contains(id)) {
             Some(id) => invalid(format!("there has never been a node {id}")),
@@ -307,7 +315,7 @@ fn waiting_for(nodes: &BTreeSet<NodeId>) -> String {
     if nodes.is_empty() {
         return "the members have yet to complete it".to_owned();
     }
-    format!("these nodes must be running, and catch up: {}", joined(nodes))
+    format!("these nodes must be running and catch up, or else be removed: {}", joined(nodes))
 }
 
 fn unlisted(id: NodeId) -> Error {

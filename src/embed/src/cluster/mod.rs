@@ -12,6 +12,7 @@ mod survey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -52,6 +53,8 @@ struct OperatorFile {
     /// The ids for the next member and the next client. Ids are never reused.
     next_member: NodeId,
     next_client: NodeId,
+    /// The nodes that were invited, and whose addition is not complete.
+    invited: BTreeSet<NodeId>,
     /// The operator's identity. Its members include the nodes that are only invited.
     identity: Identity,
 }
@@ -106,9 +109,20 @@ impl Cluster {
         };
         let ca = CertificateAuthority::generate().map_err(cannot_issue)?;
         let certificate = ca.issue_to_operator().map_err(cannot_issue)?;
-        let identity = Identity { id: NodeId::OPERATOR, certificate, signing_key, cluster: description };
-        let file =
-            OperatorFile { ca_key: ca.to_pem(), next_member, next_client: NodeId::FIRST_CLIENT, identity };
+        let identity = Identity {
+            id: NodeId::OPERATOR,
+            certificate,
+            signing_key,
+            has_joined: false,
+            cluster: description,
+        };
+        let file = OperatorFile {
+            ca_key: ca.to_pem(),
+            next_member,
+            next_client: NodeId::FIRST_CLIENT,
+            invited: BTreeSet::new(),
+            identity,
+        };
         let cluster = Self { dir: dir.to_owned(), file, timeout: DEFAULT_TIMEOUT, _lock: lock };
         for (id, key) in (1..).map(NodeId).zip(keys) {
             cluster.write_invitation(id, key)?;
@@ -150,6 +164,7 @@ impl Cluster {
         let id = check_member_id(self.file.next_member)?;
         let key = new_signing_key(self.description().protocol);
         self.file.next_member = id.next();
+        self.file.invited.insert(id);
         self.file.identity.cluster.members.insert(id, listed(address, key));
         self.save()?;
         self.write_invitation(id, key)?;
@@ -176,7 +191,7 @@ impl Cluster {
         let certificate = self.ca()?.issue_to_client(&name, Vec::new()).map_err(cannot_issue)?;
         let file = self.dir.join(name).with_extension("json");
         let cluster = self.description().clone();
-        files::write(&file, &Identity { id, certificate, signing_key, cluster })?;
+        files::write(&file, &Identity { id, certificate, signing_key, has_joined: false, cluster })?;
         Ok(file)
     }
 
@@ -197,7 +212,10 @@ impl Cluster {
         let cluster = self.description().clone();
         let host = cluster.members[&id].address.rsplit_once(':').map(|(host, _port)| host);
         let certificate = self.ca()?.issue_to_node(id, host).map_err(cannot_issue)?;
-        files::write(&self.invitation(id.0), &Identity { id, certificate, signing_key, cluster })
+        files::write(
+            &self.invitation(id.0),
+            &Identity { id, certificate, signing_key, has_joined: false, cluster },
+        )
     }
 }
 
@@ -229,7 +247,10 @@ fn check_size(protocol: Protocol, voters: usize) -> Result<(), Error> {
 }
 
 fn check_address(address: &str) -> Result<(), Error> {
-    if is_valid_address(address) {
+    let host = address.rsplit_once(':').map_or("", |(host, _port)| host);
+    let is_numeric = host.chars().all(|character| character == '.' || character.is_ascii_digit());
+    let is_mistyped = host.contains('/') || (is_numeric && host.parse::<Ipv4Addr>().is_err());
+    if is_valid_address(address) && !is_mistyped {
         return Ok(());
     }
     Err(Error::Invalid(format!("`{address}` is no `host:port` to which other nodes could connect")))

@@ -131,6 +131,11 @@ impl Cluster {
             active_version: survey.description(id).map(|node| node.active_version),
             newest_version: survey.description(id).map(|node| node.newest_version),
         };
-        Ok(self.description().addresses().into_iter().map(status).collect())
+        // An older copy of the operator's directory may lack some members.
+        let current = members.iter().flat_map(Configuration::members);
+        let mut addresses: BTreeMap<_, _> =
+            current.map(|(id, member)| (id, member.address.clone())).collect();
+        addresses.extend(self.description().addresses());
+        Ok(addresses.into_iter().map(status).collect())
     }
 }
