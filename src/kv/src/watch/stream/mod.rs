@@ -6,6 +6,8 @@
 //! response only when the last one has been sent, so a client that does not read takes up no more memory than one
 //! read and one batch of changes. Both consist of whole revisions, which can be large, so the caller must count both.
 //!
+//! A client chooses the number of watches and the size of a revision, so a step must not cost their product.
+//!
 //! # Invariants
 //!
 //! 1. A watch is sent each change of its keys from its first revision on, once, in order of revision.
@@ -14,6 +16,7 @@
 //! 4. A watch is told of no progress before it has begun: its client would resume there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::iter::from_fn;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -36,11 +39,13 @@ pub struct WatchLimits {
     pub response_bytes: usize,
     /// The size above which a response is split, if the client accepts fragments, as in etcd.
     pub fragment_bytes: usize,
-    /// How many changes may be queued at a time. A change counts for each watch that gets it.
+    /// How many changes may be queued at a time. A change counts for each watch of its key, unless the watch skips the
+    /// whole revision.
     pub max_queued: usize,
     /// The limit on comparisons between changes and watched key ranges in one step of a watch stream.
     ///
-    /// Each change costs one comparison per range. The default amounts to about a millisecond of work.
+    /// Each revision counts once for each range, and once for each matching watch that skips the revision. The default
+    /// amounts to about a millisecond of work.
     pub max_compared: usize,
     /// How many watches a stream may have.
     pub max_watches: usize,
@@ -110,6 +115,30 @@ impl WatchState {
         change.revision() >= self.next && !filtered
     }
 }
+
+/// The whole revisions that one step passes on from the event buffer.
+#[derive(Default)]
+struct Batch {
+    /// The changes for each watch, by the watch's id.
+    selected: BTreeMap<i64, Vec<Arc<Change>>>,
+    /// The size of all changes, whether they are watched or not.
+    bytes: usize,
+    /// See [`WatchLimits::max_compared`].
+    compared: usize,
+    /// See [`WatchLimits::max_queued`].
+    queued: usize,
+}
+
+impl Batch {
+    fn is_full(&self, limits: &WatchLimits) -> bool {
+        self.bytes > limits.response_bytes
+            || self.compared > limits.max_compared
+            || self.queued > limits.max_queued
+    }
+}
+
+/// A change, and its position among the changes of its revision.
+type NumberedChange<'a> = (usize, &'a Arc<Change>);
 
 impl Default for Watches {
     fn default() -> Self {
@@ -339,50 +368,59 @@ impl Watches {
     /// Distributes the next batch of changes in `buffer` to the matching watches. Skips watches that are still catching
     /// up on older changes.
     fn pass_on(&mut self, buffer: &EventBuffer) {
-        let mut selected: BTreeMap<i64, Vec<Arc<Change>>> = BTreeMap::new();
-        let mut bytes = 0;
-        let mut compared = 0;
-        let mut queued = 0;
-        let mut through = buffer.through();
-        for change in buffer.from(self.position + 1) {
-            let is_enough = bytes > self.limits.response_bytes
-                || compared > self.limits.max_compared
-                || queued > self.limits.max_queued;
-            if is_enough && change.revision() > through {
-                break; // `through` is complete.
-            }
-            through = change.revision();
-            bytes += change.bytes();
-            compared += self.by_range.len();
-            let of_key = self.by_key.get(&change.kv.key);
-            let ranges = self.by_range.iter().filter(|(keys, _)| keys.contains(&change.kv.key));
-            for id in of_key.into_iter().chain(ranges.map(|(_, ids)| ids)).flatten() {
+        let mut batch = Batch::default();
+        let mut rest = buffer.from(self.position + 1).peekable();
+        let mut changes = Vec::new();
+        let mut through = self.position;
+        while !batch.is_full(&self.limits)
+            && let Some(first) = rest.peek()
+        {
+            through = first.revision();
+            changes.clear();
+            changes.extend(from_fn(|| rest.next_if(|change| change.revision() == through)).enumerate());
+            self.select(&mut changes, &mut batch);
+        }
+        self.position = if rest.peek().is_some() { through } else { buffer.through() };
+        if !batch.selected.is_empty() {
+            self.queued_bytes += batch.bytes;
+        }
+        for (id, changes) in batch.selected {
+            self.send(id, self.position, changes);
+        }
+    }
+
+    /// Adds all `changes` of one revision to a batch, for the watches that want them.
+    fn select(&mut self, changes: &mut [NumberedChange<'_>], batch: &mut Batch) {
+        batch.bytes += changes.iter().map(|(_, change)| change.bytes()).sum::<usize>();
+        batch.compared += self.by_range.len();
+        changes.sort_by_key(|&(_, change)| &change.kv.key);
+        // A watch wants either all puts of a revision or none, and likewise the deletions.
+        let samples = [false, true]
+            .map(|is_deletion| changes.iter().find(|(_, change)| change.is_deletion == is_deletion));
+        let of_keys = changes.chunks(1).filter_map(|one| Some((self.by_key.get(&one[0].1.kv.key)?, one)));
+        let of_ranges = self.by_range.iter().map(|(keys, ids)| (ids, within(keys, changes)));
+        for (ids, matching) in of_keys.chain(of_ranges).filter(|(_, matching)| !matching.is_empty()) {
+            for id in ids {
                 let watch = self.by_id.get_mut(id).expect("watches are removed from all maps together");
-                if watch.is_behind || !watch.wants(change) {
-                    continue;
-                }
-                if queued > 2 * self.limits.max_queued {
+                if watch.is_behind || !samples.iter().flatten().any(|(_, change)| watch.wants(change)) {
+                    batch.compared += 1;
+                } else if batch.queued <= 2 * self.limits.max_queued {
+                    batch.queued += matching.len();
+                    let mut wanted: Vec<_> =
+                        matching.iter().filter(|(_, change)| watch.wants(change)).collect();
+                    wanted.sort_by_key(|(number, _)| *number);
+                    for (_, change) in wanted {
+                        batch.selected.entry(*id).or_default().push(Arc::clone(change));
+                    }
+                } else {
                     // A huge revision for many watches: this watch reads its changes separately, once there is room.
                     probe!("a revision is too large for all watches of a stream");
-                    queued -= selected.remove(id).map_or(0, |changes| changes.len());
+                    batch.selected.remove(id);
                     watch.next = watch.next.max(self.position + 1);
                     watch.is_behind = true;
                     self.behind.push_back(*id);
-                } else {
-                    selected.entry(*id).or_default().push(change.clone());
-                    queued += 1;
                 }
             }
-        }
-        if through < buffer.through() && buffer.from(through + 1).next().is_none() {
-            through = buffer.through();
-        }
-        self.position = through;
-        if !selected.is_empty() {
-            self.queued_bytes += bytes;
-        }
-        for (id, changes) in selected {
-            self.send(id, through, changes);
         }
     }
 
@@ -478,6 +516,12 @@ impl Watches {
             self.responses.push_back(WatchResponse { id, revision, what });
         }
     }
+}
+
+/// The changes of these keys, among changes that are sorted by key.
+fn within<'a>(keys: &KeyRange, sorted: &'a [NumberedChange<'a>]) -> &'a [NumberedChange<'a>] {
+    let rest = &sorted[sorted.partition_point(|(_, change)| change.kv.key < keys.key)..];
+    &rest[..rest.partition_point(|(_, change)| keys.contains(&change.kv.key))]
 }
 
 fn remove_from<K: Ord>(index: &mut BTreeMap<K, BTreeSet<i64>>, key: &K, id: i64) {

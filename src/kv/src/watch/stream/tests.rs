@@ -3,7 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::{CompactionRequest, DeleteRangeRequest, KeyValue, Op, PutRequest, Store, Update};
+use crate::{
+    CompactionRequest, DeleteRangeRequest, KeyValue, Op, PutRequest, Store, TxnOp, TxnRequest, Update,
+};
 
 const ALL: usize = usize::MAX;
 
@@ -25,6 +27,15 @@ impl Node {
     fn put(&mut self, key: &'static str, value: &str) {
         let value = Bytes::copy_from_slice(value.as_bytes());
         self.execute(&Op::Put(PutRequest { key: key.into(), value, ..PutRequest::default() }));
+    }
+
+    /// Writes all these keys in one revision.
+    fn put_together(&mut self, keys: &[&'static str]) {
+        let put = |key: &&'static str| TxnOp::Put(PutRequest { key: (*key).into(), ..PutRequest::default() });
+        self.execute(&Op::Txn(TxnRequest {
+            success: keys.iter().map(put).collect(),
+            ..TxnRequest::default()
+        }));
     }
 
     fn delete(&mut self, key: &'static str) {
@@ -378,6 +389,33 @@ fn watches_beyond_twice_the_limit_of_the_queue_read_the_revision_later() {
         watches.advance(&node.buffer);
         assert_eq!(watches.responses.len(), 7);
         assert_eq!(changes(&node.serve(&mut watches)).len(), 9);
+    }
+}
+
+#[test]
+fn watches_that_skip_a_revision_count_towards_a_step_but_do_not_fall_behind() {
+    let limits = WatchLimits { max_queued: 1, max_compared: 5, ..WatchLimits::default() };
+    let mut requests = vec![WatchRequest { no_put: true, ..watch(KeyRange::ALL, 0) }; 4];
+    requests.push(watch(KeyRange::ALL, 100));
+    let (mut node, mut watches) = watching(limits, &requests);
+    node.put_together(&["a", "b", "c", "d"]);
+    node.put("e", "");
+    assert!(watches.advance(&node.buffer), "the second revision is left for the next step");
+    assert!(watches.behind.is_empty());
+    assert_eq!(node.serve(&mut watches), []);
+}
+
+#[test]
+fn each_range_gets_its_part_of_a_revision_in_the_order_of_the_writes() {
+    let written = ["d", "b", "f", "c"];
+    let bounds = ["", "\0", "a", "b", "c", "d", "e", "f", "g"];
+    let ranges = bounds.iter().flat_map(|key| bounds.map(|end| keys(key, end)));
+    for range in ranges.filter(|range| !range.is_empty()) {
+        let (mut node, mut watches) = watching(WatchLimits::default(), &[watch(range.clone(), 0)]);
+        node.put_together(&written);
+        let in_range = written.iter().filter(|key| range.contains(key.as_bytes()));
+        let expected: Vec<_> = in_range.map(|key| format!("2 {key}=")).collect();
+        assert_eq!(changes(&node.serve(&mut watches)), expected, "{range:?}");
     }
 }
 
