@@ -1,7 +1,10 @@
 //! Transactions: all comparisons come first, then all checks, then the writes, so that a refused transaction changes
 //! nothing.
 
+use std::collections::BTreeMap;
+
 use super::{delete_range, put, range};
+use crate::mvcc::bucket::HashPrefix;
 use crate::mvcc::effort::Effort;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::interval::Interval;
@@ -32,7 +35,7 @@ pub(crate) fn txn(mvcc: &mut Mvcc, request: &TxnRequest, mut budget: Budget) -> 
     branch.check_puts(mvcc)?;
     branch.check_ranges(mvcc)?;
     let effort = Effort::default();
-    branch.count_writes(mvcc, &effort);
+    branch.count_writes(mvcc, &effort, &mut BTreeMap::new());
     budget.charge(effort.keys())?;
     let mut writer = mvcc.write();
     let responses = branch.run(&mut writer, &mut budget);
@@ -123,17 +126,26 @@ impl Branch<'_> {
     }
 
     /// Counts the work of the writes that the size of the request does not limit.
-    fn count_writes(&self, mvcc: &Mvcc, effort: &Effort) {
+    ///
+    /// `bucket_sizes` bounds the size of each bucket, including this transaction's earlier puts.
+    fn count_writes(&self, mvcc: &Mvcc, effort: &Effort, bucket_sizes: &mut BTreeMap<usize, usize>) {
         for step in &self.steps {
-            match step {
-                BranchOp::Put(put) => {
-                    effort.write_among(mvcc.tree.neighbours(&put.key));
-                    let kept = put.ignore_value.then(|| mvcc.get(&put.key, mvcc.revision)).flatten();
-                    effort.pass_over(kept.map_or(0, |kv| kv.value.len()));
+            let key = match step {
+                BranchOp::Put(put) => &put.key,
+                BranchOp::DeleteRange(delete) => &delete.key,
+                BranchOp::Txn(nested) => {
+                    nested.count_writes(mvcc, effort, bucket_sizes);
+                    continue;
                 }
-                BranchOp::DeleteRange(delete) => effort.write_among(mvcc.tree.neighbours(&delete.key)),
-                BranchOp::Txn(nested) => nested.count_writes(mvcc, effort),
-                BranchOp::Range(_) => {}
+                BranchOp::Range(_) => continue,
+            };
+            let bucket = HashPrefix::of(key).bucket();
+            let size = bucket_sizes.entry(bucket).or_insert_with(|| mvcc.tree.bucket_size(bucket));
+            effort.write_among(*size);
+            if let BranchOp::Put(put) = step {
+                *size += 1;
+                let kept = put.ignore_value.then(|| mvcc.get(key, mvcc.revision)).flatten();
+                effort.pass_over(kept.map_or(0, |kv| kv.value.len()));
             }
         }
     }

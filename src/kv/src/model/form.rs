@@ -50,7 +50,7 @@ pub(super) fn most_examined(txn: &TxnRequest, changes: &[Change]) -> usize {
     let weights: Vec<usize> =
         written.map(|(key, value)| 1 + (key.len() + value.len()) / BYTES_PER_KEY).collect();
     let all_keys: usize = weights.iter().sum();
-    let one_key = weights.iter().max().unwrap_or(&1) + changes.len() / NEIGHBOURS_PER_KEY;
+    let one_key = weights.iter().max().unwrap_or(&1) + weights.len() / NEIGHBOURS_PER_KEY;
     let nested: usize =
         ops().map(|op| if let TxnOp::Txn(nested) = op { nested.compare.len() } else { 1 }).sum();
     2 * (scans(txn) * all_keys + (txn.compare.len() + nested) * one_key)

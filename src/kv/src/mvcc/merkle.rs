@@ -29,6 +29,14 @@ const HASHED_PER_DELETION: usize = 8;
 /// What readers see in place of a vacant bucket.
 static EMPTY_BUCKET: LazyLock<Bucket> = LazyLock::new(Bucket::new);
 
+/// When the tombstones of deleted keys are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tombstones {
+    Now,
+    /// In [`Tree::settle`]. A read before that copies the key's bucket.
+    Later,
+}
+
 /// A bucket of keys, together with deletions that have not been applied to it yet.
 ///
 /// Deletions are deferred because one request can delete a million keys. Writing and hashing that many tombstones would
@@ -263,9 +271,9 @@ impl Tree {
         self.bucket(name.bucket()).get(name, key)
     }
 
-    /// How many histories are in the bucket of `key`. Pending deletions do not change that number.
-    pub(crate) fn neighbours(&self, key: &[u8]) -> usize {
-        self.place(HashPrefix::of(key).bucket()).map_or(0, |place| place.bucket.slots().len())
+    /// How many histories are in a bucket. Pending deletions do not change that number.
+    pub(crate) fn bucket_size(&self, number: usize) -> usize {
+        self.place(number).map_or(0, |place| place.bucket.slots().len())
     }
 
     /// Drops what is not needed to read the keys of a bucket at `revision` or later.
@@ -299,13 +307,17 @@ impl Tree {
         (name, key)
     }
 
-    /// Deletes keys that exist. Takes effect at once, but most of the work is left to [`settle`](Self::settle).
-    pub(crate) fn delete(&mut self, leaves: Vec<Arc<Deleted>>) {
+    /// Deletes keys that exist. Takes effect at once, whenever the tombstones are written.
+    pub(crate) fn delete(&mut self, leaves: Vec<Arc<Deleted>>, tombstones: Tombstones) {
         let deletions = Arc::new(Deletions::new(leaves));
         let mut start = 0;
         for part in deletions.keys.chunk_by(|a, b| a.bucket == b.bucket) {
             let number = part[0].bucket.into();
-            if self.place_mut(number).note(&deletions, start..start + part.len()) {
+            let place = self.place_mut(number);
+            let is_first = place.note(&deletions, start..start + part.len());
+            if tombstones == Tombstones::Now {
+                place.settle();
+            } else if is_first {
                 self.unsettled.push(number);
             }
             start += part.len();

@@ -22,7 +22,7 @@ use history::History;
 use index::KeyIndex;
 use leaf::{Deleted, IndexEntry, Leaf};
 use lease::Leases;
-use merkle::{BUCKETS, Tree};
+use merkle::{BUCKETS, Tombstones, Tree};
 use version::{Content, Moment, Version};
 use writes::Writes;
 
@@ -161,7 +161,7 @@ impl Mvcc {
 
     /// Starts writes that will share one revision.
     pub(crate) fn write(&mut self) -> Writer<'_> {
-        Writer { mvcc: self, changes: 0 }
+        Writer { mvcc: self, changes: 0, deletions: 0 }
     }
 
     /// Raises the revision without a write.
@@ -283,12 +283,19 @@ fn front(key: &[u8]) -> [u64; 3] {
     words.map(u64::from_be_bytes)
 }
 
+/// How many deletions of one revision leave their tombstones for later.
+///
+/// A transaction that alternates deletions and reads could otherwise copy the store's buckets hundreds of times.
+const MAX_DEFERRED_DELETIONS: usize = 4;
+
 /// Writes that share one revision. The writes take effect immediately, and [`finish`](Self::finish) advances the
 /// revision.
 #[derive(Debug)]
 pub(crate) struct Writer<'a> {
     mvcc: &'a mut Mvcc,
     changes: u32,
+    /// How many calls of [`delete`](Self::delete) have found keys.
+    deletions: usize,
 }
 
 impl Writer<'_> {
@@ -343,12 +350,16 @@ impl Writer<'_> {
         for lease in attached_to {
             self.mvcc.leases.detach_within(lease, bounds);
         }
-        self.record_deleted(leaves)
+        let tombstones =
+            if self.deletions < MAX_DEFERRED_DELETIONS { Tombstones::Later } else { Tombstones::Now };
+        let deleted = self.record_deleted(leaves, tombstones);
+        self.deletions += usize::from(deleted > 0);
+        deleted
     }
 
     /// Records the deletion of the keys in `leaves`, and returns how many there are. The key index must already have
     /// marked them as deleted.
-    fn record_deleted(&mut self, leaves: Vec<Leaf>) -> i64 {
+    fn record_deleted(&mut self, leaves: Vec<Leaf>, tombstones: Tombstones) -> i64 {
         let before = self.changes;
         let record = |keys: Leaf| {
             let deleted = Arc::new(Deleted { at: self.moment(keys.count()), keys });
@@ -356,7 +367,7 @@ impl Writer<'_> {
             deleted
         };
         let deleted = leaves.into_iter().map(record).collect();
-        self.mvcc.tree.delete(deleted);
+        self.mvcc.tree.delete(deleted, tombstones);
         i64::from(self.changes - before)
     }
 
@@ -364,7 +375,7 @@ impl Writer<'_> {
     pub(crate) fn revoke(&mut self, lease: i64) -> bool {
         let Some(keys) = self.mvcc.leases.remove(lease) else { return false };
         let leaves = self.mvcc.index.delete_attached(lease, keys.keys());
-        self.record_deleted(leaves);
+        self.record_deleted(leaves, Tombstones::Later);
         true
     }
 

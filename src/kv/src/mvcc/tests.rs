@@ -122,3 +122,20 @@ fn a_history_of_several_chunks_finds_each_version_and_knows_its_encoded_size() {
     assert!((2..=141).all(|revision| history.at(revision).unwrap().mod_revision == revision));
     assert_eq!(history.weight(), history.to_bytes().len());
 }
+
+#[test]
+fn alternating_deletions_and_reads_copy_a_bucket_only_a_few_times() {
+    let names = (0..).map(|number: u32| format!("k{number}"));
+    let crowd: Vec<_> = names.filter(|key| HashPrefix::of(key.as_bytes()).bucket() == 0).take(20).collect();
+    let mut store = leased(&crowd);
+    let mut writer = store.mvcc.write();
+    let read = |writer: &Writer<'_>| std::ptr::from_ref(writer.mvcc().tree.bucket(0));
+    let mut copies = 0;
+    for key in &crowd {
+        let before = read(&writer);
+        assert_eq!(writer.delete(Interval::new(key.as_bytes(), b"")), 1);
+        assert_eq!(writer.mvcc().get(key.as_bytes(), writer.current()), None);
+        copies += usize::from(read(&writer) != before);
+    }
+    assert_eq!(copies, MAX_DEFERRED_DELETIONS);
+}

@@ -128,6 +128,21 @@ fn a_transaction_is_charged_for_the_values_that_it_keeps_or_compares_and_for_cro
 }
 
 #[test]
+fn a_transaction_is_charged_for_a_bucket_that_its_own_branches_crowd() {
+    let names = (0..).map(|number: u32| format!("k{number}"));
+    let is_in_first_bucket = |key: &String| mvcc::bucket::HashPrefix::of(key.as_bytes()).bucket() == 0;
+    let put_all = |keys: Vec<String>| {
+        let txn = |success| TxnRequest { success, ..TxnRequest::default() };
+        let nested = keys.iter().map(|key| TxnOp::Txn(txn(vec![TxnOp::Put(super::put(key, ""))])));
+        let mut store = store_with(&[]);
+        store.config.max_examined = 50;
+        store.execute(&Op::Txn(txn(nested.collect()))).err()
+    };
+    assert_eq!(put_all(names.clone().take(120).collect()), None);
+    assert_eq!(put_all(names.filter(is_in_first_bucket).take(120).collect()), Some(KvError::TooManyOps));
+}
+
+#[test]
 fn a_deletion_of_a_tenth_of_a_step_is_completed_at_once() {
     for (end, is_deferred) in [("c", false), ("d", true)] {
         let mut store = store_with(&[("a", ""), ("b", ""), ("c", "")]);
