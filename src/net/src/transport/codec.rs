@@ -1,13 +1,19 @@
 //! Connects a protocol's [`Wire`] to tonic's framing.
 
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use consensusctl_core::Message as _;
 use consensusctl_core::transport::{Lane, Wire};
+use futures_util::stream::{Stream, StreamExt as _, poll_fn};
+use http_body::Body as _;
+use http_body_util::StreamBody;
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::body::Body;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder};
 
 use super::counters::TransportCounters;
 
@@ -35,6 +41,36 @@ impl<P: Wire> LaneCodec<P> {
     /// A codec for a stream whose incoming messages belong to `incoming`. Malformed messages are counted in `counters`.
     pub(super) fn new(incoming: Lane, counters: Arc<TransportCounters>) -> Self {
         Self { incoming, counters, protocol: PhantomData }
+    }
+
+    /// Encodes `messages` as the body of a response.
+    ///
+    /// tonic's body keeps its largest buffer until the stream ends, and each client has streams of its own. So after a large
+    /// chunk, a new body takes over. No message is lost, because tonic yields a large chunk before it polls again.
+    pub(super) fn response_body(
+        mut self,
+        messages: impl Stream<Item = Result<P::Message, Status>> + Send + 'static,
+    ) -> Body {
+        let messages = Arc::new(Mutex::new(messages.boxed()));
+        let mut new_body = move || {
+            let messages = Arc::clone(&messages);
+            let rest = poll_fn(move |context| {
+                messages.lock().expect("no panic while the lock is held").poll_next_unpin(context)
+            });
+            #[expect(clippy::default_trait_access, reason = "tonic hides the name of this type")]
+            let compression = Default::default();
+            Body::new(EncodeBody::new_server(self.encoder(), rest, None, compression, None))
+        };
+        let mut body = new_body();
+        Body::new(StreamBody::new(poll_fn(move |context| {
+            let frame = ready!(Pin::new(&mut body).poll_frame(context));
+            if let Some(Ok(frame)) = &frame
+                && frame.data_ref().is_some_and(|chunk| chunk.len() >= COALESCED_BYTES)
+            {
+                body = new_body();
+            }
+            Poll::Ready(frame)
+        })))
     }
 
     /// Decodes a message. If the encoding is much larger than the message, copies the message out of it.
@@ -107,8 +143,24 @@ impl<P: Wire> Decoder for LaneCodec<P> {
 #[cfg(test)]
 mod tests {
     use consensusctl_core::testing::{Toy, ToyMessage};
+    use http_body_util::BodyExt as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_response_frees_the_buffer_of_a_large_message_and_loses_nothing_after_it() {
+        let large = ToyMessage::Ask { number: 1, payload: vec![0; COALESCED_BYTES].into() };
+        let messages =
+            [Ok(large.clone()), Ok(ToyMessage::ask(2)), Ok(large), Err(Status::aborted("the end"))];
+        let codec = LaneCodec::<Toy>::new(Lane::Request(0), Arc::default());
+        let mut body = codec.response_body(tokio_stream::iter(messages));
+        let mut next = async || body.frame().await.unwrap().unwrap();
+        let first = next().await.into_data().unwrap();
+        assert!(first.is_unique());
+        assert!(next().await.into_data().unwrap().len() > first.len(), "the small message is included");
+        let trailers = next().await.into_trailers().unwrap();
+        assert_eq!(Status::from_header_map(&trailers).unwrap().message(), "the end");
+    }
 
     #[test]
     fn a_small_message_does_not_keep_its_padding_in_memory() {

@@ -11,8 +11,9 @@ use consensusctl_core::transport::{Identity, Introduction, Lane, Subject, Wire};
 use tokio::task::AbortHandle;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
-use tonic::server::{Grpc, NamedService, StreamingService};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::server::NamedService;
+use tonic::{Request, Response, Status};
 
 use crate::framing::divert;
 use crate::tls;
@@ -68,7 +69,7 @@ impl<P: Wire> SharedLinks<P> {
         }
         let is_new =
             P::RECONFIGURABLE && proved == Some(Subject::Node(id)) && ![me, NodeId::ZERO].contains(&id);
-        let is_peer = is_new || self.peers.get(id).is_some();
+        let is_peer = is_new || self.peers.get(id).is_some() || self.peers.is_removed(id);
         let identity =
             Identity { keys: self.identity.keys.with(&self.clients.key_changes()), ..self.identity };
         identity.admit(introduction, proved, is_peer).map_err(|why| refuse(&why))?;
@@ -130,7 +131,7 @@ impl<P: Wire> PeerServer<P> {
     async fn accept(
         self,
         lane: usize,
-        request: Request<Streaming<P::Message>>,
+        request: Request<Body>,
     ) -> Result<Response<OutgoingStream<P::Message>>, Status> {
         self.shared.peers.context.run_state.wait_until_running().await;
         let peer = match self.shared.caller(&request)? {
@@ -168,7 +169,7 @@ impl<P: Wire> PeerServer<P> {
         &self,
         client: ClientProcess,
         lane: usize,
-        request: &Request<Streaming<P::Message>>,
+        request: &Request<Body>,
     ) -> Result<Response<OutgoingStream<P::Message>>, Status> {
         if !P::CLIENT_LANES.contains(&lane) {
             self.shared.peers.context.counters.refused();
@@ -244,27 +245,19 @@ impl<P: Wire> Service<http::Request<Body>> for PeerServer<P> {
             LaneCodec::<P>::new(Lane::Request(number), Arc::clone(&server.shared.peers.context.counters));
         let (mut parts, body) = request.into_parts();
         let empty = divert(body, &mut parts.extensions);
-        let request = http::Request::from_parts(parts, empty);
+        let request = Request::from_http(http::Request::from_parts(parts, empty));
         Box::pin(async move {
-            let mut response = Grpc::new(codec).streaming(LaneCall { server, number }, request).await;
-            let Some(outlet) = response.extensions_mut().remove::<Outlet>() else { return Ok(response) };
-            Ok(response.map(|body| outlet.wrap(body)))
+            let (_, messages, mut extensions) = match server.accept(number, request).await {
+                Ok(accepted) => accepted.into_parts(),
+                Err(status) => return Ok(status.into_http()),
+            };
+            let mut body = codec.response_body(messages);
+            if let Some(outlet) = extensions.remove::<Outlet>() {
+                body = outlet.wrap(body);
+            }
+            let mut response = http::Response::new(body);
+            response.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+            Ok(response)
         })
-    }
-}
-
-/// The handler for one incoming call of a protocol's streaming RPC.
-struct LaneCall<P: Wire> {
-    server: PeerServer<P>,
-    number: usize,
-}
-
-impl<P: Wire> StreamingService<P::Message> for LaneCall<P> {
-    type Response = P::Message;
-    type ResponseStream = OutgoingStream<P::Message>;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Self::ResponseStream>, Status>> + Send>>;
-
-    fn call(&mut self, request: Request<Streaming<P::Message>>) -> Self::Future {
-        Box::pin(self.server.clone().accept(self.number, request))
     }
 }

@@ -12,10 +12,9 @@ use super::peer::Peer;
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::handshake::refusals::Refusals;
 
-/// A replica's table of peers, and the state that their links share. Includes peers that have been removed since the
-/// replica started.
+/// A replica's table of peers, and the state that their links share.
 pub(crate) struct Peers<P: Wire> {
-    /// The peers by id. Locked only for a look-up, and to add a peer.
+    /// The peers by id. Locked only for a look-up, and to add or remove peers.
     known: RwLock<BTreeMap<NodeId, Arc<Peer<P>>>>,
     /// The former members.
     removed: RwLock<BTreeSet<NodeId>>,
@@ -59,8 +58,11 @@ impl<P: Wire> Peers<P> {
         self.removed.read().unwrap_or_else(PoisonError::into_inner).contains(&id)
     }
 
+    /// Records the ids of former members, and frees their queues and measurements.
     pub(crate) fn note_removed(&self, ids: &BTreeSet<NodeId>) {
         self.removed.write().unwrap_or_else(PoisonError::into_inner).extend(ids);
+        self.known.write().unwrap_or_else(PoisonError::into_inner).retain(|id, _| !ids.contains(id));
+        self.inbox.forget(ids);
     }
 
     /// The peers that have said that this replica was removed.

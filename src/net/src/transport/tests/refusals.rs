@@ -58,13 +58,19 @@ const GOOD: [(&str, &str); 6] = [
 #[tokio::test]
 async fn the_certificate_of_a_former_member_opens_no_link() {
     let (mut one, two, cluster) = pair().await;
+    let (_, round_trips) = one.links.round_trips().remove(0);
     one.links.cut_off(&[NodeId(2)].into());
     until("replica 2 is told", || two.links.reporting_removal() == [NodeId(1)].into()).await;
-    until("all streams have ended", || one.links.connected().is_empty() && two.links.connected().is_empty())
-        .await;
+    until("all streams have ended", || two.links.connected().is_empty()).await;
     let refused = open_stream(&cluster, &GOOD).await.unwrap_err();
     assert_eq!(refused.message(), "node 2 was removed from the cluster");
     assert!(one.links.refusals().is_empty(), "nothing is wrong with replica 1");
+    until("no task or table holds the former member", || {
+        // A handshake that was under way may add the peer again, until the node repeats this call.
+        one.links.cut_off(&[NodeId(2)].into());
+        Arc::strong_count(&round_trips) == 1
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 //! thousand messages from one that floods. So each sender has its own queue with its own limit, and the reader takes a
 //! few messages from each in turn. While a sender's queue is full, only that sender's streams wait.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use consensusctl_core::{Checked, Message, NodeId};
@@ -164,6 +164,11 @@ impl<M: Message> InboxSender<M> {
         drop(state);
         self.0.arrived.notify_one();
         Ok(None)
+    }
+
+    /// Frees the queues of these former senders. A queue in which messages still wait is left for the next call.
+    pub(crate) fn forget(&self, senders: &BTreeSet<NodeId>) {
+        self.0.lock().queues.retain(|id, queue| !senders.contains(id) || !queue.waiting.is_empty());
     }
 
     /// Counts a refused message, for [`Inbox::take_refused`].

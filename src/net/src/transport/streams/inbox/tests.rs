@@ -99,3 +99,14 @@ async fn refused_messages_are_counted_by_sender_and_reported_once() {
     assert_eq!(inbox.take_refused(), [(NodeId(3), 2)]);
     assert_eq!(inbox.take_refused(), []);
 }
+
+#[tokio::test]
+async fn the_queue_of_a_former_sender_is_freed_once_it_is_empty() {
+    let (mailbox, mut inbox) = inbox(10);
+    let former = [NodeId(1)].into();
+    mailbox.send(of(1, 0)).await.unwrap();
+    mailbox.forget(&former);
+    assert!(inbox.try_recv().is_some());
+    mailbox.forget(&former);
+    assert!(inbox.0.lock().queues.is_empty());
+}
