@@ -119,9 +119,14 @@ def write_copy(files):
         if not (ROOT / copy.relative_to(COPY / "tree")).exists():
             copy.unlink()
     for path in listed.splitlines():
-        if (ROOT / path).is_file():
+        copy = COPY / "tree" / path
+        # Crates reach the protos through links to their folder.
+        if (ROOT / path).is_symlink() and (ROOT / path).is_dir():
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            if not copy.is_symlink():
+                copy.symlink_to((ROOT / path).readlink())
+        elif (ROOT / path).is_file():
             content = "".join(files[path]).encode() if path in files else (ROOT / path).read_bytes()
-            copy = COPY / "tree" / path
             if not copy.exists() or copy.read_bytes() != content:
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 copy.write_bytes(content)
