@@ -168,6 +168,12 @@ impl Model {
         if known != Some(self.leases.len()) {
             return Some("renewals");
         }
+        for (id, lease) in &self.leases {
+            let mut members = self.config.members.iter().enumerate();
+            if members.any(|(place, it)| store.leases().has_vote(*id, place) != lease.voters.contains(it)) {
+                return Some("votes to expire leases");
+            }
+        }
         let differs = |id: &NodeId| {
             store.vote_of(*id) != self.votes.get(id).copied().unwrap_or_default()
                 || store.quota_of(*id) != self.quota_votes.get(id).copied()
@@ -302,7 +308,9 @@ impl Model {
         let most = self.config.max_result_bytes;
         let fitting = |it: Response| require(it.bytes() <= most, KvError::ResultTooLarge).map(|()| it);
         match (op, actual) {
-            (_, Err(KvError::SlotResultsTooLarge)) => {
+            (_, Err(KvError::SlotResultsTooLarge))
+                if op.is_read_only() || matches!(op, Op::DeleteRange(_) | Op::Txn(_)) =>
+            {
                 let response = self.clone().execute_admitted(op, user, &Err(KvError::Malformed))?;
                 require(response.bytes() <= self.room(), KvError::SlotResultsTooLarge).map(|()| response)
             }

@@ -248,6 +248,11 @@ impl Leases {
         terms.voters.count_ones() as usize
     }
 
+    /// Whether the member with the index `place` has voted that lease `id` has expired.
+    pub(crate) fn has_vote(&self, id: i64, place: usize) -> bool {
+        self.table.get(&place_of(id)).is_some_and(|lease| lease.terms.voters & 1 << place != 0)
+    }
+
     /// Updates the expiry votes of all leases when the list of members changes from `before` to `now`.
     ///
     /// This is needed because votes are stored by the voter's index in that list. The votes of removed members are

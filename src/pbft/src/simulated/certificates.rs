@@ -8,7 +8,7 @@ use consensusctl_core::{Configuration, Digest, NodeId, VecMap};
 
 use super::promises::{Promise, Promises};
 use super::voter_sets::VoterSets;
-use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
+use crate::message::{Commit, NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
 
 /// Checks the certificates seen in a simulation, and tracks which batches must survive view changes.
 #[derive(Debug)]
@@ -184,6 +184,22 @@ impl Certificates {
             "considers {} at {sequence} committed, but only {most} honest replicas have its certificate on disk",
             digest.short()
         );
+        Err(not_a_quorum(node, &what))
+    }
+
+    /// Checks that the `commits` by which `node` has decided a slot are the matching votes of a quorum.
+    pub(super) fn decision(&self, node: NodeId, commits: &[Signed<Commit>]) -> CheckResult {
+        let Some(first) = commits.first() else {
+            return Err(not_a_quorum(node, "decides a slot without COMMITs"));
+        };
+        let Commit { view, sequence, digest, .. } = first.body;
+        let matching = commits.iter().filter(|vote| (vote.body.view, vote.body.digest) == (view, digest));
+        let voters: BTreeSet<NodeId> = matching.map(|vote| vote.body.replica).collect();
+        if voters.len() >= self.voter_sets.thresholds(view).quorum {
+            return Ok(());
+        }
+        let what =
+            format!("decides {sequence} in view {view} with the COMMITs of only [{}]", joined(&voters));
         Err(not_a_quorum(node, &what))
     }
 

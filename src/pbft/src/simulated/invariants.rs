@@ -78,10 +78,8 @@ impl PbftInvariants {
                 self.entered.insert(View::first_after(next.stable.sequence()));
                 Ok(())
             }
-            Record::PrePrepare { .. }
-            | Record::Checkpoint(_)
-            | Record::Evidence { .. }
-            | Record::Decision { .. } => Ok(()),
+            Record::Decision { commits, .. } => self.certificates.decision(node, commits),
+            Record::PrePrepare { .. } | Record::Checkpoint(_) | Record::Evidence { .. } => Ok(()),
         }
     }
 }
@@ -141,7 +139,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
         self.departures.wrote(node, &record);
         let Some(promise) = Promise::of(&record) else {
             self.accusations.wrote(node, lsn, &record);
-            return Ok(());
+            return self.check_record(node, &record);
         };
         let is_new = self.promises.wrote(node, lsn, promise)?;
         if let Record::NewView(signed) = &record

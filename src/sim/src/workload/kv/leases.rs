@@ -7,8 +7,8 @@ use consensusctl_check::{Consistency, Invocation};
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_kv::{
-    Command, Compare, CompareResult, CompareTarget, ExpiryVote, LeaseOp, Leases, Op, PutRequest, ROOT,
-    Renewal, TxnOp, TxnRequest,
+    Command, Compare, CompareResult, CompareTarget, ExpiryVote, Generator, LeaseOp, Leases, Op, PutRequest,
+    ROOT, Renewal, TxnOp, TxnRequest,
 };
 
 use super::Kv;
@@ -20,6 +20,12 @@ const FIRST_HOLDER_CLIENT: u64 = 1000;
 
 /// The keys that simulated lease holders attach to their leases. They sort before all keys that other clients write.
 const KEYS: [&str; 3] = ["#0", "#1", "#2"];
+
+/// How many keep-alives of a lease holder in a thousand are followed by another user's keep-alive.
+const FOREIGN_PER_MILLE: u64 = 100;
+
+/// The most leases in a keep-alive. So many fit within the small request size limit of simulated nodes.
+const MOST_RENEWED: usize = 256;
 
 /// A program at a node that keeps a lease alive for a while, then lets it expire, and begins again. In the meantime, it
 /// may attach keys to the lease.
@@ -83,6 +89,7 @@ impl<P: Simulated> World<P, Kv> {
     pub(super) fn hold_lease(&mut self, n: usize) {
         let leases = self.store(n).leases().clone();
         let Some(op) = self.workload.programs[n].holder.next(self.now, &leases) else { return };
+        let renews = matches!(op, Op::Lease(LeaseOp::KeepAlive(_)));
         if !matches!(op, Op::Lease(_)) {
             let client = FIRST_HOLDER_CLIENT + n as u64;
             let op = op.clone();
@@ -93,6 +100,27 @@ impl<P: Simulated> World<P, Kv> {
                 .invoke(self.now, Invocation { client, session: None, op, consistency });
         }
         let request = Self::request_for(self.credential(n, ROOT, None), Command { session: None, op }, None);
+        self.request(n, ReplyTo::Nobody, request);
+        let is_random = self.plan.options.scenario.is_none() && self.plan.options.link.is_none();
+        if renews && is_random && self.progress.calm.is_none() {
+            self.renew_as_stranger(n);
+        }
+    }
+
+    /// Sometimes lets an ordinary user renew many leases, of which only the last exists: that of node `n`'s holder.
+    ///
+    /// The user may lack the permission for that lease. If results have a small limit, this result fills a whole slot.
+    fn renew_as_stranger(&mut self, n: usize) {
+        let programs = &mut self.workload.programs[n];
+        if !programs.rng.chance(FOREIGN_PER_MILLE) {
+            return;
+        }
+        // A result counts as 64 bytes, plus 16 for each lease.
+        let fitting = (self.workload.settings.store.max_result_bytes - 64) / 16;
+        let unknown = if fitting <= MOST_RENEWED { fitting - 1 } else { 1 };
+        let ids = std::iter::repeat_n(0, unknown).chain([programs.holder.lease()]).collect();
+        let command = Command { session: None, op: Op::Lease(LeaseOp::KeepAlive(ids)) };
+        let request = Self::request_for(self.credential(n, Generator::USERS[0], None), command, None);
         self.request(n, ReplyTo::Nobody, request);
     }
 }
