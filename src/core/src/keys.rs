@@ -243,9 +243,17 @@ pub struct KeyUses {
 #[derive(Clone, Debug, Default)]
 struct KeyRing {
     secret: Option<SecretKey>,
-    public: BTreeMap<NodeId, PublicKey>,
+    /// A key takes 200 bytes, and PBFT keeps a ring for each past configuration. So the rings share their keys.
+    public: BTreeMap<NodeId, Arc<PublicKey>>,
     checkpoint: TrustedCheckpoint,
     counts: Arc<Counts>,
+}
+
+impl KeyRing {
+    fn new(secret: Option<SecretKey>, public: BTreeMap<NodeId, PublicKey>) -> Self {
+        let public = public.into_iter().map(|(id, key)| (id, Arc::new(key))).collect();
+        Self { secret, public, ..Self::default() }
+    }
 }
 
 #[derive(Default)]
@@ -264,20 +272,24 @@ impl fmt::Debug for Counts {
 impl Keys {
     /// Creates keys that can sign. `public` must contain the keys of all members and clients, including the owner's.
     pub fn new(secret: SecretKey, public: BTreeMap<NodeId, PublicKey>) -> Self {
-        Self(Arc::new(KeyRing { secret: Some(secret), public, ..KeyRing::default() }))
+        Self(Arc::new(KeyRing::new(Some(secret), public)))
     }
 
     /// Creates keys without a secret key, which can only check signatures.
     pub fn public_only(public: BTreeMap<NodeId, PublicKey>) -> Self {
-        Self(Arc::new(KeyRing { public, ..KeyRing::default() }))
+        Self(Arc::new(KeyRing::new(None, public)))
     }
 
     /// Returns a copy with the same secret key, and with `changes` applied to the public keys.
     #[must_use]
     pub fn with(&self, changes: &KeyChanges) -> Self {
         let mut ring = KeyRing::clone(&self.0);
-        ring.public.retain(|id, _| !changes.contains_key(id));
-        ring.public.extend(changes.iter().filter_map(|(id, key)| Some((*id, (*key)?))));
+        for (id, key) in changes.iter().filter(|(id, key)| self.public(**id) != key.as_ref()) {
+            match key {
+                Some(key) => ring.public.insert(*id, Arc::new(*key)),
+                None => ring.public.remove(id),
+            };
+        }
         Self(Arc::new(ring))
     }
 
@@ -301,7 +313,7 @@ impl Keys {
 
     /// The public key of a member or client.
     pub fn public(&self, id: NodeId) -> Option<&PublicKey> {
-        self.0.public.get(&id)
+        self.0.public.get(&id).map(Arc::as_ref)
     }
 
     /// Signs with the owner's secret key; `None` if there is none.

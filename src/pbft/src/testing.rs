@@ -144,7 +144,7 @@ impl Signers {
             replica: NodeId(id),
         };
         let checkpoints = by.map(|id| self.signer(id).sign(checkpoint(id))).to_vec();
-        ConfigurationCertificate { configuration, stable: Stable { checkpoints } }
+        ConfigurationCertificate { configuration: configuration.into(), stable: Stable { checkpoints } }
     }
 
     pub(crate) fn view_change(

@@ -189,6 +189,7 @@ macro_rules! pointers {
 
         impl<T: Decode> Decode for $pointer<T> {
             fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+                reader.charge::<T>(1, 1)?;
                 reader.container(T::decode).map(Self::new)
             }
         }

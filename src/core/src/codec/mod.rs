@@ -140,7 +140,7 @@ pub struct Reader {
     containers: usize,
     /// The current nesting depth of calls to [`recursive`](Self::recursive).
     recursions: usize,
-    /// The remaining memory budget for decoded lists and maps, in bytes.
+    /// The remaining memory budget for decoded lists, maps and pointers, in bytes.
     memory_left: usize,
 }
 

@@ -1,5 +1,7 @@
 //! The contents of the messages.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use consensusctl_core::{
     Configuration, Decode, Digest, Encode, NodeId, Outcome, RequestId, Signature, WallTime,
@@ -131,7 +133,7 @@ pub struct Stable {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ConfigurationCertificate {
     /// The new configuration. Its index is the sequence number of the checkpoint.
-    pub configuration: Configuration,
+    pub configuration: Arc<Configuration>,
     pub stable: Stable,
 }
 

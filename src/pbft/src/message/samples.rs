@@ -181,7 +181,7 @@ fn config_certificate() -> impl Strategy<Value = ConfigurationCertificate> {
     (any::<u64>(), btree_map(node(), spec, 0..4), stable()).prop_map(|(index, members, stable)| {
         let change = MembershipChange::new(Index(0), members);
         ConfigurationCertificate {
-            configuration: Configuration::default().after(&change, Index(index)),
+            configuration: Configuration::default().after(&change, Index(index)).into(),
             stable,
         }
     })

@@ -97,7 +97,8 @@ fn the_encoding_is_pinned() {
     let status =
         Status { view, active: true, view_changes: 13, stable: sequence, committed, fetching, replica };
     let configuration = Configuration::without_addresses([replica]);
-    let config_certificate = ConfigurationCertificate { configuration, stable: stable.clone() };
+    let config_certificate =
+        ConfigurationCertificate { configuration: configuration.into(), stable: stable.clone() };
     let statements = [
         SignedStatement::PrePrepare(pre_prepare),
         SignedStatement::Prepare(prepare),

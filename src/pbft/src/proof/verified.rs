@@ -70,7 +70,9 @@ impl Verified {
 impl Entries {
     fn insert(&mut self, name: [u8; 32]) {
         if self.young.len() >= GENERATION_SIZE {
-            self.old = std::mem::take(&mut self.young);
+            // Reuses the table, because growing a new one would scatter large blocks over the heap.
+            std::mem::swap(&mut self.old, &mut self.young);
+            self.young.clear();
         }
         self.young.insert(Name(name));
     }

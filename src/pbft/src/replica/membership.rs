@@ -21,6 +21,8 @@
 //! other information, and cannot be deceived about them unless more than f members of a former configuration are
 //! Byzantine.
 
+use std::sync::Arc;
+
 use consensusctl_core::{ClientOutput, Configuration, Index, Lsn, NodeId, TraceEvent, probe};
 
 use super::Replica;
@@ -42,8 +44,8 @@ impl Replica {
     /// Switches to the next configuration, if `stable` is the checkpoint that ends the current one.
     pub(super) fn follow_successor(&mut self, stable: &Stable, out: &mut Out) {
         let ends = |next: &Configuration| stable.sequence() == next.index.into();
-        if let Some(next) = self.ctx.successor.as_deref().filter(|next| ends(next)) {
-            let next = ConfigurationCertificate { configuration: next.clone(), stable: stable.clone() };
+        if let Some(next) = self.ctx.successor.as_ref().filter(|next| ends(next)) {
+            let next = ConfigurationCertificate { configuration: Arc::clone(next), stable: stable.clone() };
             self.reconfigure(next, out);
         }
     }

@@ -91,8 +91,10 @@ impl<'a> Logs<'a> {
         // The cluster may have stopped before the next members were proved.
         let follow = |next: &Configuration| {
             if next.index > configurations.latest().configuration.index {
-                configurations
-                    .add(ConfigurationCertificate { configuration: next.clone(), stable: Stable::default() });
+                configurations.add(ConfigurationCertificate {
+                    configuration: next.clone().into(),
+                    stable: Stable::default(),
+                });
             }
         };
         let snapshot = own.remains.snapshot.as_ref();

@@ -150,7 +150,7 @@ fn the_members_in_a_snapshot_do_not_make_it_complete() {
     let meta = SnapshotMeta {
         index: Index(8),
         epoch: Epoch::ZERO,
-        configuration,
+        configuration: (*configuration).clone(),
         digest: Digest([1; 32]),
         pieces: 1,
     };

@@ -198,7 +198,7 @@ fn a_chain_of_tiny_configurations_is_refused_before_it_fills_the_memory() {
 
     let configuration = Configuration::bootstrap([(NodeId(1), String::new())]);
     let stable = Signers::new(1).stable(Sequence(8), Digest([7; 32]));
-    let certificate = ConfigurationCertificate { configuration, stable }.to_bytes();
+    let certificate = ConfigurationCertificate { configuration: configuration.into(), stable }.to_bytes();
     let chain = |count: u32| [&count.to_le_bytes()[..], &certificate.repeat(count as usize)].concat();
     assert!(unpack::successors(chain(10_000).into()).is_ok());
     assert!(unpack::successors(chain(50_000).into()).is_err());

@@ -34,6 +34,7 @@
 mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -50,8 +51,8 @@ pub struct Configuration {
     /// voters were unchanged.
     pub previous: Index,
     members: VecMap<NodeId, Member>,
-    /// The ids of all former members.
-    removed: BTreeSet<NodeId>,
+    /// The ids of all former members. Successive configurations share the set until it changes.
+    removed: Arc<BTreeSet<NodeId>>,
     /// The keys of clients and of the operator that differ from those that the cluster started with.
     pub keys: KeyChanges,
 }
@@ -218,13 +219,13 @@ impl Configuration {
     }
 
     /// The ids of all former members. None of them can become a member again.
-    pub const fn removed(&self) -> &BTreeSet<NodeId> {
+    pub fn removed(&self) -> &BTreeSet<NodeId> {
         &self.removed
     }
 
     /// The id for the next new member: above those of all current and former members.
     pub fn next_id(&self) -> NodeId {
-        let highest = self.members.keys().chain(&self.removed).max();
+        let highest = self.members.keys().chain(self.removed()).max();
         NodeId(highest.map_or(1, |id| id.0.saturating_add(1)))
     }
 
@@ -420,8 +421,11 @@ impl Configuration {
     /// A copy of this configuration with other members. Current members that are not in `members` count as removed from
     /// now on.
     fn with_members(&self, members: VecMap<NodeId, Member>) -> Self {
-        let gone = self.ids().filter(|id| !members.contains_key(id));
-        let removed = self.removed.iter().copied().chain(gone).collect();
+        let mut gone = self.ids().filter(|id| !members.contains_key(id)).peekable();
+        let removed = match gone.peek() {
+            Some(_) => Arc::new(self.removed.iter().copied().chain(gone).collect()),
+            None => Arc::clone(&self.removed),
+        };
         Self { members, removed, keys: self.keys.clone(), ..*self }
     }
 

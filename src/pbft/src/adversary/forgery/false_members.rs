@@ -89,7 +89,7 @@ fn forged(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
         replica: me.id(),
     };
     history.push(ConfigurationCertificate {
-        configuration,
+        configuration: configuration.into(),
         stable: Stable { checkpoints: vec![me.sign(checkpoint)] },
     });
     history

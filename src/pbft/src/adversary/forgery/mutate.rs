@@ -1,5 +1,7 @@
 //! A replica that sends almost correct messages.
 
+use std::sync::Arc;
+
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, VoteFields};
@@ -125,7 +127,7 @@ impl Mutation {
     /// take effect at a different slot.
     fn successors(self, mut successors: Vec<ConfigurationCertificate>) -> Vec<ConfigurationCertificate> {
         for ConfigurationCertificate { configuration, .. } in &mut successors {
-            configuration.index = self.sequence(configuration.index.into()).into();
+            Arc::make_mut(configuration).index = self.sequence(configuration.index.into()).into();
         }
         successors
     }

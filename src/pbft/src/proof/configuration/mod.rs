@@ -51,13 +51,17 @@ pub(crate) struct VerifiedConfiguration {
 
 impl VerifiedConfiguration {
     /// Creates a configuration of the chain. `earlier` is the digest of the chain up to the previous configuration.
-    fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>, earlier: Digest) -> Self {
+    fn new(
+        configuration: Arc<Configuration>,
+        verifier: Verifier,
+        start: Option<Stable>,
+        earlier: Digest,
+    ) -> Self {
         let voters: Vec<_> =
             configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id).collect();
         let digest = digest_of(&configuration);
         let history = start.as_ref().map_or(earlier, |start| extend_history(earlier, &configuration, start));
         let quorum = Quorum::new(&voters);
-        let configuration = Arc::new(configuration);
         Self { configuration, quorum, verifier, digest, start, history }
     }
 
@@ -138,7 +142,8 @@ impl ConfigurationChain {
     /// Creates a chain that contains only the bootstrap configuration. The trusted checkpoint is taken from `keys`.
     pub(crate) fn new(cluster_id: u64, bootstrap: Configuration, keys: Keys) -> Self {
         let verifier = Verifier::new(cluster_id, keys.clone());
-        let bootstrap = Arc::new(VerifiedConfiguration::new(bootstrap, verifier, None, Digest::default()));
+        let bootstrap =
+            Arc::new(VerifiedConfiguration::new(bootstrap.into(), verifier, None, Digest::default()));
         let trusted = Arc::new(RwLock::new(keys.checkpoint()));
         Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![bootstrap])), trusted }
     }
@@ -236,7 +241,7 @@ impl ConfigurationChain {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let later = known.iter().filter(|verified| verified.after() > sequence);
         let certificate = |verified: &Arc<VerifiedConfiguration>| ConfigurationCertificate {
-            configuration: Configuration::clone(&verified.configuration),
+            configuration: Arc::clone(&verified.configuration),
             stable: verified.start.clone().unwrap_or_default(),
         };
         later.map(certificate).collect()

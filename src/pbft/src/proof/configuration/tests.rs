@@ -181,3 +181,18 @@ fn members_that_tolerate_just_enough_faults_prove_their_successors() {
     assert!(chain.admits(&chain.of_slot(Sequence(8))));
     assert!(!chain.admits(&chain.latest()));
 }
+
+#[test]
+fn a_long_history_holds_no_copies_of_keys_or_of_former_members() {
+    let signers = Signers::new(6);
+    let configurations = founded(&signers);
+    let extend = |sequence| {
+        let latest = &configurations.latest().configuration;
+        configurations.add(signers.config_certificate_of(latest, [2, 3, 4], &SECOND, Sequence(sequence)))
+    };
+    let second = extend(8);
+    let third = extend(16);
+    assert!(std::ptr::eq(second.configuration.removed(), third.configuration.removed()));
+    assert!(std::ptr::eq(second.verifier.key(NodeId(2)).unwrap(), third.verifier.key(NodeId(2)).unwrap()));
+    assert!(Arc::ptr_eq(&configurations.later_than(Sequence(8))[0].configuration, &third.configuration));
+}

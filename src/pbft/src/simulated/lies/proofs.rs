@@ -102,7 +102,7 @@ impl Forger<'_> {
         };
         let certified = |configuration: Configuration| ConfigurationCertificate {
             stable: self.proof(configuration.index.into(), digest_of(&configuration)),
-            configuration,
+            configuration: configuration.into(),
         };
         let valid_at = |index| certified(with_voters(index, &|_| true));
         let trusted = self.setup.checker.configurations().trusted().index;
@@ -123,7 +123,7 @@ impl Forger<'_> {
             ("a proof for another slot", self.proof(index.next().into(), digest_of(&valid.configuration))),
             ("a proof for another configuration", self.proof(index.into(), OTHER)),
         ]);
-        let mut after_gap = valid.configuration.clone();
+        let mut after_gap = Configuration::clone(&valid.configuration);
         after_gap.previous = current.index.next();
         lies = nested(proofs, |stable| ConfigurationCertificate { stable, ..valid.clone() });
         lies.push(("a gap in the chain", certified(after_gap)));
