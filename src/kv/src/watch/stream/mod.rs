@@ -39,8 +39,7 @@ pub struct WatchLimits {
     pub response_bytes: usize,
     /// The size above which a response is split, if the client accepts fragments, as in etcd.
     pub fragment_bytes: usize,
-    /// How many changes may be queued at a time. A change counts for each watch of its key, unless the watch skips the
-    /// whole revision.
+    /// How many changes may be queued at a time. A change counts for each watch that wants it.
     pub max_queued: usize,
     /// The limit on comparisons between changes and watched key ranges in one step of a watch stream.
     ///
@@ -113,6 +112,11 @@ impl WatchState {
     fn wants(&self, change: &Change) -> bool {
         let filtered = if change.is_deletion { self.request.no_delete } else { self.request.no_put };
         change.revision() >= self.next && !filtered
+    }
+
+    /// The wanted part of `changes`, which must be only puts, or only deletions, of one revision.
+    fn all_or_none<'a>(&self, changes: &'a [NumberedChange<'a>]) -> &'a [NumberedChange<'a>] {
+        if changes.first().is_some_and(|(_, change)| self.wants(change)) { changes } else { &[] }
     }
 }
 
@@ -378,7 +382,7 @@ impl Watches {
             through = first.revision();
             changes.clear();
             changes.extend(from_fn(|| rest.next_if(|change| change.revision() == through)).enumerate());
-            self.select(&mut changes, &mut batch);
+            self.select(&changes, &mut batch);
         }
         self.position = if rest.peek().is_some() { through } else { buffer.through() };
         if !batch.selected.is_empty() {
@@ -390,24 +394,29 @@ impl Watches {
     }
 
     /// Adds all `changes` of one revision to a batch, for the watches that want them.
-    fn select(&mut self, changes: &mut [NumberedChange<'_>], batch: &mut Batch) {
+    fn select(&mut self, changes: &[NumberedChange<'_>], batch: &mut Batch) {
         batch.bytes += changes.iter().map(|(_, change)| change.bytes()).sum::<usize>();
         batch.compared += self.by_range.len();
-        changes.sort_by_key(|&(_, change)| &change.kv.key);
+        let mut sorted = changes.to_vec();
+        sorted.sort_by_key(|&(_, change)| (change.is_deletion, &change.kv.key));
         // A watch wants either all puts of a revision or none, and likewise the deletions.
-        let samples = [false, true]
-            .map(|is_deletion| changes.iter().find(|(_, change)| change.is_deletion == is_deletion));
-        let of_keys = changes.chunks(1).filter_map(|one| Some((self.by_key.get(&one[0].1.kv.key)?, one)));
-        let of_ranges = self.by_range.iter().map(|(keys, ids)| (ids, within(keys, changes)));
-        for (ids, matching) in of_keys.chain(of_ranges).filter(|(_, matching)| !matching.is_empty()) {
+        let (puts, deletions) = sorted.split_at(sorted.partition_point(|(_, change)| !change.is_deletion));
+        let of_keys =
+            changes.chunks(1).filter_map(|one| Some((self.by_key.get(&one[0].1.kv.key)?, [one, &[]])));
+        let of_ranges =
+            self.by_range.iter().map(|(keys, ids)| (ids, [within(keys, puts), within(keys, deletions)]));
+        for (ids, kinds) in
+            of_keys.chain(of_ranges).filter(|(_, kinds)| kinds.iter().any(|kind| !kind.is_empty()))
+        {
             for id in ids {
                 let watch = self.by_id.get_mut(id).expect("watches are removed from all maps together");
-                if watch.is_behind || !samples.iter().flatten().any(|(_, change)| watch.wants(change)) {
+                let wanted = kinds.map(|kind| watch.all_or_none(kind));
+                let count: usize = wanted.iter().map(|kind| kind.len()).sum();
+                if watch.is_behind || count == 0 {
                     batch.compared += 1;
                 } else if batch.queued <= 2 * self.limits.max_queued {
-                    batch.queued += matching.len();
-                    let mut wanted: Vec<_> =
-                        matching.iter().filter(|(_, change)| watch.wants(change)).collect();
+                    batch.queued += count;
+                    let mut wanted = wanted.concat();
                     wanted.sort_by_key(|(number, _)| *number);
                     for (_, change) in wanted {
                         batch.selected.entry(*id).or_default().push(Arc::clone(change));

@@ -406,6 +406,28 @@ fn watches_that_skip_a_revision_count_towards_a_step_but_do_not_fall_behind() {
 }
 
 #[test]
+fn only_the_changes_that_a_watch_wants_count_towards_the_queue() {
+    let ranges = [keys("a", "z"), keys("a", "e"), keys("e", "z"), keys("a", ""), keys("e", "")];
+    let filters = [(false, false), (false, true), (true, false), (true, true)];
+    for (range, (no_put, no_delete)) in ranges.iter().flat_map(|range| filters.map(|filter| (range, filter)))
+    {
+        let request = WatchRequest { no_put, no_delete, ..watch(range.clone(), 0) };
+        let (_, mut watches) = watching(WatchLimits::default(), &[request]);
+        let revision = ["f", "b", "e", "a"].map(|key| {
+            let kv = KeyValue { key: key.into(), mod_revision: 2, ..KeyValue::default() };
+            Arc::new(Change { is_deletion: key < "e", kv, prev_kv: None })
+        });
+        let mut batch = Batch::default();
+        watches.select(&revision.iter().enumerate().collect::<Vec<_>>(), &mut batch);
+        let mut expected = revision.to_vec();
+        expected.retain(|change| range.contains(&change.kv.key));
+        expected.retain(|change| if change.is_deletion { !no_delete } else { !no_put });
+        assert_eq!(batch.queued, expected.len());
+        assert_eq!(batch.selected.into_values().next().unwrap_or_default(), expected);
+    }
+}
+
+#[test]
 fn each_range_gets_its_part_of_a_revision_in_the_order_of_the_writes() {
     let written = ["d", "b", "f", "c"];
     let bounds = ["", "\0", "a", "b", "c", "d", "e", "f", "g"];
