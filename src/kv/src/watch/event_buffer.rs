@@ -72,6 +72,13 @@ impl EventBuffer {
         }
     }
 
+    /// Drops the changes up to and including `revision`.
+    pub fn drop_through(&mut self, revision: i64) {
+        while self.changes.front().is_some_and(|change| change.revision() <= revision) {
+            self.drop_oldest();
+        }
+    }
+
     /// Drops the changes of the oldest revision.
     fn drop_oldest(&mut self) {
         let Some(oldest) = self.changes.front().map(|change| change.revision()) else { return };

@@ -4,11 +4,13 @@
 //! its [`Watches`] to the publisher, which moves them past other changes. So watches never fall behind by sleeping.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use consensusctl_coordination::WatchLoop;
 use consensusctl_kv::{EventBuffer, Update, Watches};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
+use tokio::time::Instant;
 
 /// How many watch streams are woken at a time.
 ///
@@ -16,11 +18,19 @@ use tokio::task::yield_now;
 /// enough to amortize the cost of a system call.
 const GROUP_SIZE: usize = 32;
 
+/// How long changes stay in the buffer at least, unless the buffer is full.
+///
+/// Only a stream that has stalled needs older changes, and it can read them from the store. Without this limit, even a
+/// quiet node would grow for hours, until its buffer is full.
+const RETENTION: Duration = Duration::from_secs(30);
+
 /// Buffers the store's latest changes, and wakes the subscribers that they may concern.
 #[derive(Debug, Default)]
 pub(crate) struct Fanout {
     events: watch::Sender<EventBuffer>,
     sleepers: Mutex<Vec<Weak<Sleeper>>>,
+    /// When changes expire next, and the last revision that expires then.
+    expiry: Mutex<Option<(Instant, i64)>>,
 }
 
 #[derive(Debug, Default)]
@@ -56,10 +66,22 @@ impl Fanout {
         self.events.closed().await;
     }
 
+    fn drop_expired(&self, events: &mut EventBuffer) {
+        let now = Instant::now();
+        let mut expiry = lock(&self.expiry);
+        if let Some((_, revision)) = expiry.take_if(|(at, _)| *at <= now) {
+            events.drop_through(revision);
+        }
+        expiry.get_or_insert((now + RETENTION, events.through()));
+    }
+
     /// Publishes updates. Only one task may call this method, and that task must await its completion.
     pub(crate) async fn publish(&self, updates: impl IntoIterator<Item = Update>) {
         let permissions = self.events.borrow().permissions();
-        self.events.send_modify(|events| updates.into_iter().for_each(|update| events.push(update)));
+        self.events.send_modify(|events| {
+            self.drop_expired(events);
+            updates.into_iter().for_each(|update| events.push(update));
+        });
         let events = self.events.borrow().clone();
         let may_sleep = |watches: &mut Watches| WatchLoop::sleep_through(watches, &events, permissions);
         let mut sleepers = Vec::new();
@@ -113,6 +135,18 @@ mod tests {
     fn put(key: &'static str, through: i64) -> Update {
         let kv = KeyValue { key: key.into(), mod_revision: through, ..KeyValue::default() };
         Update::Changes(Changes { through, changes: vec![Change { is_deletion: false, kv, prev_kv: None }] })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_are_kept_for_one_to_two_periods_of_retention() {
+        let fanout = Fanout::default();
+        for revision in 1..100 {
+            fanout.publish([put("a", revision)]).await;
+            let events = fanout.events.borrow().clone();
+            assert!(events.has_all_from((revision - 10).max(1)));
+            assert!(events.from(0).count() <= 20);
+            tokio::time::advance(RETENTION / 10).await;
+        }
     }
 
     #[tokio::test]
