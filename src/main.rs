@@ -28,8 +28,9 @@ const PURGE_DELAY_MS: c_int = 15;
 /// huge pages would take a quarter of a budget of 128 MiB.
 const TIGHT_BUDGET_BYTES: usize = 512 << 20;
 
-/// The size of the part of the heap that gets no huge pages, unless the budget is tight. An idle node fits into it.
-const SMALL_HEAP_BYTES: usize = 32 << 20;
+/// The size of the part of the heap that gets no huge pages, unless the budget is tight. A busy node with little
+/// data fits into it, although the allocator spreads that node's buffers over many sparse blocks of 4 MiB.
+const SMALL_HEAP_BYTES: usize = 128 << 20;
 
 #[expect(unsafe_code, reason = "the allocator's crate does not wrap these functions")]
 unsafe extern "C" {
