@@ -287,6 +287,25 @@ fn a_rolling_restart_serves_throughout() {
     assert_eq!(lab.get("a"), "1");
 }
 
+#[test]
+fn a_rolling_restart_or_upgrade_stops_no_node_that_the_quorum_needs() {
+    let lab = Lab::up(3, Mode::Processes);
+    lab.run(&["partition", "3", "1,2"]).ok();
+    eventually("the majority serves", || (lab.status()["tolerates_more"] == 0).then_some(()));
+    let before = lab.pids();
+    for command in [&["restart"][..], &["upgrade", env!("CARGO_BIN_EXE_consensusctl")]] {
+        let refusal =
+            "error: node 1 was not restarted, because the cluster tolerates no more faults\nhint: …";
+        lab.run(&[&["cluster"], command, &["1", "--rolling"]].concat()).fails(1, refusal);
+    }
+    assert_eq!(lab.pids(), before);
+
+    lab.run(&["kill", "3"]).ok();
+    lab.run(&["partition", "heal"]).ok();
+    let notes = lab.run(&["cluster", "restart", "1,3", "--rolling"]).ok().stderr;
+    assert!(notes.find("restarted node 3").unwrap() < notes.find("restarted node 1").unwrap(), "{notes}");
+}
+
 fn failing_disk(mode: Mode) {
     let lab = Lab::up(3, mode);
     lab.put("a", "1");

@@ -17,6 +17,8 @@ use crate::{Error, Fault, KillSignal, NodeInfo, NodeState, Request, Result, Supe
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a restarted node may take to catch up before a rolling restart gives up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long a rolling restart waits until the quorum can spare a node.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a control call may take.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to poll nodes while waiting for them.
@@ -154,20 +156,50 @@ impl Supervisor {
         self.all_started(&failed, ids.len())
     }
 
-    pub(crate) async fn restart_rolling(
+    async fn restart_rolling(self: &Arc<Self>, ids: &BTreeSet<NodeId>, progress: Progress<'_>) -> Result<()> {
+        let mut waiting: Vec<NodeId> = ids.iter().copied().collect();
+        while let Some(id) = self.take_spare(&mut waiting).await? {
+            self.restart_in_service(id, ids.len(), progress).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the first of the `waiting` nodes that the quorum can spare. Returns `None` if no node waits.
+    pub(super) async fn take_spare(&self, waiting: &mut Vec<NodeId>) -> Result<Option<NodeId>> {
+        let Some(&first) = waiting.first() else { return Ok(None) };
+        let mut collector = self.collector();
+        let began = tokio::time::Instant::now();
+        loop {
+            let status = collector.collect(&self.info().into(), false).await;
+            if let Some(position) = waiting.iter().position(|id| !status.indispensable.contains(id)) {
+                return Ok(Some(waiting.remove(position)));
+            }
+            if began.elapsed() >= SPARE_TIMEOUT {
+                let why =
+                    format!("node {first} was not restarted, because the cluster tolerates no more faults");
+                let doctor = self.setup.dir.command("doctor");
+                let hint =
+                    format!("leave out --rolling to accept an outage, or find the fault with: {doctor}");
+                return Err(Error::failed(why).hint(hint));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Restarts one of `count` nodes while the others serve, and waits until the node has caught up.
+    pub(super) async fn restart_in_service(
         self: &Arc<Self>,
-        ids: &BTreeSet<NodeId>,
+        id: NodeId,
+        count: usize,
         progress: Progress<'_>,
     ) -> Result<()> {
-        for id in ids {
-            let one = BTreeSet::from([*id]);
-            self.hand_over(*id, progress).await;
-            self.end(&one, KillSignal::Term, "stopped by `restart --rolling`").await?;
-            let failed = self.start(&one).await;
-            self.all_started(&failed, ids.len())?;
-            self.await_caught_up(*id).await?;
-            progress(format!("restarted node {id}"));
-        }
+        let one = BTreeSet::from([id]);
+        self.hand_over(id, progress).await;
+        self.end(&one, KillSignal::Term, "stopped by `restart --rolling`").await?;
+        let failed = self.start(&one).await;
+        self.all_started(&failed, count)?;
+        self.await_caught_up(id).await?;
+        progress(format!("restarted node {id}"));
         Ok(())
     }
 

@@ -33,27 +33,40 @@ impl Supervisor {
         let new = version_of(program).await?;
         let status = self.collector().collect(&self.info().into(), false).await;
         check(&status, &new, rolling || *ids != self.ids())?;
+        if !rolling {
+            return self.switch(ids, program, self.restart(ids, progress), progress).await;
+        }
         // The leader comes last, so that the leadership moves only once.
-        let mut order: Vec<NodeId> = ids.iter().copied().collect();
-        order.sort_by_key(|id| status.leader == Some(*id));
-        for group in order.chunks(if rolling { 1 } else { order.len().max(1) }) {
-            let before = self.state().programs.clone();
-            let group: BTreeSet<NodeId> = group.iter().copied().collect();
-            let after = before.with(&group, program, &self.ids());
-            self.state().programs = after;
-            let restarted = if rolling {
-                self.restart_rolling(&group, progress).await
-            } else {
-                self.restart(&group, progress).await
-            };
-            if let Err(error) = restarted {
-                progress(format!("{}; going back to the old program", error.message));
-                self.state().programs = before;
-                self.restart(&group, progress).await?;
-                return Err(error);
-            }
+        let mut waiting: Vec<NodeId> = ids.iter().copied().collect();
+        waiting.sort_by_key(|id| status.leader == Some(*id));
+        while let Some(id) = self.take_spare(&mut waiting).await? {
+            self.switch(&[id].into(), program, self.restart_in_service(id, 1, progress), progress).await?;
         }
         Ok(())
+    }
+
+    /// Gives some nodes another program, and awaits their `restart`. If that fails, they get their old program back.
+    async fn switch(
+        self: &Arc<Self>,
+        ids: &BTreeSet<NodeId>,
+        program: &Path,
+        restart: impl Future<Output = Result<()>>,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        let before = self.state().programs.clone();
+        let after = before.with(ids, program, &self.ids());
+        self.state().programs = after;
+        let Err(error) = restart.await else { return Ok(()) };
+        if ids.iter().all(|id| before.of(*id) == program) {
+            let restart = self.setup.dir.command("cluster restart");
+            let path = program.display();
+            return Err(error
+                .hint(format!("if {path} was overwritten, put the old program back, and run: {restart}")));
+        }
+        progress(format!("{}; going back to the old program", error.message));
+        self.state().programs = before;
+        self.restart(ids, progress).await?;
+        Err(error)
     }
 }
 

@@ -400,6 +400,7 @@ fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> C
         healthy: false,
         health: Health::Unknown,
         tolerates_more: None,
+        indispensable: Vec::new(),
         findings: Vec::new(),
         headline: String::new(),
         why: Vec::new(),

@@ -32,6 +32,8 @@ pub struct ClusterStatus {
     pub healthy: bool,
     /// How many more faults the cluster tolerates; `None` unless it serves.
     pub tolerates_more: Option<u64>,
+    /// The nodes without which the cluster would stop serving, because faults have used up its tolerance.
+    pub indispensable: Vec<NodeId>,
     /// What is wrong, the most urgent first.
     pub findings: Vec<Finding>,
     /// The cluster's status in one line, without its name: for example `leader 1, healthy`.
