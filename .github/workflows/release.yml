@@ -20,6 +20,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - name: Compare the tag with the version
+        if: github.ref_type == 'tag'
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install the tools
         if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install --yes umoci debootstrap
