@@ -294,8 +294,7 @@ fn a_rolling_restart_or_upgrade_stops_no_node_that_the_quorum_needs() {
     eventually("the majority serves", || (lab.status()["tolerates_more"] == 0).then_some(()));
     let before = lab.pids();
     for command in [&["restart"][..], &["upgrade", env!("CARGO_BIN_EXE_consensusctl")]] {
-        let refusal =
-            "error: node 1 was not restarted, because the cluster tolerates no more faults\nhint: …";
+        let refusal = "error: the cluster tolerates no more faults; not restarted: 1\nhint: …";
         lab.run(&[&["cluster"], command, &["1", "--rolling"]].concat()).fails(1, refusal);
     }
     assert_eq!(lab.pids(), before);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
+use consensusctl_core::text::joined;
 use futures_util::future::join_all;
 
 use super::node_handle::{self, Order, RunState};
@@ -166,7 +167,9 @@ impl Supervisor {
 
     /// Takes the first of the `waiting` nodes that the quorum can spare. Returns `None` if no node waits.
     pub(super) async fn take_spare(&self, waiting: &mut Vec<NodeId>) -> Result<Option<NodeId>> {
-        let Some(&first) = waiting.first() else { return Ok(None) };
+        if waiting.is_empty() {
+            return Ok(None);
+        }
         let mut collector = self.collector();
         let began = tokio::time::Instant::now();
         loop {
@@ -176,7 +179,7 @@ impl Supervisor {
             }
             if began.elapsed() >= SPARE_TIMEOUT {
                 let why =
-                    format!("node {first} was not restarted, because the cluster tolerates no more faults");
+                    format!("the cluster tolerates no more faults; not restarted: {}", joined(&*waiting));
                 let doctor = self.setup.dir.command("doctor");
                 let hint =
                     format!("leave out --rolling to accept an outage, or find the fault with: {doctor}");
@@ -186,7 +189,9 @@ impl Supervisor {
         }
     }
 
-    /// Restarts one of `count` nodes while the others serve, and waits until the node has caught up.
+    /// Restarts a node while the others serve, and waits until the node has caught up.
+    ///
+    /// `count` is the number of nodes in the whole request. With several, a failed start is a partial failure.
     pub(super) async fn restart_in_service(
         self: &Arc<Self>,
         id: NodeId,

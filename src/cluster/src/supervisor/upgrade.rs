@@ -11,7 +11,7 @@ use consensusctl_telemetry::Version;
 use tokio::process::Command;
 
 use super::operations::Progress;
-use crate::{ClusterStatus, Error, Result, Supervisor};
+use crate::{ClusterStatus, Error, NodeInfo, NodeState, Result, Supervisor};
 
 /// How long to wait during an upgrade for a consensusctl binary to print its version.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,7 +57,8 @@ impl Supervisor {
         let after = before.with(ids, program, &self.ids());
         self.state().programs = after;
         let Err(error) = restart.await else { return Ok(()) };
-        if ids.iter().all(|id| before.of(*id) == program) {
+        let is_down = |node: &NodeInfo| ids.contains(&node.id) && node.state != NodeState::Running;
+        if ids.iter().all(|id| before.of(*id) == program) && self.info().nodes.iter().any(is_down) {
             let restart = self.setup.dir.command("cluster restart");
             let path = program.display();
             return Err(error

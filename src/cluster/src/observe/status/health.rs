@@ -122,8 +122,14 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     };
     let serves = matches!(status.health, Health::Healthy | Health::Degraded);
     status.tolerates_more = serves.then(|| status.tolerates.min(sound.len().saturating_sub(quorum) as u64));
-    let is_at_its_limit = status.tolerates > 0 && sound.len() == quorum;
-    status.indispensable = sound.into_iter().filter(|_| is_at_its_limit).collect();
+    status.indispensable = if status.tolerates == 0 || sound.len() > quorum {
+        Vec::new()
+    } else if serves && sound.len() < quorum {
+        // Some faulty node completes the quorum.
+        status.nodes.iter().filter(|node| node.votes() && node.reachable).map(|node| node.id).collect()
+    } else {
+        sound.into_iter().collect()
+    };
     status.healthy = status.health == Health::Healthy;
     status.findings = found;
 }
