@@ -20,8 +20,8 @@ const GROUP_SIZE: usize = 32;
 
 /// How long changes stay in the buffer at least, unless the buffer is full.
 ///
-/// Only a stream that has stalled needs older changes, and it can read them from the store. Without this limit, even a
-/// quiet node would grow for hours, until its buffer is full.
+/// Only a stream that has stalled needs older changes, and it can read them from the store. If changes never expired, even
+/// a quiet node would grow for hours, until its buffer is full.
 const RETENTION: Duration = Duration::from_secs(30);
 
 /// Buffers the store's latest changes, and wakes the subscribers that they may concern.

@@ -21,10 +21,10 @@ const FIRST_HOLDER_CLIENT: u64 = 1000;
 /// The keys that simulated lease holders attach to their leases. They sort before all keys that other clients write.
 const KEYS: [&str; 3] = ["#0", "#1", "#2"];
 
-/// How many keep-alives of a lease holder in a thousand are followed by another user's keep-alive.
+/// The chance that another user's keep-alive follows that of a lease holder, in thousandths.
 const FOREIGN_PER_MILLE: u64 = 100;
 
-/// The most leases in a keep-alive. So many fit within the small request size limit of simulated nodes.
+/// The most leases in a keep-alive. This many fit within the small request size limit of simulated nodes.
 const MOST_RENEWED: usize = 256;
 
 /// A program at a node that keeps a lease alive for a while, then lets it expire, and begins again. In the meantime, it
@@ -109,7 +109,8 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Sometimes lets an ordinary user renew many leases, of which only the last exists: that of node `n`'s holder.
     ///
-    /// The user may lack the permission for that lease. If results have a small limit, this result fills a whole slot.
+    /// The user may lack the permission for that lease. If the limit on a slot's results is small, the number of leases
+    /// is chosen so that the result just reaches that limit.
     fn renew_as_stranger(&mut self, n: usize) {
         let programs = &mut self.workload.programs[n];
         if !programs.rng.chance(FOREIGN_PER_MILLE) {
